@@ -89,7 +89,7 @@ FOUND_FENCED = "the quorum blocks show that this node was fenced"
 
 
 class Left(NamedTuple):
-    """Notice that the agent has stopped.  `error` is the reason, or None if it was asked to leave."""
+    """A notification that the agent has stopped.  `error` is the reason, or None if it was asked to leave."""
 
     error: str | None
 
@@ -142,4 +142,4 @@ STRICT_RULES = Rules()
 """The default rules, with every deviation from the kernel module enabled."""
 
 ORIGINAL_RULES = Rules(*(False for _ in Rules._fields))
-"""The kernel module's behavior, with every deviation disabled."""
+"""The kernel module's behaviour, with every deviation disabled."""

@@ -1,4 +1,4 @@
-"""The behavior of a member that has no leader, from the first missed heartbeat until it is elected.
+"""The behaviour of a member that has no leader, from the first missed heartbeat until it is elected.
 
 See spec 02 §4.3 and §4.4.  Pure, like `scoutfs.quorum.election`, which explains the rules.
 """
