@@ -1,4 +1,4 @@
-"""Changes by the administrator: a new archive, its settings, its owner, and the rules for trees."""
+"""Administrative operations: create an archive, change its settings or its owner, and pin or skip files."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ from scoutfs.archive.volume import ArchivedVolume, open_target
 
 
 def init(volume: ArchivedVolume, url: str, settings: Sequence[str], *, force: bool = False) -> None:
-    """Try a target, and store the policy.  `force` replaces an archive on which no file depends."""
+    """Set up a new archive: test the target at `url`, then store the policy on the volume.  Raises ScoutfsError.
+
+    force: replace an existing archive, provided that no file depends on it
+    """
     with volume.locked(PACKS), volume.locked(RECORDS):
         if volume.stored_policy:
             _check_unneeded(volume, force)
@@ -31,9 +34,10 @@ def init(volume: ArchivedVolume, url: str, settings: Sequence[str], *, force: bo
             text = f"a repair has lost the settings of the archive of {volume.name}, which offline files may need"
             remedy = "run scoutfs archive restore --merge DIR TARGET; only if that archive is gone, add --force here"
             raise ScoutfsError(f"{text}: {remedy}", errno.EEXIST)
-        # an interrupted attempt may have left its marker
+        # Reuse the name from an interrupted attempt, which may already have written its marker to the target.
         name = volume.note("init").get("archive") or secrets.token_hex(8)
-        target = _checked_target(volume, policy := Policy(name, url).changed(settings))
+        policy = Policy(name, url).changed(settings)
+        target = _checked_target(volume, policy)
         taken = (
             f"{url} holds the archive of another volume: choose another location, or restore it with scoutfs archive"
             " restore DIR TARGET"
@@ -45,7 +49,7 @@ def init(volume: ArchivedVolume, url: str, settings: Sequence[str], *, force: bo
         with suppress(ObjectExists):
             target.put(MARKER, [f"{name}\n".encode()])
         target.check()
-        _try(target)
+        _test_target(target)
         for note in ("init", "catalog", "collect", "scrub", "restore"):
             volume.set_note(note)
         volume.set_note("head", **CatalogHead(0, 1, secrets.token_hex(8))._asdict())
@@ -55,12 +59,16 @@ def init(volume: ArchivedVolume, url: str, settings: Sequence[str], *, force: bo
 
 
 def change(volume: ArchivedVolume, settings: Sequence[str], *, force: bool = False) -> None:
-    """Change settings.  A new target must hold the same archive; without `force`, all that the volume needs of it."""
+    """Apply NAME=VALUE settings to the policy.  Raises ScoutfsError.
+
+    A new target must hold the same archive.  Unless `force` is set, it must also be a complete mirror.
+    """
     with volume.locked(RECORDS):
         policy = volume.policy.changed(settings)
         if (policy.target, policy.endpoint_url) == (volume.policy.target, volume.policy.endpoint_url):
             volume.set_policy(policy)
-            with suppress(TargetError):  # for a restore or a repair; otherwise the next object has the settings
+            # A restore or a repair reads the settings from the catalog.  If this fails, the next object carries them.
+            with suppress(TargetError):
                 catalog.append(volume, ())
             return
     with volume.locked(PACKS), volume.locked(RECORDS):
@@ -73,18 +81,18 @@ def change(volume: ArchivedVolume, settings: Sequence[str], *, force: bool = Fal
 
 
 def adopt(volume: ArchivedVolume, *, force: bool = False) -> None:
-    """Make a volume the owner of its archive; any other one only reads from then on.
+    """Make this volume the owner of its archive.  Any previous owner is left with read-only access.
 
-    force: even if the archive has files that the volume may lack; it is then put on hold, so that they stay
+    force: adopt even if the archive may have files that this volume lacks; it is then put on hold to protect them
     """
     reconcile(volume)
     with volume.locked(PACKS), volume.locked(RECORDS):
         head = CatalogHead(**volume.note("head"))
         last = max(catalog.objects(volume.target), default=0)
-        if doubt := _doubt_of_adoption(volume, head, last):
+        if risk := _adoption_risk(volume, head, last):
             if not force:
                 consequence = f"with --force, nothing is deleted from the archive until you run {END_HOLD}"
-                raise ScoutfsError(f"{doubt}; {consequence}", errno.EBUSY)
+                raise ScoutfsError(f"{risk}; {consequence}", errno.EBUSY)
             volume.set_policy(_policy_after_forced_adoption(volume, last))
         index.prune(volume.target, 1, last)
         volume.set_note("restore")
@@ -95,25 +103,26 @@ def adopt(volume: ArchivedVolume, *, force: bool = False) -> None:
 
 
 def end_hold(volume: ArchivedVolume) -> None:
-    """Let the collector delete again.  The files that the volume lacks count as deleted by their users from now on."""
+    """Allow the collector to delete again.  Files missing from the volume now count as deleted by their users."""
     reconcile(volume)
     with volume.locked(PACKS), volume.locked(RECORDS):
         catalog.owned_head(volume)
         if volume.policy.hold:
-            volume.set_note("rounds")  # keep-deleted begins anew
+            volume.set_note("rounds")  # restarts the keep-deleted period
             volume.set_policy(volume.policy._replace(hold=""))
             catalog.append(volume, ())
 
 
 def _policy_after_forced_adoption(volume: ArchivedVolume, last: int) -> Policy:
     policy = volume.policy
-    with suppress(DamagedCatalog):  # a snapshot has the settings of its time
+    with suppress(DamagedCatalog):  # the volume may be a snapshot with outdated settings
         policy = policy.as_careful_as(Policy.parse(catalog.read(volume.target, last)[0].policy))
     loss = "the archive may have files, or newer versions, that this volume lacked when it was adopted"
     return policy.held(f"{loss}: look at them with scoutfs archive undelete --at catalog:{last} --to DIR/old DIR")
 
 
-def _doubt_of_adoption(volume: ArchivedVolume, head: CatalogHead, last: int) -> str:
+def _adoption_risk(volume: ArchivedVolume, head: CatalogHead, last: int) -> str:
+    """Return the reason why adopting the archive could lose files, or "" if it is safe."""
     if restore := volume.note("restore"):
         reason = restore.get("reason", "it was interrupted")
         return f"the restore is incomplete ({reason}): run scoutfs archive restore DIR TARGET"
@@ -123,10 +132,10 @@ def _doubt_of_adoption(volume: ArchivedVolume, head: CatalogHead, last: int) -> 
 
 
 def set_rule(volume: ArchivedVolume, inos: Sequence[int], rule: bytes | None) -> None:
-    """Pin or skip files and trees; None removes their rules.
+    """Pin or skip files and directory trees.  `rule` is PIN, SKIP, or None to remove their rules.
 
-    The rule holds at once, since each copy and release looks it up.  The marks of the files below a directory follow
-    with `update_marks`, or when the service comes across them.
+    The rule takes effect immediately, because every copy and release looks it up.  The marks of the files below a
+    directory are updated later, by `update_marks` or when the service next visits them.
     """
     with volume.locked(RECORDS):
         for ino in inos:
@@ -135,7 +144,7 @@ def set_rule(volume: ArchivedVolume, inos: Sequence[int], rule: bytes | None) ->
 
 
 def update_marks(volume: ArchivedVolume, inos: Iterable[int]) -> None:
-    """Move files to the queues and totals that their rules demand."""
+    """Update the work queues and totals of files to match their current pin or skip rules."""
     volume.refresh()
     marker = FileMarker(volume)
     for file in readable_files(volume, inos):
@@ -143,11 +152,11 @@ def update_marks(volume: ArchivedVolume, inos: Iterable[int]) -> None:
 
 
 def _check_mirror(volume: ArchivedVolume, mirror: Target) -> None:
-    """Raise ScoutfsError unless a mirror can restore the volume, and has all that the old target still has."""
+    """Raise ScoutfsError unless `mirror` can restore the volume and has every object that is on the old target."""
     head = CatalogHead(**volume.note("head"))
     stored = _contents(mirror)
     lacking = list[str]()
-    with suppress(TargetError):  # the old place may be gone
+    with suppress(TargetError):  # the old target may no longer exist
         lacking = sorted(name for name, size in _contents(volume.target).items() if stored.get(name) != size)
     if lacking:
         problem = f"lacks {len(lacking)} objects, such as {lacking[0]}"
@@ -172,7 +181,7 @@ def _restore_problem(mirror: Target, head: CatalogHead, stored: dict[str, int]) 
 
 
 def _contents(target: Target) -> dict[str, int]:
-    """Return the sizes of the complete objects of the catalog and the packs, by their names."""
+    """Return {name: size} for the target's catalog and pack objects, ignoring unfinished uploads."""
     listed = (each for folder in ("catalog", "packs") for each in target.list(folder))
     return {each.name: each.size for each in listed if not each.name.endswith(".tmp")}
 
@@ -195,18 +204,20 @@ def _checked_target(volume: ArchivedVolume, policy: Policy) -> Target:
     if policy.target.startswith("/"):
         if not os.path.isdir(policy.target):
             raise ScoutfsError(f"{policy.target} is not a directory: create it, or mount its storage", errno.ENOENT)
-        fsid, place = (volume.root / ".scoutfs/fsid").read_text(), Path(policy.target).resolve()
-        ids = (each / ".scoutfs/fsid" for each in (place, *place.parents))
-        if place.stat().st_dev == volume.root.stat().st_dev or any(
-            it.exists() and it.read_text() == fsid for it in ids
-        ):
+        fsid = (volume.root / ".scoutfs/fsid").read_text()
+        place = Path(policy.target).resolve()
+        # Another mount of the same volume has a different st_dev, so compare the fsids too.
+        fsid_files = (each / ".scoutfs/fsid" for each in (place, *place.parents))
+        is_same_mount = place.stat().st_dev == volume.root.stat().st_dev
+        if is_same_mount or any(path.exists() and path.read_text() == fsid for path in fsid_files):
             raise ScoutfsError(f"{policy.target} is on the volume itself: choose other storage")
     return open_target(policy)
 
 
-def _try(target: Target) -> None:
-    """Raise TargetError unless a target can put without replacing, get a range, list and delete."""
-    name, data = f"condemned/test-{secrets.token_hex(8)}", secrets.token_bytes(100)
+def _test_target(target: Target) -> None:
+    """Raise TargetError unless the target supports create-only writes, range reads, listing and deletion."""
+    name = f"condemned/test-{secrets.token_hex(8)}"
+    data = secrets.token_bytes(100)
     target.put(name, [data])
     try:
         with suppress(ObjectExists):
@@ -214,9 +225,8 @@ def _try(target: Target) -> None:
             raise TargetError(
                 f"{target.url} ignores If-None-Match, which prevents conflicting writes: upgrade the server"
             )
-        if b"".join(target.get(name, 10, 20)) != data[10:30] or name not in (
-            it.name for it in target.list("condemned")
-        ):
+        has_right_data = b"".join(target.get(name, 10, 20)) == data[10:30]
+        if not has_right_data or name not in (each.name for each in target.list("condemned")):
             raise TargetError(f"{target.url} returned different data than was written", errno.EIO)
     finally:
         target.delete(name)

@@ -1,7 +1,7 @@
-"""Audit of the archive: proof that it can restore the volume (spec 08 §7).
+"""The audit, which checks that the archive can restore the volume (spec 08 §7).
 
-A survey reads the catalog, and compares its references with the listing of the packs.  The copies that look missing,
-and a share of all others, are then read.  Whatever is bad and still online is copied again.
+A survey reads the catalog and compares its references with the target's listing of packs.  The audit then reads the
+copies that appear to be missing, and a share of the rest (the scrub).  Online files with a bad copy are copied again.
 """
 
 from __future__ import annotations
@@ -29,8 +29,9 @@ from scoutfs.host.quoting import shown
 class CatalogSurvey(NamedTuple):
     """Result of reading the catalog.
 
-    suspects: files whose copies are missing from the listing, or too short
-    damage: error of each object that cannot be used, by its number
+    references: packs that the catalog refers to
+    suspects: files whose pack objects are missing from the listing or are too short
+    damage: {object number: error} for the catalog objects that are unusable
     """
 
     references: PackReferences
@@ -39,12 +40,14 @@ class CatalogSurvey(NamedTuple):
 
 
 class ScrubProgress(NamedTuple):
-    """Note `scrub`; times are in seconds since 1970, 0 for never.
+    """Progress of the scrub, which reads all copies over several rounds.  It is stored in the note `scrub`.
 
-    after: last pack that the present pass has read, empty before the first
-    begun: start of the present pass
-    has_gaps: a copy could not be read during this pass
-    verified: start of the last pass that has read every copy
+    Times are in seconds since 1970; 0 means never.
+
+    after: last pack read in the current pass; empty between passes
+    begun: start time of the current pass
+    has_gaps: True if some copy was unreadable during this pass
+    verified: start time of the last pass that read every copy
     """
 
     after: str = ""
@@ -53,7 +56,10 @@ class ScrubProgress(NamedTuple):
     verified: float = 0.0
 
     def advanced(self, after: str, begun: float, has_gaps: bool) -> ScrubProgress:
-        """Return the note after a round that started at `begun` and has read up to `after`, or to the end.  Pure."""
+        """Return the progress after a round that started at `begun` and read up to the pack `after`.  Pure.
+
+        An empty `after` means that the round completed the pass.
+        """
         if self.after:
             begun = self.begun
             has_gaps = has_gaps or self.has_gaps
@@ -65,9 +71,9 @@ class ScrubProgress(NamedTuple):
 class CopyChecks(NamedTuple):
     """Result of reading copies.
 
-    checked, conflicts: numbers of files
-    problems: findings that no file's state shows for long
-    has_gaps: a copy or a file could not be read now
+    checked, conflicts: number of files checked, and number found to differ from their copies
+    problems: messages about findings that leave no lasting trace in a file's state
+    has_gaps: True if some copy or file was unreadable
     """
 
     checked: int
@@ -77,16 +83,16 @@ class CopyChecks(NamedTuple):
 
 
 def stored_packs(target: Target) -> dict[str, int]:
-    """Return the size of each object among the packs, by its name.  Raises TargetError."""
+    """Return {name: size} for all pack objects on the target.  Raises TargetError."""
     found = {each.name: each.size for each in target.list("packs")}
-    target.check()  # an unmounted share lists nothing
+    target.check()  # an unmounted share would look empty
     return found
 
 
 def survey(target: Target, first: int, head: CatalogHead, stored: dict[str, int]) -> CatalogSurvey:
-    """Read the catalog from the object `first` to the head.  Raises TargetError.
+    """Read the catalog from object `first` to the head, collecting references and damage.  Raises TargetError.
 
-    stored: result of `stored_packs` from after the head was written
+    stored: result of `stored_packs`, which must have been called after the head was written
     """
     found = CatalogSurvey(PackReferences(), InodeSet(), {})
     for number in range(first, head.number + 1):
@@ -111,9 +117,11 @@ def survey(target: Target, first: int, head: CatalogHead, stored: dict[str, int]
 
 
 def files_in(target: Target, head: CatalogHead, *groups: Collection[str]) -> list[InodeSet]:
-    """Return, for each group of packs, the files of the present catalog that have a copy in one of them."""
+    """Return, for each group of packs, the files in the current catalog that have a copy in that group."""
     found = [InodeSet() for _ in groups]
-    for number in range(head.base, head.number + 1) if any(groups) else ():
+    if not any(groups):
+        return found
+    for number in range(head.base, head.number + 1):
         for row in catalog.read(target, number)[1]:
             record = row.copy
             for packs, inos in zip(groups, found):
@@ -123,7 +131,7 @@ def files_in(target: Target, head: CatalogHead, *groups: Collection[str]) -> lis
 
 
 def check_copies(volume: ArchivedVolume, inos: Iterable[int]) -> CopyChecks:
-    """Verify files, and copy those again that have a bad copy and are online.  Raises TargetError."""
+    """Verify the copies of files, and replace the bad copies of online files.  Raises TargetError."""
     counts = Counter[str]()
     bad = InodeSet()
     unreadable = ""
@@ -145,9 +153,10 @@ def check_copies(volume: ArchivedVolume, inos: Iterable[int]) -> CopyChecks:
 
 
 def verify_all(volume: ArchivedVolume, progress: copier.Progress) -> Iterator[copier.Outcome]:
-    """Verify each regular file that has a name.  Raises TargetError."""
+    """Verify the copy of every regular file that is not an orphan, and yield the outcomes.  Raises TargetError."""
     feed = ChangeFeed(volume)
-    # an inode may move to an earlier place in the index during a walk, but then in a new transaction
+    # An inode can move behind the scan position during the first poll.  That takes a new transaction, which the second
+    # poll picks up.
     inos = InodeSet(chain.from_iterable(chain(feed.poll(), feed.poll()))) - InodeSet(volume.own_inos)
     for batch in catalog.batches(inos, releaser.SORTED_MAX):
         regular = []
@@ -161,7 +170,10 @@ def verify_all(volume: ArchivedVolume, progress: copier.Progress) -> Iterator[co
 
 
 def check_chain(volume: ArchivedVolume) -> list[str]:
-    """Read the objects that a restore needs; if one is bad, write a full catalog.  Return the problems."""
+    """Check the catalog objects that a restore needs, and write a new full catalog if any is damaged.
+
+    Return a message for each damaged object.
+    """
     head = CatalogHead(**volume.note("head"))
     if not head.base:
         return []
@@ -175,7 +187,7 @@ def check_chain(volume: ArchivedVolume) -> list[str]:
 
 
 def note_all_verified(volume: ArchivedVolume, begun: float) -> None:
-    """Record that every copy was read since the time `begun`, other than by the scrub."""
+    """Record that a full verification, started at time `begun`, read every copy.  This restarts the scrub."""
     with volume.locked(RECORDS):
         volume.set_note("scrub", **ScrubProgress(verified=begun)._asdict())
         volume.sync()
@@ -190,7 +202,7 @@ def _problems(counts: Counter[str], unreadable: str) -> Iterator[str]:
 
 
 def path_of(volume: ArchivedVolume, ancestry: Ancestry, ino: int) -> bytes:
-    """Return a path of a file for a message, relative to the root, even if the file is damaged or gone."""
+    """Return a file's path relative to the root, or "(inode N)" if the file is damaged or deleted."""
     ((_, file),) = volume.describe_all([ino])
     if file is None or isinstance(file, ScoutfsError):
         return b"(inode %d)" % ino

@@ -1,7 +1,8 @@
-"""Catalog on the target: a chain of numbered objects, which also decides which volume owns the archive (spec 08 §6).
+"""The catalog: a chain of numbered objects on the target that lists all files (spec 08 §6).
 
-Fencing does not reach the target.  So a volume notes the token of its next object before it puts that, and a volume
-that finds any other object after its last one stops writing: another volume, or a clone of this one, has been there.
+The chain also determines which volume owns the archive, because fencing does not protect the target.  Before a volume
+writes an object, it saves that object's random token.  If it later finds an unknown object at the end of the chain,
+another volume (or a clone of this one) has written to the archive, and it stops writing.
 """
 
 from __future__ import annotations
@@ -24,9 +25,9 @@ from scoutfs.archive.targets import NoSuchObject, ObjectExists, StoredObject, Ta
 from scoutfs.archive.volume import ArchivedVolume
 
 ROWS_MAX = 5000
-"""Number of changed inodes in one object."""
+"""Maximum number of changed inodes per catalog object."""
 SWEEP_SHARE = 0.05
-"""Largest share of the time for the search for deleted inodes, which reads the whole index."""
+"""Maximum fraction of time spent searching for deleted inodes, which requires a scan of the whole meta_seq index."""
 READS_ONLY = (
     "this volume has read-only access to the archive; if no other volume still uses it, run scoutfs archive adopt DIR"
 )
@@ -35,16 +36,17 @@ NOT_RECONCILED = "the volume was repaired, and has not been compared with the ar
 _OTHER_WRITER = "another volume, a copy of this one, or this one before a repair or a rollback,"
 
 Tenure = tuple[str, ...]
-"""Archive, target and adoption under which a piece of work has begun."""
+"""Identity of the archive, its target and its current owner, captured to detect a move or an adoption during a job."""
 
 _Value = TypeVar("_Value")
 
 
 class CatalogHead(NamedTuple):
-    """Note of a volume about the last object that it has put or was restored from; see `CatalogHeader`.
+    """The last catalog object that a volume wrote or was restored from.  It is stored in the note `head`.
 
-    volume: empty if it does not own the archive
-    token: that of the next object, if that may exist
+    number, base: as in `CatalogHeader`
+    volume: this volume's name in the catalog; empty if it does not own the archive
+    token: token of the next object if its write was started but not confirmed, otherwise empty
     """
 
     number: int = 0
@@ -54,14 +56,14 @@ class CatalogHead(NamedTuple):
 
 
 def objects(target: Target, first: int = 1) -> dict[int, StoredObject]:
-    """Return the objects from a number on."""
+    """Return {number: object} for the catalog objects on the target, starting at `first`.  Raises TargetError."""
     target.check()
     found = target.list("catalog", rows.object_name(max(first - 1, 0)))
     return {number: each for each in found if (number := rows.number_of(each.name))}
 
 
 def read(target: Target, number: int) -> tuple[CatalogHeader, Iterator[CatalogRow]]:
-    """Return the header and the rows of an object.  Raises DamagedCatalog and TargetError."""
+    """Return the header and the rows of a catalog object.  Raises DamagedCatalog and TargetError."""
     try:
         for _ in range(ATTEMPTS - 1):
             with suppress(DamagedCatalog):
@@ -73,16 +75,22 @@ def read(target: Target, number: int) -> tuple[CatalogHeader, Iterator[CatalogRo
 
 
 def owned_head(volume: ArchivedVolume) -> CatalogHead:
-    """Return the end of the chain; the caller holds `RECORDS`.  Raises TargetError (EROFS) if it is foreign."""
+    """Return the last object of the catalog, after checking that this volume may append to it.
+
+    The caller holds `RECORDS`.  Raises TargetError: EROFS if the volume does not own the archive or the chain ends
+    elsewhere than expected, and EAGAIN if the volume was repaired and has not been reconciled yet.
+    """
     if is_repaired(volume):
         raise TargetError(NOT_RECONCILED, errno.EAGAIN)
-    head, target = CatalogHead(**volume.note("head")), volume.target
+    head = CatalogHead(**volume.note("head"))
+    target = volume.target
     if not head.volume:
         raise TargetError(READS_ONLY, errno.EROFS)
     if not volume.policy.fsid:
-        volume.set_policy(volume.policy)  # from now on version 0.2.0 refuses to work on this archive
+        volume.set_policy(volume.policy)  # adds the fsid, which makes version 0.2.0 refuse this archive
     last = max(objects(target, head.number), default=0)
     if head.token and last == head.number + 1 and read(target, last)[0].token == head.token:
+        # Our last write succeeded, but we were interrupted before we could record that.
         head = head._replace(number=last, token="")
     if last > head.number:
         raise TargetError(f"{_OTHER_WRITER} has written to {target.url}, so {READS_ONLY}", errno.EROFS)
@@ -94,15 +102,15 @@ def owned_head(volume: ArchivedVolume) -> CatalogHead:
 
 
 def is_repaired(volume: ArchivedVolume) -> bool:
-    """Return True from a repair of the volume until `reconcile` has compared it with the catalog."""
+    """Return True if fsck has repaired the volume and `reconcile` has not yet compared it with the catalog."""
     root = volume.describe(ROOT_INO, committed=True)
     return root is not None and marks.REPAIRED in root.xattrs
 
 
 def tenure(volume: ArchivedVolume) -> Tenure:
-    """Return the value for `check_tenure`, before work without a lock; the caller holds `RECORDS`.
+    """Capture the archive's identity before unlocked work, for a later `check_tenure`.  The caller holds `RECORDS`.
 
-    Raises TargetError unless the volume owns the archive, and has a catalog from which it can be restored.
+    Raises TargetError unless the volume owns the archive and has a complete catalog.
     """
     head = owned_head(volume)
     if not head.base:
@@ -112,15 +120,15 @@ def tenure(volume: ArchivedVolume) -> Tenure:
 
 
 def check_tenure(volume: ArchivedVolume, before: Tenure) -> None:
-    """Raise TargetError if what was written or read since `tenure` may not be in the present archive."""
+    """Raise TargetError if the archive was moved, replaced or adopted since `tenure` returned `before`."""
     if tenure(volume) != before:
         raise TargetError("the archive has been moved or adopted meanwhile: try again", errno.EAGAIN)
 
 
 def append(volume: ArchivedVolume, new: Iterable[CatalogRow], full_after: CatalogHead | None = None) -> None:
-    """Put rows, in as many objects as they need, but at least in one; the caller holds `RECORDS`.
+    """Append rows to the catalog, in as many objects as needed but at least one.  The caller holds `RECORDS`.
 
-    full_after: end of the chain before the full catalog that this call completes
+    full_after: if this call completes a full catalog, the head from just before that catalog was started
     """
     rest = iter(new)
     while True:
@@ -133,7 +141,7 @@ def append(volume: ArchivedVolume, new: Iterable[CatalogRow], full_after: Catalo
 
 
 def append_in_turns(volume: ArchivedVolume, inos: Iterable[int]) -> None:
-    """Put the rows of those inodes that exist, and let others have `RECORDS` between two objects."""
+    """Append the rows of the inodes that still exist, dropping `RECORDS` between objects so that others can run."""
     pending = list(inos)
 
     def taken() -> Iterator[CatalogRow]:
@@ -148,13 +156,13 @@ def append_in_turns(volume: ArchivedVolume, inos: Iterable[int]) -> None:
 
 
 def cataloged_seq(volume: ArchivedVolume) -> int:
-    """Return the transaction up to which the catalog has all changes, -1 if there is none."""
+    """Return the seq up to which all changes are in the catalog, or -1 if that is unknown."""
     note = volume.note("catalog")
     return note["cursor"] if note and note["volume"] == volume.note("head").get("volume") else -1
 
 
 def _put_object(volume: ArchivedVolume, body: bytes, full_after: CatalogHead | None = None) -> None:
-    """Put the next object of the chain, and read it back."""
+    """Write the next catalog object and read it back to verify it.  The caller holds `RECORDS`."""
     rules = sorted(map(rule_text, volume.quota_rules()))
     for _ in range(ATTEMPTS):
         head = owned_head(volume)
@@ -164,8 +172,10 @@ def _put_object(volume: ArchivedVolume, body: bytes, full_after: CatalogHead | N
         base = full_after.number + 1 if full_after and full_after.volume == head.volume else 0
         head = head._replace(number=head.number + 1, base=max(base, head.base))
         header = CatalogHeader(*head, volume.policy.build().decode(), rules, int(volume.clock.now()))
-        name, data = rows.object_name(head.number), rows.build_lines([header]) + body
-        with suppress(ObjectExists):  # a put of the previous holder has arrived late, or this one was repeated
+        name = rows.object_name(head.number)
+        data = rows.build_lines([header]) + body
+        # The object exists if a write by the previous lock holder arrived late, or if our own request was retried.
+        with suppress(ObjectExists):
             volume.target.put(name, [data])
             volume.set_note("head", **head._replace(token="")._asdict())
             if b"".join(volume.target.get(name)) != data:
@@ -175,27 +185,27 @@ def _put_object(volume: ArchivedVolume, body: bytes, full_after: CatalogHead | N
 
 
 def batches(values: Iterable[_Value], size: int) -> Iterator[list[_Value]]:
-    """Yield lists of up to `size` values."""
+    """Split `values` into lists of at most `size` elements."""
     rest = iter(values)
     while batch := list(islice(rest, size)):
         yield batch
 
 
 class CatalogKeeper:
-    """Writer of the rows for all changes.  It keeps one bit for each inode in the catalog, to find deleted ones."""
+    """Writer that keeps the catalog up to date.  To detect deletions, it holds one bit per cataloged inode."""
 
     def __init__(self, volume: ArchivedVolume) -> None:
         self._volume = volume
         self._known = InodeSet()
-        """Inodes that exist according to the objects up to `_header`."""
+        """Inodes that exist according to the catalog, up to and including the object of `_header`."""
         self._header = CatalogHeader()
         self._feed = ChangeFeed(volume)
         self._sweep_at = 0.0
-        """Uptime before which the next search for deleted inodes must not begin."""
+        """Earliest uptime at which the next search for deleted inodes may start."""
         self._may_have_deletions = True
 
     def update(self) -> None:
-        """Bring the catalog up to date.  After an exception, use a new keeper."""
+        """Bring the catalog up to date.  After an exception, discard this keeper and create a new one."""
         volume = self._volume
         begun = volume.clock.now()
         with volume.locked(RECORDS):
@@ -212,13 +222,17 @@ class CatalogKeeper:
         volume.set_note("catalog", volume=head.volume, cursor=self._feed.cursor, time=begun)
 
     def write_full(self) -> int:
-        """Put a row for every inode, orphans too; return the first object.  An unreadable inode is an error."""
+        """Write a full catalog, with a row for every inode including orphans; return the number of its first object.
+
+        Raises ScoutfsError if any inode is unreadable.
+        """
         volume = self._volume
         begun = volume.clock.now()
         with volume.locked(RECORDS):
             head = owned_head(volume)
         self._load(head)
-        # an inode may move to an earlier place in the index during a walk, but then in a new transaction
+        # An inode can move behind the scan position during the first poll.  That takes a new transaction, which the
+        # second poll picks up.
         self._feed = ChangeFeed(volume)
         inos = InodeSet(self._known)
         inos.update(chain.from_iterable(chain(self._feed.poll(), self._feed.poll())))
@@ -233,7 +247,7 @@ class CatalogKeeper:
         return rules != self._header.quota_rules
 
     def _load(self, head: CatalogHead) -> bool:
-        """Read the new objects of the chain; return False if it cannot restore the volume."""
+        """Update `_known` from the objects up to `head`.  Return False if the catalog is incomplete or damaged."""
         if (head.base, head.volume) != (self._header.base, self._header.volume):
             self._feed = ChangeFeed(self._volume, cataloged_seq(self._volume))
             self._header = CatalogHeader(head.base - 1, head.base, head.volume)
@@ -260,14 +274,18 @@ class CatalogKeeper:
         begun = clock.uptime()
         gone = self._known - InodeSet(chain.from_iterable(ChangeFeed(self._volume).poll()))
         self._sweep_at = begun + (clock.uptime() - begun) / SWEEP_SHARE
-        # first the files that have replaced them, or a restore would know neither
+        # Catalog the changes first.  If a new file replaced a deleted one and we crashed in between, a restore would
+        # otherwise find neither.
         self._may_have_deletions = self._put_changes()
         self._put(gone, is_strict=False)
 
     def _put(self, inos: Iterable[int], *, is_strict: bool) -> bool:
-        """Put the rows of inodes, which need not exist; return True if there were any.
+        """Write a row for each inode, whether it exists or was deleted.  Return True if anything was written.
 
-        The rows of each object are read and put under one hold of the lock, so that no later row is older.
+        The inodes of each object are read and written without dropping the lock, so a later row is never staler than
+        an earlier one.
+
+        is_strict: raise an error for an unreadable inode instead of logging and skipping it
         """
         volume = self._volume
         has_put = False
@@ -280,7 +298,7 @@ class CatalogKeeper:
         return has_put
 
     def _take_rows(self, rest: dict[int, None], is_strict: bool) -> Iterator[CatalogRow]:
-        """Yield the rows of inodes, each of which is removed from `rest`."""
+        """Yield a row for each inode in `rest`, removing the inode from `rest` as it is consumed."""
         for ino, found in self._volume.describe_all(list(rest)):
             del rest[ino]
             if not isinstance(found, ScoutfsError):

@@ -1,10 +1,12 @@
-"""Rounds that audit the archive and collect the packs that nothing refers to (spec 08 §7).
+"""The collector, whose rounds audit the archive and delete unreferenced packs (spec 08 §7).
 
-This is the only code that deletes a copy, and `expiry` decides for it.  Each record is in the catalog before it is
-on the volume, and a round that deletes begins with a full catalog.  So the catalogs of `keep-deleted` show all
-references.  A pack without one is condemned, and deleted if it still has none in a round at least a day later.
+This is the only code that deletes copies; the decisions are made in `expiry`.  A copy record is always written to the
+catalog before it is stored on the volume, and a round that deletes starts by writing a full catalog.  The catalog
+objects of the last `keep-deleted` period therefore contain every reference.  A pack without a reference is first
+*condemned*: it is put on a list on the target.  It is deleted if it is still unreferenced at least a day later.
 
-No pack can gain a reference once the catalogs that name it are gone, so a collector that was frozen does no harm.
+A pack cannot gain a reference once the catalog objects that named it are gone.  It is therefore safe for a collector
+to stall and resume much later with an old plan.
 """
 
 from __future__ import annotations
@@ -12,7 +14,6 @@ from __future__ import annotations
 import errno
 import re
 from contextlib import suppress
-from itertools import chain
 from typing import NamedTuple
 
 from scoutfs.api import ScoutfsError
@@ -23,6 +24,7 @@ from scoutfs.archive.decisions import CopyPurpose
 from scoutfs.archive.expiry import CollectionPlan, FullRound, RoundLog
 from scoutfs.archive.lock_files import PACKS, RECORDS
 from scoutfs.archive.marks import WorkQueue
+from scoutfs.archive.policy import Policy
 from scoutfs.archive.reconcile import reconcile
 from scoutfs.archive.rows import DamagedCatalog, object_name
 from scoutfs.archive.targets import ColdObject, ObjectExists, Target, TargetError, UnreadableObject
@@ -35,9 +37,9 @@ class Collected(NamedTuple):
     """Result of a round.
 
     condemned, deleted, repacked: numbers of packs
-    missing: packs that the kept catalogs name, but the target lacks
-    verified, conflicts: files whose copies were read, and those of them that disagree with their copies
-    problems: what else needs an administrator
+    missing: number of packs that the retained catalog refers to but the target lacks
+    verified, conflicts: number of files whose copies were read, and how many of those differ from their copies
+    problems: messages about anything else that needs the administrator's attention
     """
 
     condemned: int
@@ -51,10 +53,10 @@ class Collected(NamedTuple):
 
 
 def collect(volume: ArchivedVolume, *, dry_run: bool = False, is_scheduled: bool = False) -> Collected:
-    """Run one round, and note its time and its problems.  Raises ScoutfsError.
+    """Run one round, and record its time and problems in the note `collect`.  Raises ScoutfsError.
 
-    dry_run: change nothing and read no copy; return what a round would do, judging by the present catalog
-    is_scheduled: only audit, unless a full catalog is due
+    dry_run: only predict the result from the current catalog, without changing anything or reading any copy
+    is_scheduled: the service started this round; it only audits, unless a full catalog is due
     """
     if dry_run:
         with volume.locked(PACKS):
@@ -63,7 +65,7 @@ def collect(volume: ArchivedVolume, *, dry_run: bool = False, is_scheduled: bool
         reconcile(volume)
         collected = _Round(volume).run(is_scheduled)
     except TargetError:
-        raise  # it will pass, and the service tries again soon
+        raise  # probably temporary; without a note, the service retries soon
     except ScoutfsError as error:
         volume.set_note("collect", time=volume.clock.now(), error=str(error)[:400])
         raise
@@ -73,7 +75,7 @@ def collect(volume: ArchivedVolume, *, dry_run: bool = False, is_scheduled: bool
 
 
 def summary(collected: Collected, *, dry_run: bool = False) -> str:
-    """Return a line for people."""
+    """Return a one-line, human-readable summary of a round."""
     done = "would be " if dry_run else ""
     parts = [
         f"{collected.deleted} {done}deleted with {collected.deleted_bytes} bytes",
@@ -81,17 +83,20 @@ def summary(collected: Collected, *, dry_run: bool = False) -> str:
         f"{collected.repacked} {done}repacked",
         f"{collected.missing} missing",
     ]
-    return f"packs: {', '.join(parts)}" + ("" if dry_run else f"; files: {collected.verified} verified")
+    text = f"packs: {', '.join(parts)}"
+    if not dry_run:
+        text += f"; files: {collected.verified} verified"
+    return text
 
 
 def count_time(volume: ArchivedVolume) -> None:
-    """Add the uptime since the last call to the ages of the rounds, so that a reboot loses little of it."""
+    """Add the uptime since the last call to the ages of past rounds.  Call it often: a reboot loses unsaved uptime."""
     with volume.locked(RECORDS):
         _save_log(volume, _read_log(volume))
 
 
 def _read_log(volume: ArchivedVolume) -> RoundLog:
-    """Return the log as of now.  It begins anew with each adoption: numbers of objects can then be used again."""
+    """Return the log of full rounds with up-to-date ages.  An adoption resets it, since object numbers may repeat."""
     note = volume.note("rounds")
     log = RoundLog()
     if note and note["volume"] == volume.note("head").get("volume"):
@@ -104,42 +109,44 @@ def _save_log(volume: ArchivedVolume, log: RoundLog) -> None:
 
 
 class _Round:
-    """One round.  It holds `PACKS` while it works on the catalog, which keeps out other rounds and adoptions."""
+    """One round of the collector.  It holds `PACKS` while it uses the catalog, to exclude other rounds and adoption."""
 
     def __init__(self, volume: ArchivedVolume) -> None:
         self._volume = volume
         self._problems: list[str] = []
         self._stored: dict[str, int] = {}
-        """Sizes of the objects among the packs."""
-        self._verdicts: list[str] = []
-        """Lists of condemned packs that this round has used up."""
+        """{name: size} for the pack objects on the target."""
+        self._used_lists: list[str] = []
+        """Names of the lists of condemned packs that this round consumes, and deletes afterwards."""
 
     def run(self, is_scheduled: bool) -> Collected:
+        """Delete what has expired, verify a share of the copies, and repack mostly empty packs."""
         volume = self._volume
         begun = volume.clock.now()
         with volume.locked(PACKS):
+            # List the idle packs first, so that all rows that refer to them are in the catalog that `_plan` reads.
             idle = self._idle_packs()
             is_due = not is_scheduled or _read_log(volume).needs_full_catalog(volume.policy)
-            is_collecting = is_due and self._write_full_catalog()
+            is_collecting = False
+            if is_due:
+                is_collecting = self._write_full_catalog()
             policy = volume.policy
             head, survey, plan = self._plan(idle)
             if not is_collecting:
                 plan = CollectionPlan()
             elif expiry.may_delete(policy, survey.references):
-                with volume.locked(RECORDS):
-                    catalog.owned_head(volume)
-                    if volume.policy != policy:
-                        raise TargetError("the settings have changed during the round: try again", errno.EAGAIN)
+                self._check_still_allowed(policy)
                 self._delete(plan)
             if any(number >= head.base for number in survey.damage):
+                # A restore would need the damaged object, so supersede it.
                 CatalogKeeper(volume).write_full()
                 head = self._head()
             scrub = ScrubProgress(**volume.note("scrub"))
             scrubbed, after = expiry.plan_scrub(survey.references.live, scrub.after, policy.scrub)
             sparse = {pack for pack in plan.repacked if _is_warm(volume.target, pack)}
             to_read, to_move = audit.files_in(volume.target, head, scrubbed, sparse)
-        # the copy of a lost file may be back
-        to_read.update(chain(survey.suspects, (ino for _, ino in volume.indexed(WorkQueue.LOST))))
+        to_read.update(survey.suspects)
+        to_read.update(ino for _, ino in volume.indexed(WorkQueue.LOST))  # their copies may have been put back
         checks = audit.check_copies(volume, to_read)
         self._problems += checks.problems
         if policy.scrub:
@@ -151,10 +158,19 @@ class _Round:
         return self._result(plan._replace(repacked=frozenset(sparse)), survey, checks)
 
     def predict(self) -> Collected:
+        """Return what a round would do, without changing anything."""
         _, survey, plan = self._plan(self._idle_packs(), now=self._volume.clock.now())
         if count := sum(1 for _ in survey.suspects):
             self._problems.append(f"the target lacks the copies of {count} files: run scoutfs archive collect DIR")
         return self._result(plan, survey, CopyChecks(0, 0, [], has_gaps=False))
+
+    def _check_still_allowed(self, policy: Policy) -> None:
+        """Raise TargetError unless the volume still owns the archive and `policy` is still in effect."""
+        volume = self._volume
+        with volume.locked(RECORDS):
+            catalog.owned_head(volume)
+            if volume.policy != policy:
+                raise TargetError("the settings have changed during the round: try again", errno.EAGAIN)
 
     def _head(self) -> CatalogHead:
         with self._volume.locked(RECORDS):
@@ -168,17 +184,21 @@ class _Round:
         index.extend(target, first, last)
 
     def _idle_packs(self) -> dict[str, int]:
-        """Return the sizes of the packs that have their rows by now, or will never get any.
+        """Return {pack: size} for the packs that no copier is working on.  Their catalog rows, if any, are written.
 
-        A copier locks its pack before the upload, and until it has added the rows.  So the locks are read last.
+        A copier locks its pack from before the upload until after it has cataloged the files.  So list the packs first
+        and read the locks second.  In the other order, an upload could start in between and be mistaken for garbage.
         """
-        self._head()
+        self._head()  # raises unless this volume owns the archive
         sizes = expiry.pack_sizes(audit.stored_packs(self._volume.target))
         uploads = self._volume.uploads()
         return {pack: size for pack, size in sizes.items() if upload_number(pack) not in uploads}
 
     def _write_full_catalog(self) -> bool:
-        """Return False if an inode cannot be read.  It may refer to any pack, but the audit can go on."""
+        """Write a full catalog and log the round.  Return False if an inode is unreadable.
+
+        Such an inode could refer to any pack, so nothing may be deleted.  The audit can still go ahead.
+        """
         volume = self._volume
         try:
             base = CatalogKeeper(volume).write_full()
@@ -188,21 +208,29 @@ class _Round:
             self._problems.append(f"nothing is deleted from the archive until fsck has repaired the volume: {error}")
             return False
         with volume.locked(RECORDS):
-            _save_log(volume, _read_log(volume).with_round(base, catalog.owned_head(volume).number))
+            last = catalog.owned_head(volume).number
+            _save_log(volume, _read_log(volume).with_round(base, last))
         return True
 
     def _plan(self, idle: dict[str, int], now: float = 0.0) -> tuple[CatalogHead, CatalogSurvey, CollectionPlan]:
-        """Read the catalog and decide.  `now` stands in for the target's clock, which only a new object shows."""
-        volume, target = self._volume, self._volume.target
+        """Read the catalog and decide what to condemn, delete and repack.
+
+        idle: result of `_idle_packs`
+        now: current time, for a dry run; by default the target's timestamp on the newest catalog object
+        """
+        volume = self._volume
+        target = volume.target
         head = self._head()
         if not head.base:
             raise TargetError(catalog.NOT_COMPLETE, errno.EAGAIN)
         catalogs = catalog.objects(target)
         if head.number not in catalogs:
             raise DamagedCatalog(head.number, "it is missing")
-        now = now or catalogs[head.number].time
+        if not now:
+            now = catalogs[head.number].time
         ages = {number: now - each.time for number, each in catalogs.items()}
         log = _read_log(volume)
+        # Whatever the ages are, keep the current full catalog and everything after it.
         first = min(expiry.first_needed(log, ages, volume.policy), head.base)
         self._stored = audit.stored_packs(target)
         survey = audit.survey(target, first, head, self._stored)
@@ -218,33 +246,41 @@ class _Round:
         return head, survey, plan
 
     def _ripe_packs(self, last_number: int) -> set[str]:
-        """Return the packs in the lists up to a number.  Those of version 0.2.0 have no number, and do not count."""
-        target, found = self._volume.target, set[str]()
+        """Return the packs on the condemned lists numbered up to `last_number`, and queue those lists for deletion.
+
+        Lists written by version 0.2.0 have no number, so their age is unknown.  They are deleted without being used.
+        """
+        target = self._volume.target
+        found = set[str]()
         for each in target.list("condemned"):
             numbered = re.fullmatch(r"condemned/([0-9]{12})", each.name)
             if numbered and int(numbered[1]) > last_number:
                 continue
-            self._verdicts.append(each.name)
+            self._used_lists.append(each.name)
             if numbered:
-                found.update(b"".join(target.get(each.name)).decode(errors="replace").split())
+                contents = b"".join(target.get(each.name))
+                found.update(contents.decode(errors="replace").split())
         return found
 
     def _delete(self, plan: CollectionPlan) -> None:
-        volume, target = self._volume, self._volume.target
+        """Carry out a plan: delete expired catalog objects, store the new condemned list, and delete ripe packs."""
+        volume = self._volume
+        target = volume.target
+        # Trim the log first.  Otherwise, after a crash, the next round could report the deleted objects as lost.
         with volume.locked(RECORDS):
             _save_log(volume, _read_log(volume).since(plan.first))
             volume.sync()
         for number in plan.expired:
             target.delete(object_name(number))
         if plan.condemned:
-            # under the number of this round's catalog, by which a later round knows the age of the list
+            # Name the list after this round's last catalog object, so that a later round can determine its age.
             number = _read_log(volume).rounds[-1].last
             with suppress(ObjectExists):
                 target.put(f"condemned/{number:012}", ["\n".join(sorted(plan.condemned)).encode()])
         for name in self._stored:
             if packs.pack_of(name) in plan.deleted:
                 target.delete(name)
-        for name in self._verdicts:
+        for name in self._used_lists:
             target.delete(name)
 
     def _result(self, plan: CollectionPlan, survey: CatalogSurvey, checks: CopyChecks) -> Collected:
@@ -262,6 +298,7 @@ class _Round:
 
 
 def _is_warm(target: Target, pack: str) -> bool:
+    """Return True if a pack can be read without thawing it from cold storage."""
     with suppress(ColdObject):
         return any(target.get(packs.object_name(pack, 0), 0, 1))
     return False

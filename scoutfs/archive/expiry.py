@@ -1,7 +1,7 @@
-"""Decisions of the collector: what has expired, and what to condemn, delete, repack and scrub (spec 08 §7).  Pure.
+"""The collector's decisions: what has expired, and what to condemn, delete, repack and scrub (spec 08 §7).  Pure.
 
-Time counts as passed only if two independent clocks agree.  One is the clock of the target, which stamps the objects.
-The other is the uptime of the hosts, which `RoundLog` adds up, and which no change of a wall clock can advance.
+A period counts as elapsed only if two independent clocks agree.  One is the target's clock, which timestamps the
+objects.  The other is the hosts' uptime, accumulated in `RoundLog`, which is unaffected by changes to a wall clock.
 """
 
 from __future__ import annotations
@@ -15,18 +15,20 @@ from scoutfs.archive.packs import CopyRecord, pack_of
 from scoutfs.archive.policy import DAY, Policy
 
 GRACE = DAY
-"""Seconds between the condemnation and the deletion of a pack."""
-REPACK_SHARE, REPACK_GAIN = 0.25, 16 << 20
-"""Share of live data below which the files of a pack move to a new one, if that frees at least so many bytes."""
+"""Minimum time in seconds between condemning a pack and deleting it."""
+REPACK_SHARE = 0.25
+"""Fraction of live data below which a pack's files are moved to a new pack."""
+REPACK_GAIN = 16 << 20
+"""Number of bytes that repacking must free to be worthwhile."""
 ROUNDS_MAX = 64
-"""Number of rounds that the log keeps.  To forget a round only delays deletions."""
+"""Maximum number of rounds in the log.  Dropping a round is safe, because it only delays deletions."""
 
 _MEMBER_OVERHEAD = 1024
-"""Bytes that a file needs in a pack besides its data, roughly."""
+"""Approximate number of bytes that a file occupies in a pack in addition to its data."""
 
 
 class FullRound(NamedTuple):
-    """Round that has written a full catalog, as the objects `base` to `last`, at least `age` seconds ago."""
+    """A past round that wrote a full catalog (objects `base` to `last`) at least `age` seconds ago."""
 
     base: int
     last: int
@@ -34,23 +36,31 @@ class FullRound(NamedTuple):
 
 
 class RoundLog(NamedTuple):
-    """Full rounds of a volume, the oldest first, with their ages when the boot `boot_id` had this `uptime`."""
+    """History of the rounds that wrote a full catalog.
+
+    boot_id, uptime: the moment at which the ages were last updated
+    rounds: oldest first
+    """
 
     boot_id: str = ""
     uptime: float = 0.0
     rounds: tuple[FullRound, ...] = ()
 
     def advanced(self, boot_id: str, uptime: float) -> RoundLog:
-        """Return the log at a later time.  After a reboot, or on another host, no time is known to have passed."""
+        """Return the log with its ages updated to the given moment.
+
+        After a reboot or on another host the elapsed time is unknown, so the ages stay as they are.
+        """
         passed = max(uptime - self.uptime, 0.0) if boot_id == self.boot_id else 0.0
         return RoundLog(boot_id, uptime, tuple(each._replace(age=each.age + passed) for each in self.rounds))
 
     def with_round(self, base: int, last: int) -> RoundLog:
-        """Return the log with a round that has just completed its catalog."""
+        """Return the log with a new round appended, whose full catalog consists of the objects `base` to `last`."""
         rounds = [*self.rounds, FullRound(base, last)]
         if len(rounds) > ROUNDS_MAX:
-            inner = range(1, len(rounds) - 1)
-            del rounds[min(inner, key=lambda at: rounds[at - 1].age - rounds[at + 1].age)]
+            # Keep the oldest and the newest round.  Of the others, drop the one that leaves the smallest gap in time.
+            gaps = {at: rounds[at - 1].age - rounds[at + 1].age for at in range(1, len(rounds) - 1)}
+            del rounds[min(gaps, key=gaps.__getitem__)]
         return self._replace(rounds=tuple(rounds))
 
     def since(self, first: int) -> RoundLog:
@@ -58,9 +68,9 @@ class RoundLog(NamedTuple):
         return self._replace(rounds=tuple(each for each in self.rounds if each.base >= first))
 
     def newest_older_than(self, seconds: float, target_ages: Mapping[int, float]) -> FullRound | None:
-        """Return the last round since which `seconds` have passed by both clocks.
+        """Return the newest round that is at least `seconds` old by both clocks, or None.
 
-        target_ages: seconds since each object of the catalog was written, by the clock of the target
+        target_ages: {catalog object number: age in seconds by the target's clock}
         """
         for each in reversed(self.rounds):
             if each.age >= seconds and target_ages.get(each.last, -1.0) >= seconds:
@@ -68,7 +78,7 @@ class RoundLog(NamedTuple):
         return None
 
     def needs_full_catalog(self, policy: Policy) -> bool:
-        """Return True if a scheduled round should collect, and not only audit."""
+        """Return True if a scheduled round should write a full catalog and collect, rather than only audit."""
         return not self.rounds or self.rounds[-1].age >= policy.keep_deleted / 5
 
 
@@ -78,39 +88,41 @@ def round_interval(policy: Policy) -> float:
 
 
 def first_needed(log: RoundLog, target_ages: Mapping[int, float], policy: Policy) -> int:
-    """Return the first object of the catalog that must stay.
+    """Return the number of the oldest catalog object that must be kept.
 
-    A copy that only earlier objects name belongs to a file that had been changed or deleted before a full catalog, and
-    `keep-deleted` has passed since that catalog.
+    This is the start of the newest full catalog that is older than `keep-deleted`.  If only earlier objects refer to a
+    copy, its file was changed or deleted before that catalog was written, so the copy has expired.
     """
     expired = log.newest_older_than(policy.keep_deleted, target_ages)
     if expired:
         return expired.base
-    # the log also shows objects that have been lost from the start of the listing
-    return min([*target_ages, *(each.base for each in log.rounds)])
+    # Nothing has expired.  Consult the log as well as the listing, so that lost objects at the start are noticed.
+    logged_bases = [each.base for each in log.rounds]
+    return min([*target_ages, *logged_bases])
 
 
 def may_condemn(log: RoundLog, target_ages: Mapping[int, float], policy: Policy) -> bool:
-    """Return False during the first `keep-deleted` after an adoption or a hold.
+    """Return True if packs may be condemned: a full catalog in the log is older than `keep-deleted`.
 
-    The catalog may have lost its last objects before that, with the only references to some packs.
+    The log restarts after an adoption or a hold.  Before that, the catalog may have lost its newest objects, and with
+    them the only references to some packs.  Those packs must also be kept for `keep-deleted`.
     """
     return log.newest_older_than(policy.keep_deleted, target_ages) is not None
 
 
 def last_ripe_verdict(log: RoundLog, target_ages: Mapping[int, float]) -> int:
-    """Return the greatest number of a list of condemned packs whose time of grace is over, 0 for none."""
+    """Return the highest number that a condemned list can have if its grace period is over, or 0 if none is over."""
     found = log.newest_older_than(GRACE, target_ages)
     return found.last if found else 0
 
 
 @dataclass
 class PackReferences:
-    """References to packs from the objects of the catalog that must stay.
+    """The packs that the retained catalog objects refer to.
 
-    packs: those that any row names
-    live: bytes of each that the present files need
-    is_complete: False if an object or a record could not be read, so that it may name any pack
+    packs: every pack named by any row
+    live: {pack: bytes needed by the current versions of existing files}
+    is_complete: False if an object or a record was unreadable, in which case any pack may be referenced
     """
 
     packs: set[str] = field(default_factory=set)
@@ -118,16 +130,20 @@ class PackReferences:
     is_complete: bool = True
 
     def add(self, record: CopyRecord, *, is_live: bool) -> None:
-        """Count the record of a row."""
+        """Add a reference from a catalog row.  `is_live` means that it is the current copy of an existing file."""
         self.packs.add(record.pack)
         if is_live:
             self.live[record.pack] += record.stored + _MEMBER_OVERHEAD
 
 
 class CollectionPlan(NamedTuple):
-    """Work of a round: the catalog objects to delete, and the packs to condemn, to delete and to repack.
+    """The work that a round will do.
 
-    first: first object of the catalog that stays
+    first: oldest catalog object to keep
+    expired: catalog objects to delete
+    condemned: unreferenced packs to list for deletion by a later round
+    deleted: unreferenced packs whose grace period is over
+    repacked: mostly empty packs whose live files move to a new pack
     """
 
     first: int = 0
@@ -138,24 +154,22 @@ class CollectionPlan(NamedTuple):
 
 
 def may_delete(policy: Policy, references: PackReferences) -> bool:
-    """Return False if a copy that has no known reference may be needed nevertheless."""
+    """Return True if it is safe to delete unreferenced packs: all references are known, and there is no hold."""
     return references.is_complete and not policy.hold
 
 
 def plan_collection(
     catalogs: Iterable[int], first: int, idle: Mapping[str, int], references: PackReferences, ripe: Collection[str]
 ) -> CollectionPlan:
-    """Return the work of a round that `may_delete`.
+    """Decide what a round deletes, condemns and repacks.  Call this only if `may_delete` is true.
 
-    catalogs: numbers of the stored objects of the catalog
-    first: the result of `first_needed`
-    idle: bytes of each pack that was stored, and not being written, before the round's full catalog was begun
-    ripe: packs that an earlier round has condemned at least `GRACE` ago
+    catalogs: numbers of the catalog objects on the target
+    first: result of `first_needed`
+    idle: {pack: size} for the packs that were stored and not being written before the round's full catalog started
+    ripe: packs that an earlier round condemned at least `GRACE` ago
     """
     dead = frozenset(idle) - references.packs
-    sparse = (
-        pack for pack, size in idle.items() if 0 < references.live[pack] < min(size * REPACK_SHARE, size - REPACK_GAIN)
-    )
+    sparse = (pack for pack, size in idle.items() if _is_worth_repacking(size, references.live[pack]))
     return CollectionPlan(
         first=first,
         expired=tuple(number for number in sorted(catalogs) if number < first),
@@ -165,8 +179,14 @@ def plan_collection(
     )
 
 
+def _is_worth_repacking(size: int, live: int) -> bool:
+    is_mostly_dead = live < size * REPACK_SHARE
+    frees_enough = size - live > REPACK_GAIN
+    return live > 0 and is_mostly_dead and frees_enough
+
+
 def pack_sizes(objects: Mapping[str, int]) -> Counter[str]:
-    """Return the bytes of each pack from those of the objects; foreign objects belong to none."""
+    """Sum {object name: size} into {pack: size}, ignoring objects that belong to no pack."""
     sizes = Counter[str]()
     for name, size in objects.items():
         if pack := pack_of(name):
@@ -175,10 +195,12 @@ def pack_sizes(objects: Mapping[str, int]) -> Counter[str]:
 
 
 def plan_scrub(live: Mapping[str, int], after: str, percent: int) -> tuple[set[str], str]:
-    """Return the packs to read in a round, and the value of `after` for the next one, which is empty after a pass.
+    """Choose the packs to verify in this round: about `percent` of the live data, continuing in name order.
 
-    live: bytes of each pack that the present files need
-    after: last pack that was read; a pass goes through the packs in the order of their names
+    Return them with the `after` value for the next round, which is empty if this round completes the pass.
+
+    live: {pack: bytes needed by existing files}
+    after: last pack verified by the previous round
     """
     budget = sum(live.values()) * percent / 100
     chosen = set[str]()

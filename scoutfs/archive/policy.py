@@ -1,4 +1,4 @@
-"""Policy of an archive, which is stored in its volume (spec 08 §1).  Pure."""
+"""The archive's policy: its settings, which are stored on the volume (spec 08 §1).  Pure."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _REASONS_MAX = 8
 
 DURATION = MappingProxyType({"s": 1, "m": 60, "h": 3600, "d": DAY})
 _LONG_DURATION = MappingProxyType({"s": 1, "h": 3600, "d": DAY})
-"""Units of a time for which `m` could be meant as months."""
+"""Units for long durations.  `m` is left out, because it could be mistaken for months."""
 SIZE = MappingProxyType({"": 1, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30, "T": 1 << 40, "P": 1 << 50})
 _PERCENT = MappingProxyType({"%": 1})
 _UNITS = MappingProxyType(
@@ -36,12 +36,12 @@ _UNITS = MappingProxyType(
 
 
 class Policy(NamedTuple):
-    """Settings of an archive, in seconds, percent of the data device, and bytes.
+    """Settings of an archive.  Durations are in seconds, sizes in bytes, and thresholds in percent of the data device.
 
-    archive: random name, which the marker of the target has too
-    scrub: percent of the stored data that each audit reads
-    fsid: volume to which the policy belongs; empty in a policy of version 0.2.0
-    hold: reason why nothing may be deleted from the archive; empty for none
+    archive: random name of the archive, also stored in the target's marker object
+    scrub: percentage of the stored data that each audit reads
+    fsid: volume that the policy belongs to; empty in policies of version 0.2.0
+    hold: reason why nothing may be deleted from the archive; empty if there is no hold
     """
 
     archive: str
@@ -74,25 +74,25 @@ class Policy(NamedTuple):
         return json.dumps(self._asdict()).encode()
 
     def belongs_to(self, fsid: str) -> bool:
-        """Return False if the policy was copied from another volume than `fsid`."""
+        """Return True if the policy belongs to the volume `fsid`, and was not copied from another volume."""
         return self.fsid in ("", fsid)
 
     def held(self, reason: str) -> Policy:
-        """Return the policy with a further reason for a hold, if that is not empty; only the last few are kept."""
+        """Return the policy with `reason` added to its hold, unless it is empty.  Only the latest reasons are kept."""
         reasons = dict.fromkeys(filter(None, [*self.hold.split(_AND), *reason.split(_AND)]))
         return self._replace(hold=_AND.join(list(reasons)[-_REASONS_MAX:]))
 
     def as_careful_as(self, other: Policy) -> Policy:
-        """Return the policy so changed that it deletes nothing that `other` would keep."""
+        """Return this policy, tightened so that it deletes nothing that `other` would keep."""
         return self._replace(keep_deleted=max(self.keep_deleted, other.keep_deleted)).held(other.hold)
 
     def settings(self) -> dict[str, str]:
-        """Return the settings as `changed` takes them."""
+        """Return the settings as {name: text}, in the syntax that `changed` accepts."""
         values = {name: getattr(self, name.replace("-", "_")) for name in _UNITS}
         return {name: _text(values[name], units) if units else values[name] for name, units in _UNITS.items()}
 
     def changed(self, settings: Iterable[str]) -> Policy:
-        """Return the policy with settings such as `copy-after=10m`.  Raises ScoutfsError."""
+        """Return the policy with settings such as `copy-after=10m` applied.  Raises ScoutfsError."""
         fields = self._asdict()
         for setting in settings:
             name, equals, text = setting.partition("=")
@@ -100,7 +100,8 @@ class Policy(NamedTuple):
                 raise ScoutfsError(f"'{setting}' is not NAME=VALUE with one of the names {', '.join(_UNITS)}")
             if name == "keep-deleted" and re.fullmatch(r"[0-9.]+[mM]", text):
                 raise ScoutfsError(f"'{setting}' could mean minutes or months: use days or hours, such as 180d or 12h")
-            fields[name.replace("-", "_")] = parse_amount(text, units) if (units := _UNITS[name]) else text
+            units = _UNITS[name]
+            fields[name.replace("-", "_")] = parse_amount(text, units) if units else text
         found = Policy(**fields)
         if not found.release_to <= found.release_above <= 100:
             text = f"release-to={found.release_to}% must not exceed release-above={found.release_above}%"
@@ -111,17 +112,18 @@ class Policy(NamedTuple):
 
 
 def parse_amount(text: str, units: MappingProxyType[str, int]) -> int:
-    """Return a number with one of `units`, which 0 does not need.  Raises ScoutfsError."""
+    """Parse a number followed by one of `units`, such as "10m".  A plain "0" needs no unit.  Raises ScoutfsError."""
     found = re.fullmatch(r"([0-9]{1,19}(?:\.[0-9]+)?)(.?)", text)
     if found is None or (found[2] not in units and text != "0"):
         raise ScoutfsError(f"'{text}' is not a number followed by {' or '.join(filter(None, units))}")
-    if (amount := int(float(found[1]) * units.get(found[2], 0))) >= 1 << 63:
+    amount = int(float(found[1]) * units.get(found[2], 0))
+    if amount >= 1 << 63:
         raise ScoutfsError(f"'{text}' is too large")
     return amount
 
 
 def _text(amount: int, units: MappingProxyType[str, int]) -> str:
-    unit = max(
-        (name for name, size in units.items() if size == 1 or (amount and not amount % size)), key=units.__getitem__
-    )
+    """Format an amount in the largest unit that divides it exactly."""
+    exact = [name for name, size in units.items() if size == 1 or (amount and amount % size == 0)]
+    unit = max(exact, key=units.__getitem__)
     return f"{amount // units[unit]}{unit}"
