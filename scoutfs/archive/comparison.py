@@ -1,7 +1,8 @@
-"""Comparison of a file with its copy, and the record of what that has found.
+"""Comparison of a file with its copy, and recording of the result.
 
-No version is trusted: disks rot, and a kernel host that loses power changes bytes without a new version.  Nor is a copy
-that was good when it was made.  If the two disagree, nothing tells which one is right, so both are kept.
+Matching data versions prove nothing: disks corrupt data, and a node that runs the kernel module can change bytes
+without a new version when it loses power.  A copy can also go bad after it was written.  If file and copy differ, there
+is no way to know which is right, so both are kept.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ _log = logging.getLogger(__name__)
 
 
 class DataConflict(ScoutfsError):
-    """A file disagrees with its copy (EBADMSG)."""
+    """Error for a file whose contents differ from its copy (EBADMSG)."""
 
     def __init__(self, reason: str = DIFFERS) -> None:
         super().__init__(f"{reason}; {RESOLVE}", errno.EBADMSG)
@@ -38,10 +39,12 @@ class DataConflict(ScoutfsError):
 
 
 def compare(volume: ArchivedVolume, reader: PackReader, file: Description, record: CopyRecord) -> bool:
-    """Read a copy and the online data of its file; return False if only the copy's list of checksums is damaged.
+    """Verify a copy and compare it with the file's online data.
 
-    Raises BadCopy and DataConflict after marking the file.  Raises TargetError and other ScoutfsErrors, which change
-    nothing; ColdObject for an online file only if that has the checksums of its record.
+    Return True if all is well, and False if the data matches but the copy's checksum list is damaged.
+
+    Raises BadCopy or DataConflict after marking the file accordingly.  TargetError and other ScoutfsErrors leave the
+    file unmarked.  For an online file, ColdObject implies that the data matches the checksums in its record.
     """
     try:
         with closing(OnlineContents(volume, file.inode)) as online:
@@ -56,14 +59,14 @@ def compare(volume: ArchivedVolume, reader: PackReader, file: Description, recor
     except ScoutfsError as error:
         now = volume.describe(file.inode.ino)
         if now is None or not decisions.has_same_blocks(file, now):
-            raise FileChanged from error  # it was released while it was read
+            raise FileChanged from error  # for example, it was released while we were reading it
         raise
 
 
 def mark_finding(volume: ArchivedVolume, file: Description, finding: BadCopy | DataConflict) -> None:
-    """Record a bad copy or a conflict; the caller holds `RECORDS`.  The file keeps its record in either case.
+    """Mark a file as having a bad copy or a conflict.  It keeps its copy record.  The caller holds `RECORDS`.
 
-    Raises FileChanged if the finding is out of date.
+    Raises FileChanged if the file changed after it was examined, which invalidates the finding.
     """
     is_valid = decisions.has_same_blocks if isinstance(finding, DataConflict) else decisions.has_same_copy
     now = volume.describe(file.inode.ino)
@@ -71,9 +74,10 @@ def mark_finding(volume: ArchivedVolume, file: Description, finding: BadCopy | D
         raise FileChanged from finding
     if isinstance(finding, BadCopy):
         changes = marks.failed(now, finding)
+    elif marks.is_changed_in_conflict(now):
+        changes = {}  # keep the existing mark, which shows that the file was written to after the conflict was found
     else:
-        # the first finding stays, since it tells whether the file was changed afterwards
-        changes = {} if marks.is_changed_in_conflict(now) else marks.in_conflict(now, finding.reason)
+        changes = marks.in_conflict(now, finding.reason)
     marker = FileMarker(volume)
     if not marker.mark(now, changes):
         return
@@ -85,7 +89,7 @@ def mark_finding(volume: ArchivedVolume, file: Description, finding: BadCopy | D
 
 
 def data_in_holes(volume: ArchivedVolume, ino: int, copy: StoredCopy) -> Iterator[Segment]:
-    """Yield the whole blocks in which a copy has data, but its file has neither online nor offline data."""
+    """Yield the block-aligned ranges where the copy has data but the file has a hole or only preallocated blocks."""
     present = (it for it in volume.extents(ino) if it.offline or it.written)
     extent = next(present, None)
     for start, end in copy.segments():
@@ -116,7 +120,7 @@ def _compare(
 
 
 def has_checksums(online: OnlineContents, record: CopyRecord) -> bool:
-    """Return True if an online file has the checksums of a record.  This needs no request to the target."""
+    """Return True if an online file matches the digest in a copy record.  This does not access the target."""
     digest = hashlib.sha256()
     for _, line in checksummed(online, online.segments()):
         digest.update(line)
@@ -124,7 +128,7 @@ def has_checksums(online: OnlineContents, record: CopyRecord) -> bool:
 
 
 def _differs(volume: ArchivedVolume, file: Description, online: OnlineContents, copy: StoredCopy) -> bool:
-    """Compare the bytes themselves: the checksums also differ if zeros have taken the place of a hole."""
+    """Return True if the file's bytes differ from the copy's.  Unlike the digest, this treats holes as zeros."""
     if any(online.read(*piece) != copy.read(*piece) for piece in packs.pieces(online.segments())):
         return True
     holes = packs.pieces(data_in_holes(volume, file.inode.ino, copy))

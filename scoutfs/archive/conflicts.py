@@ -1,6 +1,6 @@
-"""Records and contents for files that may disagree with their copies, above all by the choice of the administrator.
+"""Resolution of conflicts between files and their copies, usually by the administrator's choice of a side.
 
-The mark of the conflict goes last, so an interrupted choice can be repeated.
+The conflict mark is removed last, so an interrupted resolution can be repeated.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ OTHER_CONTENTS = "not restored: a different file has this name; move that away, 
 
 
 def resolve(volume: ArchivedVolume, inos: Iterable[int], take: str, named: Collection[int] = ()) -> Iterator[Outcome]:
-    """Give files that are in conflict the contents of one of `SIDES`.  Raises TargetError.
+    """Resolve the conflicts of files by keeping the side `take` (one of `SIDES`).  Raises TargetError.
 
-    named: files that get the bytes of a current copy even without a conflict, as after read errors of the data device
+    named: files that may be replaced by their current copy even without a conflict, e.g. after data device errors
     """
     reader = PackReader(volume)
     for ino in inos:
@@ -40,12 +40,12 @@ def resolve(volume: ArchivedVolume, inos: Iterable[int], take: str, named: Colle
 
 
 def attach(volume: ArchivedVolume, inode: Inode, row: CatalogRow, record: CopyRecord, *, is_doubtful: bool) -> None:
-    """Give an online file the record of a row whose contents it should have.
+    """Attach the copy record from a catalog row to an online file that should have the same contents.
 
-    The file is in conflict until a comparison has shown that.  Raises DataConflict if it stays so, BadCopy, and
-    ScoutfsError.
+    If the checksums differ, the file is marked as in conflict and compared with the copy byte by byte.  Raises
+    DataConflict if that confirms the conflict; also BadCopy and ScoutfsError.
 
-    is_doubtful: read the copy even if the file has its checksums
+    is_doubtful: verify the copy even if the checksums match
     """
     file = volume.describe(inode.ino, lasting=True)
     if file is None or (file.inode.size, file.inode.mtime) != (inode.size, inode.mtime):
@@ -54,14 +54,15 @@ def attach(volume: ArchivedVolume, inode: Inode, row: CatalogRow, record: CopyRe
         is_same = has_checksums(online, record)
     changes: dict[bytes, bytes | None] = {marks.RECORD: record.bound(volume.fsid, file.inode).build()}
     if not is_same:
-        if file.inode.uid != row.uid:  # `resolve` would give one user the contents of another one's file
+        if file.inode.uid != row.uid:  # otherwise `resolve` would give one user the contents of another user's file
             raise ScoutfsError(OTHER_CONTENTS, errno.EEXIST)
         changes |= marks.in_conflict(file, UNCOMPARED)
     with volume.locked(RECORDS):
         FileMarker(volume).mark(_unchanged(volume, file), changes)
-    for _, error in verify(volume, [inode.ino] if is_doubtful or not is_same else []):
-        if error:
-            raise error
+    if is_doubtful or not is_same:
+        for _, error in verify(volume, [inode.ino]):
+            if error:
+                raise error
 
 
 def _resolve(volume: ArchivedVolume, reader: PackReader, ino: int, take: str, is_named: bool) -> None:
@@ -85,7 +86,7 @@ def _resolve(volume: ArchivedVolume, reader: PackReader, ino: int, take: str, is
 
 
 def _take_volume(volume: ArchivedVolume, reader: PackReader, file: Description) -> None:
-    """Make a new copy.  The catalog keeps the old one for `keep-deleted`, as if a user had overwritten the file."""
+    """Keep the file's data and copy it again.  As after an overwrite, the old copy is kept for `keep-deleted`."""
     ino = file.inode.ino
     if file.inode.offline_blocks:
         recall.recall(volume, reader, ino)
@@ -102,7 +103,7 @@ def _take_volume(volume: ArchivedVolume, reader: PackReader, file: Description) 
 
 
 def _take_copy(volume: ArchivedVolume, reader: PackReader, file: Description, record: CopyRecord) -> None:
-    """Discard the online data, once all of the copy has been read.  The file is offline afterwards, or partly so."""
+    """Verify the whole copy, then discard the file's online data.  The file ends up fully or partly offline."""
     if marks.is_changed_in_conflict(file):
         text = "a program has changed it since its copy was made, and that work would be lost"
         remedy = "keep it with --take volume; for the old contents, then see scoutfs archive undelete --list PATH"
@@ -119,15 +120,15 @@ def _take_copy(volume: ArchivedVolume, reader: PackReader, file: Description, re
             volume.stage(ino, start, copy.read(start, min(end, file.inode.size)), file.inode.data_version)
     with volume.locked(RECORDS):
         _mark(volume, _unchanged(volume, file), {marks.CONFLICT: None, marks.FAILURE: None})
-    with suppress(TargetError):  # a repair would bring the conflict back from the last row
+    with suppress(TargetError):  # update the row, or a later repair would bring the conflict back
         catalog.append_in_turns(volume, [ino])
 
 
 def _recreate(volume: ArchivedVolume, file: Description, record: CopyRecord, copy: StoredCopy) -> Description:
-    """Give a file that has another version than its copy the copy's layout, and bind the record to it.
+    """Reshape a file to the size and layout of its copy, which has a different version, and bind the record to it.
 
-    Its blocks are only preallocated, which the release turns into offline ones.  That may wait for the service to make
-    room, so the caller must not hold `RECORDS`.
+    The blocks are only preallocated; the release that follows turns them into offline blocks.  Preallocation may wait
+    for the service to free space, so the caller must not hold `RECORDS`.
     """
     ino = file.inode.ino
     try:

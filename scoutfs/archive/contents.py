@@ -1,4 +1,4 @@
-"""Contents of a file, on the volume and in its copy.  No byte of a copy is returned before its checksum is verified."""
+"""Readers for a file's contents, on the volume or in its copy.  Data from a copy is always checksummed before use."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ from scoutfs.archive.volume import ArchivedVolume
 from scoutfs.archive.windows import PackWindows
 
 ATTEMPTS = 3
-"""Reads with wrong bytes after which the object counts as damaged, and not the way to it."""
+"""Number of corrupt reads after which we blame the stored object rather than the transfer."""
 NO_COPY = "it is offline, but has no copy in this archive"
 
 _Result = TypeVar("_Result")
 
 
 class BadCopy(ScoutfsError):
-    """A file has no copy, or a damaged one (EIO).  A copy that only cannot be read now gives a TargetError instead."""
+    """Error for a missing or damaged copy (EIO).  A copy that is only temporarily unreadable raises TargetError."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text, errno.EIO)
 
 
 class FileChanged(ScoutfsError):
-    """A file was changed or deleted during the work on it (ESTALE)."""
+    """Error for a file that was changed or deleted while the archiver was working on it (ESTALE)."""
 
     def __init__(self) -> None:
         super().__init__("it changed during the operation: try again when it is idle", errno.ESTALE)
@@ -45,21 +45,22 @@ class FileContents(Protocol):
     """Source of the bytes of a file."""
 
     def segments(self) -> list[Segment]:
-        """Return the parts that have data."""
+        """Return the byte ranges that contain data, in ascending order."""
 
     def read(self, start: int, end: int) -> bytes:
-        """Return exactly these bytes.  Raises ScoutfsError."""
+        """Return the bytes from `start` up to `end`, never fewer.  Raises ScoutfsError."""
 
 
 class OnlineContents:
-    """Online bytes of a file, which are those of `inode` if the file still has its version afterwards."""
+    """Reader of a file's online data.  The caller must check afterwards that the data version did not change."""
 
     def __init__(self, volume: MountedVolume, inode: Inode) -> None:
-        self._volume, self._inode = volume, inode
+        self._volume = volume
+        self._inode = inode
         try:
             self._fd = volume.open(inode.ino, os.O_RDONLY | os.O_DIRECT | os.O_NOATIME | os.O_NONBLOCK)
         except ScoutfsError as error:
-            if error.errno == errno.EAGAIN:  # a program has a write lease, which Linux now begins to break
+            if error.errno == errno.EAGAIN:  # a program holds a write lease, which Linux now starts to break
                 raise FileChanged from error
             raise
 
@@ -68,7 +69,7 @@ class OnlineContents:
         os.close(self._fd)
 
     def segments(self) -> list[Segment]:
-        """Return the written parts; preallocated blocks are holes."""
+        """Return the byte ranges that have been written.  Preallocated blocks count as holes."""
         inode = self._inode
         if inode.online_blocks * BLOCK_SIZE >= inode.size and not inode.offline_blocks:
             return [(0, inode.size)]
@@ -76,7 +77,7 @@ class OnlineContents:
         return packs.joined((start, min(end, inode.size)) for start, end in written if start < inode.size)
 
     def read(self, start: int, end: int) -> bytes:
-        """Return exactly these bytes.  Raises ScoutfsError."""
+        """Return the bytes from `start` up to `end`, never fewer.  Raises ScoutfsError."""
         try:
             data = os.pread(self._fd, end - start, start)
         except OSError as error:
@@ -87,7 +88,7 @@ class OnlineContents:
 
 
 def checksummed(contents: FileContents, segments: list[Segment]) -> Iterator[tuple[bytes, bytes]]:
-    """Yield each piece of a file with its line for the list."""
+    """Yield (data, line of the checksum list) for each piece of a file.  A piece is at most 1 MiB."""
     position = 0
     for start, end in packs.pieces(segments):
         data = contents.read(start, end)
@@ -96,9 +97,9 @@ def checksummed(contents: FileContents, segments: list[Segment]) -> Iterator[tup
 
 
 class PackReader:
-    """Reader of packs.  It reads ahead, so that neighbours in a pack share a request.  Threads may share it.
+    """Thread-safe reader of packs.  It reads ahead, so that adjacent files in a pack share one request.
 
-    windows: its cache, by default an empty one.  A check of copies needs a new reader, so that it sees the target.
+    windows: cache to use, by default a new one.  Verification needs a fresh cache, so that it really reads the target.
     """
 
     def __init__(self, volume: ArchivedVolume, windows: PackWindows | None = None) -> None:
@@ -107,12 +108,12 @@ class PackReader:
 
     @property
     def target(self) -> Target:
-        """Present target of the volume."""
+        """The volume's current target."""
         return self._volume.target
 
     @contextmanager
     def open(self, record: CopyRecord) -> Iterator[StoredCopy]:
-        """Yield a copy, for one thread.  Raises BadCopy and TargetError."""
+        """Open the copy that `record` points to, for use by a single thread.  Raises BadCopy and TargetError."""
 
         def fetch(start: int, end: int) -> bytes:
             return self.read(record.pack, record.offset + start, end - start, keep=record.stored <= PIECE_SIZE)
@@ -122,17 +123,19 @@ class PackReader:
             yield StoredCopy(self, record, data, lines)
 
     def read(self, pack: str, offset: int, length: int, *, keep: bool = True) -> bytes:
-        """Return unchecked bytes, as far as they exist.  Raises BadCopy and TargetError.
+        """Return a range of a pack without verifying it; the result may be short.  Raises BadCopy and TargetError.
 
-        keep: the bytes around them may be needed soon
+        keep: read ahead and cache, because nearby bytes may be needed soon
         """
         number, start = divmod(offset, packs.OBJECT_SIZE)
         count = min(length, packs.OBJECT_SIZE - start)
         data = self._windows.read(packs.object_name(pack, number), start, start + count, self._get, keep=keep)
-        return data + self.read(pack, offset + count, length - count, keep=keep) if count < length else data
+        if count < length:  # the range continues in the next object
+            data += self.read(pack, offset + count, length - count, keep=keep)
+        return data
 
     def forget(self, pack: str = "") -> None:
-        """Drop the bytes that were read ahead from a pack, or from all."""
+        """Drop the cached data of one pack, or of all packs by default."""
         self._windows.forget(pack and packs.object_name(pack, 0))
 
     def cold_objects(self, record: CopyRecord) -> Iterator[str]:
@@ -143,7 +146,8 @@ class PackReader:
             except ColdObject:
                 yield name
             except BadCopy:
-                if number * packs.OBJECT_SIZE < record.offset + record.stored:  # otherwise it had only the list
+                # An object that holds only the checksum list is dispensable: the list can be rebuilt.
+                if number * packs.OBJECT_SIZE < record.offset + record.stored:
                     raise
 
     def _get(self, name: str, start: int, end: int) -> bytes:
@@ -156,32 +160,39 @@ class PackReader:
             except TargetError as error:
                 self.target.check()
                 failures.append(error)
-        # one answer is not enough: a share may have been away for just that request
+        # Declare the copy missing only if both attempts say so.  A share may have been unmounted for just one request.
         if other := next((it for it in failures if not isinstance(it, NoSuchObject)), None):
             raise UnreadableObject(f"its copy in {name} cannot be read: {other}", errno.EIO) from other
         raise BadCopy(f"its copy is missing: {self.target.url} has no {name}") from failures[-1]
 
 
 class StoredCopy:
-    """Copy of a file; implements `FileContents`.  The constructor and all methods raise BadCopy and TargetError.
+    """Verified view of a file's copy; implements `FileContents`.
 
-    lines: empty file that takes the list of checksums
+    The constructor and all methods can raise BadCopy and TargetError.
+
+    lines: empty temporary file in which to keep the checksum list
     """
 
     def __init__(self, reader: PackReader, record: CopyRecord, data: ReadAhead, lines: IO[bytes]) -> None:
-        self._reader, self._record, self._data, self._lines = reader, record, data, lines
-        # the only line of a small file follows from its data, which saves a request
-        needs_list = not record.stored == record.size <= PIECE_SIZE
-        self._is_list_damaged = needs_list and not self._load_list()
-        if self._is_list_damaged or not needs_list:
+        self._reader = reader
+        self._record = record
+        self._data = data
+        self._lines = lines
+        # A small file without holes has a one-line checksum list.  Computing it from the data saves a request.
+        is_single_piece = record.stored == record.size and record.size <= PIECE_SIZE
+        self._is_list_damaged = False
+        if not is_single_piece:
+            self._is_list_damaged = not self._load_list()
+        if self._is_list_damaged or is_single_piece:
             self._checked(lambda: self._accept(self._rebuilt_list()))
 
     def segments(self) -> list[Segment]:
-        """Return the parts that have data."""
+        """Return the byte ranges that contain data, in ascending order."""
         return packs.joined((it.offset, it.offset + it.length) for it in self._between(0, self._record.size))
 
     def holes(self, start: int, end: int) -> Iterator[Segment]:
-        """Yield the parts of a range of whole blocks that have no data."""
+        """Yield the holes within a block-aligned byte range."""
         for piece in self._between(start, end):
             if start < piece.offset:
                 yield start, piece.offset
@@ -190,18 +201,22 @@ class StoredCopy:
             yield start, end
 
     def read(self, start: int, end: int) -> bytes:
-        """Return bytes of the file; holes, and those past its end, are zeros."""
-        parts, at = [], start
+        """Return a byte range of the file.  Holes and bytes past EOF read as zeros."""
+        parts = []
+        at = start
         for piece in self._between(start, end):
             data = self._checked(partial(self._fetch, piece))
-            parts += [bytes(max(piece.offset - at, 0)), data[max(at - piece.offset, 0) : end - piece.offset]]
+            hole_size = max(piece.offset - at, 0)
+            skipped = max(at - piece.offset, 0)
+            parts.append(bytes(hole_size))
+            parts.append(data[skipped : end - piece.offset])
             at = min(piece.offset + piece.length, end)
         return b"".join(filter(None, [*parts, bytes(end - at)]))
 
     def verify(self) -> bool:
-        """Read all pieces.  Return False if they are intact, but their list is not, and had to be rebuilt."""
+        """Read and check all data.  Return False if the data is intact but the stored checksum list is damaged."""
         if self._is_list_damaged:
-            return False  # the rebuilding has read and checked them all
+            return False  # rebuilding the list already read and checked all data
         for piece in self._between(0, self._record.size):
             self._checked(partial(self._fetch, piece))
         return True
@@ -223,7 +238,7 @@ class StoredCopy:
         return data if Checksum.of(piece.offset, piece.position, data) == piece else None
 
     def _load_list(self) -> bool:
-        """Load the list from the pack; return False if it is damaged, cut off or missing."""
+        """Load the checksum list from the pack.  Return False if it is damaged, truncated or missing."""
         with suppress(BadCopy):
             return self._checked(lambda: self._accept(self._stored_list()))
         return False
@@ -234,7 +249,8 @@ class StoredCopy:
             yield self._reader.read(record.pack, record.list_offset + start, end - start)
 
     def _rebuilt_list(self) -> Iterator[bytes]:
-        record, position = self._record, 0
+        record = self._record
+        position = 0
         segments = [(0, record.size)] if record.stored == record.size else self._sparse_map()
         for start, end in packs.pieces(segments):
             data = self._data.read(position, position + end - start)
@@ -244,8 +260,9 @@ class StoredCopy:
             position += len(data)
 
     def _sparse_map(self) -> list[Segment]:
-        """Return the segments that tar's map before the data names, none if that is damaged."""
-        record, parts = self._record, list[bytes]()
+        """Return the data ranges from the tar sparse map that precedes the data, or [] if the map is damaged."""
+        record = self._record
+        parts = list[bytes]()
         for end in range(record.offset, 0, -PIECE_SIZE):
             start = max(end - PIECE_SIZE, 0)
             data = self._reader.read(record.pack, start, end - start, keep=False)
@@ -255,7 +272,7 @@ class StoredCopy:
         return packs.parse_sparse_map(b"".join(reversed(parts)))
 
     def _accept(self, lines: Iterable[bytes]) -> bool:
-        """Store a list, and return True if it is that of the record."""
+        """Save a checksum list in the temporary file, and return True if it matches the record's digest."""
         digest = hashlib.sha256()
         self._lines.seek(0)
         for some in lines:
@@ -264,6 +281,7 @@ class StoredCopy:
         return digest.hexdigest() == self._record.digest
 
     def _checked(self, fetch: Callable[[], _Result | None]) -> _Result:
+        """Call `fetch` until it succeeds, dropping cached data after each failure.  Raises BadCopy after `ATTEMPTS`."""
         for _ in range(ATTEMPTS):
             if found := fetch():
                 return found

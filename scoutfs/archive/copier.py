@@ -1,6 +1,6 @@
-"""Copies of files: written to a pack, put into the catalog, and only then recorded.
+"""The copier, which writes files to a pack, adds them to the catalog, and only then stores their copy records.
 
-An upload can take hours, so it excludes nothing.  Two copiers may take the same file; the first to finish records it.
+An upload can take hours, so it blocks no other work.  If two copiers pick the same file, the first to finish wins.
 """
 
 from __future__ import annotations
@@ -29,19 +29,21 @@ from scoutfs.archive.scanner import FileMarker, skipping_damage
 from scoutfs.archive.targets import ObjectExists, Target, TargetError
 from scoutfs.archive.volume import GONE, ArchivedVolume
 
-PACK_SIZE, FILES_MAX = 256 << 20, 5000
-"""Bytes and files after which a pack is closed.  A larger file has a pack of its own."""
+PACK_SIZE = 256 << 20
+"""Size in bytes at which a pack is closed.  A larger file gets a pack of its own."""
+FILES_MAX = 5000
+"""Maximum number of files in a pack."""
 PIECES_PER_CHECK = 64
-"""Pieces of a file after which the copier looks whether it has changed."""
+"""Number of pieces to upload between checks that the file is still unchanged."""
 
 Outcome = tuple[int, ScoutfsError | None]
-"""Inode number of a file, and the reason if the work on it has failed."""
+"""Result of an operation on one file: (inode number, error), where the error is None on success."""
 Progress = Callable[[int], object]
-"""Callback with a number of bytes that are done."""
+"""Callback that receives the number of bytes just processed."""
 
 
 def no_progress(size: int) -> None:
-    """Ignore a report of `Progress`."""
+    """Do nothing.  This is the default `Progress` callback."""
 
 
 def copy(
@@ -51,7 +53,7 @@ def copy(
     *,
     purpose: CopyPurpose = CopyPurpose.MISSING,
 ) -> Iterator[list[Outcome]]:
-    """Copy those of the files that need it; yield the outcomes of each pack.  Raises TargetError."""
+    """Copy the files that need a copy, and yield a list of outcomes after each pack.  Raises TargetError."""
     for batch in catalog.batches(inos, FILES_MAX):
         rest = list(dict.fromkeys(batch))[::-1]
         while rest:
@@ -68,11 +70,11 @@ def copy(
 
 
 class _Abandoned(Exception):
-    """The only file of a pack has failed."""
+    """Signal to abort the upload of a pack, because its first and only file failed."""
 
 
 class _Pack:
-    """Pack that is being written; `lists` takes the contents of its last member."""
+    """A pack being written.  `lists` is a temporary file that collects the checksum lists for its last tar member."""
 
     def __init__(self, volume: ArchivedVolume, lists: IO[bytes], progress: Progress, purpose: CopyPurpose) -> None:
         self.name = secrets.token_hex(16)
@@ -84,24 +86,26 @@ class _Pack:
         self._marker = FileMarker(volume)
         self._old_packs = PackReader(volume)
         self._records: dict[int, CopyRecord] = {}
-        """Records of the complete members; `list_offset` still counts from the start of `lists`."""
+        """Records of the files written so far.  Their `list_offset` is still relative to the start of `lists`."""
         self._size = 0
         self._parents = set[int]()
         self._directories = InodeSet()
-        """Directories above the members whose rows have been seen to."""
+        """Ancestor directories that `_uncataloged` has already examined."""
         self._row_bytes = 0
-        """Size of the names and attributes of the members, which the catalog has to take under a lock."""
+        """Total size of the files' names and xattrs.  It is limited because their rows are written under a lock."""
 
     def stream(self, inos: list[int]) -> Generator[bytes]:
-        """Yield the bytes of the pack, none if it stays empty; its files are taken from the end of `inos`."""
+        """Yield the bytes of the pack, popping files off `inos` until it is full.  An empty pack yields nothing."""
         while inos and self._size < PACK_SIZE and self._row_bytes < rows.BODY_MAX:
-            ino, file = inos.pop(), None
+            ino = inos.pop()
+            file = None
             try:
                 file = self._volume.describe(ino, lasting=True)
                 if file is None or not file.inode.nlink:
                     raise FileChanged
-                if self._size and (file.inode.online_blocks + file.inode.offline_blocks) * BLOCK_SIZE > PACK_SIZE:
-                    inos.append(ino)
+                size = (file.inode.online_blocks + file.inode.offline_blocks) * BLOCK_SIZE
+                if self._size and size > PACK_SIZE:
+                    inos.append(ino)  # it gets a pack of its own
                     break
                 self.outcomes[ino] = None
                 if self._is_wanted(file):
@@ -121,11 +125,12 @@ class _Pack:
             yield from self._last_member()
 
     def record(self, tenure: Tenure) -> None:
-        """Give the files that are unchanged their rows, and then their records."""
+        """Add the files that are still unchanged to the catalog, then store their copy records on the volume."""
         if not self._records:
             return
         volume = self._volume
-        # Users decide how many directories there are, and how large their rows are.  Few are left for the lock below.
+        # Users control the number and size of the directory rows.  Write most of them now, to keep the lock below
+        # short.
         catalog.append_in_turns(volume, self._uncataloged(self._parents))
         with volume.locked(RECORDS):
             catalog.check_tenure(volume, tenure)
@@ -137,7 +142,10 @@ class _Pack:
             volume.sync()
 
     def _rows(self, accept: Callable[[tuple[Description, bytes]], None]) -> Iterator[CatalogRow]:
-        """Yield the rows of the files that may have their new records, and of the directories above them."""
+        """Yield catalog rows for the files that still qualify for their new records, and for their ancestors.
+
+        accept: called with (file, encoded record) for each such file
+        """
         volume = self._volume
         parents = set[int]()
         for ino, record in self._records.items():
@@ -160,7 +168,10 @@ class _Pack:
                 yield CatalogRow.of(directory, volume.policy)
 
     def _uncataloged(self, parents: Iterable[int]) -> list[int]:
-        """Return the directories at and above some that may lack a row, except those that an earlier call has seen."""
+        """Return the directories among `parents` and their ancestors that may not be in the catalog yet.
+
+        Directories that an earlier call examined are left out.
+        """
         cataloged = catalog.cataloged_seq(self._volume)
         found = []
         for parent in parents:
@@ -221,7 +232,7 @@ class _Pack:
             if not self._may_replace(file, digest.hexdigest()):
                 raise DataConflict
         except ScoutfsError:
-            if self._records:  # the header has promised these bytes
+            if self._records:  # save the earlier files: pad this member to the size that its header announced
                 self._lists.write(b"# incomplete\n")
                 yield from (bytes(end - start) for start, end in packs.pieces([(offset + done, self._size)]))
             raise
@@ -261,7 +272,7 @@ class _Pack:
 
 
 def _upload(target: Target, pack: str, stream: Iterator[bytes]) -> None:
-    """Put the objects of a pack; the target checks that it has stored the right bytes.  Raises TargetError."""
+    """Upload a pack, split into objects of `OBJECT_SIZE`.  The target verifies each write.  Raises TargetError."""
     chunks = filter(None, stream)
     chunk = next(chunks, b"")
 
@@ -271,11 +282,13 @@ def _upload(target: Target, pack: str, stream: Iterator[bytes]) -> None:
         while chunk and room:
             data = chunk[:room]
             yield data
-            chunk = chunk[room:] or next(chunks, b"")
+            chunk = chunk[room:]
+            if not chunk:
+                chunk = next(chunks, b"")
             room -= len(data)
 
     for number in count():
         if not chunk:
             return
-        with suppress(ObjectExists):  # a request was repeated
+        with suppress(ObjectExists):  # a retried request finds the object from its first attempt
             target.put(packs.object_name(pack, number), one_object())

@@ -1,4 +1,4 @@
-"""Decisions about single files: when to copy one, whether to release it, and what a comparison means.  Pure."""
+"""Per-file decisions: when to copy a file, whether to release it, and whether a comparison is still valid.  Pure."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class CopyPurpose(Enum):
     """Reason for a copy.
 
     MISSING: the file has no usable copy
-    SPARE: its copy cannot be read now, and its space is needed
+    SPARE: its copy is currently unreadable, and it must be released to free space
     REPACK: its copy moves from one pack to another
     """
 
@@ -26,7 +26,7 @@ class CopyPurpose(Enum):
 
 
 class ReleaseStep(Enum):
-    """Next step for a file that is to be released."""
+    """Next step in releasing a file."""
 
     NOTHING = auto()
     REFUSE_RULE = auto()
@@ -36,7 +36,7 @@ class ReleaseStep(Enum):
 
 
 def wants_copy(file: Description, policy: Policy, rule: bytes, purpose: CopyPurpose) -> bool:
-    """Return True if a file may get a new record.  One in conflict never does: that would give up its copy."""
+    """Return True if a file should be copied.  A file in conflict never is, because that would discard its old copy."""
     state = marks.state_of(file, policy, rule)
     if state is ArchiveState.CONFLICT:
         return False
@@ -49,13 +49,13 @@ def wants_copy(file: Description, policy: Policy, rule: bytes, purpose: CopyPurp
 
 
 def may_replace_record(file: Description, policy: Policy, digest: str) -> bool:
-    """Return True unless a new copy with this digest would replace other contents of the same version."""
+    """Return False if the file already has a copy of this data version with a different digest: that is a conflict."""
     record = marks.current_record(file, policy)
     return record is None or record.digest == digest
 
 
 def release_step(file: Description, policy: Policy, rule: bytes) -> ReleaseStep:
-    """Return what the release of a file needs next."""
+    """Return the next step needed to release a file, given the pin or skip `rule` that applies to it."""
     state = marks.state_of(file, policy, rule)
     inode = file.inode
     if rule:
@@ -68,39 +68,42 @@ def release_step(file: Description, policy: Policy, rule: bytes) -> ReleaseStep:
 
 
 def has_same_copy(before: Description, after: Description) -> bool:
-    """Return True if neither the contents of a file nor its record have changed."""
+    """Return True if a file's data version and copy record are the same in both descriptions."""
     is_same_version = before.inode.data_version == after.inode.data_version
     return is_same_version and before.xattrs.get(marks.RECORD) == after.xattrs.get(marks.RECORD)
 
 
 def has_same_blocks(before: Description, after: Description) -> bool:
-    """Return True if, in addition to `has_same_copy`, a file was neither released nor recalled.
+    """Return True if `has_same_copy` holds and the file was neither released nor recalled in between.
 
-    Otherwise its reader may have taken offline blocks for holes, and a mismatch proves nothing.  Each stage increases
-    the inode's `version`.
+    Otherwise a reader may have mistaken offline blocks for holes, so a mismatch with the copy proves nothing.  A
+    release followed by a recall is detected because staging increments the inode's `version`.
     """
-    old, new = before.inode, after.inode
+    old = before.inode
+    new = after.inode
     return has_same_copy(before, after) and (old.version, old.offline_blocks) == (new.version, new.offline_blocks)
 
 
 def has_waited(since: float, now: float, seconds: float) -> bool:
-    """Return True if `seconds` have passed since a time.  A time far in the future is that of a wrong clock."""
+    """Return True if `seconds` have elapsed since `since`, or if it is that far in the future (a wrong clock)."""
     return abs(now - since) >= seconds
 
 
 class RestWatch:
-    """Judge of whether the data of files has stopped changing, over repeated passes through a queue.
+    """Tracker that decides whether files have stopped changing, over repeated passes through a queue.
 
-    The mtime settles most cases.  But programs set it at will, and clocks are wrong.  So a file is also at rest if it
-    has kept its data version and data_seq from pass to pass for long enough.
+    The mtime settles most cases, but programs can set it freely and clocks can be wrong.  A file therefore also counts
+    as idle if its data version and data_seq have stayed the same across passes for long enough.
     """
 
     def __init__(self) -> None:
         self._earlier: dict[tuple[int, int, int], float] = {}
+        """The value of `_seen` at the end of the previous pass."""
         self._seen: dict[tuple[int, int, int], float] = {}
+        """{(ino, data version, data_seq): uptime when first seen} for the files of the current pass."""
 
     def begin_pass(self) -> None:
-        """Forget the files that the last pass has not seen."""
+        """Start a new pass, and forget the files that were not seen in the previous one."""
         self._earlier = self._seen
         self._seen = {}
 
@@ -114,14 +117,17 @@ class RestWatch:
 
 
 def excess(free: int, total: int, percent: int) -> int:
-    """Return the bytes by which the used space exceeds a share of the total; negative if it does not."""
+    """Return how many bytes the used space is above `percent` of the total.  The result is negative if it is below."""
     return total - free - total * percent // 100
 
 
 def release_batch(candidates: Iterator[Inode], wanted: int, files_max: int) -> list[int]:
-    """Take the next files from `candidates` until their release would free `wanted` bytes."""
+    """Take up to `files_max` files from `candidates`, enough to free `wanted` bytes; return their inode numbers."""
     batch = list[int]()
-    while wanted > 0 and len(batch) < files_max and (inode := next(candidates, None)):
+    while wanted > 0 and len(batch) < files_max:
+        inode = next(candidates, None)
+        if inode is None:
+            break
         batch.append(inode.ino)
-        wanted -= inode.online_blocks * BLOCK_SIZE or inode.size  # it may be preallocated
+        wanted -= inode.online_blocks * BLOCK_SIZE or inode.size  # a preallocated file has no online blocks
     return batch

@@ -1,4 +1,4 @@
-"""Lanes for files of different sizes, so that a file waits only behind others of its own class."""
+"""Separate queues (lanes) for large files, so that small files never wait for a long transfer."""
 
 from __future__ import annotations
 
@@ -10,23 +10,23 @@ from scoutfs.api import Inode
 from scoutfs.archive.packs import BLOCK_SIZE
 
 LIMITS = 16 << 20, 4 << 30
-"""Bytes of data above which a file goes to the first lane, and to the second."""
+"""Sizes in bytes above which a file goes to the first lane and to the second lane."""
 WAITING_MAX = 5000
-"""Number of files that wait in a lane for one kind of work.  Others stay in their queue until its next pass."""
+"""Maximum number of files per lane and kind of work.  Further files stay in their work queue until the next pass."""
 
 Work = Callable[[Iterable[int]], None]
-"""Work on files, given by their inode numbers."""
+"""Function that processes files, given their inode numbers."""
 
 
 class SizeLanes:
-    """Large files that the jobs have set aside, each lane for a thread of its own."""
+    """Queues of large files that the background jobs have set aside.  Each lane is drained by its own thread."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._waiting: list[dict[Work, dict[int, None]]] = [{} for _ in LIMITS]
 
     def divert(self, inodes: Iterable[Inode], work: Work) -> Iterator[int]:
-        """Yield the numbers of the small files, and set the others aside for `work`."""
+        """Yield the inode numbers of the small files, and queue the large ones for `work` in their lanes."""
         for inode in inodes:
             exceeded = bisect_left(LIMITS, inode.online_blocks * BLOCK_SIZE)
             if not exceeded:
@@ -38,7 +38,7 @@ class SizeLanes:
                     waiting[inode.ino] = None
 
     def take(self, lane: int) -> list[tuple[Work, list[int]]]:
-        """Empty a lane; return each kind of work with its files, in the order in which they came."""
+        """Empty a lane, and return (work, inode numbers in arrival order) for each kind of work."""
         with self._lock:
             taken = self._waiting[lane]
             self._waiting[lane] = {}

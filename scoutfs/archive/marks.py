@@ -1,4 +1,7 @@
-"""State of a file, and the hidden attributes that put it into queues and totals (spec 08 §4).  Pure."""
+"""A file's archive state, and its *marks*: the hidden xattrs that put it into work queues and totals (spec 08 §4).
+
+Pure.
+"""
 
 from __future__ import annotations
 
@@ -10,33 +13,39 @@ from scoutfs.archive.packs import BLOCK_SIZE, CopyRecord, whole_blocks
 from scoutfs.archive.policy import Policy
 
 PREFIX = b"scoutfs.hide.archive."
-"""Start of the names of the policy, the notes, and the attributes below."""
+"""Common prefix of the xattrs that hold the policy, the notes, and the per-file state below."""
 RECORD = PREFIX + b"1"
 RULE = PREFIX + b"rule"
 FAILURE = PREFIX + b"failure"
 CONFLICT = PREFIX + b"conflict"
-"""Attribute that says how a file disagrees with its copy.  It stays until the two agree, or an admin takes a side."""
+"""Xattr that describes a conflict.  It stays until file and copy match again or the administrator chooses a side."""
 RELEASED = PREFIX + b"released"
-"""Mark of a file whose offline blocks are those of its record."""
+"""Mark on a file whose offline blocks are covered by its copy record."""
 REPAIRED = PREFIX + b"repaired"
-"""Attribute of the root directory, with which fsck asks for a comparison of the volume with the catalog."""
+"""Xattr that fsck sets on the root directory to request a comparison of the volume with the catalog."""
 REQUEST = b"user.scoutfs.release"
-"""Attribute with which a user asks for the release of a file."""
+"""Xattr that a user sets to request the release of a file."""
 PIN, SKIP = b"pin", b"skip"
 """Values of `RULE`."""
 TOTALS = 0x61726300
-"""First number of the totals by state; those of quotas follow."""
+"""First component of the IDs of the per-state totals.  The quota totals use the numbers that follow."""
 SECOND = 10**9
 
-_QUEUE, _TOTAL = b"scoutfs.hide.indx.archive.", b"scoutfs.hide.totl.archive."
+_QUEUE = b"scoutfs.hide.indx.archive."
+_TOTAL = b"scoutfs.hide.totl.archive."
 
 
 class ArchiveState(IntEnum):
-    """State of a file.
+    """Archive state of a file.
 
-    FAILED: online, but its copy could not be made or has gone bad; it will be copied again
+    EMPTY: empty or not a regular file, so there is nothing to copy
+    NEW: online, without a copy of its current contents
+    COPIED: online, with a current copy
+    OFFLINE: fully or partly released, with a current copy
+    FAILED: online, but copying failed or the copy went bad; it will be copied again
     LOST: offline without a usable copy
-    CONFLICT: the file disagrees with its copy although no user had changed it; neither side is given up
+    SKIPPED: online, and excluded by a skip rule
+    CONFLICT: differs from its copy although no user changed it; both sides are kept
     """
 
     EMPTY = 0
@@ -50,7 +59,11 @@ class ArchiveState(IntEnum):
 
 
 class WorkQueue(IntEnum):
-    """Major number of an index; the minor is the time since which a file is in it.  HELD: pinned or skipped."""
+    """Queue of files, stored as an xattr index.
+
+    The value is the index's major number.  The minor number is the time at which a file entered the queue.
+    HELD contains files that are pinned or skipped.
+    """
 
     NEW = 240
     RELEASABLE = 241
@@ -62,7 +75,7 @@ class WorkQueue(IntEnum):
 
 
 def own_record(file: Description, policy: Policy) -> CopyRecord | None:
-    """Return the record of a file, of whichever version, unless it was made for another archive, volume or inode."""
+    """Return a file's copy record, current or not; None if it has none made for this archive, volume and inode."""
     record = CopyRecord.parse(file.xattrs.get(RECORD, b""))
     if record is None or record.archive != policy.archive:
         return None
@@ -72,22 +85,23 @@ def own_record(file: Description, policy: Policy) -> CopyRecord | None:
 
 
 def current_record(file: Description, policy: Policy) -> CopyRecord | None:
-    """Return the record of a file if it claims to have the present contents."""
+    """Return a file's copy record if it describes the current contents, otherwise None."""
     record = own_record(file, policy)
     if record is None:
         return None
     inode = file.inode
     if (inode.data_version, inode.size) != (record.version, record.size):
         return record if _is_extended(file, record) else None
-    # A record of version 0.2.0 names no inode, so it may have come with a duplicate, which has its own data_seq.
+    # Records of version 0.2.0 name no inode, so this one may have been duplicated along with the file's other xattrs.
+    # A duplicate can be recognized by its data_seq.
     is_duplicate = not record.fsid and not inode.offline_blocks and inode.data_seq != record.data_seq
     return None if is_duplicate else record
 
 
 def _is_extended(file: Description, record: CopyRecord) -> bool:
-    """Return True for a released file to which fallocate(2) of the kernel module has added zeros, without a recall.
+    """Return True for a released file that the kernel module extended with fallocate(2) without recalling it.
 
-    That gives a new version, but keeps data_seq.  A truncation to the same size then changes data_seq too.
+    That changes the data version but not data_seq.  A later truncate to the same size changes data_seq too.
     """
     inode = file.inode
     if not inode.offline_blocks or inode.size <= record.size:
@@ -98,7 +112,7 @@ def _is_extended(file: Description, record: CopyRecord) -> bool:
 
 
 def conflict(file: Description) -> str:
-    """Return how a file disagrees with its copy, empty if nothing of the kind is known."""
+    """Return a description of the file's recorded conflict with its copy, or "" if there is none."""
     _, _, reason = file.xattrs.get(CONFLICT, b"").partition(b" ")
     if reason and is_changed_in_conflict(file):
         return "it is in conflict with its copy, and a program has also changed it"
@@ -106,30 +120,30 @@ def conflict(file: Description) -> str:
 
 
 def is_changed_in_conflict(file: Description) -> bool:
-    """Return True if a file has data that a program has written after its conflict was found."""
+    """Return True if a program wrote to a file after its conflict was detected."""
     version, _, reason = file.xattrs.get(CONFLICT, b"").partition(b" ")
     return bool(reason and file.inode.online_blocks) and version != b"%d" % file.inode.data_version
 
 
 def in_conflict(file: Description, reason: str, *, is_changed: bool = False) -> dict[bytes, bytes | None]:
-    """Return the attribute that records a conflict; `is_changed` if the file also has work that its copy lacks."""
+    """Return the xattr change that records a conflict.  Set `is_changed` if the file has edits that its copy lacks."""
     version = "changed" if is_changed else file.inode.data_version
     return {CONFLICT: f"{version} {reason}".encode(errors="replace")[:500]}
 
 
 def failure(file: Description) -> str:
-    """Return the reason why the last copy or recall of the present contents has failed, empty if none has."""
+    """Return why the last copy or recall of the file's current contents failed, or "" if it did not."""
     version, _, text = file.xattrs.get(FAILURE, b"").partition(b" ")
     return text.decode(errors="replace") if version == b"%d" % file.inode.data_version else ""
 
 
 def failed(file: Description, error: Exception) -> dict[bytes, bytes | None]:
-    """Return the attribute that records a failure."""
+    """Return the xattr change that records a failed copy or recall."""
     return {FAILURE: f"{file.inode.data_version} {error}".encode(errors="replace")[:500]}
 
 
 def state_of(file: Description, policy: Policy, rule: bytes) -> ArchiveState:
-    """Return the state of a file, to which `rule` applies."""
+    """Return the archive state of a file, given the pin or skip `rule` that applies to it."""
     if not file.inode.is_regular:
         return ArchiveState.EMPTY
     if conflict(file) and own_record(file, policy):
@@ -154,14 +168,14 @@ def archive_marks(file: Description, policy: Policy, rule: bytes, now: int) -> d
     queues = _queues(file, state, policy, rule, now)
     if REQUEST in file.xattrs and inode.is_regular:
         queues[WorkQueue.REQUESTED] = 0
-    # A time in the future comes from a clock that was wrong.  It would keep the file waiting, at an age of zero.
+    # Clamp times to the present.  A future time from a wrong clock would keep the file waiting until then.
     marks = {_QUEUE + b"%d.%d" % (queue, max(min(since, now), 1)): b"" for queue, since in queues.items()}
     if state:
         size = min(inode.size, (inode.online_blocks + inode.offline_blocks) * BLOCK_SIZE)
         if inode.offline_blocks and record:
             size = min(size, record.stored)  # the holes of a restored file are offline too
         old = file.xattrs.get(total_name(0, state), b"")
-        # A new mark takes the cluster lock from the writer of a growing file, so small changes are not counted.
+        # Updating a mark takes the cluster lock away from the writer of a growing file, so ignore small changes.
         is_close = old.isdigit() and abs(int(old) - size) <= size // 16
         marks[total_name(0, state)] = old if is_close else b"%d" % size
     if inode.offline_blocks and record:
@@ -170,14 +184,16 @@ def archive_marks(file: Description, policy: Policy, rule: bytes, now: int) -> d
 
 
 def _queues(file: Description, state: ArchiveState, policy: Policy, rule: bytes, now: int) -> dict[WorkQueue, int]:
-    """Return the queue of a file, if it has one, with the time since which it is there."""
+    """Return {queue: entry time} for the work queue that a file belongs in, or {} if there is none."""
     inode = file.inode
     if state is ArchiveState.EMPTY:
         return {}
     if state in (ArchiveState.NEW, ArchiveState.FAILED):
         since = _since(file, WorkQueue.NEW, WorkQueue.FAILED)
-        is_copy_gone = current_record(file, policy) is not None
-        return {WorkQueue[state.name]: since or (now if is_copy_gone else inode.ctime // SECOND)}
+        if not since:
+            is_copy_gone = current_record(file, policy) is not None
+            since = now if is_copy_gone else inode.ctime // SECOND
+        return {WorkQueue[state.name]: since}
     if state in (ArchiveState.LOST, ArchiveState.CONFLICT):
         return {WorkQueue[state.name]: 0}
     if rule:
@@ -188,26 +204,30 @@ def _queues(file: Description, state: ArchiveState, policy: Policy, rule: bytes,
     since = _since(file, WorkQueue.RELEASABLE)
     was_offline = total_name(0, ArchiveState.OFFLINE) in file.xattrs
     is_recalled = was_offline and (state is ArchiveState.COPIED or not since)
-    return {WorkQueue.RELEASABLE: now if is_recalled else since or inode.mtime // SECOND}
+    if is_recalled:
+        since = now  # the file was just used, so it goes to the back of the queue
+    elif not since:
+        since = inode.mtime // SECOND
+    return {WorkQueue.RELEASABLE: since}
 
 
 def total_name(group: int, number: int) -> bytes:
-    """Return the attribute that adds to a total; those of the states are in group 0."""
+    """Return the name of the xattr that contributes to a total.  Group 0 holds the per-state totals."""
     return _TOTAL + b"%d.%d.0" % (TOTALS + group, number)
 
 
 def is_mark(name: bytes) -> bool:
-    """Return True for an attribute that follows from the others."""
+    """Return True if an xattr is a mark, which is derived from the file's state and can be recomputed."""
     return name.startswith((_QUEUE, _TOTAL)) or name == RELEASED
 
 
 def is_own(name: bytes) -> bool:
-    """Return True for an attribute that the archiver uses."""
+    """Return True if an xattr belongs to the archiver."""
     return is_mark(name) or name.startswith(PREFIX) or name == REQUEST
 
 
 def differences(old: Mapping[bytes, bytes], new: Mapping[bytes, bytes | None]) -> dict[bytes, bytes | None]:
-    """Return the changes that give a file the `new` attributes, and no other marks."""
+    """Return the xattr changes that apply `new` and remove all other marks.  None as a value removes the xattr."""
     wanted = {**dict.fromkeys(filter(is_mark, old)), **new}
     return {name: value for name, value in wanted.items() if old.get(name) != value}
 

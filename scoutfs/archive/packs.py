@@ -11,15 +11,17 @@ from typing import NamedTuple
 
 from scoutfs.api import Inode
 
-BLOCK_SIZE, PIECE_SIZE = 4096, 1 << 20
+BLOCK_SIZE = 4096
+PIECE_SIZE = 1 << 20
+"""Maximum size of a piece, the unit of file data that has its own checksum."""
 OBJECT_SIZE = 1 << 30
-"""Bytes after which a pack continues in another object."""
+"""Maximum size of an object on the target.  A larger pack is split over several objects."""
 LINE_SIZE = 106
-"""Bytes of one line of a list of checksums."""
+"""Length in bytes of each line of a checksum list."""
 END = bytes(2 * tarfile.BLOCKSIZE)
 
 Segment = tuple[int, int]
-"""First byte of a part of a file, and the byte after it."""
+"""Byte range of a file as (start, end), with the end exclusive."""
 
 _RECORD = re.compile(
     rb"(?P<names>[0-9a-f]{16} [0-9a-f]{32} [0-9a-f]{64})"
@@ -29,13 +31,13 @@ _RECORD = re.compile(
 
 
 class CopyRecord(NamedTuple):
-    """Place and identity of the copy of a file.
+    """Location and identity of a file's copy, stored in an xattr of the file and in its catalog row.
 
-    digest: SHA-256 of its list of checksums
-    offset, stored: position in the pack and length of its data, without holes
-    list_offset, pieces: position in the pack and number of lines of its list
-    size, version, data_seq, mtime: those of the file when it was copied
-    fsid, ino: volume and inode on which alone the record counts; empty and 0 in a record of version 0.2.0
+    digest: SHA-256 of the copy's checksum list
+    offset, stored: position of the data in the pack, and its length without holes
+    list_offset, pieces: position of the checksum list in the pack, and its number of lines
+    size, version, data_seq, mtime: the file's attributes when it was copied
+    fsid, ino: the only volume and inode for which the record is valid; "" and 0 in records of version 0.2.0
     """
 
     archive: str
@@ -54,7 +56,7 @@ class CopyRecord(NamedTuple):
 
     @classmethod
     def parse(cls, data: bytes) -> CopyRecord | None:
-        """Decode a record; None if it is not valid."""
+        """Decode a record, or return None if it is malformed."""
         found = _RECORD.fullmatch(data)
         if found is None:
             return None
@@ -69,7 +71,7 @@ class CopyRecord(NamedTuple):
         return " ".join(map(str, words)).encode()
 
     def bound(self, fsid: str, inode: Inode) -> CopyRecord:
-        """Return the record for an inode that has the contents of this copy, on the volume `fsid`."""
+        """Return this record rebound to an inode on the volume `fsid` that has the same contents."""
         return self._replace(version=inode.data_version, data_seq=inode.data_seq, fsid=fsid, ino=inode.ino)
 
     def objects(self) -> list[str]:
@@ -77,14 +79,19 @@ class CopyRecord(NamedTuple):
         return list(self.least_sizes())
 
     def least_sizes(self) -> dict[str, int]:
-        """Return the bytes that each object of the copy must have at least, by its name."""
+        """Return {object name: minimum size in bytes} for the objects that hold the copy."""
         end = self.list_offset + self.pieces * LINE_SIZE
         numbers = range(self.offset // OBJECT_SIZE, end // OBJECT_SIZE + 1)
         return {object_name(self.pack, number): min(end - number * OBJECT_SIZE, OBJECT_SIZE) for number in numbers}
 
 
 class Checksum(NamedTuple):
-    """Line of a list: `length` bytes from `offset` of the file on, which begin `position` bytes into its data."""
+    """Line of a checksum list, which describes one piece of a file.
+
+    offset, length: byte range of the piece in the file
+    position: offset of the piece in the stored data, which omits holes
+    digest: SHA-256 of the piece, in hexadecimal
+    """
 
     offset: int
     length: int
@@ -93,12 +100,12 @@ class Checksum(NamedTuple):
 
     @classmethod
     def of(cls, offset: int, position: int, data: bytes) -> Checksum:
-        """Return the line for a piece."""
+        """Compute the checksum line for a piece of data."""
         return cls(offset, len(data), position, hashlib.sha256(data).hexdigest())
 
     @classmethod
     def parse(cls, line: bytes) -> Checksum:
-        """Decode a line of a list whose digest was checked."""
+        """Decode a line without validating it.  The list's digest must already have been verified."""
         offset, length, position, digest = line.decode().split()
         return cls(int(offset, 16), int(length, 16), int(position, 16), digest)
 
@@ -108,23 +115,23 @@ class Checksum(NamedTuple):
 
 
 def object_name(pack: str, number: int) -> str:
-    """Return the name of an object of a pack; `cat PACK.tar*` joins them."""
+    """Return the name of a pack's object with this number.  `cat PACK.tar*` joins them in the right order."""
     return f"packs/{pack}.tar" + (f".{number:07}" if number else "")
 
 
 def pack_of(name: str) -> str | None:
-    """Return the pack of an object, or of the remains of an interrupted write; None for a foreign object."""
+    """Return the pack that an object or a leftover temporary file belongs to, or None for any other name."""
     found = re.fullmatch(r"packs/([0-9a-f]{32})\.tar(\.[0-9]{7})?(\.[0-9a-f]{8}\.tmp)?", name)
     return found[1] if found else None
 
 
 def whole_blocks(size: int) -> int:
-    """Return a number of bytes, rounded up to blocks."""
+    """Round a byte count up to a multiple of the block size."""
     return size + -size % BLOCK_SIZE
 
 
 def joined(segments: Iterable[Segment]) -> list[Segment]:
-    """Return ascending segments with those that touch as one."""
+    """Merge adjacent and overlapping segments.  The input must be sorted."""
     found: list[Segment] = []
     for start, end in segments:
         if found and start <= found[-1][1]:
@@ -135,7 +142,7 @@ def joined(segments: Iterable[Segment]) -> list[Segment]:
 
 
 def pieces(segments: Iterable[Segment]) -> Iterator[Segment]:
-    """Yield the segments, cut at each MiB of the file."""
+    """Split segments into pieces at each 1 MiB boundary of the file."""
     for start, end in segments:
         while start < end:
             stop = min(end, start - start % PIECE_SIZE + PIECE_SIZE)
@@ -144,9 +151,13 @@ def pieces(segments: Iterable[Segment]) -> Iterator[Segment]:
 
 
 def file_header(path: bytes, inode: Inode, segments: Sequence[Segment]) -> bytes:
-    """Return the bytes before the data of a file; one with holes is in GNU tar's sparse format 1.0."""
-    info, holes = tarfile.TarInfo(path.decode(errors="surrogateescape")), b""
-    info.mode, info.uid, info.gid, info.mtime = stat.S_IMODE(inode.mode), inode.uid, inode.gid, inode.mtime // 10**9
+    """Return the tar header that precedes a file's data.  A file with holes uses GNU tar's sparse format 1.0."""
+    info = tarfile.TarInfo(path.decode(errors="surrogateescape"))
+    info.mode = stat.S_IMODE(inode.mode)
+    info.uid = inode.uid
+    info.gid = inode.gid
+    info.mtime = inode.mtime // 10**9
+    holes = b""
     info.size = sum(end - start for start, end in segments)
     if info.size < inode.size:
         entries = [b"%d\n%d\n" % (start, end - start) for start, end in (*segments, (inode.size, inode.size))]
@@ -154,18 +165,22 @@ def file_header(path: bytes, inode: Inode, segments: Sequence[Segment]) -> bytes
         holes += padding(len(holes))
         fields = {"major": "1", "minor": "0", "name": info.name, "realsize": str(inode.size)}
         info.pax_headers = {f"GNU.sparse.{name}": value for name, value in fields.items()}
-        info.name, info.size = f"GNUSparseFile.0/{inode.ino}", info.size + len(holes)
+        info.name = f"GNUSparseFile.0/{inode.ino}"
+        info.size += len(holes)
     return info.tobuf(tarfile.PAX_FORMAT, "utf-8") + holes
 
 
 def sparse_map_tail(data: bytes) -> bytes:
-    """Return the blocks at the end of `data` that can belong to a sparse map; the header before that has letters."""
+    """Return the trailing tar blocks of `data` that could be part of a sparse map.
+
+    A map contains only digits, newlines and padding, whereas the header before it contains letters.
+    """
     header_end = len(data.rstrip(b"0123456789\n\0"))
     return data[header_end + len(padding(header_end)) :]
 
 
 def parse_sparse_map(data: bytes) -> list[Segment]:
-    """Return the segments in a map of `file_header`; none if it is not valid."""
+    """Return the segments in a sparse map written by `file_header`, or [] if the map is malformed."""
     words = data.rstrip(b"\0").split()[1:]
     if not all(word.isdigit() and len(word) <= 19 for word in words):
         return []
@@ -173,12 +188,13 @@ def parse_sparse_map(data: bytes) -> list[Segment]:
 
 
 def lists_header(pack: str, size: int) -> bytes:
-    """Return the bytes before the last member, which has the lists of all files."""
+    """Return the tar header of a pack's last member, which holds the checksum lists of all its files."""
     info = tarfile.TarInfo(f".scoutfs-archive/{pack}.sums")
-    info.size, info.mode = size, 0o600
+    info.size = size
+    info.mode = 0o600
     return info.tobuf(tarfile.PAX_FORMAT)
 
 
 def padding(size: int) -> bytes:
-    """Return the bytes after a member."""
+    """Return the zeros that pad a tar member of this size to a whole tar block."""
     return bytes(-size % tarfile.BLOCKSIZE)

@@ -9,40 +9,48 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 REQUEST_SIZE = 2 << 20
 REQUESTS_MAX = 8
-"""Requests for one copy that run ahead of its reader."""
+"""Maximum number of read-ahead requests for one copy."""
 WHOLE_MAX = 2 * REQUEST_SIZE
-"""Bytes up to which a copy comes in a single request."""
+"""Maximum size of a copy that is fetched in a single request."""
 
 
 class ReadAhead:
-    """Data of one copy, for one thread.  While that reads in order, others fetch what follows, up to `size`.
+    """Reader for the `size` bytes of one copy, used by one thread.  It prefetches while reads are sequential.
 
-    fetch: returns the bytes from one position to another, as far as they exist; its errors are those of `read`
-    slots: limit of the requests that run ahead, and of their results in memory, which all copies share
+    fetch: function that returns the bytes from start to end, possibly fewer; `read` passes its errors on
+    slots: semaphore shared by all copies, which limits the prefetch requests in flight or held in memory
     """
 
     def __init__(self, fetch: Callable[[int, int], bytes], size: int, slots: threading.Semaphore) -> None:
-        self._fetch, self._size, self._slots = fetch, size, slots
+        self._fetch = fetch
+        self._size = size
+        self._slots = slots
         self._pool = ThreadPoolExecutor(REQUESTS_MAX)
-        self._start, self._end, self._data = 0, 0, b""
-        """Result of the last request."""
+        self._start = 0
+        self._end = 0
+        self._data = b""
+        """Result of the latest request, which was for the range `_start` to `_end`."""
         self._ahead: deque[Future[bytes]] = deque()
-        """Requests for the bytes from `_end` on; each holds a slot."""
+        """Prefetch requests for consecutive ranges starting at `_end`.  Each holds a slot."""
         self._depth = 1
+        """Number of requests to keep in flight.  It doubles with each sequential request."""
 
     def close(self) -> None:
-        """Wait for the requests that still run."""
+        """Discard all buffered data, and wait for the requests in flight."""
         self.forget()
         self._pool.shutdown()
 
     def forget(self) -> None:
-        """Drop all bytes, so that the next read fetches them again."""
-        self._start, self._end, self._data, self._depth = 0, 0, b"", 1
+        """Discard all buffered data, so that the next read fetches it again."""
+        self._start = 0
+        self._end = 0
+        self._data = b""
+        self._depth = 1
         while self._ahead:
             self._ahead.pop().add_done_callback(lambda _: self._slots.release())
 
     def read(self, start: int, end: int) -> bytes:
-        """Return the bytes from one position to another, as far as they exist."""
+        """Return the bytes from `start` up to `end`.  The result is short if the stored data ends earlier."""
         parts = []
         while start < min(end, self._size):
             if not self._start <= start < self._end:
@@ -56,19 +64,22 @@ class ReadAhead:
         return b"".join(parts)
 
     def _advance(self, start: int, end: int) -> None:
-        """Get the result of the request that has the byte `start`."""
+        """Fill the buffer with the range that begins at `start`, and start prefetching after it."""
         if start != self._end or not start:
-            # after a jump a program waits, so the first request is short, and has the network to itself
+            # A program is waiting after a seek, so fetch only what it needs before prefetching competes for bandwidth.
             self.forget()
-            self._start, self._end = start, self._size if self._size <= WHOLE_MAX else min(end, self._size)
+            self._start = start
+            self._end = self._size if self._size <= WHOLE_MAX else min(end, self._size)
             self._data = self._fetch(self._start, self._end)
             self._start_requests()
             return
         self._depth = min(2 * self._depth, REQUESTS_MAX)
-        self._start, self._end, self._data = start, min(start + REQUEST_SIZE, self._size), b""
+        self._start = start
+        self._end = min(start + REQUEST_SIZE, self._size)
+        self._data = b""
         request = self._ahead.popleft() if self._ahead else None
         if request:
-            self._slots.release()  # the reader's own request needs none
+            self._slots.release()  # the request is no longer a prefetch, so it needs no slot
         self._start_requests()
         self._data = request.result() if request else self._fetch(self._start, self._end)
 

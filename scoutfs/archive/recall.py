@@ -1,4 +1,4 @@
-"""Recall of a file from its copy."""
+"""Recall: bringing an offline file back online from its copy."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from functools import partial
 from scoutfs.api import Inode, ScoutfsError
 from scoutfs.archive import catalog, marks, packs, space
 from scoutfs.archive.contents import NO_COPY, BadCopy, FileChanged, PackReader, StoredCopy
-from scoutfs.archive.copier import Outcome, Progress
+from scoutfs.archive.copier import Outcome, Progress, no_progress
 from scoutfs.archive.lock_files import SPACE
 from scoutfs.archive.packs import BLOCK_SIZE, PIECE_SIZE, Segment
 from scoutfs.archive.releaser import SORTED_MAX, in_pack_order, outcome_of
@@ -19,11 +19,11 @@ from scoutfs.archive.targets import ColdObject
 from scoutfs.archive.volume import ArchivedVolume
 
 STEP = 8 * PIECE_SIZE
-"""Bytes after which a recall turns to the block that is waited for by then."""
+"""Number of bytes to stage before checking again which block a program is waiting for."""
 
 
-def recall_all(volume: ArchivedVolume, inos: Iterable[int], progress: Progress = int) -> Iterator[Outcome]:
-    """Recall files in the order of their copies.  Raises TargetError."""
+def recall_all(volume: ArchivedVolume, inos: Iterable[int], progress: Progress = no_progress) -> Iterator[Outcome]:
+    """Recall files in the order in which they are stored in packs, and yield the outcomes.  Raises TargetError."""
     reader = PackReader(volume)
     for batch in catalog.batches(inos, SORTED_MAX):
         for ino in in_pack_order(volume, batch):
@@ -35,22 +35,24 @@ def recall(
     reader: PackReader,
     ino: int,
     wanted: Callable[[], int | None] = lambda: None,
-    progress: Progress = int,
+    progress: Progress = no_progress,
 ) -> None:
     """Bring a file online.
 
-    wanted: returns the offset that a program waits for, if any; called before each step
+    wanted: called before each step; returns the offset that a program is waiting for, or None
 
-    Raises BadCopy, ColdObject once the thaw has begun, TargetError, and ScoutfsError: ENOSPC if the file cannot fit.
+    Raises BadCopy, ColdObject (after starting a thaw), TargetError, and ScoutfsError (ENOSPC if the file does not fit).
     """
-    if (file := volume.describe(ino)) is None or not file.inode.offline_blocks:
+    file = volume.describe(ino)
+    if file is None or not file.inode.offline_blocks:
         return
     try:
-        if (record := marks.current_record(file, volume.policy)) is None:
+        record = marks.current_record(file, volume.policy)
+        if record is None:
             raise BadCopy(NO_COPY)
         try:
             with reader.open(record) as copy:
-                # first, because STAGE preallocates the blocks that follow, and those cannot be punched
+                # Punch the holes first: staging preallocates the following blocks, which can then not be punched.
                 if record.stored < file.inode.size:
                     _punch_holes(volume, file.inode, copy)
                 _stage(volume, file.inode, copy, wanted, progress)
@@ -59,12 +61,13 @@ def recall(
                 reader.target.thaw(name)
             raise ColdObject("its copy is being thawed from cold storage, which can take hours", error.errno) from error
     except ScoutfsError as error:
-        if (now := volume.describe(ino)) is None or now.inode.data_version != file.inode.data_version:
+        now = volume.describe(ino)
+        if now is None or now.inode.data_version != file.inode.data_version:
             raise FileChanged from error
         if isinstance(error, BadCopy):
             FileMarker(volume).mark(now, marks.failed(now, error))
         raise
-    # The mark RELEASED must go now, even if no service runs: the next write makes the record stale.
+    # Remove the RELEASED mark now rather than leave it to the service, because the next write makes the record stale.
     FileMarker(volume).mark(volume.describe(ino) or file, {marks.FAILURE: None} if marks.failure(file) else {})
 
 
@@ -74,27 +77,34 @@ def _punch_holes(volume: ArchivedVolume, inode: Inode, copy: StoredCopy) -> None
             try:
                 volume.punch_offline(inode.ino, start, end - start, inode.data_version)
             except ScoutfsError as error:
-                if error.errno != errno.EINVAL:  # zeros are staged in preallocated blocks
+                if error.errno != errno.EINVAL:  # EINVAL: the range has preallocated blocks, so stage zeros instead
                     raise
 
 
 def _stage(
     volume: ArchivedVolume, inode: Inode, copy: StoredCopy, wanted: Callable[[], int | None], progress: Progress
 ) -> None:
-    position, has_lock = 0, False
+    """Stage all offline blocks, starting where a program is waiting, and free space whenever the volume is full."""
+    position = 0
+    has_lock = False
     with ExitStack() as stack:
         while True:
             offset = wanted()
-            # the kernel's read-ahead waits for blocks that are on their way, and a jump would download these twice
-            if offset is not None and not 0 < position <= offset < position + STEP:
-                position = offset
+            if offset is not None:
+                # Kernel read-ahead waits for blocks that are already in flight.  Seeking would download them twice.
+                is_just_ahead = 0 < position <= offset < position + STEP
+                if not is_just_ahead:
+                    position = offset
             segment = next(_offline(volume, inode, position), None) or next(_offline(volume, inode, 0), None)
             if segment is None:
                 return
+            segment_start, segment_end = segment
+            step_end = min(segment_end, segment_start // STEP * STEP + STEP)
             try:
-                for start, end in packs.pieces([(segment[0], min(segment[1], segment[0] // STEP * STEP + STEP))]):
+                for start, end in packs.pieces([(segment_start, step_end)]):
                     volume.stage(inode.ino, start, copy.read(start, min(end, inode.size)), inode.data_version)
-                    progress((position := end) - start)
+                    position = end
+                    progress(end - start)
             except ScoutfsError as error:
                 if error.errno != errno.ENOSPC:
                     raise
@@ -103,7 +113,8 @@ def _stage(
                     if space.make_room(volume, {inode.ino}, spares_recalls=True):
                         stack.close()
                         continue
-                    # Only other recalls have room.  The lock now stays, or two would release each other for ever.
+                    # The only space left is held by other recalls.  Keep the lock until this recall is done, or two
+                    # recalls would release each other's blocks forever.
                     has_lock = True
                 if not space.make_room(volume, {inode.ino}):
                     text = "it does not fit: the volume is full, and no other file can be released"
@@ -111,7 +122,9 @@ def _stage(
 
 
 def _offline(volume: ArchivedVolume, inode: Inode, offset: int) -> Iterator[Segment]:
-    """Yield the offline blocks of a file from `offset` to its end."""
-    for extent in volume.extents(inode.ino, offset) if offset < inode.size else ():
+    """Yield the offline byte ranges of a file from `offset` to EOF."""
+    if offset >= inode.size:
+        return
+    for extent in volume.extents(inode.ino, offset):
         if extent.offline and extent.start * BLOCK_SIZE < inode.size:
             yield max(extent.start * BLOCK_SIZE, offset), min(extent.end * BLOCK_SIZE, packs.whole_blocks(inode.size))

@@ -1,7 +1,8 @@
 """Comparison of a repaired volume with its catalog (spec 08 §8).
 
-To the archiver, a file that fsck has lost looks deleted, and one that has lost its record looks new.  Either would cost
-the good copy.  So fsck sets `REPAIRED`, and nothing is written to the archive until this comparison has been made.
+To the archiver, a file lost in a repair looks deleted, and a file that lost its copy record looks new.  Either mistake
+would eventually discard a good copy.  fsck therefore sets `REPAIRED`, which blocks all writes to the archive until this
+comparison is done.
 """
 
 from __future__ import annotations
@@ -30,12 +31,12 @@ _log = logging.getLogger(__name__)
 
 
 class RepairEffect(Enum):
-    """Effect of a repair on a file of which the catalog has a copy.
+    """Effect of a repair on a file that has a copy in the catalog.
 
-    NONE: the file has the record, or a user has changed it since
-    RECORD_LOST: it has the version of the copy, but not its record
-    ROLLED_BACK: it has an earlier version, or a made-up one
-    FILE_LOST: it is gone
+    NONE: the file still has its copy record, or a user changed it after it was copied
+    RECORD_LOST: the file has the copy's data version, but lost the record
+    ROLLED_BACK: the file has an older data version, or one that fsck invented
+    FILE_LOST: the file no longer exists
     """
 
     NONE = auto()
@@ -45,10 +46,11 @@ class RepairEffect(Enum):
 
 
 def repair_effect(row: CatalogRow, record: CopyRecord, file: Description | None, policy: Policy) -> RepairEffect:
-    """Return what has become of the file that had this row and its record.  Pure."""
+    """Classify what a repair did to a file, by comparing its catalog row with its current state.  Pure."""
     if file is None or not file.inode.nlink or not file.inode.is_regular:
         return RepairEffect.FILE_LOST
-    # The number of a lost inode can be used again.  An inode that was rebuilt has a new crtime, but may have its name.
+    # A different crtime means either a new file that reuses a lost inode's number, or an inode that fsck rebuilt.  Only
+    # a rebuilt inode can still have its old name or record.
     names = {(parent, to_bytes(name)) for parent, name in row.names}
     if file.inode.crtime != row.crtime and names.isdisjoint(file.names) and not marks.own_record(file, policy):
         return RepairEffect.FILE_LOST
@@ -65,21 +67,21 @@ def repair_effect(row: CatalogRow, record: CopyRecord, file: Description | None,
 
 
 def has_later_work(row: CatalogRow, record: CopyRecord, file: Description) -> bool:
-    """Return True if a file may have data that a program has written after the copy of a record was made.  Pure."""
+    """Return True if a file may contain edits made after the copy in `record`.  Pure."""
     is_rebuilt = file.inode.crtime != row.crtime
     if not is_rebuilt and file.inode.data_version != record.version:
         return file.inode.data_version > record.version
-    # fsck gives a rebuilt inode the version of its record, or none, so only the row can tell
+    # fsck gives a rebuilt inode its record's data version or none at all, so only the catalog row can show an edit.
     return row.is_edited
 
 
 def _has_true_conflict(row: CatalogRow, record: CopyRecord, file: Description) -> bool:
-    """Return True if a file has the mark of a conflict, and that does not hide later work."""
+    """Return True if a file has a conflict mark that is accurate, meaning that it conceals no later edits."""
     return bool(marks.conflict(file)) and (marks.is_changed_in_conflict(file) or not has_later_work(row, record, file))
 
 
 def reconcile(volume: ArchivedVolume) -> None:
-    """Compare a volume with its catalog if it was repaired since the last time.  Raises ScoutfsError."""
+    """Compare the volume with its catalog if a repair has requested that.  Raises ScoutfsError."""
     if not catalog.is_repaired(volume):
         return
     with volume.locked(PACKS):
@@ -95,10 +97,10 @@ def reconcile(volume: ArchivedVolume) -> None:
         with volume.locked(RECORDS):
             if hold:
                 _log.warning("%s: %s", volume.name, hold)
-            # the repair may have brought back earlier settings too
+            # The repair may also have reverted the policy to an older version.
             volume.set_policy(volume.policy.as_careful_as(comparison.policy).held(hold))
             head = CatalogHead(**volume.note("head"))
-            volume.set_note("head", **head._replace(base=0)._asdict())  # demands a full catalog
+            volume.set_note("head", **head._replace(base=0)._asdict())  # forces a new full catalog
             volume.set_hidden(ROOT_INO, {marks.REPAIRED: None})
             volume.sync()
     if head.volume and head.number >= max(catalog.objects(volume.target), default=0):
@@ -106,22 +108,23 @@ def reconcile(volume: ArchivedVolume) -> None:
 
 
 class _Comparison:
-    """One pass over the last row of each inode.
+    """One pass that compares each file's last catalog row with the repaired volume.
 
-    policy: the settings in the last complete catalog
+    policy: the settings found in the last complete catalog
     """
 
     def __init__(self, volume: ArchivedVolume) -> None:
         self.policy = volume.policy
         self._volume = volume
         self._doubt = ""
-        """Reason why the catalog cannot show all that is missing."""
+        """Reason why the catalog may not reveal every lost file; empty if it does."""
         self._last = 0
-        """Last object with a full catalog."""
+        """Number of the newest readable object that belongs to a complete catalog."""
 
     def run(self) -> str:
-        """Give files their records back; return the reason for a hold, empty if nothing is missing."""
-        lost, example = 0, ""
+        """Reattach lost copy records.  Return the reason to put the archive on hold, or "" if no file is missing."""
+        lost = 0
+        example = ""
         for found in self._last_rows():
             with self._volume.locked(RECORDS):
                 missing = self._mend(found)
@@ -138,12 +141,15 @@ class _Comparison:
         return f"{loss}: bring them back with scoutfs archive undelete --at catalog:{self._last} DIR"
 
     def _mend(self, found: list[CatalogRow]) -> list[CatalogRow]:
-        """Return the rows whose files are lost."""
-        volume, marker, missing = self._volume, FileMarker(self._volume), []
+        """Reattach the records of these rows where needed, as conflicts.  Return the rows whose files are lost."""
+        volume = self._volume
+        marker = FileMarker(volume)
+        missing = []
         for row, (_, file) in zip(found, volume.describe_all([row.ino for row in found])):
             if isinstance(file, ScoutfsError):
                 raise file
-            if (record := row.copy) is None:
+            record = row.copy
+            if record is None:
                 continue
             effect = repair_effect(row, record, file, volume.policy)
             if effect is RepairEffect.FILE_LOST or file is None:
@@ -156,7 +162,7 @@ class _Comparison:
         return missing
 
     def _last_rows(self) -> Iterator[list[CatalogRow]]:
-        """Yield the last rows of this volume's files that have a record, object by object from the newest one."""
+        """Yield the last row of each of this volume's copied files, in one list per object, newest object first."""
         volume = self._volume
         own_name = volume.note("head").get("volume")
         stored = catalog.objects(volume.target)
@@ -178,10 +184,13 @@ class _Comparison:
                 if header.volume != own_name and self.policy.fsid != volume.fsid:
                     self._doubt = "the catalog is that of another volume, as before an adoption"
             seen[header.volume].update(row.ino for row in newest)
-            yield [
-                row
-                for row in newest
-                if row.names
-                and (record := row.copy)
-                and (record.fsid == volume.fsid if record.fsid else header.volume == own_name)
-            ]
+            own_rows = []
+            for row in newest:
+                record = row.copy if row.names else None
+                if record is None:
+                    continue
+                # Records of version 0.2.0 have no fsid.
+                is_own = record.fsid == volume.fsid if record.fsid else header.volume == own_name
+                if is_own:
+                    own_rows.append(row)
+            yield own_rows

@@ -1,7 +1,7 @@
-"""Release of files, and checks of their copies.
+"""Release of files, and verification of their copies.
 
-A comparison can take hours, so it holds no lock.  The release itself holds `RECORDS`, and checks that the file still
-has the version and the record that were compared.
+Comparing a file with its copy can take hours, so it is done without a lock.  The release itself holds `RECORDS`, and
+checks that the file still has the data version and the record that were compared.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ from scoutfs.archive.volume import ArchivedVolume
 from scoutfs.host.quoting import shell_quoted
 
 TURN = 1.0
-"""Seconds of comparisons after which their files are released, and the freed blocks committed."""
+"""Seconds to spend comparing files before releasing that batch and committing the freed blocks."""
 SORTED_MAX = 5000
 
 
 def release(volume: ArchivedVolume, inos: Iterable[int], progress: Progress = no_progress) -> Iterator[Outcome]:
-    """Take files offline whose copies are right; one with a bad copy is queued for a new one.  Raises TargetError."""
+    """Release the files that match their copies.  A file with a bad copy is queued for copying.  Raises TargetError."""
     reader = PackReader(volume)
     for batch in catalog.batches(inos, SORTED_MAX):
         with volume.locked(RECORDS):
@@ -45,12 +45,14 @@ def release(volume: ArchivedVolume, inos: Iterable[int], progress: Progress = no
             end = volume.clock.uptime() + TURN
             while rest and volume.clock.uptime() < end:
                 ino = rest.pop()
-                outcomes.update([outcome_of(ino, partial(_check, volume, marker, reader, ino, compared.append))])
+                _, error = outcome_of(ino, partial(_check, volume, marker, reader, ino, compared.append))
+                outcomes[ino] = error
             with volume.locked(RECORDS):
                 catalog.check_tenure(volume, tenure)
                 marker = FileMarker(volume)
                 for file in compared:
-                    outcomes.update([outcome_of(file.inode.ino, partial(_release, volume, marker, file, progress))])
+                    ino, error = outcome_of(file.inode.ino, partial(_release, volume, marker, file, progress))
+                    outcomes[ino] = error
                 volume.sync()
             yield from outcomes.items()
 
@@ -65,7 +67,7 @@ def verify(volume: ArchivedVolume, inos: Iterable[int], progress: Progress = no_
 
 
 def outcome_of(ino: int, work: Callable[[], object]) -> Outcome:
-    """Return the outcome of the work on a file.  Raises a TargetError that concerns all files."""
+    """Run `work` for one file and return its outcome.  A TargetError that affects all files is raised instead."""
     try:
         work()
     except ScoutfsError as error:
@@ -76,7 +78,7 @@ def outcome_of(ino: int, work: Callable[[], object]) -> Outcome:
 
 
 def in_pack_order(volume: ArchivedVolume, inos: Iterable[int]) -> list[int]:
-    """Return files in the order of their copies."""
+    """Sort inode numbers by the position of their copies in the packs, so that they can be read sequentially."""
     places = dict.fromkeys(inos, ("", 0))
     for file in readable_files(volume, list(places)):
         if record := marks.current_record(file, volume.policy):
@@ -87,7 +89,7 @@ def in_pack_order(volume: ArchivedVolume, inos: Iterable[int]) -> list[int]:
 def _check(
     volume: ArchivedVolume, marker: FileMarker, reader: PackReader, ino: int, accept: Callable[[Description], None]
 ) -> None:
-    """Compare a file that has blocks to release with its copy, and pass it to `accept` if they agree."""
+    """Compare a file with its copy, and pass it to `accept` if they match.  Skip a file with nothing to release."""
     file = volume.describe(ino, lasting=True)
     if file is None:
         raise FileChanged
@@ -99,7 +101,8 @@ def _check(
     except ColdObject:
         if file.inode.offline_blocks:
             raise
-        list(reader.cold_objects(record))  # the target has checked it when it was made, and it still exists
+        # The copy is in cold storage, and was verified at upload.  Check only that its objects still exist.
+        list(reader.cold_objects(record))
     accept(file)
 
 
@@ -118,7 +121,7 @@ def _release(volume: ArchivedVolume, marker: FileMarker, compared: Description, 
 
 
 def _record_for_release(volume: ArchivedVolume, marker: FileMarker, file: Description) -> CopyRecord | None:
-    """Return the record of a file that may be released, None if it has no blocks.  Raises ScoutfsError otherwise."""
+    """Return a file's copy record, or None if it has nothing to release.  Raises ScoutfsError if it is not eligible."""
     rule = marker.rule(file)
     step = decisions.release_step(file, volume.policy, rule)
     if step is ReleaseStep.COMPARE:

@@ -1,4 +1,4 @@
-"""Choice of the files to copy and to release: by the policy, and for programs that wait on a full volume."""
+"""Selection of files to copy and release, both by the policy and for programs that are blocked on a full volume."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from scoutfs.archive.targets import TargetError, UnreadableObject
 from scoutfs.archive.volume import ArchivedVolume
 
 URGENT_PERCENT = 90
-"""Used space down to which a waiter has files released that are not at rest yet."""
+"""Target usage in percent when freeing space for a blocked program.  Even recently changed files are then released."""
 ROOM_MIN = 4 << 20
-"""Free bytes with which a waiter can go on: other nodes keep a few blocks."""
+"""Free bytes needed before a blocked program can continue.  Other nodes hold on to a few free blocks."""
 _QUEUED_AT_ONCE = 256
-"""Number of files of a queue that are read together; a release often needs only the first few."""
+"""Number of queued files to read per batch.  It is small because a release often needs only the first few."""
 
 _log = logging.getLogger(__name__)
 
@@ -35,7 +35,7 @@ def resting(volume: ArchivedVolume, queue: WorkQueue, watch: RestWatch) -> Itera
 
 
 def keep_marks(volume: ArchivedVolume) -> None:
-    """Release the oldest files down to `release-to` if more than `release-above` is used."""
+    """Enforce the watermarks: if usage exceeds `release-above`, release the oldest files down to `release-to`."""
     policy = volume.policy
     if _excess(volume, policy.release_above) > 0:
         resting = _queued(volume, WorkQueue.RELEASABLE, policy.copy_after)
@@ -43,13 +43,14 @@ def keep_marks(volume: ArchivedVolume) -> None:
 
 
 def make_room(volume: ArchivedVolume, kept: Collection[int], *, spares_recalls: bool = False) -> bool:
-    """Free blocks of any files but `kept`; return False if that is impossible.  The caller holds `SPACE`.
+    """Free space by releasing files other than `kept`.  Return False if that is impossible.  The caller holds `SPACE`.
 
-    spares_recalls: leave alone the files that are partly offline
+    spares_recalls: do not release partly offline files, which may be in the middle of a recall
 
-    Raises a TargetError that may pass.
+    Raises TargetError if the target is unavailable, in which case the caller can retry later.
     """
-    policy, refusal = volume.policy, ""
+    policy = volume.policy
+    refusal = ""
 
     def candidates(queue: WorkQueue, is_wanted: Callable[[Inode], object]) -> Iterator[Inode]:
         return (inode for inode in _queued(volume, queue) if inode.ino not in kept and is_wanted(inode))
@@ -58,11 +59,11 @@ def make_room(volume: ArchivedVolume, kept: Collection[int], *, spares_recalls: 
         Scanner(volume).run()
         yield from candidates(WorkQueue.NEW, lambda inode: inode.size >= policy.release_min_size)
 
-    # files that change, or that another host is just copying, make an attempt fail
+    # An attempt can fail because files change or another host is copying them, so try several times.
     for _ in range(3):
         volume.sync()
         freed = 0
-        # last come the files whose recall has not ended
+        # Prefer files that have a copy, then files that need one first, and only then files that are being recalled.
         for inodes in (
             candidates(WorkQueue.RELEASABLE, lambda inode: not inode.offline_blocks),
             after_scan(),
@@ -84,7 +85,7 @@ def make_room(volume: ArchivedVolume, kept: Collection[int], *, spares_recalls: 
 
 
 def copy_and_release(volume: ArchivedVolume, inos: list[int], progress: Progress = no_progress) -> list[Outcome]:
-    """Release files, after a copy of those that have none, a bad one, or one that cannot be read now."""
+    """Release files, first making a new copy of any file whose copy is missing, bad or currently unreadable."""
     outcomes = dict(releaser.release(volume, inos, progress))
     missing = [ino for ino, error in outcomes.items() if isinstance(error, BadCopy | FileChanged)]
     unreadable = [ino for ino, error in outcomes.items() if isinstance(error, UnreadableObject)]
@@ -96,13 +97,20 @@ def copy_and_release(volume: ArchivedVolume, inos: list[int], progress: Progress
 
 
 def _release_down_to(volume: ArchivedVolume, percent: int, inodes: Iterator[Inode], *, copies: bool = False) -> int:
-    """Return the number of bytes freed; with `copies`, files that lack a copy get one first."""
+    """Release files until usage falls to `percent`; return the bytes freed.  With `copies`, copy them if needed."""
     release = copy_and_release if copies else releaser.release
-    freed: list[int] = []
-    while batch := decisions.release_batch(inodes, min(_excess(volume, percent), copier.PACK_SIZE), copier.FILES_MAX):
-        list(release(volume, batch, freed.append))
-        freed[:] = [sum(freed)]
-    return sum(freed)
+    freed = 0
+
+    def count_freed(size: int) -> None:
+        nonlocal freed
+        freed += size
+
+    while True:
+        wanted = min(_excess(volume, percent), copier.PACK_SIZE)
+        batch = decisions.release_batch(inodes, wanted, copier.FILES_MAX)
+        if not batch:
+            return freed
+        list(release(volume, batch, count_freed))
 
 
 def _excess(volume: ArchivedVolume, percent: int) -> int:
@@ -110,9 +118,9 @@ def _excess(volume: ArchivedVolume, percent: int) -> int:
 
 
 def _queued(volume: ArchivedVolume, queue: WorkQueue, seconds: int = 0) -> Iterator[Inode]:
-    """Yield the files that have been in a queue for some time, the oldest first.
+    """Yield the files that have been in a queue for at least `seconds`, oldest first.
 
-    A file whose time is in the future gets the present one, so that its age grows from now on.
+    An entry time in the future is reset to the present, so that the file starts to age.
     """
     now = volume.clock.now()
     due = ((since, ino) for since, ino in volume.indexed(queue) if decisions.has_waited(since, now, seconds))

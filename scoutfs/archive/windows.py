@@ -1,6 +1,6 @@
-"""Cache of ranges of packs, with which neighbouring small files share a request.
+"""Read-ahead cache for packs, which lets adjacent small files share one request.  A cached range is a *window*.
 
-Clouds charge for each byte, so a window is larger than the read that causes it only if earlier reads promise more.
+Cloud providers charge per byte, so a window is larger than the read itself only if earlier reads suggest it will pay.
 """
 
 from __future__ import annotations
@@ -14,41 +14,41 @@ from scoutfs.archive.packs import Segment, whole_blocks
 from scoutfs.archive.targets import UnreadableObject
 
 WINDOW_MAX = 4 << 20
-"""Bytes of the largest window."""
+"""Maximum size of a window in bytes."""
 
 Download = Callable[[str, int, int], bytes]
-"""Function that returns a range of an object, as far as that exists, from its name, first byte and end."""
+"""Function (object name, start, end) that fetches a byte range.  The result is short if the object ends earlier."""
 
 
 @dataclass(eq=False)
 class Window:
-    """Range of an object."""
+    """Cached byte range of an object."""
 
     name: str
     start: int
     end: int
     used: int = 0
-    """Bytes that were read from it; each read counts as whole blocks, which covers the header of a file."""
+    """Bytes read from this window.  Each read is rounded up to whole blocks, to account for the file's tar header."""
     data: bytes | None = None
-    """None until it has arrived, and after a failure; shorter than the range if the object ends within that."""
+    """Downloaded bytes, fewer than requested if the object ends early.  None while in flight or after a failure."""
     arrived: threading.Event = field(default_factory=threading.Event)
 
 
 class PackWindows:
-    """Windows for one task that reads files in the order of their copies.  Threads may share it."""
+    """Thread-safe cache of windows, tuned for a job that reads files in pack order."""
 
     CAPACITY = 2 * WINDOW_MAX
-    """Bytes of all windows, including those that are on their way."""
+    """Maximum total size of all windows in bytes, including those in flight."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._windows: list[Window] = []
-        """The least recently used comes first."""
+        """Cached windows, least recently used first."""
 
     def read(self, name: str, start: int, end: int, download: Download, *, keep: bool) -> bytes:
-        """Return a range of an object, as far as it exists.  Raises as `download` does.
+        """Return a byte range of an object, short if the object ends earlier.  Errors from `download` propagate.
 
-        keep: open a window for missing bytes; otherwise only these are downloaded
+        keep: on a cache miss, create a window; otherwise download only the requested bytes and do not cache them
         """
         parts = []
         while start < end:
@@ -67,21 +67,21 @@ class PackWindows:
         return b"".join(parts)
 
     def forget(self, prefix: str = "") -> None:
-        """Drop the windows of the objects whose names begin with `prefix`."""
+        """Drop the cached data of all objects whose names start with `prefix`."""
         with self._lock:
             self._windows = [it for it in self._windows if not it.name.startswith(prefix)]
 
     def _range_for(self, others: Sequence[Window], start: int, end: int) -> Segment:
-        """Return the range of a new window that has the byte `start`; `others` are those of the same object."""
-        # a window that was used in full is followed by a larger one, and one that was mostly skipped by a smaller one
+        """Choose the range of a new window that contains `start`.  `others` are the object's existing windows."""
+        # Fetch twice as much as was used of the preceding window: sequential reads grow it, and sparse reads shrink it.
         used = max((it.used for it in others if it.end <= start <= it.end + it.used), default=0)
         return start, max(end, start + min(2 * used, WINDOW_MAX))
 
     def _count(self, size: int) -> None:
-        """Note a read of `size` bytes from a window."""
+        """Account for a read of `size` bytes from a window.  This is a hook for subclasses."""
 
     def _window_for(self, name: str, start: int, end: int, keep: bool) -> tuple[Window | None, bool]:
-        """Return the window that has the byte `start`, and True if the caller must fill it."""
+        """Return (the window that contains `start`, True if it is new and the caller must fill it)."""
         with self._lock:
             others = [it for it in self._windows if it.name == name]
             window = next((it for it in others if it.start <= start < it.end), None)
@@ -103,7 +103,7 @@ class PackWindows:
         try:
             window.data = download(window.name, window.start, window.end)
         except UnreadableObject:
-            # a bad sector under one file must not keep its neighbours from being read
+            # A bad sector under one file must not make its neighbours unreadable, so `read` retries the exact range.
             if (window.start, window.end) == (start, end):
                 raise
         finally:
@@ -114,11 +114,12 @@ class PackWindows:
 
 
 class SharedWindows(PackWindows):
-    """Windows for the recalls of a mount, which come in any order.
+    """Cache of windows shared by all recalls of a mount, which arrive in any order.
 
-    The first read from an object fetches only its own bytes, and each further miss a window that is much larger.  Reads
-    that are scattered over more than the cache holds would fetch each window again and again.  So large windows are
-    paid for with a credit that reads earn: downloads exceed three times the bytes read by at most `CAPACITY`.
+    The first read from an object fetches only the requested bytes, and each further miss fetches a much larger window.
+    Reads scattered over more data than the cache holds would then fetch each window repeatedly.  Large windows are
+    therefore paid for with credit that reads earn, which limits downloads to three times the bytes read plus
+    `CAPACITY`.
     """
 
     CAPACITY = 10 * WINDOW_MAX
