@@ -1,4 +1,4 @@
-"""Directories and offline files from a walk of the catalog.  A second run completes what the first has left."""
+"""Creation of directories and offline files from a walk of the catalog.  An interrupted run can be repeated."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from scoutfs.archive.targets import Target, TargetError
 from scoutfs.archive.volume import ArchivedVolume
 
 Report = Callable[[Names, str], None]
-"""Callback for each path, with its problem or an empty text.  A path beyond PATH_MAX has `...` for its middle."""
+"""Callback that receives each path and its problem ("" if none).  Paths over PATH_MAX are shortened with `...`."""
 
 EARLIER_VERSION = "restored from an earlier version"
 NO_COPY = "not restored: it had no copy"
@@ -34,13 +34,13 @@ FOREIGN_DIRECTORY = (
 
 _PATH_MAX = 4096
 _SHOWN_NAMES = 4
-"""Number of names at each end of a shortened path."""
+"""Number of components kept at each end of a shortened path."""
 _LISTED_AT_ONCE = 1000
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 
 
 class PackSizes:
-    """Sizes of the objects among the packs, listed page by page as they are needed.  Raises TargetError."""
+    """Cache of the sizes of pack objects, filled on demand one listing page at a time.  Raises TargetError."""
 
     def __init__(self, database: sqlite3.Connection, target: Target) -> None:
         self._database = database
@@ -48,7 +48,7 @@ class PackSizes:
         database.execute("CREATE TABLE sizes (name PRIMARY KEY, size) WITHOUT ROWID")
 
     def problem(self, record: CopyRecord) -> str:
-        """Return why the objects cannot hold a copy, empty if they can."""
+        """Return a message if an object that the copy needs is missing or too short, otherwise ""."""
         for name, least in record.least_sizes().items():
             size = self._size(name)
             if size is None:
@@ -64,16 +64,17 @@ class PackSizes:
         page = islice(self._target.list("packs", name[:-1]), _LISTED_AT_ONCE)
         sizes = {name: None} | {each.name: each.size for each in page}
         if sizes[name] is None:
-            self._target.check()  # an unmounted share lists nothing
+            self._target.check()  # an unmounted share would look empty
         self._database.executemany("REPLACE INTO sizes VALUES (?, ?)", sizes.items())
         return sizes[name]
 
 
 class _Level(NamedTuple):
-    """Directory on the present path.
+    """One directory on the path from the root to the directory being restored.
 
-    path_size: bytes of its path
-    is_unfinished: it gets the attributes of its row when it is left
+    path_size: length of its path in bytes
+    rule: pin or skip rule in effect there
+    is_unfinished: True if its archived attributes must be applied when the walk leaves it
     """
 
     name: bytes
@@ -84,11 +85,11 @@ class _Level(NamedTuple):
 
 
 class TreeRestorer:
-    """Maker of the entries of a walk.  It holds one descriptor, however deep the tree is.
+    """Builder that creates the entries of a catalog walk on the volume, with one open directory at any depth.
 
-    failed: takes the place of `report` for a problem that leaves the result incomplete
-    is_undelete: leave out a file whose copy is missing, and do not compare the files that exist
-    count: number of names that were made
+    failed: called instead of `report` for problems that leave the result incomplete
+    is_undelete: skip files whose copies are missing, and do not check existing files against the catalog
+    count: number of directory entries created so far
     """
 
     def __init__(
@@ -110,22 +111,24 @@ class TreeRestorer:
         self._path: list[_Level] = []
         self._fd = -1
         self._named: Collection[Names] = ()
-        # The rows of the unfinished directories on the present path, which may be too large for memory.
+        # Rows of the unfinished directories on the current path.  Together they may be too large for memory.
         database.execute("CREATE TABLE unfinished (depth INTEGER PRIMARY KEY, data)")
-        # The new inodes that have several names, or are to be retained.
+        # Newly created inodes that have several hard links or need the retention flag.
         database.execute("CREATE TABLE made (volume, ino, new_ino, retention, PRIMARY KEY (volume, ino)) WITHOUT ROWID")
 
     def build(self, root: CatalogFile | None, entries: Iterable[TreeEntry], named: Collection[Names] = ()) -> None:
-        """Make the entries, and give an unfinished root directory its attributes.  Raises ScoutfsError and OSError.
+        """Create the entries, then apply the attributes of `root` if the root directory is still unfinished.
 
-        named: paths that an undelete reports if a file is there already
+        Raises ScoutfsError and OSError.
+
+        named: paths that the user asked to undelete; it is an error if one of them already exists
         """
         self._named = named
         self._fd = os.open(self._volume.root, os.O_RDONLY)
         try:
             self._push(b"", os.fstat(self._fd), root, 0, b"")
             for entry in entries:
-                if entry.depth <= len(self._path):  # otherwise a directory above it has failed
+                if entry.depth <= len(self._path):  # otherwise one of its ancestors failed
                     self._leave(entry.depth)
                     with self._reporting(entry.name):
                         self._make(entry)
@@ -137,17 +140,17 @@ class TreeRestorer:
 
     @contextmanager
     def _reporting(self, name: bytes) -> Iterator[None]:
-        """Report the failure of one name in the present directory, and go on."""
+        """Catch and report an error on one entry of the current directory, so that the restore can continue."""
         try:
             yield
         except TargetError:
             raise
         except (OSError, ScoutfsError) as error:
-            self._volume.refresh()  # fails if the fault is not that of this file
+            self._volume.refresh()  # raises if the whole volume has failed, not just this file
             self._failed(self._names(name), getattr(error, "strerror", None) or str(error))
 
     def _names(self, name: bytes) -> Names:
-        """Return the path of a name in the present directory, in a time that does not grow with the depth."""
+        """Return the path of an entry in the current directory, shortened if it exceeds PATH_MAX."""
         if not name:
             return ()
         if self._path[-1].path_size + len(name) < _PATH_MAX:
@@ -174,8 +177,9 @@ class TreeRestorer:
     # -- directories ---------------------------------------------------------------------------------------------------
 
     def _enter(self, entry: TreeEntry) -> None:
-        """Go down into a directory, which is made if it is missing."""
-        name, file = entry.name, entry.file
+        """Descend into a directory, creating it if necessary."""
+        name = entry.name
+        file = entry.file
         is_new = False
         with suppress(FileExistsError):
             os.mkdir(name, new_inodes.UNFINISHED if file else 0o700, dir_fd=self._fd)
@@ -185,21 +189,24 @@ class TreeRestorer:
             is_skipped = _rule(file, b"") == marks.SKIP
             skipped = "it was skipped: only files that had a copy are restored"
             self._report(self._names(name), skipped if is_skipped else _loss(file.row))
-        unused = os.open(name, _DIRECTORY, dir_fd=self._fd)
+        fd = os.open(name, _DIRECTORY, dir_fd=self._fd)
         try:
-            found = os.fstat(unused)
+            found = os.fstat(fd)
             if not (entry.is_chosen or self._may_fill(found, file)):
                 raise ScoutfsError(FOREIGN_DIRECTORY, errno.EEXIST)
-            self._fd, unused = unused, self._fd
-        finally:
-            os.close(unused)
+        except BaseException:
+            os.close(fd)
+            raise
+        parent_fd = self._fd
+        self._fd = fd
+        os.close(parent_fd)
         parent = self._path[-1]
         self._push(name, found, file, parent.path_size + len(name) + 1, parent.rule)
 
     def _may_fill(self, found: os.stat_result, file: CatalogFile | None) -> bool:
-        """Return True if a directory gives no other user the files of an archived one."""
+        """Return True if restoring into the existing directory `found` cannot expose files to another user."""
         if found.st_uid == os.geteuid() and not found.st_mode & (stat.S_IRWXG | stat.S_IRWXO):
-            return True  # as are those that this or an earlier run has made, and not given to their owners
+            return True  # private to us, like the unfinished directories of this run or an earlier one
         present = self._volume.describe(found.st_ino) if file else None
         return bool(file and present and may_hold_files_of(file.row, found.st_uid, present.inode.crtime))
 
@@ -211,7 +218,7 @@ class TreeRestorer:
         self._path.append(_Level(name, found.st_ino, path_size, _rule(file, rule), is_unfinished))
 
     def _leave(self, depth: int) -> None:
-        """Go up to the directory whose entries have this depth, and finish those that are left."""
+        """Ascend to the directory whose entries are at `depth`, finishing each directory on the way up."""
         while len(self._path) > depth:
             level = self._path.pop()
             below = self._fd
@@ -223,7 +230,8 @@ class TreeRestorer:
         parent = os.open("..", _DIRECTORY, dir_fd=fd)
         if os.fstat(parent).st_ino == ino:
             return parent
-        # A user has moved the directory, and the remaining files must not follow it into a directory of that user.
+        # A user moved the directory while we were in it.  Following ".." would put the remaining files into a
+        # directory of that user's choice, so open the real parent by inode number.
         os.close(parent)
         if ino == self._path[0].ino:
             return os.open(self._volume.root, os.O_RDONLY)
@@ -251,7 +259,7 @@ class TreeRestorer:
         if missing and self._is_undelete:
             raise ScoutfsError(f"not restored: {missing}", errno.ENOENT)
         if ino := self._made_for(file):
-            if row.retention:  # an earlier run may have set it, and a retained file takes no further link
+            if row.retention:  # an earlier run may have set the flag, which forbids new links
                 self._volume.set_attributes(ino, retention=False)
             new_inodes.make_link(self._volume, self._fd, name, ino)
         elif stat.S_ISREG(row.mode):
@@ -265,7 +273,7 @@ class TreeRestorer:
             self._report(self._names(name), _loss(row) if row is file.row else EARLIER_VERSION)
 
     def _check_existing(self, name: bytes, file: CatalogFile) -> None:
-        """Take up a file that an earlier run has made, and report one that is in the way of a copy."""
+        """Check an existing file against the catalog: accept it if it matches, and fail if it hides a copy."""
         if not stat.S_ISREG(file.row.mode):
             new_inodes.remove_temporary(self._fd, file.row)
         row = None if self._is_skipped(file) else self._restorable(file.row)
@@ -283,22 +291,22 @@ class TreeRestorer:
             is_edited = file.row.is_edited and _has_version(found, file.row)
             if record is None and not is_edited and _has_version(found, row) and not marks.conflict(found):
                 self._take_over(found, row)
-        # Only root can set a crtime, so no user can slip a file in to which further names would then be given.
+        # Only root can set a crtime, so a user cannot plant a file here and receive the remaining hard links.
         if is_same and found.inode.crtime == row.crtime:
             self._remember(file, found.inode.ino)
 
     def _take_over(self, found: Description, row: CatalogRow) -> None:
-        """Give its record to an online file that looks like the archived version, but may have rotted."""
+        """Attach the copy record to an online file that looks like the archived version but may be corrupt."""
         if record := row.copy:
             conflicts.attach(self._volume, found.inode, row, record, is_doubtful=bool(self._packs.problem(record)))
 
     def _is_skipped(self, file: CatalogFile) -> bool:
-        """Return True for a file that had no current copy on purpose."""
+        """Return True if a file has no current copy because a skip rule applied to it."""
         is_uncopied = file.row.has_contents and not file.row.is_current
         return is_uncopied and _rule(file, self._path[-1].rule) == marks.SKIP
 
     def _restorable(self, row: CatalogRow) -> CatalogRow | None:
-        """Return the row itself, or else one for the last version with a copy; None if no version has one."""
+        """Return the row to restore: `row` itself, a row for the last copied version, or None if there is no copy."""
         if not row.has_contents:
             return row
         record = row.copy
@@ -325,7 +333,7 @@ class TreeRestorer:
         return found[0] if found else None
 
     def _retain(self) -> None:
-        """Set retention, now that the files have all their names."""
+        """Set the retention flags.  This comes last, because a retained file cannot get more links."""
         for (ino,) in self._database.execute("SELECT new_ino FROM made WHERE retention"):
             found = self._volume.describe(ino)
             if found and not found.inode.retention:
@@ -344,7 +352,10 @@ def _has_version(file: Description, row: CatalogRow) -> bool:
 
 
 def _is_touched(file: Description, record: CopyRecord | None, row: CatalogRow) -> bool:
-    """Return True for the file of a row with the same contents, whatever its mtime.  `record` is its current one."""
+    """Return True if `file` is the row's file with unchanged contents, ignoring the mtime.
+
+    record: current copy record of `file`
+    """
     inode = file.inode
     if (stat.S_IFMT(inode.mode), inode.crtime) != (stat.S_IFMT(row.mode), row.crtime):
         return False

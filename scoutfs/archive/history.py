@@ -1,7 +1,7 @@
-"""Tree of files that catalog objects describe, in a temporary database.
+"""The directory tree that the catalog describes, reconstructed in a temporary database.
 
-Rows are from different times, so they may contradict each other: several inodes may claim one name, and a directory
-may be missing, or below itself.  The walk resolves that without dropping a file that has a copy.
+Rows were written at different times, so they can contradict each other: several inodes may claim the same name, and a
+directory may be missing or be its own ancestor.  The walk resolves this without dropping any file that has a copy.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from scoutfs.archive.scratch import scratch_database
 from scoutfs.archive.targets import Target
 
 Names = tuple[bytes, ...]
-"""Path, as the names from the root on."""
+"""Path as a tuple of components, starting below the root."""
 InodeId = tuple[str, int]
-"""Name of a volume in the catalog, and an inode number of that volume."""
+"""Identity of an inode in the catalog: (volume name, inode number)."""
 
 LOST_AND_FOUND = b"lost+found"
 OTHER_OWNER = "an earlier directory of this name had another owner: give a path inside it, or use --at with --to"
@@ -33,21 +33,23 @@ CHANGED_LINK = "not restored: it was a hard link to a file that has changed sinc
 _COMPRESS_ABOVE = 1024
 
 _TABLES = (
-    # The last row of each inode that had a name.  Its names and its record are in the tables below.
+    # For each inode, the last row in which it had a name.  Its names and its record are in the tables below.
     """rows (volume, ino, number, parent, is_directory, has_contents, has_links, is_compressed, data,
         PRIMARY KEY (volume, ino))""",
-    # The last row without a name.
+    # For each inode, the last row in which it had no name.
     "deletions (volume, ino, number, PRIMARY KEY (volume, ino)) WITHOUT ROWID",
-    # The last current record, or else the last one.  Versions do not order them, since a repair can set those back.
+    # The last record that was current, or else the last record.  Data versions cannot order them: a repair can lower
+    # them.
     "records (volume, ino, is_current, number, record, PRIMARY KEY (volume, ino))",
-    # Each name with the last object that has it.  It still holds if that is the object of the inode's last row.
-    # If the inode had several names then, `links` is the number of those in this directory, and otherwise 0.
+    # Each name, with the last object that lists it.  The name still exists if that object has the inode's last row.
+    # `links` is the inode's number of names in this directory if it had several hard links then, and otherwise 0.
     "names (volume, parent, name, ino, number, links, stamp, PRIMARY KEY (volume, parent, name, ino)) WITHOUT ROWID",
-    # The state of the walk: the names that are still to come at each depth, and the directories that it has entered.
+    # State of the walk: the names still to visit at each depth, and the directories already entered.
     "pending (depth, name, volume, ino, number, stamp, PRIMARY KEY (depth, name, volume, ino)) WITHOUT ROWID",
     "entered (volume, ino, PRIMARY KEY (volume, ino)) WITHOUT ROWID",
 )
-# A name that the last row lacks was unlinked, not renamed, if the inode had several and now has fewer in its directory.
+# A name missing from the last row counts as unlinked rather than renamed if the inode had several hard links and now
+# has fewer in that directory.
 _ADD_PENDING = """
     INSERT INTO pending SELECT :depth, name, volume, ino, names.number,
         CASE WHEN names.number < rows.number THEN stamp END
@@ -71,7 +73,11 @@ _CLAIMS = """
 
 
 class CatalogFile(NamedTuple):
-    """Inode of a volume with its last row, which has no `names`; `has_links` tells if it has ever had several."""
+    """An inode in the catalog.
+
+    row: its last row, with `names` left empty
+    has_links: True if it ever had more than one hard link
+    """
 
     volume: str
     row: CatalogRow
@@ -83,11 +89,11 @@ class CatalogFile(NamedTuple):
 
 
 class TreeEntry(NamedTuple):
-    """Name in the directory that the walk has last yielded at `depth - 1`; the root has the depth 0.
+    """Directory entry yielded by a walk.  Its parent is the last directory yielded at `depth - 1`; the root is at 0.
 
-    file: None for a directory that the catalog lacks
-    is_chosen: a directory that may belong to any user, such as the one that the administrator has given
-    problem: why something of this name is left out; nothing is made for such an entry
+    file: None for a directory that is not in the catalog
+    is_chosen: True for a directory that may have any owner, such as a destination given by the administrator
+    problem: if not empty, nothing is created for this entry, and this is the reason
     """
 
     depth: int
@@ -98,7 +104,11 @@ class TreeEntry(NamedTuple):
 
 
 class NameClaim(NamedTuple):
-    """Inode that has a certain name, last in object `number`; `stamp` is its `_stamp` of then if it was unlinked."""
+    """An inode that had a given name, and so competes for it in the walk.
+
+    number: last catalog object in which it had the name
+    stamp: its `_stamp` at that time if the name was later unlinked, otherwise None
+    """
 
     volume: str
     ino: int
@@ -119,27 +129,28 @@ class NameClaim(NamedTuple):
 
 
 def may_hold_files_of(old: CatalogRow, uid: int, crtime: int) -> bool:
-    """Return True if the directory with this owner and crtime is the `old` one, or belongs to the same user.
+    """Return True if files from the directory `old` may be restored into a directory with this owner and crtime.
 
-    The mode of a directory may be all that protects its files, and any user can take a name that has become free.
+    It must be the same directory or have the same owner.  A directory's mode may be all that protects its files, and
+    any user can reuse a name that has become free.
     """
     return uid == old.uid or crtime == old.crtime
 
 
 @contextmanager
 def catalog_tree(target: Target, damaged: Callable[[DamagedCatalog], None]) -> Iterator[CatalogTree]:
-    """Return an empty tree.  `damaged` is called for each object that cannot be loaded.  Raises ScoutfsError."""
+    """Provide an empty `CatalogTree` that calls `damaged` for each object it cannot load.  Raises ScoutfsError."""
     with scratch_database() as database:
         yield CatalogTree(database, target, damaged)
 
 
 class CatalogTree:
-    """State of each inode according to the loaded objects, whatever the order in which they were loaded.
+    """The state of each inode according to the catalog objects loaded so far.  They can be loaded in any order.
 
-    base: inodes whose last row is before this object count as deleted, since a full catalog has left them out
-    with_deleted: the walk includes deleted inodes and links, and takes the last copy of a file that was emptied
-    keeps_rivals: the walk gives other names to the files that lose a name, since they may just have been renamed
-    is_intact: no object has turned out to be damaged
+    base: start of a full catalog; an inode whose last row is older than this counts as deleted
+    with_deleted: make the walk include deleted inodes and links, and use the last copy of a file that was emptied
+    keeps_rivals: make the walk keep files that lose a name under NAME.~INO~, since they may only have been renamed
+    is_intact: False once an object has turned out to be damaged
     """
 
     def __init__(self, database: sqlite3.Connection, target: Target, damaged: Callable[[DamagedCatalog], None]) -> None:
@@ -159,7 +170,7 @@ class CatalogTree:
     # -- loading -------------------------------------------------------------------------------------------------------
 
     def load(self, number: int) -> bool:
-        """Add the rows of an object, unless that was done; return False if it is damaged.  Raises TargetError."""
+        """Load a catalog object unless it is already loaded.  Return False if it is damaged.  Raises TargetError."""
         if number not in self._outcomes:
             self._outcomes[number] = False
             try:
@@ -168,7 +179,7 @@ class CatalogTree:
                 for row in found:
                     self._add(header.volume, number, row)
                 self._outcomes[number] = True
-            except (DamagedCatalog, OverflowError) as error:  # SQLite takes no number of more than 63 bits
+            except (DamagedCatalog, OverflowError) as error:  # SQLite rejects integers of more than 63 bits
                 self.is_intact = False
                 self._damaged(error if isinstance(error, DamagedCatalog) else DamagedCatalog(number, error))
         return self._outcomes[number]
@@ -229,14 +240,14 @@ class CatalogTree:
         return [(volume, ROOT_INO) for volume in sorted(self._volumes)]
 
     def ever_in(self, directory: InodeId, name: bytes | None = None) -> Iterator[InodeId]:
-        """Yield the inodes of which any row has a name, or this name, in a directory."""
+        """Yield the inodes that were ever linked in a directory, optionally only under `name`."""
         query = "SELECT volume, ino FROM names WHERE volume = ? AND parent = ?"
         if name is None:
             return self._execute(query, directory)
         return self._execute(f"{query} AND name = ?", (*directory, name))
 
     def subdirectories(self, directory: InodeId, name: bytes | None = None) -> list[InodeId]:
-        """Return the directories, deleted ones too, whose last row has a name, or this name, in a directory."""
+        """Return the subdirectories of a directory, including deleted ones, optionally only those called `name`."""
         query = (
             "SELECT volume, ino FROM names CROSS JOIN rows USING (volume, ino, number)"
             " WHERE volume = ? AND names.parent = ? AND is_directory"
@@ -255,26 +266,29 @@ class CatalogTree:
         return superseded.fetchone() is None
 
     def newest(self, directories: Iterable[InodeId]) -> CatalogFile | None:
-        """Return the directory with the latest row, None if none of them has a row."""
+        """Return the directory with the most recent row, or None if none of them has a row."""
         return next(self.newest_first(directories), None)
 
     def newest_first(self, directories: Iterable[InodeId]) -> Iterator[CatalogFile]:
-        """Yield those of the directories that have a row, the one with the latest row first."""
+        """Yield the directories that have a row, starting with the most recently cataloged."""
         query = "SELECT number, volume, ino FROM rows WHERE volume = ? AND ino = ?"
         for found in sorted(chain.from_iterable(self._execute(query, each) for each in directories), reverse=True):
             yield self.file(found[1:])
 
     def parent(self, directory: InodeId) -> InodeId:
-        """Return the directory above one that has a row."""
+        """Return the parent of a directory, which must have a row."""
         return self._execute("SELECT volume, parent FROM rows WHERE volume = ? AND ino = ?", directory).fetchone()
 
     def last_use(self, directory: InodeId, name: bytes) -> int:
-        """Return the last object that has a name in a directory, 0 if none has."""
+        """Return the number of the last object that lists `name` in a directory, or 0 if none does."""
         query = "SELECT coalesce(max(number), 0) FROM names WHERE volume = ? AND parent = ? AND name = ?"
         return self._execute(query, (*directory, name)).fetchone()[0]
 
     def file(self, inode: InodeId) -> CatalogFile:
-        """Return an inode that has a row, with its best record: a row may be from before that was committed."""
+        """Return an inode's last row combined with its best copy record.
+
+        The last row may lack that record, if it was written before the record was committed on the volume.
+        """
         has_links, is_compressed, data, record = self._execute(
             "SELECT EXISTS (SELECT 1 FROM names INDEXED BY linked WHERE volume = rows.volume AND ino = rows.ino"
             " AND links > 0), is_compressed, data, coalesce(record, '')"
@@ -291,7 +305,7 @@ class CatalogTree:
     # -- walks ---------------------------------------------------------------------------------------------------------
 
     def walk_all(self) -> Iterator[TreeEntry]:
-        """Yield all that is below the root, and then what is not as lost+found/#INO."""
+        """Yield the whole tree, followed by everything unreachable from the root under lost+found/#INO."""
         self._execute("DELETE FROM entered")
         for root in self.roots():
             self._enter(root, 1)
@@ -305,7 +319,7 @@ class CatalogTree:
                 yield from self._walk(3, above)
 
     def walk(self, parents: Iterable[InodeId], name: bytes, depth: int) -> Iterator[TreeEntry]:
-        """Yield what has a name in any of the `parents`, with that `depth`, and all below it.  Ends any other walk."""
+        """Yield the entry `name` of `parents` at `depth`, and everything below it.  This invalidates any other walk."""
         self._execute("DELETE FROM entered")
         self._execute("DELETE FROM pending")
         for parent in parents:
@@ -315,7 +329,7 @@ class CatalogTree:
     def _walk(self, top: int, withheld: list[TreeEntry]) -> Iterator[TreeEntry]:
         """Yield the pending names from the depth `top` down, each directory before its contents.
 
-        withheld: the directories without a row that lead here; they are yielded only if they turn out to have contents
+        withheld: ancestors that are not in the catalog; they are yielded only if they turn out to contain something
         """
         depth = top
         while depth >= top:
@@ -337,7 +351,8 @@ class CatalogTree:
             if winner and file:
                 if is_outdated:
                     file = file._replace(row=file.row._replace(is_current=False))
-                # The file may have got contents that were not meant for the directory of a link that it had lost.
+                # Do not bring back a removed link if the file changed later: the new contents may not be meant for
+                # the users who can read that directory.
                 is_changed = not _stamp(file.row).startswith(winner.stamp or "")
                 yield TreeEntry(depth, name, file, problem=CHANGED_LINK if is_changed else "")
             else:
@@ -347,7 +362,10 @@ class CatalogTree:
                 depth += 1
 
     def _merge(self, depth: int, name: bytes, winner: CatalogFile | None) -> Iterator[TreeEntry]:
-        """Enter the directories that have had a name as one, but for those of other owners; yield that problem."""
+        """Enter all directories that ever had this name, merging their contents.
+
+        Directories of other owners are left out.  If that omits files, yield an entry that reports the problem.
+        """
         is_incomplete = False
         for claim in self._claims(depth, name):
             if not claim.is_directory:
@@ -356,21 +374,23 @@ class CatalogTree:
                 self._enter(claim.inode, depth + 1)
             elif (self.with_deleted or not claim.is_deleted) and any(self.ever_in(claim.inode)):
                 is_incomplete = True
-        if is_incomplete and not self.keeps_rivals:  # a restore has them in lost+found
+        if is_incomplete and not self.keeps_rivals:  # a restore puts them in lost+found
             yield TreeEntry(depth, name, None, problem=OTHER_OWNER)
 
     def _may_join(self, directory: InodeId, winner: CatalogRow) -> bool:
         return may_hold_files_of(self.file(directory).row, winner.uid, winner.crtime)
 
     def _claims(self, depth: int, name: bytes) -> Iterator[NameClaim]:
-        """Yield the inodes that claim a pending name, the one that has had it last first."""
+        """Yield the inodes that claim a pending name, starting with its most recent holder."""
         for claim in map(NameClaim._make, self._execute(_CLAIMS, {"depth": depth, "name": name, "base": self.base})):
             if not (claim.is_directory and self._is_entered(claim.inode)):
                 yield claim
 
     def _winner(self, depth: int, name: bytes) -> tuple[NameClaim | None, bool]:
-        """Return the inode that gets a name, if any, and whether a file without a copy has replaced it since."""
-        usable = uncopied = predecessor = None
+        """Return (the inode that gets a name or None, True if a file without a copy later took that name)."""
+        usable: NameClaim | None = None  # the best claim that can be restored
+        uncopied: NameClaim | None = None  # the newest file that has data but no copy
+        predecessor: NameClaim | None = None  # the newest deleted file that has a copy
         for claim in self._claims(depth, name):
             if claim.is_deleted and not self.with_deleted:
                 if claim.has_copy:
@@ -381,12 +401,12 @@ class CatalogTree:
                 usable = claim
         if uncopied is None:
             return usable, False
-        # After a save by rename, the file that was replaced is better than none.
+        # Editors save by renaming a new file over the old.  If the new one has no copy, the old is better than nothing.
         winner = usable or predecessor or uncopied
         return winner, uncopied.number >= winner.number
 
     def _rivals(self, depth: int, name: bytes, winner: NameClaim) -> Iterator[TreeEntry]:
-        """Yield the files that have lost a name, as NAME.~INO~.  Those of another volume are just older versions."""
+        """Yield the files that lost a name to `winner`, as NAME.~INO~.  Other volumes' files are just old versions."""
         if not self.keeps_rivals:
             return
         for claim in self._claims(depth, name):
@@ -396,7 +416,7 @@ class CatalogTree:
                 yield TreeEntry(depth, b"%s.~%d~" % (name[:230], claim.ino), self.file(claim.inode))
 
     def _enter(self, directory: InodeId, depth: int) -> None:
-        """Make the names in a directory pending at `depth`."""
+        """Mark a directory as entered, and queue its entries at `depth`."""
         self._execute("INSERT INTO entered VALUES (?, ?)", directory)
         self._add_pending(directory, depth)
 
@@ -409,7 +429,7 @@ class CatalogTree:
         return bool(self._execute("SELECT 1 FROM entered WHERE volume = ? AND ino = ?", directory).fetchone())
 
     def _top_of(self, directory: InodeId) -> InodeId:
-        """Return the highest directory above this one that was not entered, or one of the cycle above it."""
+        """Return the highest ancestor that the walk has not entered.  If the ancestors form a cycle, pick one."""
         query = "SELECT volume, parent FROM rows WHERE volume = ? AND ino = ? AND is_directory"
         # Brent's algorithm: the mark moves up after 1, 2, 4, ... steps, so a cycle leads back to it.
         mark = directory
@@ -425,6 +445,6 @@ class CatalogTree:
 
 
 def _stamp(row: CatalogRow) -> str:
-    """Return a text that identifies the contents of a row.  It grows by their digest once they have a copy."""
+    """Return a string that identifies a file's contents: mtime and size, followed by the digest once it has a copy."""
     digest = row.record.split()[2:3] if row.is_current else []
     return " ".join([str(row.mtime), str(row.size), *digest]) + " "

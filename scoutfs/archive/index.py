@@ -1,6 +1,6 @@
-"""Indexes of the catalog, which tell in which objects a name or an inode occurs (spec 08 §6.1).
+"""Indexes that map names and inodes to the catalog objects in which they occur (spec 08 §6.1).
 
-An index holds nothing that the catalog lacks.  If one is missing or damaged, its objects are read instead.
+Indexes only speed up searches.  If one is missing or damaged, the catalog objects that it covers are read instead.
 """
 
 from __future__ import annotations
@@ -21,18 +21,19 @@ from scoutfs.archive.rows import DamagedCatalog, to_bytes
 from scoutfs.archive.targets import ColdObject, NoSuchObject, ObjectExists, Target, UnreadableObject
 
 ENTRIES_MAX = 400_000
-"""Number of entries after which an index takes no further object.  A row has about two."""
+"""Number of entries at which an index is closed.  A catalog row produces about two entries."""
 OBJECTS_DUE = 100
-"""Number of objects that are worth an index, however small they are."""
+"""Number of unindexed catalog objects that justifies a new index, however small they are."""
 BYTES_DUE = 4 << 20
-"""Bytes of catalog objects that are worth an index: about 50,000 rows."""
+"""Total size of unindexed catalog objects that justifies a new index (about 50,000 rows)."""
 PAGE_ENTRIES = 1024
 THREADS = 16
-"""Number of indexes that are searched at the same time."""
+"""Number of indexes searched in parallel."""
 
-_KEY_SIZE, _DIGEST_SIZE = 8, 16
+_KEY_SIZE = 8
+_DIGEST_SIZE = 16
 _ENTRY = struct.Struct(">8sI8s")
-"""Key, number of the object less that of the first one, and key of the inode."""
+"""Index entry: search key, object number relative to the index's first object, and the inode's key."""
 
 
 class IndexHit(NamedTuple):
@@ -43,24 +44,24 @@ class IndexHit(NamedTuple):
 
 
 def inode_key(volume: str, ino: int) -> bytes:
-    """Return the key for the rows of an inode."""
+    """Return the search key that finds the rows of an inode."""
     return _key(b"i%d/%s" % (ino, to_bytes(volume)))
 
 
 def name_key(parent: int, name: bytes) -> bytes:
-    """Return the key for the rows that have a name in a directory, on any volume."""
+    """Return the search key that finds the rows with `name` in the directory `parent`, on any volume."""
     return _key(b"n%d/%s" % (parent, name))
 
 
 def directory_key(parent: int) -> bytes:
-    """Return the key for the rows that have any name in a directory, on any volume."""
+    """Return the search key that finds the rows of all entries in the directory `parent`, on any volume."""
     return _key(b"d%d" % parent)
 
 
 def extend(target: Target, first: int, last: int, *, at_least: int = 0) -> None:
-    """Index the objects from `first` to `last` that no index covers, except damaged ones.  Raises TargetError.
+    """Index the catalog objects `first` to `last` that are not indexed yet, skipping damaged ones.  Raises TargetError.
 
-    at_least: bytes that a run of such objects must have, unless it has `OBJECTS_DUE` objects
+    at_least: skip a run of unindexed objects that has fewer bytes than this and fewer than `OBJECTS_DUE` objects
     """
     for gap in _gaps(_indexes(target), first, last):
         sizes = {number: each.size for number, each in catalog.objects(target, gap.start).items() if number in gap}
@@ -69,15 +70,15 @@ def extend(target: Target, first: int, last: int, *, at_least: int = 0) -> None:
 
 
 def extend_recent(target: Target, first: int, last: int) -> None:
-    """Index the newest of these objects if that is due.  A backlog would keep the caller busy, and is left alone."""
+    """Index the newest catalog objects if enough have accumulated.  An older backlog is skipped, to stay quick."""
     extend(target, max(first, last - 2 * OBJECTS_DUE), last, at_least=BYTES_DUE)
 
 
 def prune(target: Target, first: int, last: int) -> None:
-    """Delete the indexes that end before object `first` or after `last`, or are cut short.  Raises TargetError.
+    """Delete the indexes that are truncated, or that end before object `first` or after `last`.  Raises TargetError.
 
-    After the loss of the newest objects, `adopt` uses their numbers again.  An index of the lost ones would then hide
-    the rows of the new ones.
+    If the newest catalog objects were lost, `adopt` reuses their numbers.  A leftover index of the lost objects would
+    then hide the rows of the new ones.
     """
     for each in _indexes(target):
         if not (first <= each.last <= last and _has_last_page(target, each)):
@@ -85,7 +86,7 @@ def prune(target: Target, first: int, last: int) -> None:
 
 
 class CatalogIndex:
-    """All indexes of a target.  Raises TargetError."""
+    """Combined view of all indexes on a target.  Raises TargetError."""
 
     def __init__(self, target: Target) -> None:
         self._target = target
@@ -93,11 +94,11 @@ class CatalogIndex:
         self.pages_read = 0
 
     def uncovered(self, first: int, last: int) -> list[range]:
-        """Return the runs of objects that `find` knows nothing about.  They grow when it meets a damaged index."""
+        """Return the ranges of objects that no usable index covers.  They grow if `find` discovers a damaged index."""
         return list(_gaps(self._indexes, first, last))
 
     def find(self, keys: Collection[bytes]) -> dict[bytes, set[IndexHit]]:
-        """Return the occurrences of each key.  Two keys may have the same hash, so the rows have the last word."""
+        """Return the hits for each key.  Keys are hashes and can collide, so check each hit against the rows."""
         found = defaultdict[bytes, set[IndexHit]](set)
         usable = []
         with ThreadPoolExecutor(THREADS) as pool:
@@ -129,7 +130,7 @@ class _Index(NamedTuple):
         return max(1, -(-self.size // _page_size()))
 
     def digest(self, page: int, entries: bytes) -> bytes:
-        """Return the checksum of a page.  It includes the size, so every page shows that an index was cut short."""
+        """Return the checksum of a page.  It covers the index size, so truncation is detected on any page."""
         return hashlib.sha256(f"{self.name} {self.size} {page}\n".encode() + entries).digest()[:_DIGEST_SIZE]
 
 
@@ -139,7 +140,7 @@ class _Result(NamedTuple):
 
 
 class _DamagedIndex(Exception):
-    """A page cannot be read, or has the wrong checksum."""
+    """Error for an index page that is unreadable or has a bad checksum."""
 
 
 def _key(text: bytes) -> bytes:
@@ -169,7 +170,10 @@ def _gaps(indexes: Iterable[_Index], first: int, last: int) -> Iterator[range]:
 
 
 def _write_indexes(target: Target, numbers: Iterable[int]) -> None:
-    """Index ascending objects.  No index spans a missing or damaged one, which may yet be put back."""
+    """Write indexes for the catalog objects with these numbers, given in ascending order.
+
+    An index never spans a missing or damaged object, because that object may later be restored from a mirror.
+    """
     run = range(0)
     entries: list[bytes] = []
     for number in numbers:
@@ -228,7 +232,7 @@ def _has_last_page(target: Target, index: _Index) -> bool:
 
 
 def _search(target: Target, keys: list[bytes], index: _Index) -> _Result | None:
-    """Look up ascending keys in one index; return None if it is damaged."""
+    """Look up sorted keys in one index.  Return None if the index is damaged."""
     read = lru_cache(maxsize=4)(partial(_read_page, target, index))
     try:
         hits = [
@@ -244,8 +248,8 @@ def _search(target: Target, keys: list[bytes], index: _Index) -> _Result | None:
 def _entries_of(
     key: bytes, read: Callable[[int], list[tuple[bytes, int, bytes]]], pages: int
 ) -> Iterator[tuple[bytes, int, bytes]]:
-    """Yield the entries with a key.  Hashes are spread evenly, so they are on or near the page that is tried first."""
-    page = int.from_bytes(key) * pages >> 8 * _KEY_SIZE
+    """Yield the index entries for a key.  Keys are uniform hashes, so interpolation gives almost the right page."""
+    page = (int.from_bytes(key) * pages) >> (8 * _KEY_SIZE)
     while page > 0 and read(page)[0][0] >= key:
         page -= 1
     for entries in map(read, range(page, pages)):

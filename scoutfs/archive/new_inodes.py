@@ -1,10 +1,10 @@
-"""New inodes from catalog rows.
+"""Creation of inodes from catalog rows.
 
-Users may own the directories in which this works.  So it follows no symbolic link, replaces nothing, and changes only
-inodes that it has made, through their descriptors.
+The destination directories may belong to untrusted users.  This code therefore follows no symlinks, replaces nothing,
+and modifies only inodes that it created itself, through their file descriptors.
 
-It may be killed at any point.  A file gets its name only when it is complete.  A directory needs its name first, so it
-has a mode that marks it as unfinished, up to the last change.
+The process may be killed at any point, so a file is linked only when it is complete.  A directory needs its name first,
+so it has a special mode that marks it as unfinished until the final chmod.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ from scoutfs.archive.rows import CatalogRow, to_bytes
 from scoutfs.archive.volume import ArchivedVolume
 
 UNFINISHED = stat.S_ISVTX | stat.S_IRWXU
-"""Mode of a directory whose attributes are still to come.  A sticky bit is of no other use without access by others."""
+"""Mode that marks a directory whose attributes are not restored yet.  Sticky and owner-only has no other use."""
 
 _ACCESS_ACL = b"system.posix_acl_access"
 _DEFAULT_ACL = b"system.posix_acl_default"
 _ACL_HEADER_SIZE = 4
 _ACL_ENTRY = struct.Struct("<HHI")
-"""Tag, permissions and ID."""
+"""ACL entry in xattr format: tag, permissions, and user or group ID."""
 
 
 def make_regular(volume: ArchivedVolume, parent: int, name: bytes, row: CatalogRow) -> int:
-    """Make a file in the directory with the descriptor `parent`, offline unless it is empty; return its number."""
+    """Create a regular file, offline unless it is empty, in the directory fd `parent`.  Return its inode number."""
     with closing_fd(os.open(".", os.O_WRONLY | os.O_TMPFILE, 0o600, dir_fd=parent)) as fd:
         ino = os.fstat(fd).st_ino
         if row.size and (record := row.copy):
@@ -47,7 +47,7 @@ def make_regular(volume: ArchivedVolume, parent: int, name: bytes, row: CatalogR
 
 
 def make_special(volume: ArchivedVolume, parent: int, name: bytes, row: CatalogRow) -> int:
-    """Make a symbolic link, device, FIFO or socket, and return its number."""
+    """Create a symlink, device, FIFO or socket in the directory fd `parent`.  Return its inode number."""
     remove_temporary(parent, row)
     temporary = _temporary_name(row)
     if stat.S_ISLNK(row.mode):
@@ -69,25 +69,25 @@ def make_special(volume: ArchivedVolume, parent: int, name: bytes, row: CatalogR
 
 
 def remove_temporary(parent: int, row: CatalogRow) -> None:
-    """Remove the name that a killed `make_special` may have left."""
+    """Remove the temporary name that an interrupted `make_special` may have left behind."""
     with suppress(FileNotFoundError):
         os.unlink(_temporary_name(row), dir_fd=parent)
 
 
 def make_link(volume: ArchivedVolume, parent: int, name: bytes, ino: int) -> None:
-    """Give an inode another name."""
+    """Create a hard link to an inode in the directory fd `parent`."""
     with closing_fd(volume.open(ino, os.O_PATH)) as fd:
         _link(volume, fd, parent, name)
 
 
 def is_unfinished(directory: os.stat_result, row: CatalogRow) -> bool:
-    """Return True for a directory that this or an earlier run has made for a row, and not completed."""
+    """Return True if a restore created this directory but has not yet applied the row's attributes."""
     is_marked = directory.st_mode & (stat.S_ISVTX | stat.S_IRWXG | stat.S_IRWXO) == stat.S_ISVTX
     return is_marked and directory.st_uid in (os.geteuid(), row.uid)
 
 
 def apply_attributes(volume: ArchivedVolume, fd: int, row: CatalogRow) -> None:
-    """Give a new inode the attributes of its row, the mode last."""
+    """Apply a row's owner, xattrs, times, project and mode to a new inode.  The mode comes last."""
     path = _path_of(fd)
     is_symlink = stat.S_ISLNK(row.mode)
     if not is_symlink:
@@ -97,7 +97,7 @@ def apply_attributes(volume: ArchivedVolume, fd: int, row: CatalogRow) -> None:
     for name, value in row.attributes().items():
         os.setxattr(path, name, _without_access(value) if name == _ACCESS_ACL else value)
     os.utime(path, ns=(row.atime, row.mtime))
-    project = {"project_id": row.project} if row.project else {}  # or it keeps that of its directory
+    project = {"project_id": row.project} if row.project else {}  # otherwise keep the project inherited from the parent
     volume.set_attributes(os.fstat(fd).st_ino, size_offline=False, crtime=row.crtime, **project)
     if not is_symlink:
         os.chmod(path, stat.S_IMODE(row.mode))
@@ -105,7 +105,7 @@ def apply_attributes(volume: ArchivedVolume, fd: int, row: CatalogRow) -> None:
 
 @contextmanager
 def closing_fd(fd: int) -> Iterator[int]:
-    """Close a descriptor at the end."""
+    """Close a file descriptor when the context exits."""
     try:
         yield fd
     finally:
@@ -113,7 +113,7 @@ def closing_fd(fd: int) -> Iterator[int]:
 
 
 def _link(volume: ArchivedVolume, fd: int, parent: int, name: bytes) -> None:
-    """Give an inode a name.  It joins the project of the directory if a quota there admits no other."""
+    """Link an inode into a directory.  If a project quota forbids that, move it to the directory's project first."""
     try:
         os.link(_path_of(fd), name, dst_dir_fd=parent)
     except OSError as error:
@@ -125,10 +125,14 @@ def _link(volume: ArchivedVolume, fd: int, parent: int, name: bytes) -> None:
 
 
 def _without_access(acl: bytes) -> bytes:
-    """Return an ACL that leaves a directory marked as unfinished.  chmod(2) fills in the two entries that it clears."""
+    """Return the ACL with the permissions of its mask and other entries cleared.
+
+    Setting an ACL also sets the mode, and this keeps a directory marked as unfinished.  The final chmod(2) restores
+    both entries.
+    """
     entries = acl[_ACL_HEADER_SIZE:]
     if len(entries) % _ACL_ENTRY.size:
-        return acl  # Linux refuses it
+        return acl  # malformed; Linux will reject it
     cleared = (
         _ACL_ENTRY.pack(tag, 0 if tag in (AclTag.MASK, AclTag.OTHER) else permissions, owner)
         for tag, permissions, owner in _ACL_ENTRY.iter_unpack(entries)

@@ -1,4 +1,4 @@
-"""Offline files from the catalog: a whole volume, or deleted files (spec 08 §6.2)."""
+"""Restore of a whole volume, and undelete of single files, as offline files from the catalog (spec 08 §6.2)."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ SAME_PLACE = "not restored: another of the given paths has the same name; undele
 
 
 class FileVersion(NamedTuple):
-    """Version of a file, with the object that first shows it, and the time of that in seconds since 1970."""
+    """One version of a file.  `number` is the first catalog object that lists it, and `time` is that object's time."""
 
     number: int
     time: int
@@ -41,11 +41,12 @@ class FileVersion(NamedTuple):
 
 
 def restore(volume: ArchivedVolume, url: str, endpoint: str, at: Moment, report: Report, *, merge: bool = False) -> int:
-    """Fill a new volume from a target, or go on with that; return the number of new names.  Raises ScoutfsError.
+    """Restore a new volume from the archive at `url`, or resume an interrupted restore.  Raises ScoutfsError.
 
-    The note `restore` has a `reason` until a run has made every file that has a copy.
+    Return the number of directory entries created.  The note `restore` keeps a `reason` until a run has created every
+    file that has a copy.
 
-    merge: accept a volume that has files, and add those that it lacks
+    merge: accept a volume that already has files, and add the missing ones
     """
     target = open_target(Policy("", url, endpoint))
     target.archive = target.marker()
@@ -80,13 +81,13 @@ def restore(volume: ArchivedVolume, url: str, endpoint: str, at: Moment, report:
 
 
 def undelete(volume: ArchivedVolume, places: dict[Names, Names], at: Moment, report: Report) -> int:
-    """Bring back files and trees that do not exist; return the number of new names.  Raises ScoutfsError.
+    """Recreate deleted files and trees, and return the number of directory entries created.  Raises ScoutfsError.
 
-    It needs no lock: a pack is deleted no sooner than a day after the last row that names it, and the catalog has the
-    new files by then.
+    No lock is needed.  A pack is kept for at least a day after its last reference expires, and by then the recreated
+    files are in the catalog.
 
-    places: new path for each old one
-    at: take them as they were at that moment; by default each as it was last
+    places: {old path: new path}
+    at: restore the state at this moment; None restores the last version of each file
     """
     volume.refresh()
     timeline = Timeline(volume.target, volume.clock.now())
@@ -98,7 +99,7 @@ def undelete(volume: ArchivedVolume, places: dict[Names, Names], at: Moment, rep
 
 
 def versions(volume: ArchivedVolume, path: Names, at: Moment, report: Report) -> list[FileVersion]:
-    """Return the versions that a path has had up to a moment, oldest first.  Raises ScoutfsError."""
+    """Return all versions of a path up to the moment `at`, oldest first.  Raises ScoutfsError."""
     timeline = Timeline(volume.target, volume.clock.now())
     damaged = _Failures(report).damaged
     with catalog_tree(volume.target, damaged) as tree, scratch_database() as database:
@@ -126,7 +127,7 @@ class _Failures:
         self._report(names, problem)
 
     def damaged(self, error: DamagedCatalog) -> None:
-        """Report a catalog object, once."""
+        """Report a damaged catalog object, unless it was already reported."""
         if str(error) not in self._damage:
             self._damage.add(str(error))
             self((), str(error))
@@ -144,7 +145,7 @@ def _is_empty(volume: ArchivedVolume) -> bool:
 
 
 def _last_object(volume: ArchivedVolume, timeline: Timeline, at: Moment, merge: bool) -> int:
-    """Return the last catalog object to restore from.  Raises ScoutfsError if the volume is not fit for that."""
+    """Return the last catalog object to restore from.  Raises ScoutfsError if the volume is unsuitable."""
     archive = timeline.target.archive
     earlier = volume.note("restore")
     if volume.stored_policy and volume.stored_policy.archive != archive:
@@ -158,7 +159,7 @@ def _last_object(volume: ArchivedVolume, timeline: Timeline, at: Moment, merge: 
     if earlier["at"] != str(at):
         text = f"the restore of {volume.name} was begun for another time: give --at as you did then"
         raise ScoutfsError(f"{text}, or --merge to add the files that are missing", errno.EINVAL)
-    # The archive may have grown.  Files of two states would not fit together, as after a rename.
+    # Resume from the same object even if the catalog has grown.  Mixing two states would, say, duplicate renamed files.
     return earlier["last"]
 
 
@@ -177,7 +178,7 @@ def _last_complete(timeline: Timeline, last: int) -> CatalogHeader:
 
 
 def _complete_until(timeline: Timeline, last: int) -> CatalogHeader | None:
-    """Return the last header that has a full catalog."""
+    """Return the newest header up to object `last` that belongs to a complete catalog, or None."""
     return next((header for header in timeline.headers_back(last) if 0 < header.base <= header.number), None)
 
 
@@ -186,7 +187,7 @@ def _no_catalog(target: Target, has_time: bool) -> ScoutfsError:
 
 
 def _attach(volume: ArchivedVolume, header: CatalogHeader, url: str, endpoint: str) -> None:
-    """Give a volume read-only access to the archive, unless it owns that."""
+    """Give a volume read-only access to the archive, unless it already owns the archive."""
     with volume.locked(RECORDS):
         if volume.stored_policy and CatalogHead(**volume.note("head")).volume:
             volume.sync()
@@ -197,9 +198,10 @@ def _attach(volume: ArchivedVolume, header: CatalogHeader, url: str, endpoint: s
 
 
 def _load_state(tree: CatalogTree, timeline: Timeline, header: CatalogHeader, last: int) -> None:
-    """Load the objects from the full catalog of `header` to `last`, and earlier ones until a full catalog is intact.
+    """Load the catalog from `header.base` to `header.number`.  If that full catalog is damaged, add earlier ones.
 
-    Later objects that belong to no full catalog yet, as during an `adopt`, are loaded only to report their damage.
+    The objects after that, up to `last`, belong to an unfinished full catalog (as during an adoption).  They are loaded
+    only if they are damaged, so that the damage is reported.
     """
     for number in with_first_missing(timeline.numbers, range(header.number + 1, last + 1)):
         if timeline.header(number) is None:
@@ -214,7 +216,7 @@ def _load_state(tree: CatalogTree, timeline: Timeline, header: CatalogHeader, la
 
 
 def _load_chain(tree: CatalogTree, timeline: Timeline, run: range) -> bool:
-    """Load objects; return True if they begin with an intact full catalog."""
+    """Load a range of catalog objects.  Return True if it starts with an intact full catalog."""
     damaged = [number for number in with_first_missing(timeline.numbers, run) if not tree.load(number)]
     intact_until = damaged[0] - 1 if damaged else run[-1]
     header = _complete_until(timeline, intact_until)
@@ -225,9 +227,10 @@ def _load_chain(tree: CatalogTree, timeline: Timeline, run: range) -> bool:
 
 
 class _Way(NamedTuple):
-    """Directories that have had the path of a parent, with the same owners at each step.
+    """Group of directories that had the same path at different times, with the same owner at each level.
 
-    steps: newest of the directories at each step below the root
+    parents: the directories at the end of the path
+    steps: the newest directory for each component of the path
     """
 
     parents: list[InodeId]
@@ -235,23 +238,24 @@ class _Way(NamedTuple):
 
 
 def _ways(tree: CatalogTree, levels: list[list[InodeId]]) -> list[_Way]:
-    """Group the result of `CatalogSearch.parents` by owners, so that no file comes back below those of another user."""
+    """Group the result of `CatalogSearch.parents` by owner, so no file is restored into another user's directory."""
     ways = [_Way(levels[0], [])]
     for level in levels[1:]:
         above = {parent: number for number, way in enumerate(ways) for parent in way.parents}
         owners: dict[int, int] = {}
         members = defaultdict[tuple[int, int], list[InodeId]](list)
         for each in tree.newest_first(level):
-            # A directory that a restore has made again has the same crtime, and may have got another owner since.
+            # A restored directory keeps its crtime, so it counts as the same directory even if its owner changed later.
             owner = owners.setdefault(each.row.crtime, each.row.uid)
-            if (parent := tree.parent(each.inode)) in above:
+            parent = tree.parent(each.inode)
+            if parent in above:
                 members[above[parent], owner].append(each.inode)
         ways = [_Way(group, [*ways[number].steps, tree.file(group[0])]) for (number, _), group in members.items()]
     return ways
 
 
 class _Paths:
-    """Paths in the catalog as of a moment."""
+    """Resolver of paths in the catalog as it was at a given moment."""
 
     def __init__(self, tree: CatalogTree, timeline: Timeline, at: Moment, report: Report) -> None:
         self._tree = tree
@@ -264,7 +268,7 @@ class _Paths:
         self._search = CatalogSearch(tree, timeline, last)
 
     def entries(self, places: dict[Names, Names]) -> Iterator[TreeEntry]:
-        """Yield what is at each old path under its new one, after the directories that lead there."""
+        """Yield the entries to create: for each old path, the ancestors of its new path and then its tree."""
         entered: list[TreeEntry] = []
         taken = None
         for old, new in sorted(places.items(), key=lambda place: place[1]):
@@ -289,7 +293,7 @@ class _Paths:
                 yield entry._replace(name=new[-1]) if entry.depth == len(new) else entry
 
     def _find(self, old: Names, new: Names) -> tuple[list[CatalogFile], Iterator[TreeEntry]]:
-        """Return the directories on the way to a path, and the walk of the path."""
+        """Return (ancestor directories of the path `old`, walk of the tree at that path)."""
         if not old:
             self._search.load_all()
             self._apply_base()
@@ -314,19 +318,19 @@ class _Paths:
         return max((self._tree.last_use(each, name) for each in way.parents), default=0)
 
     def _latest_ways(self, path: Names) -> list[_Way]:
-        """Return the directories that have the place of a path's parent now.  `versions` lists what was in them."""
+        """Resolve a path's parent in the latest catalog.  `versions` does the same, so both find the same files."""
         with catalog_tree(self._timeline.target, lambda error: None) as latest:
             return _ways(latest, CatalogSearch(latest, self._timeline, self._timeline.last_at(None)).parents(path))
 
     def _apply_base(self) -> None:
-        """Trust the full catalog to have every file, unless an object has turned out to be damaged."""
+        """Treat files missing from the full catalog as deleted, unless a damaged object could explain their absence."""
         self._tree.base = self._base if self._tree.is_intact else 0
 
 
 def _versions_in(rows: Iterable[tuple[int, CatalogRow]], timeline: Timeline, packs: PackSizes) -> list[FileVersion]:
-    """Return each copy in the rows of a name, and each state that has never got one.
+    """Return the versions found in the rows of one path: each copy, and each state that was never copied.
 
-    The crtime identifies a file, since a restore keeps that but not its number.
+    Files are identified by crtime, because a restore preserves the crtime but not the inode number.
     """
     copies: dict[tuple[int, int, str], FileVersion] = {}
     states: dict[tuple[int, ...], FileVersion] = {}
@@ -336,7 +340,7 @@ def _versions_in(rows: Iterable[tuple[int, CatalogRow]], timeline: Timeline, pac
         if record:
             key = row.crtime, record.version, record.digest
             has_copy = not packs.problem(record)
-            # The copy of a version whose pack is missing may have been made again.
+            # If a version's pack is missing, a later row may have a new copy of it.
             if key not in copies or (has_copy and not copies[key].has_copy):
                 copies[key] = FileVersion(number, timeline.time_of(number), record.size, has_copy)
         state = (row.crtime,) if stat.S_ISDIR(row.mode) else (row.crtime, row.mtime, row.size)

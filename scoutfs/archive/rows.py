@@ -1,4 +1,4 @@
-"""Format of catalog objects: a header and rows, as compressed lines of JSON (spec 08 §6).  Pure."""
+"""Format of catalog objects: a header line and one row per inode, as gzipped JSON lines (spec 08 §6).  Pure."""
 
 from __future__ import annotations
 
@@ -19,23 +19,23 @@ from scoutfs.archive.packs import CopyRecord
 from scoutfs.archive.policy import Policy
 
 BODY_MAX = 8 << 20
-"""Bytes of rows, before compression, after which an object is closed.  Users decide how large a row is."""
+"""Uncompressed size at which a catalog object is closed.  Counting rows is not enough: users control their size."""
 
 
 class DamagedCatalog(ScoutfsError):
-    """An object of the catalog is missing or cannot be decoded (EBADMSG)."""
+    """Error for a catalog object that is missing or cannot be decoded (EBADMSG)."""
 
     def __init__(self, number: int, reason: object) -> None:
         super().__init__(f"{object_name(number)} of the archive is unusable: {reason}", errno.EBADMSG)
 
 
 class CatalogHeader(NamedTuple):
-    """First line of an object.
+    """First line of a catalog object.
 
-    base: first object that is needed with this one to restore the volume; 0 while there is no complete catalog
-    volume: random name for the inode numbers of the rows
-    token: random number by which the volume recognizes its own object
-    time: seconds since 1970 by the clock of the host, 0 in an object of version 0.2.0
+    base: start of the latest full catalog, from which a restore reads; 0 until a full catalog is complete
+    volume: random name of the writing volume, which qualifies the inode numbers in the rows
+    token: random value by which the volume recognizes an object that it wrote
+    time: seconds since 1970 by the host's clock; 0 in objects of version 0.2.0
     """
 
     number: int = 0
@@ -48,13 +48,13 @@ class CatalogHeader(NamedTuple):
 
 
 class CatalogRow(NamedTuple):
-    """Inode, with times in nanoseconds; a deleted one has only its number.
+    """Catalog entry for one inode, with times in nanoseconds.  The row of a deleted inode has only `ino`.
 
-    names: [directory, name] of each link
-    xattrs: values in base64
-    is_current: the `record` is that of the present contents
-    in_conflict: the file disagrees with the copy of its `record`, so its `size` may be wrong too
-    is_changed_in_conflict: a program has also written to it
+    names: [parent inode number, name] for each hard link
+    xattrs: {name: value in base64}
+    is_current: True if `record` describes the current contents
+    in_conflict: True if the file differs from the copy in `record`; its `size` may then be wrong too
+    is_changed_in_conflict: True if a program also wrote to it after the conflict arose
     """
 
     ino: int = 0
@@ -86,7 +86,7 @@ class CatalogRow(NamedTuple):
         record = file.xattrs.get(marks.RECORD, b"")
         own = marks.own_record(file, policy)
         if CopyRecord.parse(record) and not own:
-            record = b""  # it has come with a duplicate, and a restore would return the bytes of another file
+            record = b""  # duplicated from another file, whose contents a restore would otherwise put here
         in_conflict = own is not None and bool(marks.conflict(file))
         kept = (name for name in file.xattrs if name == marks.RULE or not marks.is_own(name))
         return cls(
@@ -106,12 +106,12 @@ class CatalogRow(NamedTuple):
 
     @property
     def copy(self) -> CopyRecord | None:
-        """Decoded record, None without one."""
+        """The decoded copy record, or None if there is none."""
         return CopyRecord.parse(to_bytes(self.record))
 
     @property
     def has_contents(self) -> bool:
-        """True for a regular file that is not empty, or should not be, and so needs a copy."""
+        """True for a regular file that needs a copy: it has data, or is in conflict and may have lost its data."""
         return stat.S_ISREG(self.mode) and (self.size > 0 or self.in_conflict)
 
     @property
@@ -128,27 +128,29 @@ _Line = TypeVar("_Line", CatalogHeader, CatalogRow)
 
 
 def object_name(number: int) -> str:
-    """Return the name of an object."""
+    """Return the name on the target of the catalog object with this number."""
     return f"catalog/{number:012}.json.gz"
 
 
 def number_of(name: str) -> int:
-    """Return the number of an object, 0 for any other name."""
+    """Return the number in the name of a catalog object, or 0 for any other name."""
     found = re.fullmatch(r"catalog/([0-9]{12})\.json\.gz", name)
     return int(found[1]) if found else 0
 
 
 def build_lines(lines: Iterable[CatalogHeader | CatalogRow]) -> bytes:
-    """Encode lines; an object is the result for its header, followed by that for its rows and an empty row."""
-    with gzip.GzipFile(fileobj=(data := io.BytesIO()), mode="wb", compresslevel=3) as file:
+    """Encode lines as one gzip member.  An object has two: its header, and its rows terminated by an empty row."""
+    data = io.BytesIO()
+    with gzip.GzipFile(fileobj=data, mode="wb", compresslevel=3) as file:
         for line in lines:
             file.write(_build_line(line))
     return data.getvalue()
 
 
 def build_body(rest: Iterator[CatalogRow]) -> bytes:
-    """Take the rows for one object, up to about `BODY_MAX` bytes; return what follows its header."""
-    lines, size = [], 0
+    """Consume rows up to about `BODY_MAX` bytes, and return them encoded as the body of a catalog object."""
+    lines = []
+    size = 0
     while size < BODY_MAX and (row := next(rest, None)):
         lines.append(_build_line(row))
         size += len(lines[-1])
@@ -160,21 +162,23 @@ def _build_line(line: CatalogHeader | CatalogRow) -> bytes:
 
 
 def parse_object(number: int, data: bytes) -> tuple[CatalogHeader, Iterator[CatalogRow]]:
-    """Check and decode an object.  Raises DamagedCatalog, and so does the iterator."""
-    file, last = gzip.GzipFile(fileobj=io.BytesIO(data)), b""
+    """Validate a catalog object and return its header and rows.  Both this call and the rows raise DamagedCatalog."""
+    file = gzip.GzipFile(fileobj=io.BytesIO(data))
+    last = b""
     try:
         while chunk := file.read(1 << 20):  # the checksum is at the end
             last = (last + chunk)[-4:]
     except (OSError, EOFError, zlib.error) as error:
         raise DamagedCatalog(number, error) from error
     file.seek(0)
-    if last != b"\n{}\n" or (header := _parse(CatalogHeader, number, file.readline())).number != number:
+    header = _parse(CatalogHeader, number, file.readline()) if last == b"\n{}\n" else None
+    if header is None or header.number != number:
         raise DamagedCatalog(number, "it is incomplete, or has the wrong number")
     return header, (_parse(CatalogRow, number, line) for line in file if line != b"{}\n")
 
 
 def to_text(name: bytes) -> str:
-    """Return bytes as a string for JSON, whatever the locale."""
+    """Convert bytes to a string for JSON, losslessly and regardless of the locale."""
     return name.decode(errors="surrogateescape")
 
 

@@ -14,7 +14,7 @@ CACHE_KIB = 16 << 10
 
 @contextmanager
 def scratch_database() -> Iterator[sqlite3.Connection]:
-    """Return an empty database in a file without a name, in $TMPDIR or /var/tmp.  Raises ScoutfsError."""
+    """Provide an empty SQLite database in an unlinked file in $TMPDIR or /var/tmp.  Raises ScoutfsError."""
     try:
         with closing(sqlite3.connect("", isolation_level=None)) as database:
             database.execute("PRAGMA journal_mode = OFF")

@@ -1,4 +1,4 @@
-"""Search of the catalog for paths, which loads only the objects that the indexes name."""
+"""Path lookup in the catalog, which uses the indexes to load only the relevant objects."""
 
 from __future__ import annotations
 
@@ -14,15 +14,16 @@ from scoutfs.archive.rows import CatalogRow, DamagedCatalog, to_text
 from scoutfs.archive.timeline import Timeline
 
 PAGES_PER_OBJECT = 50
-"""Number of index pages that take about as long to read as one catalog object takes to load."""
+"""Cost of loading one catalog object, measured in index page reads."""
 KEYS_MAX = 20_000
-"""Number of keys whose occurrences are kept in memory."""
+"""Number of keys in one lookup at which the search loads the whole catalog instead, to bound its memory."""
 
 
 class CatalogSearch:
-    """Loader of those objects up to number `last` that decide what a tree has at certain paths.  Raises TargetError.
+    """Loader that fills a `CatalogTree` with the objects, up to `last`, needed to resolve given paths.
 
-    It loads all objects once that is cheaper than further lookups, as it is for a large tree.
+    It switches to loading all objects once that is cheaper than more index lookups, as for a large tree.  Raises
+    TargetError.
     """
 
     def __init__(self, tree: CatalogTree, timeline: Timeline, last: int) -> None:
@@ -35,7 +36,7 @@ class CatalogSearch:
         self._load_uncovered()
 
     def parents(self, path: Names) -> list[list[InodeId]]:
-        """Load what has the name of each step of a path; return the directories in which each of its names may be."""
+        """Load the inodes along a path.  Return, for each component, the directories that may contain it."""
         # The roots are known only once objects of their volumes are loaded.
         self._load_holders([ROOT_INO], path[0])
         found = [self._tree.roots()]
@@ -46,12 +47,12 @@ class CatalogSearch:
         return found
 
     def load_name(self, parents: list[InodeId], name: bytes) -> None:
-        """Load the inodes that have had a name in any of the `parents`."""
+        """Load the inodes that were ever called `name` in any of the `parents`."""
         self._load_holders([ino for _, ino in parents], name)
         self._load_inodes(chain.from_iterable(self._tree.ever_in(each, name) for each in parents))
 
     def load_below(self, directories: list[InodeId]) -> None:
-        """Load the trees below directories."""
+        """Load everything below the given directories."""
         seen: set[InodeId] = set()
         while directories and not self._has_all:
             seen.update(directories)
@@ -62,7 +63,7 @@ class CatalogSearch:
                 directories = [it for each in directories for it in self._tree.subdirectories(each) if it not in seen]
 
     def load_all(self) -> None:
-        """Load every object."""
+        """Load all catalog objects up to `last` into the tree."""
         if not self._has_all:
             self._has_all = True
             self._load(self._numbers)
@@ -70,7 +71,7 @@ class CatalogSearch:
     def rows_named(
         self, parents: Collection[InodeId], name: bytes, damaged: Callable[[DamagedCatalog], None]
     ) -> Iterator[tuple[int, CatalogRow]]:
-        """Yield every row that has a name in any of the `parents`, with the number of its object, oldest first."""
+        """Yield (object number, row) for every row that has `name` in any of the `parents`, oldest first."""
         found = self._find({index.name_key(ino, name) for _, ino in parents})
         numbers = {hit.number for hits in found.values() for hit in hits}
         text = to_text(name)
@@ -84,7 +85,7 @@ class CatalogSearch:
                 damaged(error)
 
     def _load_holders(self, parents: Iterable[int], name: bytes) -> None:
-        """Load a row of each inode that has had a name.  The name of a busy directory is in most objects."""
+        """Load one row for each inode that ever had `name`.  A busy directory has a row in most objects."""
         for hits in self._find({index.name_key(ino, name) for ino in parents}).values():
             known = set()
             for hit in sorted(hits, reverse=True):
@@ -103,14 +104,15 @@ class CatalogSearch:
                 self._tree.load(hit.number)
 
     def _find(self, keys: Collection[bytes]) -> dict[bytes, list[IndexHit]]:
-        """Return where the keys occur in objects that may not have been loaded."""
+        """Return the index hits for each key, or {} if all objects are loaded anyway."""
         if len(keys) >= KEYS_MAX or self._index.pages_read >= PAGES_PER_OBJECT * len(self._numbers):
             self.load_all()
         if self._has_all or not keys:
             return {}
         found = self._index.find(keys)
         self._load_uncovered()
-        first, last = self._numbers[0], self._numbers[-1]
+        first = self._numbers[0]
+        last = self._numbers[-1]
         return {key: [hit for hit in hits if first <= hit.number <= last] for key, hits in found.items()}
 
     def _load_uncovered(self) -> None:
@@ -126,7 +128,7 @@ class CatalogSearch:
 
 
 def with_first_missing(listed: list[int], run: range) -> Iterator[int]:
-    """Yield the listed numbers of a run, and the first of each gap, so that a load reports the gap once."""
+    """Yield the numbers in `run` that are in `listed`, plus the first of each gap, so each gap is reported once."""
     expected = run.start
     for number in listed[bisect_left(listed, run.start) : bisect_left(listed, run.stop)]:
         if number != expected:

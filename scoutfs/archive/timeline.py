@@ -1,6 +1,6 @@
-"""Times of the catalog objects, and the object that belongs to a time.
+"""Mapping between catalog objects and points in time.
 
-Numbers give the order of the objects.  Times only label them, and come from clocks that can be wrong.
+Objects are ordered by their numbers.  Timestamps are only labels, and come from clocks that may be wrong.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from scoutfs.archive.rows import CatalogHeader, CatalogRow, DamagedCatalog
 from scoutfs.archive.targets import NoSuchObject, Target
 
 _HEADER_SIZE = 8192
-"""Bytes that hold all but the longest headers."""
+"""Number of bytes to fetch for a header.  This is enough for all but the longest."""
 _GZIP = 16 + zlib.MAX_WBITS
 
 
 class CatalogNumber(NamedTuple):
-    """Moment just after a catalog object was written.  Unlike a time, it tells the objects of one second apart."""
+    """The moment just after a catalog object was written.  It distinguishes objects written in the same second."""
 
     number: int
 
@@ -31,11 +31,11 @@ class CatalogNumber(NamedTuple):
 
 
 Moment = float | CatalogNumber | None
-"""Seconds since 1970, an object, or None for the end of the catalog."""
+"""Point in the catalog's history: seconds since 1970, an object number, or None for the latest state."""
 
 
 class Timeline:
-    """Catalog objects of a target as they are listed at `now`, in seconds since 1970.  Raises TargetError."""
+    """Snapshot of a target's catalog listing, taken at `now` (seconds since 1970).  Raises TargetError."""
 
     def __init__(self, target: Target, now: float) -> None:
         self.target = target
@@ -43,10 +43,10 @@ class Timeline:
         self._stored_times = {number: int(each.time) for number, each in catalog.objects(target).items()}
         self.numbers = sorted(self._stored_times)
         self.header = lru_cache(maxsize=64)(self._header)
-        """Return the header of an object, None if it is damaged."""
+        """Cached function that returns an object's header, or None if the object is damaged."""
 
     def last_at(self, at: Moment) -> int:
-        """Return the number of the last object at a moment, 0 if there is none."""
+        """Return the number of the newest object that existed at a moment, or 0 if there was none."""
         if at is None:
             count = len(self.numbers)
         elif isinstance(at, CatalogNumber):
@@ -61,7 +61,7 @@ class Timeline:
         return filter(None, (self.header(self.numbers[position]) for position in positions))
 
     def time_of(self, number: int) -> int:
-        """Return the time of an object in seconds.  One that contradicts both its neighbours is put between them."""
+        """Return an object's time in seconds since 1970.  An outlier is moved between its neighbours' times."""
         later = (self.numbers[position] for position in range(bisect_right(self.numbers, number), len(self.numbers)))
         before = next(map(self._claimed_time, self.headers_back(number - 1)), 0)
         after = next(map(self._claimed_time, filter(None, map(self.header, later))), self._now)
@@ -75,12 +75,12 @@ class Timeline:
         return stored if before <= stored <= after else (before + after + 1) // 2
 
     def _claimed_time(self, header: CatalogHeader) -> int:
-        """Return the time in a header.  Version 0.2.0 wrote none, and a mirror may have the time of the copy."""
+        """Return a header's time.  Version 0.2.0 wrote none; use the stored time then, which mirroring can advance."""
         return header.time or min(self._stored_times.get(header.number, 0), self._first_header_time)
 
     @cached_property
     def _first_header_time(self) -> int:
-        """Time at which the objects of version 0.2.0 were all there."""
+        """Upper bound for the times of objects from version 0.2.0, taken from the first headers that have a time."""
 
         def time_until(number: int) -> int:
             return next(self.headers_back(number), CatalogHeader()).time
