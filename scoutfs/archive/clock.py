@@ -1,4 +1,4 @@
-"""Clocks of the host.  The archiver reads no others, so tests can move them."""
+"""The host's clocks, wrapped in one object so that tests can replace them."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 class HostClock:
     """Wall clock and uptime of this host.
 
-    boot_id: name of the present boot; uptimes can be compared only if it is the same
+    boot_id: ID of the current boot; uptimes are comparable only within one boot
     """
 
     def __init__(self) -> None:
@@ -20,5 +20,5 @@ class HostClock:
         return time.time()
 
     def uptime(self) -> float:
-        """Return the seconds since the boot.  Setting the wall clock does not change them."""
+        """Return the seconds since boot.  Setting the wall clock does not affect this value."""
         return time.clock_gettime(time.CLOCK_BOOTTIME)

@@ -1,4 +1,4 @@
-"""Set of inode numbers that needs about one bit for each.  Pure."""
+"""Compact set of inode numbers, using about one bit per inode.  Pure."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ class InodeSet:
         self.update(inos)
 
     def add(self, ino: int) -> None:
-        """Add a number."""
+        """Add an inode number."""
         group, bit = divmod(ino, _GROUP)
         self._groups[group] = self._groups.get(group, 0) | 1 << bit
 
     def update(self, inos: Iterable[int]) -> None:
-        """Add several numbers."""
+        """Add several inode numbers."""
         for ino in inos:
             self.add(ino)
 
     def discard(self, ino: int) -> None:
-        """Remove a number, if it is there."""
+        """Remove an inode number if it is present."""
         group, bit = divmod(ino, _GROUP)
         if group in self._groups:
             self._groups[group] &= ~(1 << bit)

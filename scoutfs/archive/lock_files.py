@@ -1,7 +1,7 @@
 """Lock files of the archiver (spec 08 §1).
 
-All hosts must lock the same inodes, whatever happens to their names and owners.  So the files are retained, which only
-root can do or undo, and an attribute of the root directory has their inode numbers.
+All hosts must lock the same inodes, even if these are renamed or change owner.  The files therefore have the retention
+flag, which only root can set or clear, and their inode numbers are stored in an xattr of the root directory.
 """
 
 from __future__ import annotations
@@ -20,24 +20,24 @@ FOLDER = ".scoutfs-archive"
 LOCKS = SERVICE, SPACE, PACKS, RECORDS = "service", "space", "packs", "records"
 """Lock files, in the order in which they are taken:
 
-service: held by the service that does the background work
-space: held to free space for a waiter
-packs: held to change the archive of a volume, or its owner; each upload locks one byte of it
-records: held to change a record, the catalog or the policy, and to release a file; it also has the notes
+service: held by the service that runs the background jobs
+space: held while freeing space for a blocked program
+packs: held to change a volume's archive or the archive's owner; each upload also locks one byte of it
+records: held to change a copy record, the catalog or the policy, and to release a file; its xattrs store the notes
 """
 
 _NUMBERS = PREFIX + b"locks"
 
 
 def find(volume: MountedVolume, root: Path, fsid: str) -> dict[str, int]:
-    """Return the inode number of each lock file, and that of `FOLDER`, by name; empty unless all of them exist."""
+    """Return {name: inode number} for the lock files and `FOLDER`, or {} unless all of them exist."""
     return _recorded(volume, fsid) or _named(volume, root)
 
 
 def provide(volume: MountedVolume, root: Path, name: str, fsid: str) -> dict[str, int]:
-    """Return what `find` does; missing files are made first.  Raises ScoutfsError and OSError.
+    """Return the inode numbers like `find`, creating the lock files if necessary.  Raises ScoutfsError and OSError.
 
-    name: the mount in messages
+    name: mount point to show in messages
     """
     found = _recorded(volume, fsid)
     if not found:
@@ -74,7 +74,7 @@ def _are_retained(volume: MountedVolume, numbers: dict[str, int]) -> bool:
 
 
 def begin_lock_group(root: Path) -> None:
-    """Make the next inodes of this node share no cluster lock with earlier ones.  Setting this option does that."""
+    """Make this node allocate its next inodes under a new cluster lock, by rewriting the option ino_alloc_per_lock."""
     option = root / ".scoutfs/mount_options/ino_alloc_per_lock"
     option.write_text(option.read_text())
 
@@ -88,7 +88,7 @@ def _create(volume: MountedVolume, root: Path, name: str) -> dict[str, int]:
     )
     if folder.is_symlink() or not folder.is_dir() or folder.stat().st_uid:
         raise refusal
-    begin_lock_group(root)  # so the notes take no cluster lock from other files
+    begin_lock_group(root)  # so that writing notes does not contend for a cluster lock with user files
     for lock in LOCKS:
         os.close(os.open(folder / lock, os.O_CREAT | os.O_NOFOLLOW, 0o600))
     begin_lock_group(root)

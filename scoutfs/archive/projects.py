@@ -1,11 +1,13 @@
-"""Directory trees as projects, for `scoutfs quota set --directory` (spec 08 §5).
+"""Assignment of a project ID to a directory tree, for `scoutfs quota set --directory` (spec 08 §5).
 
-The owner of a tree may change it meanwhile.  So the walk goes by inode numbers, and never resolves a path.  It gives
-a directory the project, which has its limit already, and then lists it.  From then on `check_project` lets no inode of
-another project get a name there, not even by a rename within the directory.  So one listing finds all of them.
+Users may change the tree during the walk, so it works with inode numbers and never resolves a path.  The project's
+limit is set beforehand.  The walk assigns the project to each directory and only then lists it.  From that moment,
+`check_project` rejects new names there for inodes of other projects, even through a rename within the directory.  A
+single listing therefore finds every inode that needs to change.
 
-That order fails for a directory that has the project from an earlier walk: it can move, with contents that lack the
-project, into a directory that has been listed.  A later walk therefore also checks that no directory has changed.
+This does not hold for a directory that got the project in an earlier, interrupted walk.  It can be moved, with contents
+that still lack the project, into a directory that was already listed.  A repeated walk therefore also checks that no
+directory changed after it was listed.
 """
 
 from __future__ import annotations
@@ -25,13 +27,16 @@ from scoutfs.archive.scanner import Ancestry
 from scoutfs.archive.volume import GONE
 
 TOP = b"scoutfs.hide.quota.project"
-"""Attribute of the top directory of a tree, with its project.  A directory that was moved out has only the project."""
+"""Xattr that marks the top directory of a project tree and holds the project ID.
+
+A subdirectory that was moved out of the tree keeps the project ID, but lacks this xattr.
+"""
 MIXED = b"scoutfs.hide.quota.mixed"
-"""Attribute of a top directory below which a directory of the project may contain inodes of another."""
+"""Xattr on a top directory whose tree may still contain inodes of other projects."""
 ALTERNATIVE = 1 << 48
-"""Step to the next project number if one is taken: a restore keeps the projects, but not the inode numbers."""
+"""Amount added to a project ID that is already taken.  A restore keeps project IDs but not inode numbers."""
 ROUNDS_MAX = 10
-"""Number of times that a repeated walk returns to directories that have changed."""
+"""Maximum number of times that a repeated walk revisits directories that have changed."""
 
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY
 
@@ -39,7 +44,7 @@ _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY
 def find_directory(root: Path, names: Sequence[bytes], *, create: bool) -> tuple[int, int]:
     """Return the inode numbers of a directory below the root and of its parent.  No symbolic link is followed.
 
-    create: make the directory if it is missing, in a lock group of its own
+    create: create the directory if it is missing, under a cluster lock of its own
 
     Raises OSError, and ScoutfsError if another filesystem is mounted on the way.
     """
@@ -50,7 +55,8 @@ def find_directory(root: Path, names: Sequence[bytes], *, create: bool) -> tuple
                 os.mkdir(names[-1], dir_fd=parent)
             begin_lock_group(root)
         with closing_fd(os.open(names[-1], _DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)) as fd:
-            found, above = os.fstat(fd), os.fstat(parent)
+            found = os.fstat(fd)
+            above = os.fstat(parent)
     if {found.st_dev, above.st_dev} != {root.stat().st_dev}:
         raise ScoutfsError(f"{os.fsdecode(names[-1])} is on another filesystem", errno.EXDEV)
     return found.st_ino, above.st_ino
@@ -65,7 +71,7 @@ def described(volume: MountedVolume, ino: int) -> Description:
 
 
 def own_project(directory: Description) -> int:
-    """Return the project of which a directory is the top; 0 if there is none."""
+    """Return the ID of the project whose top directory this is, or 0 if it is not a top directory."""
     value = directory.xattrs.get(TOP, b"")
     return int(value) if value.isdigit() else 0
 
@@ -77,15 +83,16 @@ def limited_projects(volume: MountedVolume) -> set[int]:
 
 
 def new_project(volume: MountedVolume, ino: int) -> int:
-    """Return a project without a limit for a directory: normally its inode number."""
-    project, taken = ino, limited_projects(volume)
+    """Choose a project ID that has no limit yet for a directory.  This is normally its inode number."""
+    taken = limited_projects(volume)
+    project = ino
     while project in taken:
         project += ALTERNATIVE
     return project
 
 
 def path_of(volume: MountedVolume, project: int) -> bytes | None:
-    """Return the path, relative to the root, of the top directory of a project; None if it is not known."""
+    """Return the path of a project's top directory relative to the root, or None if it is unknown."""
     found = volume.describe(project % ALTERNATIVE, committed=True)
     if found is None or not found.names or own_project(found) != project:
         return None
@@ -93,28 +100,33 @@ def path_of(volume: MountedVolume, project: int) -> bytes | None:
 
 
 class Walk:
-    """Change of the project of a tree.  Limited trees inside it are left out.  Methods raise ScoutfsError and OSError.
+    """Walk that assigns a project ID to a tree, skipping nested trees that have their own limit.
 
-    replaced: the only project to replace; None for all
+    Methods raise ScoutfsError and OSError.
+
+    replaced: change only the inodes that have this project ID; None changes all
     advance: called for each inode
     """
 
     def __init__(self, volume: MountedVolume, project: int, replaced: int | None, advance: Callable[[], None]) -> None:
-        self._volume, self._project, self._replaced, self._advance = volume, project, replaced, advance
+        self._volume = volume
+        self._project = project
+        self._replaced = replaced
+        self._advance = advance
         self._limited = limited_projects(volume)
         self._versions: dict[int, int] = {}
         """Version of each directory before its last listing."""
         self.counts = Counter[str]()
-        """Numbers of inodes that were "changed", that belong to an "other" project, and that are "retained"."""
+        """Inode counts: "changed", skipped as part of an "other" project, and skipped because they are "retained"."""
         self._left_out = set[int]()
 
     def run(self, top: int) -> None:
-        """Give the project to a directory and its contents."""
+        """Assign the project ID to the directory `top` and everything below it."""
         self._volume.set_attributes(top, project_id=self._project)
         self._descend([top])
 
     def settle(self) -> bool:
-        """List the changed directories again until there are none; return False if they keep changing."""
+        """Revisit directories that changed since they were listed.  Return False if they keep changing."""
         for _ in range(ROUNDS_MAX):
             changed = [ino for ino, version in self._versions.items() if self._version(ino) != version]
             if not changed:
@@ -133,28 +145,29 @@ class Walk:
                 self._advance()
 
     def _join(self, found: Description) -> bool:
-        """Give the project to an inode; return True if it is a directory of the project now."""
+        """Assign the project ID to an inode if allowed.  Return True if it is now a directory in the project."""
         inode = found.inode
         if inode.proj == self._project:
             return inode.is_directory
         is_nested = inode.proj in self._limited and inode.proj in (own_project(found), inode.ino)
         is_other = is_nested or self._replaced not in (None, inode.proj)
         if is_other or inode.retention:
-            self.counts["other" if is_other else "retained"] += inode.ino not in self._left_out
-            self._left_out.add(inode.ino)
+            if inode.ino not in self._left_out:
+                self._left_out.add(inode.ino)
+                self.counts["other" if is_other else "retained"] += 1
             return False
         self._volume.set_attributes(inode.ino, project_id=self._project)
         self.counts["changed"] += 1
         return inode.is_directory
 
     def _version(self, directory: int) -> int:
-        """Return the number of changes of a directory; 0 if it was deleted."""
+        """Return a directory's change counter, or 0 if it was deleted."""
         found = self._volume.describe(directory)
         return 0 if found is None else found.inode.version
 
 
 def _entries(volume: MountedVolume, directory: int) -> set[int]:
-    """Return the inode numbers in a directory; none if it was removed."""
+    """Return the inode numbers of a directory's entries, or an empty set if it was removed."""
     found = set[int]()
     with _unless_gone(), closing_fd(volume.open(directory, _DIRECTORY)) as fd, os.scandir(fd) as entries:
         found.update(entry.inode() for entry in entries)
@@ -166,7 +179,8 @@ def _opened(root: Path, names: Sequence[bytes]) -> Iterator[int]:
     fd = os.open(root, _DIRECTORY)
     try:
         for name in names:
-            above, fd = fd, os.open(name, _DIRECTORY | os.O_NOFOLLOW, dir_fd=fd)
+            above = fd
+            fd = os.open(name, _DIRECTORY | os.O_NOFOLLOW, dir_fd=above)
             os.close(above)
         yield fd
     finally:

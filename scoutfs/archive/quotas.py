@@ -1,7 +1,7 @@
-"""Limits of users, groups and projects, as quota rules over the totals that the scanner keeps (spec 08 §5).
+"""User, group and project limits, implemented as quota rules over the scanner's totals (spec 08 §5).
 
-The kernel module checks only the highest of the matching rules (spec 06 §9.3), but a file may have three limits.  So a
-limit that is reached gets a second rule with a higher priority.
+A file can be subject to three limits, but the kernel module checks only the highest-priority matching rule (spec 06
+§9.3).  A limit that has been reached therefore gets a second rule with a higher priority.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ KINDS = MappingProxyType({"user": QuotaSource.UID, "group": QuotaSource.GID, "pr
 
 
 class QuotaUsage(NamedTuple):
-    """Use and limits of a user, group or project; a limit of 0 is none."""
+    """Usage and limits of a user, group or project.  A limit of 0 means unlimited."""
 
     kind: str
     id: int
@@ -43,7 +43,7 @@ class QuotaUsage(NamedTuple):
 
 
 def own_rules(volume: MountedVolume) -> set[Rule]:
-    """Return the rules of `set_limit`; other rules are left alone."""
+    """Return the quota rules that this module manages, ignoring any others."""
     try:
         return set(filter(limited_owner, volume.quota_rules()))
     except ScoutfsError as error:
@@ -53,30 +53,36 @@ def own_rules(volume: MountedVolume) -> set[Rule]:
 
 
 def counted_kinds(volume: MountedVolume) -> list[QuotaSource]:
-    """Return the kinds of IDs that have a limit; only these are counted."""
+    """Return the kinds of ID (user, group, project) that have a limit.  Usage is tracked only for these."""
     return sorted({rule.names[1].source for rule in own_rules(volume)})
 
 
 def set_limit(volume: MountedVolume, kind: QuotaSource, id: int, op: QuotaOp, limit: int) -> None:
     """Set a limit in bytes or inodes; 0 removes it."""
     new = limit_rule(QuotaOwner(kind, id), op, limit)
-    _replace(
-        volume, {it for it in own_rules(volume) if (it.names, it.op) == (new.names, op)}, {new} if limit else set()
-    )
+    old = {rule for rule in own_rules(volume) if (rule.names, rule.op) == (new.names, op)}
+    _replace(volume, old, {new} if limit else set())
 
 
 def prioritize(volume: MountedVolume) -> None:
-    """Give exactly the limits that are reached their second rule."""
+    """Add the high-priority rule for each limit that has been reached, and remove it from all others."""
     rules = own_rules(volume)
-    limits, used = {rule for rule in rules if rule.prio == LIMIT_PRIO}, _used(volume, rules)
-    reached = (it for it in limits if used.get(it.names[1][:2], (0, 0))[it.op == QuotaOp.INODE] >= it.limit)
+    limits = {rule for rule in rules if rule.prio == LIMIT_PRIO}
+    used = _used(volume, rules)
+    reached = []
+    for rule in limits:
+        size, count = used.get(rule.names[1][:2], (0, 0))
+        amount = count if rule.op == QuotaOp.INODE else size
+        if amount >= rule.limit:
+            reached.append(rule)
     _replace(volume, rules - limits, {rule._replace(prio=REACHED_PRIO) for rule in reached})
 
 
 def report(volume: MountedVolume) -> list[QuotaUsage]:
-    """Return all IDs of the counted kinds that have a limit or a file."""
+    """Return the usage of every tracked user, group and project that has a limit or owns a file."""
     rules = own_rules(volume)
-    used, names = _used(volume, rules), {kind: name for name, kind in KINDS.items()}
+    used = _used(volume, rules)
+    names = {kind: name for name, kind in KINDS.items()}
     limits = {(*rule.names[1][:2], rule.op): rule.limit for rule in rules if rule.prio == LIMIT_PRIO}
     found = []
     for id, kind in {*used, *(key[:2] for key in limits)}:
@@ -87,7 +93,7 @@ def report(volume: MountedVolume) -> list[QuotaUsage]:
 
 
 def quota_marks(volume: MountedVolume, file: Description, kinds: Collection[QuotaSource]) -> dict[bytes, bytes]:
-    """Return the marks that charge an inode with its blocks, whether online, offline or preallocated."""
+    """Return the xattrs that charge an inode's online, offline and preallocated blocks to its owners."""
     if not kinds:
         return {}
     inode = file.inode
@@ -100,6 +106,7 @@ def quota_marks(volume: MountedVolume, file: Description, kinds: Collection[Quot
 
 
 def _used(volume: MountedVolume, rules: Iterable[Rule]) -> dict[tuple[int, QuotaSource], tuple[int, int]]:
+    """Return {(ID, kind): (bytes, inodes)} for the kinds of ID that `rules` limit."""
     kinds = {rule.names[0].value: rule.names[1].source for rule in rules}
     return {
         (it.name[1], kind): (it.total, it.count)
@@ -112,7 +119,10 @@ def _used(volume: MountedVolume, rules: Iterable[Rule]) -> dict[tuple[int, Quota
 def _replace(volume: MountedVolume, old: set[Rule], new: set[Rule]) -> None:
     for rule in [*(new - old), *(old - new)]:
         try:
-            (volume.add_quota_rule if rule in new else volume.delete_quota_rule)(rule)
+            if rule in new:
+                volume.add_quota_rule(rule)
+            else:
+                volume.delete_quota_rule(rule)
         except ScoutfsError as error:
-            if error.errno not in (errno.EEXIST, errno.ENOENT):  # the service and a command may do the same
+            if error.errno not in (errno.EEXIST, errno.ENOENT):  # the service and a command may race to do this
                 raise

@@ -1,4 +1,4 @@
-"""Target in an S3 bucket, through boto3, which also finds the credentials."""
+"""Archive target in an S3 bucket.  It uses boto3, which also locates the credentials."""
 
 from __future__ import annotations
 
@@ -28,10 +28,11 @@ from scoutfs.archive.targets import (
     TargetError,
 )
 
-PART_SIZE, PARTS_AT_ONCE = 8 << 20, 2
+PART_SIZE = 8 << 20
+PARTS_AT_ONCE = 2
 THAWED_DAYS = 3
 TIMEOUT = 30
-"""Seconds without a byte after which a request fails."""
+"""Seconds without receiving any data after which a request fails."""
 
 _RENEW = "renew the credentials on this host, see scoutfs-archive(8)"
 _ERRORS = (
@@ -46,21 +47,23 @@ _ERRORS = (
     ("ExpiredToken InvalidToken InvalidAccessKeyId SignatureDoesNotMatch", TargetError, errno.EKEYEXPIRED, _RENEW),
     ("QuotaExceeded InsufficientCapacity XMinioStorageFull 507", TargetError, errno.ENOSPC, "enlarge the target"),
 )
-"""Error codes of S3 with their class, errno and remedy."""
+"""Table of (S3 error codes, exception class, errno, advice for the user)."""
 
 
 class S3Target(Target):
-    """Target at `s3://BUCKET/PREFIX`; `endpoint` is the URL of the server, empty for that of boto3's configuration."""
+    """Target at `s3://BUCKET/PREFIX`.  `endpoint` is the server's URL; if empty, boto3's configuration decides."""
 
     def __init__(self, url: str, archive: str, endpoint: str) -> None:
         super().__init__(url, archive)
         self._bucket, _, self._prefix = f"{url.removeprefix('s3://').rstrip('/')}/".partition("/")
-        self._endpoint, self._connecting = endpoint, threading.Lock()
+        self._endpoint = endpoint
+        self._connecting = threading.Lock()
         self._client: Any = None
 
     def put(self, name: str, chunks: Iterable[bytes]) -> None:
         chunks = iter(chunks)
-        if len(part := _next_part(chunks)) < PART_SIZE:
+        part = _next_part(chunks)
+        if len(part) < PART_SIZE:
             self._call("put", "put_object", name, Body=part, ContentMD5=_md5(part), IfNoneMatch="*")
             return
         upload = self._call("put", "create_multipart_upload", name)["UploadId"]
@@ -83,10 +86,9 @@ class S3Target(Target):
             raise
 
     def get(self, name: str, offset: int = 0, length: int | None = None) -> Iterator[bytes]:
+        last_byte = offset + length - 1 if length else ""
         try:
-            body = self._call(
-                "get", "get_object", name, Range=f"bytes={offset}-{offset + length - 1 if length else ''}"
-            )
+            body = self._call("get", "get_object", name, Range=f"bytes={offset}-{last_byte}")
         except TargetError as error:
             if error.errno == errno.ERANGE:
                 return
@@ -101,7 +103,7 @@ class S3Target(Target):
 
     def thaw(self, name: str) -> None:
         head = self._call("thaw", "head_object", name)
-        # the archive tiers of INTELLIGENT_TIERING take no duration
+        # The archive tiers of INTELLIGENT_TIERING do not accept a duration.
         request = {} if "ArchiveStatus" in head else {"Days": THAWED_DAYS}
         try:
             if "Restore" not in head:
@@ -137,8 +139,9 @@ class S3Target(Target):
 
     def _connect(self) -> Any:
         with self._connecting:
-            if (client := self._client) is None:
-                # Content-MD5 protects the uploads: unlike the newer checksums, every server knows it
+            client = self._client
+            if client is None:
+                # Uploads are protected by Content-MD5, which every server supports, unlike the newer checksums.
                 config = Config(
                     connect_timeout=TIMEOUT / 3,
                     read_timeout=TIMEOUT,
@@ -148,7 +151,8 @@ class S3Target(Target):
                     response_checksum_validation="when_required",
                     s3={"payload_signing_enabled": False},
                 )
-                self._client = client = boto3.Session().client("s3", endpoint_url=self._endpoint or None, config=config)
+                client = boto3.Session().client("s3", endpoint_url=self._endpoint or None, config=config)
+                self._client = client
             return client
 
     @contextmanager
@@ -157,14 +161,18 @@ class S3Target(Target):
             yield
         except (ClientError, BotoCoreError, HTTPError, OSError, ValueError) as error:
             self.requests["failed"] += 1
-            kind, number, remedy, text = TargetError, errno.EHOSTUNREACH, "check the server and the network", str(error)
+            kind = TargetError
+            number = errno.EHOSTUNREACH
+            remedy = "check the server and the network"
+            text = str(error)
             if isinstance(error, ClientError):
                 code = error.response.get("Error", {}).get("Code", "")
                 known = (row[1:] for row in _ERRORS if code in row[0].split())
                 kind, number, remedy = next(known, (kind, number, "see the server's log"))
                 text = f"{error.response.get('Error', {}).get('Message', '')} ({code})"
             elif isinstance(error, NoCredentialsError):
-                number, remedy = errno.EKEYEXPIRED, "add them to root's ~/.aws/credentials; see scoutfs-archive(8)"
+                number = errno.EKEYEXPIRED
+                remedy = "add them to root's ~/.aws/credentials; see scoutfs-archive(8)"
             if number in (errno.EKEYEXPIRED, errno.EACCES):
                 self._client = None  # a new session reads the credentials again
             text = ": ".join(filter(None, (self.url, f"{method} failed", " ".join(text.split()), remedy)))
@@ -172,20 +180,25 @@ class S3Target(Target):
 
 
 def _md5(data: bytes) -> str:
-    """Return the value of the header Content-MD5, with which the server refuses other bytes than these."""
+    """Return the Content-MD5 header value for `data`, which makes the server reject a corrupted upload."""
     return base64.b64encode(hashlib.md5(data, usedforsecurity=False).digest()).decode()
 
 
 def _promised(response: dict[str, Any], offset: int, length: int | None) -> int:
-    """Return the number of bytes that the response to a GET must have.  Raises ValueError if it has another range.
+    """Return the expected length of a GET response.  Raises ValueError if it covers a different range than requested.
 
-    Bytes from the wrong place, or too few, would look like a damaged copy.
+    Without this check, a wrong or short range would be mistaken for a damaged copy.
     """
     if found := re.fullmatch(r"bytes (\d+)-(\d+)/(\d+)", response.get("ContentRange", "")):
-        start, end, size = int(found[1]), int(found[2]) + 1, int(found[3])
+        start = int(found[1])
+        end = int(found[2]) + 1
+        size = int(found[3])
     else:  # a server may answer with the whole object
-        start, end, size = 0, response.get("ContentLength", -1), response.get("ContentLength", 0)
-    if (start, end) != (offset, min(offset + length, size) if length else size):
+        start = 0
+        end = response.get("ContentLength", -1)
+        size = response.get("ContentLength", 0)
+    expected_end = min(offset + length, size) if length else size
+    if (start, end) != (offset, expected_end):
         raise ValueError("the response has another range than was requested")
     return end - start
 

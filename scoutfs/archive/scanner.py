@@ -1,7 +1,7 @@
-"""Follower of the meta_seq index, which keeps the marks of all inodes right.
+"""The scanner, which follows the meta_seq index and keeps the marks of all inodes up to date.
 
-Any thread of any host may mark a file without a lock.  A mark is itself a change of the inode, so a wrong one that a
-race has left is corrected in the next pass.
+Any thread on any host may mark a file without a lock.  Writing a mark is itself a change to the inode, so if a race
+leaves a wrong mark, the next pass visits the inode again and corrects it.
 """
 
 from __future__ import annotations
@@ -22,35 +22,45 @@ from scoutfs.archive.marks import PIN, RULE, SKIP, ArchiveState
 from scoutfs.archive.volume import GONE, ArchivedVolume
 
 DEPTH_MAX = 2048
-"""Number of directories above a file that are followed for its path: as many as a path can have."""
-DIRECTORIES_MAX, RULES_MAX = 8 * DEPTH_MAX, 200_000
-"""Numbers of directories, and of the rules that apply in them, that one piece of work remembers."""
+"""Maximum number of ancestors followed to build a path.  No path within PATH_MAX has more."""
+DIRECTORIES_MAX = 8 * DEPTH_MAX
+"""Maximum number of directories that an `Ancestry` caches."""
+RULES_MAX = 200_000
+"""Maximum number of directories for which an `Ancestry` caches the effective pin or skip rule."""
 SAVE_INTERVAL = 10.0
-"""Seconds between two notes of the position in the index."""
+"""Seconds between saves of the scanner's position in the index."""
 
 _log = logging.getLogger(__name__)
 
 
 class ChangeFeed:
-    """Inodes that have changed.  All transactions up to `cursor` are done, and some later ones."""
+    """Stream of changed inodes from the meta_seq index.  `cursor` is the seq up to which all have been delivered."""
 
     def __init__(self, volume: MountedVolume, cursor: int = -1) -> None:
-        self._volume, self.cursor, self._done = volume, cursor, set[int]()
+        self._volume = volume
+        self.cursor = cursor
+        self._done = set[int]()
+        """Seqs above `cursor` that were already delivered.  The cursor cannot pass an earlier, open transaction."""
 
     def poll(self) -> Iterator[list[int]]:
-        """Yield the inodes of the new transactions in lists; each counts as done when the next one is requested."""
+        """Yield lists of the inodes changed since the last poll.  A list counts as done once the next is requested."""
         stable, entries = self._volume.changes(self.cursor + 1)
         seen = set[int]()
         while entries:
-            if inos := [ino for seq, ino in entries if seq not in self._done]:
+            inos = [ino for seq, ino in entries if seq not in self._done]
+            if inos:
                 yield inos
             seq, ino = entries[-1]
             seen |= {entry.seq for entry in entries if entry.seq > stable}
             self.cursor = max(self.cursor, min(stable, seq - 1))
             if len(entries) < MountedVolume.CHANGES_MAX:
                 break
-            _, entries = self._volume.changes(*((seq + 1, 0) if seq in self._done else (seq, ino + 1)))
-        self.cursor, self._done = max(self.cursor, stable), seen
+            if seq in self._done:
+                _, entries = self._volume.changes(seq + 1, 0)
+            else:
+                _, entries = self._volume.changes(seq, ino + 1)
+        self.cursor = max(self.cursor, stable)
+        self._done = seen
 
 
 class _Directory(NamedTuple):
@@ -61,49 +71,63 @@ class _Directory(NamedTuple):
 
 
 class Ancestry:
-    """Directories above files, cached for one piece of work."""
+    """Short-lived cache of files' ancestor directories, used to find paths and inherited pin or skip rules."""
 
     def __init__(self, volume: MountedVolume) -> None:
         self._volume = volume
         self._directory = lru_cache(DIRECTORIES_MAX)(self._read)
         self._rules: dict[int, bytes] = {}
-        """Nearest rule at or above each directory.  Without it, each file of a deep tree would cost its whole depth."""
+        """Effective rule of each directory.  Without this cache, every file would need a walk up to the root."""
 
     def above(self, ino: int) -> Iterator[tuple[int, _Directory]]:
-        """Yield a directory and its parents."""
+        """Yield (inode number, directory) for a directory and each of its ancestors."""
         for _ in range(DEPTH_MAX):
             if not ino:
                 return
-            yield ino, (found := self._directory(ino))
+            found = self._directory(ino)
+            yield ino, found
             ino = found.parent
 
     def path(self, file: Description) -> bytes:
         """Return the first path of a file, relative to the root."""
         parent, name = file.names[0] if file.names else (0, b"(deleted inode %d)" % file.inode.ino)
-        return b"/".join([name, *(it.name for ino, it in self.above(parent) if ino != ROOT_INO)][::-1])
+        ancestors = [directory.name for ino, directory in self.above(parent) if ino != ROOT_INO]
+        return b"/".join([*reversed(ancestors), name])
 
     def rule(self, file: Description) -> bytes:
-        """Return the nearest rule.  A file with several names is pinned if one is, and skipped if all are."""
-        rules = {self._rule_in(parent) for parent, _ in file.names}
-        return file.xattrs.get(RULE) or (PIN if PIN in rules else SKIP if rules == {SKIP} else b"")
+        """Return the rule (PIN, SKIP or b"") that a file has itself or inherits from its nearest ancestor with one.
+
+        A file with several hard links is pinned if any of them is pinned, and skipped only if all are skipped.
+        """
+        inherited = {self._rule_in(parent) for parent, _ in file.names}
+        if own := file.xattrs.get(RULE):
+            return own
+        if PIN in inherited:
+            return PIN
+        return SKIP if inherited == {SKIP} else b""
 
     def rule_holder(self, file: Description) -> bytes:
-        """Return the path, relative to the root, of the file or directory that has the rule of a file."""
-        for parent, _ in [] if RULE in file.xattrs else file.names:
+        """Return the path, relative to the root, of the file or ancestor on which the file's effective rule is set."""
+        if RULE in file.xattrs:
+            return self.path(file)
+        for parent, _ in file.names:
             chain = list(dropwhile(lambda found: not found[1].rule, self.above(parent)))
             if chain and chain[0][1].rule == self.rule(file):
                 return b"/".join(it.name for ino, it in reversed(chain) if ino != ROOT_INO)
         return self.path(file)
 
     def _rule_in(self, directory: int) -> bytes:
-        """Return the nearest rule at or above a directory.  Descriptions of different times may form a cycle."""
+        """Return a directory's effective rule.  Ancestors are read at different times, so they may form a cycle."""
         if len(self._rules) > RULES_MAX:
             self._rules.clear()
-        rule, passed, ino = b"", set[int](), directory
+        rule = b""
+        passed = set[int]()
+        ino = directory
         while ino and not rule and ino not in passed and ino not in self._rules:
             passed.add(ino)
             found = self._directory(ino)
-            rule, ino = found.rule, found.parent
+            rule = found.rule
+            ino = found.parent
         rule = rule or self._rules.get(ino, b"")
         self._rules.update(dict.fromkeys(passed, rule))
         return rule
@@ -117,7 +141,7 @@ class Ancestry:
 
 
 class FileMarker(Ancestry):
-    """Writer of marks, for one piece of work."""
+    """Short-lived helper that computes and writes the marks of files."""
 
     def __init__(self, volume: ArchivedVolume) -> None:
         super().__init__(volume)
@@ -134,17 +158,19 @@ class FileMarker(Ancestry):
     def mark(self, file: Description, changes: Mapping[bytes, bytes | None] = MappingProxyType({})) -> bool:
         """Correct the marks of a file; return True if anything was written.
 
-        changes: further attributes, which are set only if the file still has its version
+        changes: additional xattrs to set or remove; they are applied only if the data version is unchanged
         """
         if not file.inode.nlink or file.inode.ino in self._archived.own_inos:
             return False
         xattrs = {name: value for name, value in {**file.xattrs, **changes}.items() if value is not None}
-        changed, policy = file._replace(xattrs=xattrs), self._archived.stored_policy
+        changed = file._replace(xattrs=xattrs)
+        policy = self._archived.stored_policy
         wanted = quotas.quota_marks(self._volume, changed, self._kinds)
         if policy and file.inode.is_regular:
             wanted |= marks.archive_marks(changed, policy, self.rule(changed), int(self._archived.clock.now()))
+        new = marks.differences(file.xattrs, {**wanted, **changes})
         try:
-            if new := marks.differences(file.xattrs, {**wanted, **changes}):
+            if new:
                 self._volume.set_hidden(file.inode.ino, new, file.inode.data_version if changes else 0)
         except ScoutfsError as error:
             if error.errno not in GONE:
@@ -154,7 +180,7 @@ class FileMarker(Ancestry):
 
 
 class Scanner:
-    """Marker of the inodes that have changed since the position in the volume's notes."""
+    """Job that updates the marks of changed inodes, resuming from the position saved in the note `scan`."""
 
     def __init__(self, volume: ArchivedVolume) -> None:
         note = volume.note("scan")
@@ -165,7 +191,7 @@ class Scanner:
         self._saved_at = float("-inf")
 
     def run(self) -> None:
-        """Make one pass, and commit its marks."""
+        """Update the marks of all inodes changed since the last run, and commit them."""
         volume = self._volume
         volume.refresh()
         marker = FileMarker(volume)
@@ -192,7 +218,7 @@ class Scanner:
 
 
 def readable_files(volume: ArchivedVolume, inos: Iterable[int]) -> Iterator[Description]:
-    """Yield the committed descriptions of those inodes that exist; a damaged one is logged and left out."""
+    """Yield the committed description of each inode that exists.  Damaged inodes are logged and skipped."""
     for ino, found in volume.describe_all(inos):
         if isinstance(found, ScoutfsError):
             report_damage(volume, ino, found)
@@ -201,7 +227,7 @@ def readable_files(volume: ArchivedVolume, inos: Iterable[int]) -> Iterator[Desc
 
 
 def report_damage(volume: ArchivedVolume, ino: int, error: ScoutfsError) -> None:
-    """Log that an inode cannot be read.  Raises ScoutfsError if the fault is not that of this inode."""
+    """Log that an inode is unreadable.  Raises ScoutfsError instead if the whole volume has failed."""
     volume.refresh()
     _log.warning("%s: inode %d was skipped: %s", volume.name, ino, error)
 

@@ -1,7 +1,7 @@
-"""Service of a host: one process for each writable mount, whose threads serve waiters and do the background work.
+"""The archive service: one process per writable mount, with threads for recalls and for the background jobs.
 
-Every step is safe to interrupt, so there is no shutdown: a process is killed when its mount goes away, and after a
-fence it ends, and is started again.
+Every step can be interrupted safely, so there is no orderly shutdown.  A process is killed when its mount disappears.
+After a fence it exits and is restarted.
 """
 
 from __future__ import annotations
@@ -37,19 +37,22 @@ from scoutfs.archive.waiters import RECALLS_MAX, WaiterService
 from scoutfs.host import linux, mount_table
 
 TICK = 1.0
-"""Seconds between two looks for work."""
-RETRY_MAX, REVIEW_INTERVAL = 30.0, 3600.0
-"""Longest backoff of a job after an error in seconds, and seconds between two looks at failed and held files."""
+"""Polling interval in seconds."""
+RETRY_MAX = 30.0
+"""Maximum backoff in seconds after a job fails."""
+REVIEW_INTERVAL = 3600.0
+"""Maximum time in seconds between reviews of failed, pinned and skipped files."""
 
 _PR_SET_PDEATHSIG = 1
 _log = logging.getLogger(__name__)
 
 
 def serve(directories: Collection[str]) -> NoReturn:
-    """Serve the mounts at these directories, or all, as they come and go."""
+    """Run a child process for each ScoutFS mount at `directories` (for all if empty), as mounts come and go."""
     children: dict[mount_table.MountEntry, int] = {}
     with mount_table.PATH.open() as table:
-        (changes := select.poll()).register(table, select.POLLPRI)
+        changes = select.poll()
+        changes.register(table, select.POLLPRI)
         while True:
             mounts = {it.device: it for it in reversed(mount_table.mount_table()) if _is_served(it, directories)}
             for mount in children.keys() - mounts.values():
@@ -66,7 +69,7 @@ def serve(directories: Collection[str]) -> NoReturn:
 
 
 def _is_served(mount: mount_table.MountEntry, directories: Collection[str]) -> bool:
-    # the policy on a user's mount would be run with the rights of root
+    # Serve only root's mounts.  Otherwise a user could supply a policy that we would execute as root.
     is_writable = mount.is_scoutfs and mount.root == "/" and {"rw", "user_id=0"} <= set(mount.options.split(","))
     return is_writable and (not directories or mount.target in directories)
 
@@ -74,7 +77,7 @@ def _is_served(mount: mount_table.MountEntry, directories: Collection[str]) -> b
 def _serve_mount(directory: str) -> NoReturn:
     linux.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     linux.use_one_heap()  # halves the memory of parallel recalls
-    sys.setswitchinterval(0.001)  # a recall makes several system calls, and waits this long after each
+    sys.setswitchinterval(0.001)  # after each of its system calls, a recall may wait this long for the GIL
     volume = _open_when_needed(directory)
     if volume.has_cluster_locks:
         _start(volume, _Background(volume).run)
@@ -90,15 +93,17 @@ def _serve_mount(directory: str) -> NoReturn:
 
 
 def _open_when_needed(directory: str) -> ArchivedVolume:
-    """Wait until a volume has a policy or a limit."""
-    root, reported = f"/proc/self/fd/{linux.clone_mount(directory)}", ""
+    """Wait until the volume has an archive policy or a quota limit, then open it."""
+    root = f"/proc/self/fd/{linux.clone_mount(directory)}"
+    reported = ""
     while True:
         try:
             with MountedVolume(root, directory) as volume:
                 if read_policy(volume, read_fsid(root)) or quotas.own_rules(volume):
                     return ArchivedVolume(root, directory)
         except (ScoutfsError, OSError) as error:
-            if reported != (reported := str(error)):
+            if str(error) != reported:
+                reported = str(error)
                 _log.warning("%s", error)
         time.sleep(TICK)
 
@@ -125,27 +130,31 @@ def _publish(volume: ArchivedVolume, waiters: WaiterService) -> NoReturn:
 
 
 class _Background:
-    """Work that the service of one host does for all.  Each job has a thread, so a long copy delays no quota."""
+    """Background jobs, which one host runs for the whole cluster.  Each has a thread, so none delays the others."""
 
     def __init__(self, volume: ArchivedVolume) -> None:
         self._volume = volume
         self._errors: dict[str, str] = {}
-        """Reason why each job fails, by its name."""
+        """{job name: error message} for the jobs that are currently failing."""
         self._scanner: Scanner | None = None
         self._keeper: CatalogKeeper | None = None
         self._watches = {queue: RestWatch() for queue in (WorkQueue.NEW, WorkQueue.FAILED)}
         self._lanes = SizeLanes()
 
     def run(self) -> NoReturn:
-        """Wait for the turn of this host, and keep it."""
+        """Wait for the `SERVICE` lock, then run the jobs for the life of the process."""
         volume = self._volume
         while True:
-            with suppress(OSError), volume.locked(SERVICE):  # no lock is granted while the kernel module leads
+            # The lock request fails while the leader is a node that runs the kernel module.
+            with suppress(OSError), volume.locked(SERVICE):
                 _fatally(volume.name, self._lead)
             time.sleep(TICK)
 
     def _lead(self) -> NoReturn:
-        volume, noted, noted_at = self._volume, None, 0.0
+        """Start the jobs, and keep publishing a heartbeat and their errors in the note `service`."""
+        volume = self._volume
+        noted = None
+        noted_at = 0.0
         _log.info("%s: this host is running the background jobs", volume.name)
         _start(volume, partial(self._repeat, "counting", self._scan, lambda: TICK, needs_archive=False))
         jobs: dict[str, tuple[Callable[[], None], Callable[[], float]]] = {
@@ -162,7 +171,8 @@ class _Background:
             _start(volume, partial(self._repeat, name, job, interval))
         while True:
             if noted != self._errors or abs(time.time() - noted_at) > status.SILENT_AFTER / 4:
-                noted, noted_at = dict(self._errors), time.time()
+                noted = dict(self._errors)
+                noted_at = time.time()
                 with suppress(ScoutfsError):  # the metadata device may be full
                     volume.set_note("service", host=socket.gethostname(), time=noted_at, errors=noted)
             time.sleep(TICK)
@@ -170,11 +180,14 @@ class _Background:
     def _repeat(
         self, name: str, job: Callable[[], None], interval: Callable[[], float], *, needs_archive: bool = True
     ) -> NoReturn:
-        volume, pause = self._volume, 0.0
+        """Run a job every `interval()` seconds, with exponential backoff after errors."""
+        volume = self._volume
+        pause = 0.0  # the current backoff; 0 while the job succeeds
         while needs_archive and volume.stored_policy is None:
             time.sleep(TICK)
         while True:
-            begun, setup = time.monotonic(), self._setup()
+            begun = time.monotonic()
+            setup = self._setup()
             try:
                 job()
                 pause = 0.0
@@ -184,14 +197,17 @@ class _Background:
                 volume.refresh()  # fails after a fence
                 if not pause:
                     _log.error("%s: %s is failing: %s", volume.name, name, error)
-                self._errors[name], pause = str(error)[:400], min(2 * pause or TICK, RETRY_MAX)
+                self._errors[name] = str(error)[:400]
+                pause = min(2 * pause if pause else TICK, RETRY_MAX)
             earliest = time.monotonic() + pause
             time.sleep(TICK)
-            while time.monotonic() < max(earliest, begun + interval()) and not (pause and self._setup() != setup):
+            while time.monotonic() < max(earliest, begun + interval()):
+                if pause and self._setup() != setup:
+                    break
                 time.sleep(TICK)
 
     def _setup(self) -> object:
-        """Return what `archive set` and `archive adopt` change; after either, a failed job is retried at once."""
+        """Return the state that `archive set` and `archive adopt` modify.  A change retries failed jobs immediately."""
         return self._volume.stored_policy, self._volume.note("head").get("volume")
 
     def _scan(self) -> None:
@@ -201,7 +217,8 @@ class _Background:
 
     def _catalog(self) -> None:
         reconcile(self._volume)
-        keeper, self._keeper = self._keeper or CatalogKeeper(self._volume), None
+        keeper = self._keeper or CatalogKeeper(self._volume)
+        self._keeper = None  # if the update fails, the keeper must not be used again
         keeper.update()
         self._keeper = keeper
         head = CatalogHead(**self._volume.note("head"))
@@ -234,8 +251,9 @@ class _Background:
                     os.removexattr(file.fileno(), marks.REQUEST)
 
     def _review(self) -> None:
-        """Try failed files again, and find those whose directory has moved out of a pinned or skipped tree."""
-        volume, marker = self._volume, FileMarker(self._volume)
+        """Retry failed files, recall pinned ones, and update files that were moved out of a pinned or skipped tree."""
+        volume = self._volume
+        marker = FileMarker(volume)
         for file in readable_files(volume, (ino for _, ino in volume.indexed(WorkQueue.HELD))):
             with skipping_damage(volume, file.inode.ino):
                 marker.mark(file)
@@ -245,12 +263,14 @@ class _Background:
 
     def _collect(self) -> None:
         volume = self._volume
-        note, now = volume.note("collect"), volume.clock.now()
+        note = volume.note("collect")
+        now = volume.clock.now()
         if not note or not volume.note("head").get("volume"):
             volume.set_note("collect", time=now)
             return
         collector.count_time(volume)
-        if has_waited(note["time"], now, DAY if note.get("error") else round_interval(volume.policy)):
+        interval = DAY if note.get("error") else round_interval(volume.policy)
+        if has_waited(note["time"], now, interval):
             collected = collector.collect(volume, is_scheduled=True)
             _log.info("%s: %s", volume.name, collector.summary(collected))
             for problem in collected.problems:
@@ -262,7 +282,7 @@ def _start(volume: ArchivedVolume, work: Callable[[], object]) -> None:
 
 
 def _fatally(name: str, work: Callable[[], object]) -> NoReturn:
-    """Run work that never ends; if it does, end the process."""
+    """Run a function that should never return.  If it returns or raises, exit the process."""
     try:
         work()
     except (ScoutfsError, OSError) as error:

@@ -1,4 +1,4 @@
-"""State of the archive and the quotas of a volume, as one host sees it.  Makes no request to the target."""
+"""Status of a volume's archive and quotas, as seen from one host.  It never accesses the target."""
 
 from __future__ import annotations
 
@@ -25,29 +25,32 @@ from scoutfs.archive.scanner import Ancestry
 from scoutfs.archive.volume import read_fsid, read_note, read_policy
 from scoutfs.host.paths import run_directory
 
-SILENT_AFTER, LOCAL_SILENT_AFTER = 120.0, 10.0
-"""Seconds without a sign after which the background work, and the service of this host, count as stopped."""
+SILENT_AFTER = 120.0
+"""Seconds without a heartbeat after which the background jobs are considered stopped."""
+LOCAL_SILENT_AFTER = 10.0
+"""Seconds without a status update after which this host's service is considered stopped."""
 LATE = 3600.0
-"""Seconds by which the catalog may be late, and a copy later than twice `copy-after`."""
+"""Tolerated delay in seconds, for the catalog and (on top of twice `copy-after`) for a file's copy."""
 COUNT_LATE = 600.0
-"""Seconds by which the scanner may be behind."""
-NAMED_MAX, CONFLICTS_NAMED_MAX = 5, 100
+"""Tolerated lag of the scanner in seconds."""
+NAMED_MAX = 5
+CONFLICTS_NAMED_MAX = 100
 START = "run systemctl enable --now scoutfs-archive"
 
 
 class ArchiveStatus(NamedTuple):
-    """State of an archive; ages are in seconds, and None if there is nothing to have one.
+    """Status of an archive.  Ages are in seconds, or None where they do not apply.
 
     policy: None for a volume that has only quotas
-    files, bytes: by the name of the state
-    oldest_age, oldest_path: the file that has been without a copy for the longest time
-    worker: host that does the background work, empty if none does
-    has_recaller: the service runs for this mount; None if that is read-only, and needs none
-    errors: reasons why jobs fail, by their names
-    failures: some files that are lost or cannot be copied, with the reason
-    conflicts: some files that disagree with their copies, with the reason
-    audit_age, findings: of the last round
-    verified_age: time within which every copy has been read
+    files, bytes: totals for each state, keyed by its lower-case name
+    oldest_age, oldest_path: the file that has waited longest for a copy
+    worker: host that runs the background jobs; empty if none does
+    has_recaller: True if the service is running for this mount; None for a read-only mount, which needs no service
+    errors: {job name: error message}
+    failures: {path: reason} for a sample of the files that are lost or cannot be copied
+    conflicts: {path: reason} for a sample of the files that differ from their copies
+    audit_age, findings: age of the collector's last round, and the problems that it found
+    verified_age: period within which every copy has been verified
     """
 
     policy: Policy | None
@@ -74,7 +77,7 @@ class ArchiveStatus(NamedTuple):
         return self.policy is not None and (self.oldest_age or 0) > 2 * self.policy.copy_after + LATE
 
     def problems(self) -> Iterator[str]:
-        """Yield all that needs an administrator."""
+        """Yield a message for each condition that needs the administrator's attention."""
         if not self.worker:
             yield f"no host {'is copying files' if self.policy else 'is tracking quota usage'}: {START}"
         elif self.policy and self.has_recaller is False:
@@ -90,10 +93,12 @@ class ArchiveStatus(NamedTuple):
         if (self.catalog_age or 0) > LATE:
             yield f"the catalog is {age_text(self.catalog_age)} old"
         yield from (f"{path}: {text}" for path, text in self.failures.items())
-        if (more := self.files["lost"] + self.files["failed"] - len(self.failures)) > 0:
+        more = self.files["lost"] + self.files["failed"] - len(self.failures)
+        if more > 0:
             yield f"{more} more files are lost or cannot be copied: see scoutfs archive ls DIR"
         yield from (f"{path}: {text}; {RESOLVE}" for path, text in self.conflicts.items())
-        if (more := self.files["conflict"] - len(self.conflicts)) > 0:
+        more = self.files["conflict"] - len(self.conflicts)
+        if more > 0:
             yield f"{more} more files are in conflict with their copies: see scoutfs archive ls DIR"
         yield from self.findings
         if self.policy and self.policy.hold:
@@ -106,13 +111,16 @@ class ArchiveStatus(NamedTuple):
 
 
 def read_status(root: str, *others: str) -> ArchiveStatus | None:
-    """Return the state at a mount point, None without an archive or a limit.  Raises ScoutfsError and OSError.
+    """Return the status of the volume at `root`, or None if it has neither an archive nor a quota limit.
 
-    others: further mounts of the volume on this host
+    Raises ScoutfsError and OSError.
+
+    others: other mount points of the same volume on this host
     """
     with MountedVolume(root) as volume:
         fsid = read_fsid(root)
-        if (policy := read_policy(volume, fsid)) is None and not quotas.own_rules(volume):
+        policy = read_policy(volume, fsid)
+        if policy is None and not quotas.own_rules(volume):
             return None
         numbers = lock_files.find(volume, Path(root), fsid)
         records = volume.describe(numbers[RECORDS]) if numbers else None
@@ -120,7 +128,8 @@ def read_status(root: str, *others: str) -> ArchiveStatus | None:
         service, catalog, scan, head, collect, restore, scrub = (read_note(records, fsid, it) for it in names)
         totals = {total.name[1]: total for total in volume.totals(marks.TOTALS)}
         by_state = {state.name.lower(): totals.get(state) for state in ArchiveState if state}
-        ancestry, now = Ancestry(volume), HostClock().now()
+        ancestry = Ancestry(volume)
+        now = HostClock().now()
         local = [_read_local(it) for it in (root, *others) if not os.statvfs(it).f_flag & os.ST_RDONLY]
 
         def path(file: Description | None) -> str:
@@ -128,7 +137,7 @@ def read_status(root: str, *others: str) -> ArchiveStatus | None:
             return text if text.isprintable() else ascii(text)
 
         def age(since: float | None) -> float | None:
-            # a time in the future must not look fresh for ever
+            # Use the absolute value, so that a timestamp in the future does not look fresh forever.
             return abs(now - since) if since else None
 
         def first(queue: WorkQueue, count: int) -> list[tuple[int, Description]]:
@@ -168,7 +177,7 @@ def read_status(root: str, *others: str) -> ArchiveStatus | None:
 
 
 def hold_text(policy: Policy) -> str:
-    """Return why an archive is on hold, and how to end that."""
+    """Return a message that explains why the archive is on hold and how to end the hold."""
     return f"nothing is deleted from the archive, because {policy.hold}; then run {END_HOLD}"
 
 
@@ -178,7 +187,7 @@ def local_file(device: int) -> Path:
 
 
 def age_text(seconds: float | None) -> str:
-    """Return a duration for people."""
+    """Format a duration for display, such as "3 days" or "45 s"."""
     for unit, size in ("days", 86400), ("h", 3600), ("min", 60):
         if seconds and seconds >= 2 * size:
             return f"{seconds / size:.0f} {unit}"

@@ -1,4 +1,4 @@
-"""Interface of the stores that hold an archive, and the store in a directory."""
+"""Interface of a target (the storage that holds an archive), and its implementation for a directory."""
 
 from __future__ import annotations
 
@@ -22,38 +22,38 @@ MARKER = "scoutfs-archive"
 """Object that holds the name of the archive."""
 CHUNK_SIZE = 1 << 20
 READ_AHEAD_MAX = 12
-"""Requests that a process makes to a target before their bytes are needed; this bounds its memory."""
+"""Maximum number of prefetch requests per target and process.  This bounds memory use."""
 NAMES_MAX = 100_000
-"""Names of a directory that a listing sorts at once."""
+"""Maximum number of directory entries that a listing sorts in memory."""
 
 
 class TargetError(ScoutfsError):
-    """Failure of the target as a whole, which says nothing about a copy."""
+    """Error in accessing the target.  By itself it does not mean that a copy is bad."""
 
     @property
     def refuses_writes(self) -> bool:
-        """True if the target works, but takes no more data."""
+        """True if the target is reachable but rejects writes, for example because it is full."""
         return self.errno in (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EACCES, errno.EPERM)
 
 
 class NoSuchObject(TargetError):
-    """The object does not exist."""
+    """Error for an object that does not exist."""
 
 
 class ObjectExists(TargetError):
-    """The name is taken; objects are never replaced."""
+    """Error for a write to a name that is already taken.  Objects are never overwritten."""
 
 
 class ColdObject(TargetError):
-    """The object is in a storage class that must be thawed before it can be read."""
+    """Error for an object in cold storage, which must be thawed before it can be read."""
 
 
 class UnreadableObject(TargetError):
-    """One object cannot be read, although the target works."""
+    """Error for a single unreadable object on a target that otherwise works."""
 
 
 class StoredObject(NamedTuple):
-    """Object with its size in bytes, and the time at which it was written, by the clock of the target."""
+    """Entry in a target's listing: name, size in bytes, and write time by the target's clock."""
 
     name: str
     size: int
@@ -61,28 +61,29 @@ class StoredObject(NamedTuple):
 
 
 class Target(ABC):
-    """Store of objects that are written once.  Threads may share it; all methods raise TargetError.
+    """Thread-safe store of write-once objects.  All methods can raise TargetError.
 
-    archive: name that the marker must have
+    archive: expected name of the archive, which `check` compares with the marker object
     """
 
     def __init__(self, url: str, archive: str) -> None:
-        self.url, self.archive = url, archive
+        self.url = url
+        self.archive = archive
         self.requests = Counter[str]()
-        """Numbers of requests by method, and of those that have `failed`."""
+        """Request counts by method, plus the number of failures under the key `failed`."""
         self.read_ahead_slots = threading.Semaphore(READ_AHEAD_MAX)
 
     @abstractmethod
     def put(self, name: str, chunks: Iterable[bytes]) -> None:
-        """Store a new object durably, as a whole or not at all, and make sure that it has exactly these bytes."""
+        """Store a new object atomically and durably, and verify that it was stored correctly."""
 
     @abstractmethod
     def get(self, name: str, offset: int = 0, length: int | None = None) -> Iterator[bytes]:
-        """Yield a range of an object, as far as it exists.  A transfer that ends earlier is an error."""
+        """Yield the data in a byte range, stopping at the end of the object.  A truncated transfer is an error."""
 
     @abstractmethod
     def thaw(self, name: str) -> None:
-        """Begin to make a cold object readable."""
+        """Start retrieving an object from cold storage, without waiting for it."""
 
     @abstractmethod
     def delete(self, name: str) -> None:
@@ -90,17 +91,18 @@ class Target(ABC):
 
     @abstractmethod
     def list(self, folder: str, after: str = "") -> Iterator[StoredObject]:
-        """Yield the objects in a folder whose names are greater than `after`, ascending."""
+        """Yield the objects in a folder in name order, starting after the name `after`."""
 
     def marker(self) -> str:
-        """Return the name of the archive that is stored here, empty if there is none."""
+        """Return the name of the archive stored here, or "" if there is none."""
         with suppress(NoSuchObject):
             return b"".join(self.get(MARKER, 0, 100)).decode(errors="replace").strip()
         return ""
 
     def check(self) -> None:
-        """Make sure that this is the archive: an unmounted share must not look like one that has lost everything."""
-        if not (found := self.marker()):
+        """Raise TargetError unless the expected archive is here.  An unmounted share must not look like data loss."""
+        found = self.marker()
+        if not found:
             text = f"{self.url} has no file {MARKER}: mount the archive storage on this host"
             raise TargetError(f"{text}; if it has moved, use scoutfs archive set DIR target=TARGET", errno.ENODEV)
         if found != self.archive:
@@ -108,10 +110,10 @@ class Target(ABC):
 
 
 class DirectoryTarget(Target):
-    """Target in a directory, which all hosts must have at the same path."""
+    """Target in a directory, which must be available at the same path on all hosts."""
 
     _was_checked = False
-    """The directory has been the archive; before `init` it has no marker yet."""
+    """True once `check` has passed.  Until then a missing marker is normal, because `init` may not have written it."""
 
     def check(self) -> None:
         super().check()
@@ -125,7 +127,8 @@ class DirectoryTarget(Target):
         with self._request("put", name):
             path.parent.mkdir(0o700, exist_ok=True)
             try:
-                written, stored = hashlib.sha256(), hashlib.sha256()
+                written = hashlib.sha256()
+                stored = hashlib.sha256()
                 with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
                     for chunk in chunks:
                         written.update(chunk)
@@ -148,7 +151,7 @@ class DirectoryTarget(Target):
             yield from _from_storage(Path(self.url, name), offset, length)
 
     def thaw(self, name: str) -> None:
-        """Do nothing: no file is cold."""
+        """Do nothing, because a directory has no cold storage."""
 
     def delete(self, name: str) -> None:
         with self._request("delete", name), self._unless_deleted():
@@ -163,7 +166,7 @@ class DirectoryTarget(Target):
                     yield StoredObject(name, found.st_size, found.st_mtime)
 
     def _names(self, folder: str, after: str) -> Iterator[str]:
-        """Yield names in ascending order; the directory is read once for each `NAMES_MAX` of them."""
+        """Yield names in ascending order, rereading the directory for each batch of `NAMES_MAX`."""
         while True:
             with os.scandir(Path(self.url, folder)) as entries:
                 every = (f"{folder}/{entry.name}" for entry in entries)
@@ -175,7 +178,7 @@ class DirectoryTarget(Target):
 
     @contextmanager
     def _unless_deleted(self) -> Iterator[None]:
-        """Suppress the error for a file that does not exist, unless that is because the share has gone away."""
+        """Ignore FileNotFoundError, unless the cause is that the share was unmounted."""
         try:
             yield
         except FileNotFoundError:
@@ -197,7 +200,7 @@ class DirectoryTarget(Target):
 
 
 def _from_storage(path: Path, offset: int, length: int | None) -> Iterator[bytes]:
-    """Yield a range of a file.  A check of a copy must read the storage, so this bypasses the page cache."""
+    """Yield a byte range of a file, bypassing the page cache so that verification reads the actual storage."""
     with path.open("rb", buffering=0) as file:
         os.posix_fadvise(file.fileno(), offset, length or 0, os.POSIX_FADV_DONTNEED)
         end = offset + (1 << 62 if length is None else length)

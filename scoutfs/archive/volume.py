@@ -1,7 +1,10 @@
-"""A volume as the archiver works on it: its policy, its target, and the locks and notes that all hosts share.
+"""The archiver's handle on a volume: its policy, its target, and the locks and notes that all hosts share.
 
-Every request goes through one descriptor of a regular file.  A fence, which passes the locks on, makes that descriptor
-fail for good.  So an archiver that wakes up after its successor has taken over cannot change the volume.
+A *note* is a small JSON object of the archiver's state, stored in an xattr of the lock file `RECORDS`.
+
+All requests go through one file descriptor of a regular file.  A fence hands the node's locks to others, and also
+invalidates that descriptor permanently.  A stalled archiver therefore cannot change the volume after another host has
+taken over.
 """
 
 from __future__ import annotations
@@ -28,12 +31,12 @@ from scoutfs.archive.policy import XATTR, Policy
 from scoutfs.archive.targets import DirectoryTarget, Target, TargetError
 
 EXTRAS = "/opt/scoutfs-extras"
-"""Place for boto3, which our packages cannot include because of its licence."""
+"""Directory in which the administrator installs boto3, which our packages cannot include because of its licence."""
 GONE = errno.ENOENT, errno.ESTALE
-"""Errors for a file that was deleted or changed meanwhile."""
+"""Errno values which mean that a file was deleted or changed concurrently."""
 
 _HOLDER = "holder"
-"""Field of every note that names the volume and the inode on which it was written."""
+"""Field in every note that identifies the volume and inode it was written to, so that copied notes are ignored."""
 _UPLOAD_NUMBERS = 1 << 62
 _FLOCK = struct.Struct("hhqqi4x")
 """`struct flock` of Linux: type, whence, start, length and PID."""
@@ -42,7 +45,7 @@ _FLOCK = struct.Struct("hhqqi4x")
 class ArchivedVolume(MountedVolume):
     """Volume at the mount point `root`, called `name` in messages.  Raises ScoutfsError and OSError.
 
-    on_wait: called before a wait for a lock
+    on_wait: called before blocking on a lock
     """
 
     def __init__(self, root: str, name: str = "", on_wait: Callable[[], None] = lambda: None) -> None:
@@ -65,39 +68,41 @@ class ArchivedVolume(MountedVolume):
     def sync(self) -> None:
         """Commit all changes of this node.
 
-        A fence since the open makes this fail like every request.  Earlier losses are those of other programs.
+        Like every request, this fails if the node was fenced after the volume was opened.  Writes lost before that
+        belong to other programs, and are not reported.
         """
         self.commit()
 
     def refresh(self) -> None:
-        """Make committed descriptions show all commits so far, and read the policy again."""
+        """Bring the view of committed inodes up to date, and reload the policy."""
         self.stored_policy = read_policy(self, self.fsid)
 
     @property
     def policy(self) -> Policy:
-        """Policy as of the last `refresh`.  Raises ScoutfsError without one."""
+        """The policy as of the last `refresh`.  Raises ScoutfsError if the volume has no archive."""
         if self.stored_policy is None:
             raise no_archive(self.name)
         return self.stored_policy
 
     def set_policy(self, policy: Policy) -> None:
-        """Store a policy as that of this volume; the caller holds `RECORDS`."""
+        """Store and commit a policy, stamped with this volume's fsid.  The caller holds `RECORDS`."""
         self.set_hidden(ROOT_INO, {XATTR: policy._replace(fsid=self.fsid).build()})
         self.sync()
         self.refresh()
 
     @property
     def target(self) -> Target:
-        """Target of the policy."""
+        """The target that the current policy specifies."""
         with self._opening:
             policy = self.policy
-            if self._target is None or self._target[0] != policy[:3]:
-                self._target = policy[:3], open_target(policy)
+            identity = policy.archive, policy.target, policy.endpoint_url
+            if self._target is None or self._target[0] != identity:
+                self._target = identity, open_target(policy)
             return self._target[1]
 
     @contextmanager
     def locked(self, name: str) -> Iterator[None]:
-        """Hold one of `LOCKS` against all other threads and hosts."""
+        """Hold one of `LOCKS` exclusively across all threads and hosts.  Taking it also refreshes the volume."""
         with self._lock_file(name) as file:
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -109,14 +114,14 @@ class ArchivedVolume(MountedVolume):
 
     @contextmanager
     def uploading(self, pack: str) -> Iterator[None]:
-        """Tell all hosts that a pack is being written, and so has no row in the catalog yet.  This never waits."""
+        """Mark a pack as being uploaded, so that no collector treats it as unreferenced.  This never blocks."""
         with self._lock_file(PACKS) as file:
             _range_lock(file, fcntl.F_OFD_SETLK, fcntl.F_RDLCK, upload_number(pack), 1)
             self.refresh()
             yield
 
     def uploads(self) -> set[int]:
-        """Return the `upload_number` of each pack that is being written during all of this call, and maybe others."""
+        """Return the `upload_number` of each upload in progress.  One that starts or ends meanwhile may be missed."""
         found = set[int]()
         unsearched = [range(_UPLOAD_NUMBERS)]
         with self._lock_file(PACKS) as file:
@@ -133,11 +138,11 @@ class ArchivedVolume(MountedVolume):
         return found
 
     def note(self, name: str) -> dict[str, Any]:
-        """Return what `set_note` has stored on any host."""
+        """Return the fields of a note, which any host may have written, or {} if it is not set."""
         return read_note(self.describe(self._lock_files[RECORDS]), self.fsid, name)
 
     def set_note(self, name: str, **fields: Any) -> None:
-        """Replace a note; `sync` makes it durable."""
+        """Replace a note with `fields`; passing none clears it.  Call `sync` to make the change durable."""
         ino = self._lock_files[RECORDS]
         value = json.dumps(fields | {_HOLDER: [self.fsid, ino]})
         self.set_hidden(ino, {PREFIX + name.encode(): value.encode()})
@@ -154,7 +159,7 @@ def upload_number(pack: str) -> int:
 
 
 def _range_lock(file: BinaryIO, command: int, kind: int, start: int, length: int) -> tuple[int, int]:
-    """Run a command of fcntl(2) for byte-range locks; return the type and the start from its result."""
+    """Run an fcntl(2) byte-range lock command, and return (lock type, start) from the result."""
     result = fcntl.fcntl(file, command, _FLOCK.pack(kind, os.SEEK_SET, start, length, 0))
     kind, _, start, _, _ = _FLOCK.unpack(result)
     return kind, start
@@ -173,8 +178,8 @@ def read_fsid(root: str | Path) -> str:
 
 
 def read_policy(volume: MountedVolume, fsid: str) -> Policy | None:
-    """Return the committed policy, None if the volume has none of its own."""
-    volume.changes(1 << 63)  # for the latest commits
+    """Return the committed policy, or None if there is none or it was copied from another volume."""
+    volume.changes(1 << 63)  # an empty query, which brings the committed view up to date
     root = volume.describe(ROOT_INO, committed=True)
     if root is None or XATTR not in root.xattrs:
         return None
@@ -188,12 +193,12 @@ def read_note(records: Description | None, fsid: str, name: str) -> dict[str, An
         return {}
     fields = dict(json.loads(records.xattrs.get(PREFIX + name.encode(), b"{}")))
     holder = [fsid, records.inode.ino]
-    # the notes of version 0.2.0 name no holder
+    # Notes written by version 0.2.0 have no holder.
     return fields if fields.pop(_HOLDER, holder) == holder else {}
 
 
 def open_target(policy: Policy) -> Target:
-    """Return the target of a policy, without a request to it.  Raises ScoutfsError."""
+    """Create the `Target` object for a policy, without contacting the target.  Raises ScoutfsError."""
     if policy.target.startswith("/"):
         return DirectoryTarget(policy.target, policy.archive)
     if not policy.target.startswith("s3://"):
