@@ -26,7 +26,7 @@ DEFAULT_PREALLOCATION = Preallocation()
 
 
 class AllocationRequest(NamedTuple):
-    """Request to the allocator: `length` blocks for the file's blocks from `start` on."""
+    """Range of file blocks for which to allocate space: `length` blocks starting at `start`."""
 
     start: int
     length: int
@@ -35,13 +35,13 @@ class AllocationRequest(NamedTuple):
 def allocate(
     batch: WriteBatch, inode: InodeItem, block: int, count: int, found: DataExtent | None, options: Preallocation
 ) -> tuple[int, int]:
-    """Allocate blocks for `block` of a file and up to `count` - 1 after it; preallocated ones stay marked unwritten.
+    """Allocate space for up to `count` file blocks starting at `block`.  Extra preallocated blocks stay unwritten.
 
-    found: extent at `block` or after it, from `extent_at`
-    count: number of blocks to write, within the extent or hole at `block`
+    found: extent at or after `block`, from `extent_at`
+    count: number of blocks to be written; they must all lie in the extent or hole at `block`
 
-    Returns the first block on the device, and the number of blocks to write.  Raises NoSpace, CommitNeeded,
-    and as reading items does.
+    Returns (first device block, number of blocks that can be written there).  Raises NoSpace, CommitNeeded, and errors
+    from reading items.
     """
     offline = found is not None and found.start <= block
     wanted = request(batch, inode, block, found, options)
@@ -59,8 +59,9 @@ def allocate(
 def request(
     batch: WriteBatch, inode: InodeItem, block: int, found: DataExtent | None, options: Preallocation
 ) -> AllocationRequest:
-    """Return the allocator request for a write of `block` alone.  Raises as reading items does."""
-    limit, online = options.blocks, inode.online_blocks
+    """Return the range to allocate, with preallocation, for a write of `block`.  Raises errors from reading items."""
+    limit = options.blocks
+    online = inode.online_blocks
     if found is not None and found.start <= block:
         return AllocationRequest(block, min(found.end - block, limit))
     room = limit if found is None else found.start - block
@@ -68,10 +69,14 @@ def request(
         if block > 1 and block == online:
             return AllocationRequest(block, min(block, room, limit))
         return AllocationRequest(block, 1)
-    start, count = block - block % limit, limit
+    start = block - block % limit
+    count = limit
     first = extent_at(batch, inode.ino, start)
     if first is not None and first.start < block:
-        start, count, first = block, count - block % limit, found
+        # Part of the aligned region is already mapped before `block`, so preallocate only after it.
+        start = block
+        count -= block % limit
+        first = found
     if first is not None and start < first.start < start + count:
         count = first.start - start
     return AllocationRequest(start, max(1, min(count, online)))

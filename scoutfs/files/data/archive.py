@@ -1,4 +1,4 @@
-"""Archived files: release, stage and punch (spec 06 §6.1).
+"""Operations for archiving: release, stage, and punching holes in offline data (spec 06 §6.1).
 
 None of these operations changes the contents seen by readers, so the data version, data_seq and times stay the same.
 """
@@ -23,14 +23,15 @@ PUNCHED_MAX = 32
 
 
 def release(batch: WriteBatch, ino: int, offset: int, length: int, data_version: int) -> int:
-    """Free blocks of a file whose data is in the archive, and mark them offline.
+    """Free a range of a file's blocks and mark them offline.  The data must already be in the archive.
 
-    Preallocated blocks within the file become offline too; holes stay holes.  Blocks beyond end of file become holes,
-    unlike in the original: the archive has no data for them, and readers of a file that grew later would block forever.
+    Preallocated blocks before EOF go offline too; holes stay holes.  Unlike in the kernel module, blocks past EOF
+    become
+    holes: the archive has no data for them, so readers would block forever if the file grew later.
 
-    Processes as much as fits in one transaction.  Returns the offset at which to continue, finally `offset` + `length`;
-    then call `release_past_eof`.  Raises Refused, WrongType, Stale if the data has another version, and as
-    `WriteBatch` does.
+    Processes as much as fits in one transaction.  Returns the offset at which to continue, or `offset` + `length` when
+    done; then call `release_past_eof`.  Raises Refused, WrongType, Stale if the data version differs, and the errors of
+    `WriteBatch`.
     """
     inode = batch.open(ino)
     _check_regular(inode)
@@ -39,17 +40,20 @@ def release(batch: WriteBatch, ino: int, offset: int, length: int, data_version:
     if _unaligned(offset, length):
         raise Refused(f"{length} bytes at {offset} are not whole blocks")
     _check_version(inode, data_version)
-    block, end, behind = offset // BLOCK_SIZE, (offset + length) // BLOCK_SIZE, -(-inode.size // BLOCK_SIZE)
+    block = offset // BLOCK_SIZE
+    end = (offset + length) // BLOCK_SIZE
+    eof_block = -(-inode.size // BLOCK_SIZE)
     for _ in range(EXTENTS_MAX):
         found = extent_at(batch, ino, block)
         if found is None or found.start >= end:
             block = end
             break
-        start, stop = max(found.start, block), min(found.end, end)
-        if start < behind:
-            stop = min(stop, behind)
+        start = max(found.start, block)
+        stop = min(found.end, end)
+        if start < eof_block:
+            stop = min(stop, eof_block)
         if found.blkno:
-            flags = ExtentFlag.OFFLINE if start < behind else 0
+            flags = ExtentFlag.OFFLINE if start < eof_block else 0
             set_extent(batch, inode, DataExtent(start, stop - start, 0, flags))
             batch.free(found.blkno + start - found.start, stop - start)
         block = stop
@@ -58,7 +62,7 @@ def release(batch: WriteBatch, ino: int, offset: int, length: int, data_version:
 
 
 def release_past_eof(batch: WriteBatch, ino: int) -> bool:
-    """Free preallocated blocks beyond the end of a fully released file; return True if none are left."""
+    """Free some preallocated blocks past EOF of a fully released file.  Return True if none are left."""
     inode = batch.open(ino)
     if not inode.is_regular or inode.online_blocks or not inode.size:
         return True
@@ -75,11 +79,11 @@ def stage(
     data_version: int,
     options: Preallocation = DEFAULT_PREALLOCATION,
 ) -> int:
-    """Write data restored from the archive, up to end of file; return the number of bytes written.
+    """Write data recalled from the archive back into a file, and return the number of bytes written.
 
     Processes as much as fits in one transaction; call it again for the rest.  Online blocks are overwritten.  Raises
-    Refused for a range that is not aligned to blocks or exceeds the file, WrongType, Stale if the data has another
-    version, NoSpace, CommitNeeded, DeviceError, and as `WriteBatch` does.
+    Refused for a range that is not block-aligned or extends past EOF, WrongType, Stale if the data version differs,
+    NoSpace, CommitNeeded, DeviceError, and the errors of `WriteBatch`.
     """
     inode = batch.open(ino)
     check_stage(inode, offset, len(data), data_version)
@@ -93,7 +97,7 @@ def stage(
 
 
 def check_stage(inode: AnyInode, offset: int, length: int, data_version: int) -> None:
-    """Raise Refused, WrongType or Stale if `stage` would for `length` bytes."""
+    """Validate the arguments of a `stage` of `length` bytes.  Raises Refused, WrongType or Stale."""
     _check_regular(inode)
     end = offset + length
     if offset < 0 or offset % BLOCK_SIZE or end > inode.size or (end % BLOCK_SIZE and end != inode.size):
@@ -106,9 +110,9 @@ def punch_offline(
 ) -> int:
     """Turn offline blocks of a file into a hole.
 
-    Processes as much as fits in one transaction.  Returns the offset at which to continue, finally `offset` + `length`.
-    Raises BadRange, WrongType, Stale if the data has another version, NotPermitted for a retained file, Refused for
-    online blocks, and as `WriteBatch` does.
+    Processes as much as fits in one transaction.  Returns the offset at which to continue, or `offset` + `length` when
+    done.  Raises BadRange, WrongType, Stale if the data version differs, NotPermitted for a retained file, Refused for
+    online blocks, and the errors of `WriteBatch`.
     """
     inode = batch.open(ino)
     if not length:
@@ -119,7 +123,8 @@ def punch_offline(
     _check_version(inode, data_version)
     if inode.retention and not even_if_retained:
         raise NotPermitted(f"inode {ino} is retained")
-    block, end = offset // BLOCK_SIZE, (offset + length) // BLOCK_SIZE
+    block = offset // BLOCK_SIZE
+    end = (offset + length) // BLOCK_SIZE
     for number in range(PUNCHED_MAX):
         found = extent_at(batch, ino, block)
         if found is None or found.start >= end:
@@ -129,7 +134,8 @@ def punch_offline(
             if number:
                 break
             raise Refused(f"inode {ino}: block {max(found.start, block)} is online")
-        start, stop = max(found.start, block), min(found.end, end)
+        start = max(found.start, block)
+        stop = min(found.end, end)
         set_extent(batch, inode, DataExtent(start, stop - start, 0, 0))
         block = stop
     batch.set(inode)

@@ -1,4 +1,4 @@
-"""Unwritten blocks that back the holes of a file for a while.  Its contents, times and versions stay the same."""
+"""Temporary backing of a file's holes with unwritten blocks.  The file's contents, times and versions do not change."""
 
 from __future__ import annotations
 
@@ -20,14 +20,17 @@ FREED_MAX = 32
 
 
 def back_hole(batch: WriteBatch, ino: int, blocks: range) -> range:
-    """Allocate one extent for the first hole among these blocks, before EOF; return its blocks, if there is one.
+    """Allocate one unwritten extent in the first hole in `blocks` before EOF.  Return its range, empty if no hole.
 
-    Raises NoSpace, QuotaExceeded, CommitNeeded, and as `check_changeable` and `WriteBatch` do.
+    Raises NoSpace, QuotaExceeded, CommitNeeded, and the errors of `check_changeable` and `WriteBatch`.
     """
-    check_changeable(inode := batch.open(ino))
-    block, stop = blocks.start, min(blocks.stop, -(-inode.size // BLOCK_SIZE))
+    inode = batch.open(ino)
+    check_changeable(inode)
+    block = blocks.start
+    stop = min(blocks.stop, -(-inode.size // BLOCK_SIZE))
     while block < stop:
-        if (found := extent_at(batch, ino, block)) is None or found.start > block:
+        found = extent_at(batch, ino, block)
+        if found is None or found.start > block:
             end = stop if found is None else min(stop, found.start)
             check_allocation(batch, inode, block * BLOCK_SIZE, end * BLOCK_SIZE)
             batch.need_space()
@@ -40,7 +43,7 @@ def back_hole(batch: WriteBatch, ino: int, blocks: range) -> range:
 
 
 def unwritten_parts(items: Items, ino: int, total_blocks: int, ranges: Sequence[range]) -> list[MappedExtent]:
-    """Return the parts of unwritten extents in these ranges of blocks, at most `FREED_MAX` and in that order."""
+    """Return up to `FREED_MAX` unwritten extents, clipped to the given block ranges and in the order of the ranges."""
     parts = (
         found.part(max(found.start, blocks.start), min(found.end, blocks.stop))
         for blocks in ranges
@@ -51,8 +54,9 @@ def unwritten_parts(items: Items, ino: int, total_blocks: int, ranges: Sequence[
 
 
 def free_unwritten(batch: WriteBatch, ino: int, ranges: Sequence[range]) -> int:
-    """Turn the `unwritten_parts` into holes; return their number.  After `FREED_MAX` there may be more."""
-    inode, count = batch.open(ino), 0
+    """Turn unwritten extents in `ranges` into holes, and return how many.  If that is `FREED_MAX`, more may remain."""
+    inode = batch.open(ino)
+    count = 0
     for blocks in ranges:  # one by one, since they may overlap
         for part in unwritten_parts(batch, ino, batch.space.total_blocks, [blocks])[: FREED_MAX - count]:
             set_extent(batch, inode, DataExtent(part.start, part.length, 0, 0))

@@ -17,34 +17,36 @@ from scoutfs.format.keys import FsType
 from scoutfs.metadata.extents import Changes, Find, MappedExtent, insertion, setting
 
 _VALUE = struct.Struct("<QB7x")
-_EXTENT, _UNWRITTEN, _OFFLINE = FsType.DATA_EXTENT, ExtentFlag.UNWRITTEN, ExtentFlag.OFFLINE
+_EXTENT = FsType.DATA_EXTENT
+_UNWRITTEN = ExtentFlag.UNWRITTEN
+_OFFLINE = ExtentFlag.OFFLINE
 
 
 def extent_at(batch: WriteBatch, ino: int, block: int) -> DataExtent | None:
-    """Return the extent that contains `block`, else the next one, or None.  Raises as reading items does."""
+    """Return the extent that contains `block`, else the next one, or None.  Raises errors from reading items."""
     return first_extent(batch, ino, batch.space.total_blocks, block)
 
 
 def set_extent(batch: WriteBatch, inode: InodeItem, extent: DataExtent, *, is_free: bool = False) -> None:
-    """Replace the mapping of a file's blocks by `extent`, merged with its neighbours, and update the counts.
+    """Map a range of a file to `extent`, merge it with its neighbours, and update the inode's block counts.
 
-    is_free: quotas do not count these blocks until they are written
+    is_free: do not charge these blocks to quotas until they are written
 
-    An extent without blocks and flags makes a hole.  Raises InvalidExtent if the blocks are not all in one extent or
-    all in one hole, and as reading items does.
+    An extent with neither device blocks nor flags creates a hole.  Raises InvalidExtent unless the range lies within a
+    single extent or a single hole, and errors from reading items.
     """
     _apply(batch, inode, setting(_find(batch, inode.ino, extent.start), extent), is_free=is_free)
 
 
 def insert_extent(batch: WriteBatch, inode: InodeItem, extent: DataExtent) -> None:
-    """Add an extent in a hole.  Raises InvalidExtent if blocks are mapped there, and as `set_extent` does."""
+    """Add an extent in a hole.  Raises InvalidExtent if blocks are mapped there, and the errors of `set_extent`."""
     _apply(batch, inode, insertion(_find(batch, inode.ino, extent.start), extent))
 
 
 def remove_extents(batch: WriteBatch, inode: InodeItem, first: int, limit: int) -> bool:
-    """Unmap and free the blocks from `first` on, at most `limit` extents.
+    """Unmap and free up to `limit` extents, starting at file block `first`.
 
-    Returns True if no extents are left.  Raises as reading items does.
+    Returns True if no extents are left.  Raises errors from reading items.
     """
     found = list(islice(read_extents(batch, inode.ino, batch.space.total_blocks, first), limit + 1))
     for extent in found[:limit]:
@@ -57,8 +59,9 @@ def remove_extents(batch: WriteBatch, inode: InodeItem, first: int, limit: int) 
 
 
 def _find(batch: WriteBatch, ino: int, start: int) -> Find:
-    """Return a function that finds extents from block `start` - 1 on; the extents are read once."""
-    rest, seen = read_extents(batch, ino, batch.space.total_blocks, max(start - 1, 0)), list[MappedExtent]()
+    """Return a lookup function for the extents at or after block `start` - 1.  It reads each extent only once."""
+    rest = read_extents(batch, ino, batch.space.total_blocks, max(start - 1, 0))
+    seen = list[MappedExtent]()
 
     def find(block: int) -> MappedExtent | None:
         for extent in seen:
@@ -74,9 +77,10 @@ def _find(batch: WriteBatch, ino: int, start: int) -> Find:
 
 
 def _apply(batch: WriteBatch, inode: InodeItem, changes: Changes, *, is_free: bool = False) -> None:
-    """Change the extent items, the block counts and the usage under quotas: all changes of extents end here."""
+    """Update the extent items, the inode's block counts and quota usage.  Every extent change goes through here."""
     allocated = 0
-    online, offline = inode.online_blocks, inode.offline_blocks
+    online = inode.online_blocks
+    offline = inode.offline_blocks
     for extents, sign in ((changes.removed, -1), (changes.inserted, 1)):
         for extent in extents:
             start, length, blkno, flags = extent
@@ -94,5 +98,6 @@ def _apply(batch: WriteBatch, inode: InodeItem, changes: Changes, *, is_free: bo
     if batch.quotas.ledger.accounts:
         grown = max(0 if is_free else allocated, online - inode.online_blocks, 0)
         charge(batch, inode, Usage(bytes=grown * BLOCK_SIZE))
-    # On a damaged volume the counts may be too small; stat(2) cannot report negative ones.
-    inode.online_blocks, inode.offline_blocks = max(online, 0) & NUMBER_MAX, max(offline, 0) & NUMBER_MAX
+    # On a corrupt volume the counts may have been too small.  Clamp them, since stat(2) cannot report negative values.
+    inode.online_blocks = max(online, 0) & NUMBER_MAX
+    inode.offline_blocks = max(offline, 0) & NUMBER_MAX

@@ -14,15 +14,15 @@ from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.files.items import Items
 
 EXTENTS_MAX = 1024
-"""Maximum number of extents read at once."""
+"""Maximum number of extents to read ahead."""
 EXTENTS_FEW = 64
-"""Number of extents read at once for random access."""
+"""Number of extents to read ahead for random access."""
 MAPS_MAX = 64
 """Maximum number of cached maps of a file."""
 
 
 class Piece(NamedTuple):
-    """Contiguous blocks on the data device: `length` blocks from `blkno` on; `blkno` is 0 if all bytes are zeros."""
+    """Run of `length` contiguous device blocks starting at `blkno`.  A `blkno` of 0 means that it reads as zeros."""
 
     blkno: int
     length: int
@@ -51,7 +51,8 @@ class ExtentMap(NamedTuple):
         for extent in islice(self.extents, begin, None):
             if extent.start > last:
                 break
-            start, end = max(extent.start, first), min(extent.end, last + 1)
+            start = max(extent.start, first)
+            end = min(extent.end, last + 1)
             if extent.offline:
                 raise OfflineError(self.ino, start * BLOCK_SIZE, (end - start) * BLOCK_SIZE)
             _add(pieces, 0, start - at)
@@ -68,7 +69,7 @@ class KnownExtents:
         self._maps: deque[ExtentMap] = deque(maxlen=MAPS_MAX)
 
     def find(self, first: int, last: int) -> ExtentMap | None:
-        """Return a map that covers these blocks, None if there is none."""
+        """Return a map that covers these blocks, or None if there is none."""
         for known in self._maps:
             if known.covers(first, last):
                 return known
@@ -79,7 +80,7 @@ class KnownExtents:
         self._maps.appendleft(known)
 
     def ahead(self, first: int) -> int:
-        """Return the number of extents to read ahead from block `first` on, which grows during sequential reads."""
+        """Return the number of extents to read ahead starting at block `first`, which grows during sequential reads."""
         for known in self._maps:
             if known.first <= first <= known.last + 1:
                 return min(4 * len(known.extents), EXTENTS_MAX)
@@ -89,9 +90,9 @@ class KnownExtents:
 def read_map(
     items: Items, ino: int, total_data_blocks: int, first: int, last: int, ahead: int = EXTENTS_MAX
 ) -> ExtentMap:
-    """Read the extent map of file `ino` from block `first` on, up to block `last` and at least `ahead` extents.
+    """Read a file's extent map starting at block `first`, covering `last` and at least `ahead` extents if they exist.
 
-    Raises DamagedItem, and as reading items does.
+    Raises DamagedItem, and errors from reading items.
     """
     extents = []
     for extent in read_extents(items, ino, total_data_blocks, first):
@@ -102,11 +103,12 @@ def read_map(
 
 
 def spans_of(pieces: Sequence[Piece], buffer: memoryview) -> list[tuple[int, memoryview]]:
-    """Return the offset on the device and the part of `buffer` for each piece with data, and zero the other parts.
+    """Prepare a read into `buffer`: zero the holes, and return (device offset, buffer slice) for each piece with data.
 
-    `buffer` must have the total size of these consecutive pieces of a file.
+    `pieces` are consecutive in the file, and `buffer` must be exactly as large as all of them together.
     """
-    spans, at = [], 0
+    spans = []
+    at = 0
     for blkno, length in pieces:
         size = length * BLOCK_SIZE
         if blkno:

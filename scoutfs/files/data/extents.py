@@ -1,4 +1,4 @@
-"""Extents of file data, and reading through them (spec 06 §5.1, §5.4, §5.9)."""
+"""File data extents, and reading file data through them (spec 06 §5.1, §5.4, §5.9)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ BLOCK_MAX = (1 << 52) - 1
 """Highest block number of a file."""
 
 _VALUE = struct.Struct("<QB7x")
-_FS, _EXTENT = Zone.FS, FsType.DATA_EXTENT
+_FS = Zone.FS
+_EXTENT = FsType.DATA_EXTENT
 
 
 class DataExtent(MappedExtent):
@@ -49,11 +50,11 @@ class DataExtent(MappedExtent):
 
 
 _LEGAL = {(True, 0), (True, 2), (True, 3), (False, 1)}
-"""Valid combinations: True if the extent has blocks, and its flags."""
+"""Valid combinations of (extent has device blocks, extent flags)."""
 
 
 class FiemapFlag(IntFlag):
-    """Flags of FS_IOC_FIEMAP that are reported."""
+    """The FS_IOC_FIEMAP extent flags that we report."""
 
     LAST = 0x1
     UNKNOWN = 0x2
@@ -73,10 +74,10 @@ class Mapping(NamedTuple):
 def read_extents(
     items: Items, ino: int, total_data_blocks: int, first: int = 0, last: int = BLOCK_MAX
 ) -> Iterator[DataExtent]:
-    """Yield the extents of a file that overlap the blocks `first` to `last`, ascending and as stored.
+    """Yield a file's extents that overlap the blocks `first` to `last`, in order, without clipping or merging them.
 
     Blocks between extents are holes.  Adjacent extents may be contiguous.  Raises DamagedItem for an invalid extent,
-    DeviceTooSmall for one that this host cannot reach, and as reading items does.
+    DeviceTooSmall for one that this host cannot reach, and errors from reading items.
 
     total_data_blocks: size of the data device; the volume may have grown since
     """
@@ -88,12 +89,12 @@ def read_extents(
         end = extent.start + extent.length
         yield extent
         if end > last:
-            # do not read the next item: its block may be damaged and is not needed
+            # Do not read the next item.  It is not needed, and its block may be damaged.
             return
 
 
 def first_extent(items: Items, ino: int, total_data_blocks: int, block: int) -> DataExtent | None:
-    """Return the first of the extents that `read_extents` yields from `block` on, or None."""
+    """Return the extent that contains `block`, or else the next one; None if there is neither."""
     found = items.next(*_keys_from(ino, block))
     return None if found is None else _checked(items, found[0], found[1], 0, total_data_blocks)
 
@@ -103,7 +104,7 @@ def _keys_from(ino: int, block: int) -> tuple[bytes, bytes]:
 
 
 def _checked(items: Items, key: bytes, value: bytes, end: int, total_data_blocks: int) -> DataExtent:
-    """Return the extent of an item; the previous one ends before block `end`."""
+    """Decode and validate an extent item.  `end` is the first block after the previous extent."""
     _, _, _, last_block, length, _ = key_fields(key)
     start = last_block + 1 - length
     if not length or start < end or last_block > BLOCK_MAX or len(value) != _VALUE.size:
@@ -117,7 +118,7 @@ def _checked(items: Items, key: bytes, value: bytes, end: int, total_data_blocks
 
 
 def check_online(items: Items, inode: AnyInode, total_data_blocks: int, end: int | None = None) -> None:
-    """Raise OfflineError if a file has offline data before byte `end`, by default its size; and as `read_extents`."""
+    """Raise OfflineError if a file has offline data before byte `end` (default: EOF).  Also see `read_extents`."""
     end = inode.size if end is None else end
     if not inode.offline_blocks or end <= 0:
         return
@@ -127,16 +128,18 @@ def check_online(items: Items, inode: AnyInode, total_data_blocks: int, end: int
 
 
 def read_data(volume: Volume, items: Items, inode: Inode, offset: int, size: int) -> bytes:
-    """Return up to `size` bytes of a regular file from `offset` on, fewer only at end of file; holes read as zeros.
+    """Return up to `size` bytes of a regular file starting at `offset`, fewer only at EOF; holes read as zeros.
 
-    Raises OfflineError if any of the data is offline, WrongType, DamagedItem, DeviceError, and as reading items does.
+    Raises OfflineError if any of the data is offline, WrongType, DamagedItem, DeviceError, and errors from reading
+    items.
     """
     if not inode.is_regular:
         raise WrongType(f"inode {inode.ino} is not a regular file")
     stop = min(offset + size, inode.size)
     if offset < 0 or stop <= offset:
         return b""
-    first, last = offset // BLOCK_SIZE, (stop - 1) // BLOCK_SIZE
+    first = offset // BLOCK_SIZE
+    last = (stop - 1) // BLOCK_SIZE
     pieces: list[bytes] = []
     at = first
     for start, count, blkno in _runs(volume, items, inode, first, last):
@@ -149,7 +152,7 @@ def read_data(volume: Volume, items: Items, inode: Inode, offset: int, size: int
 
 
 def find_data(items: Items, inode: AnyInode, total_data_blocks: int, offset: int) -> int | None:
-    """Return the offset that SEEK_DATA finds from `offset` on, or None.  Offline extents count as data."""
+    """Return the next offset with data, like SEEK_DATA, or None if there is none.  Offline extents count as data."""
     if offset >= inode.size:
         return None
     for extent in read_extents(items, inode.ino, total_data_blocks, offset // BLOCK_SIZE):
@@ -160,9 +163,9 @@ def find_data(items: Items, inode: AnyInode, total_data_blocks: int, offset: int
 
 
 def find_hole(items: Items, inode: AnyInode, total_data_blocks: int, offset: int) -> int:
-    """Return the offset that SEEK_HOLE finds from `offset` on, which must be within the file.
+    """Return the next offset in a hole, like SEEK_HOLE.  `offset` must be before EOF.
 
-    There is always a hole at end of file.  Raises as `read_extents` does.
+    There is always a hole at EOF.  Raises the errors of `read_extents`.
     """
     for extent in read_extents(items, inode.ino, total_data_blocks, offset // BLOCK_SIZE):
         if extent.start * BLOCK_SIZE > offset or (extent.unwritten and not extent.offline):
@@ -174,7 +177,7 @@ def find_hole(items: Items, inode: AnyInode, total_data_blocks: int, offset: int
 
 
 def data_segments(items: Items, inode: Inode, total_data_blocks: int) -> Iterator[tuple[int, int]]:
-    """Yield (offset, length) in bytes of the data segments of a file.  Raises as `read_extents` does."""
+    """Yield (offset, length) in bytes of the data segments of a file.  Raises the errors of `read_extents`."""
     end = 0
     while (start := find_data(items, inode, total_data_blocks, end)) is not None:
         end = find_hole(items, inode, total_data_blocks, start)
@@ -182,9 +185,9 @@ def data_segments(items: Items, inode: Inode, total_data_blocks: int) -> Iterato
 
 
 def fiemap(items: Items, ino: int, total_data_blocks: int, first: int = 0) -> Iterator[Mapping]:
-    """Yield the extents of a file as FS_IOC_FIEMAP reports them, from block `first` on.
+    """Yield the extents of a file as FS_IOC_FIEMAP reports them, starting at block `first`.
 
-    Includes extents beyond end of file.  Raises as `read_extents` does.
+    Includes extents past EOF.  Raises the errors of `read_extents`.
     """
     pending: Mapping | None = None
     for extent in read_extents(items, ino, total_data_blocks, first):
@@ -195,9 +198,9 @@ def fiemap(items: Items, ino: int, total_data_blocks: int, first: int = 0) -> It
             flags = FiemapFlag.DELALLOC | FiemapFlag.UNKNOWN
         elif extent.unwritten:
             flags = FiemapFlag.UNWRITTEN
-        logical, physical, length = (
-            number * BLOCK_SIZE for number in (extent.start, 0 if extent.offline else extent.blkno, extent.length)
-        )
+        logical = extent.start * BLOCK_SIZE
+        physical = 0 if extent.offline else extent.blkno * BLOCK_SIZE
+        length = extent.length * BLOCK_SIZE
         pending = Mapping(logical, physical, length, int(flags))
     if pending:
         yield pending._replace(flags=pending.flags | FiemapFlag.LAST)
@@ -207,7 +210,8 @@ def _runs(volume: Volume, items: Items, inode: AnyInode, first: int, last: int) 
     """Yield (file block, number of blocks, device block) of the written blocks; contiguous extents are merged."""
     run: tuple[int, int, int] | None = None
     for extent in read_extents(items, inode.ino, volume.data.size // BLOCK_SIZE, first, last):
-        start, stop = max(extent.start, first), min(extent.end, last + 1)
+        start = max(extent.start, first)
+        stop = min(extent.end, last + 1)
         if extent.offline:
             raise OfflineError(inode.ino, start * BLOCK_SIZE, (stop - start) * BLOCK_SIZE)
         if extent.unwritten:

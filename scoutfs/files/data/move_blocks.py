@@ -1,4 +1,4 @@
-"""Move blocks from one file to another without copying data (spec 06 §6.1)."""
+"""Moving blocks from one file to another without copying data (spec 06 §6.1)."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ EXTENTS_MAX = 16
 class Move(NamedTuple):
     """Arguments of a move: `length` bytes from `from_offset` of one file to `to_offset` of another.
 
-    stage: True if the data is restored from the archive
-    data_version: version of the staged data
+    stage: True if the blocks replace offline data of the target, as in a recall
+    data_version: when staging, the data version that the target must have
     """
 
     from_ino: int
@@ -48,12 +48,12 @@ class Move(NamedTuple):
 
 
 def move_blocks(batch: WriteBatch, move: Move) -> int:
-    """Move as many blocks as fit in one transaction; return the number of bytes processed, finally `move.length`.
+    """Move as many blocks as fit in one transaction.  Return the number of bytes processed, `move.length` when done.
 
     The source file keeps its size and gets a hole.  Raises Refused for an invalid range, InvalidExtent if the target
     has blocks there, BadRange, FileTooLarge, IsADirectory, WrongType, NotPermitted for retained files, Stale, NotFound
-    if the target has no offline extent to stage into, NoAttribute for offline data (ENODATA), TruncatePending, and as
-    `WriteBatch` does.
+    if the target has no offline extent to stage into, NoAttribute for offline data (ENODATA), TruncatePending, and the
+    errors of `WriteBatch`.
     """
     if not move.length:
         return 0
@@ -62,7 +62,8 @@ def move_blocks(batch: WriteBatch, move: Move) -> int:
     if move.from_ino == move.to_ino:
         raise Refused(f"inode {move.from_ino} cannot move blocks to itself")
     batch.will_open(move.to_ino)
-    source, target = batch.open(move.from_ino), batch.open(move.to_ino)
+    source = batch.open(move.from_ino)
+    target = batch.open(move.to_ino)
     _check_range(source, target, move)
     if move.from_offset >= source.size:
         return move.length
@@ -105,14 +106,16 @@ def _check_files(source: InodeItem, target: InodeItem, move: Move) -> None:
 
 def _move(batch: WriteBatch, source: InodeItem, target: InodeItem, move: Move) -> int:
     """Move extents; return the number of bytes processed."""
-    first, to_first = move.from_offset // BLOCK_SIZE, move.to_offset // BLOCK_SIZE
+    first = move.from_offset // BLOCK_SIZE
+    to_first = move.to_offset // BLOCK_SIZE
     end = -(-min(move.from_offset + move.length, source.size) // BLOCK_SIZE)
     block = first
     for _ in range(EXTENTS_MAX):
         found = extent_at(batch, source.ino, block)
         if found is None or found.start >= end:
             return move.length
-        start, stop = max(found.start, block), min(found.end, end)
+        start = max(found.start, block)
+        stop = min(found.end, end)
         at = to_first + start - first
         moved = DataExtent(at, stop - start, found.blkno + start - found.start, found.flags)
         if move.stage:
@@ -134,7 +137,10 @@ def _move(batch: WriteBatch, source: InodeItem, target: InodeItem, move: Move) -
 
 
 def _vacate(batch: WriteBatch, ino: int, moved: DataExtent) -> None:
-    """Free the preallocated blocks of a target.  Raises NotFound or Refused unless all is one offline extent."""
+    """Free the target's preallocated blocks in the range that `moved` will occupy.
+
+    Raises NotFound or Refused unless that range lies within a single offline extent.
+    """
     there = extent_at(batch, ino, moved.start)
     if there is None:
         raise NotFound(f"inode {ino} has no extent at block {moved.start}")

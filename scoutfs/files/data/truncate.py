@@ -26,9 +26,10 @@ EXTENTS_MAX = 8
 def set_size(batch: WriteBatch, ino: int, size: int, caller: Caller) -> InodeItem:
     """Change the size of a regular file; return its inode.
 
-    Unless the file grows, call `finish_truncate` afterwards to free blocks beyond end of file.  Setting the current
+    Unless the file grows, call `finish_truncate` afterwards to free blocks past EOF.  Setting the current
     size frees preallocated blocks.  Raises IsADirectory, WrongType, NotPermitted for a retained file, FileTooLarge,
-    TruncatePending, OfflineError if there is offline data before the new end, DeviceError, and as `WriteBatch` does.
+    TruncatePending, OfflineError if there is offline data before the new end, DeviceError, and the errors of
+    `WriteBatch`.
     """
     inode = batch.open(ino)
     check_changeable(inode)
@@ -41,16 +42,18 @@ def set_size(batch: WriteBatch, ino: int, size: int, caller: Caller) -> InodeIte
     if size > inode.size:
         clear_past_eof(batch, inode)
     if size == inode.size:
-        # An overlay does this to a copy that has its capabilities.  For truncate(2), Linux removes them itself.
+        # overlayfs does this during copy-up, and the copy must keep its capabilities.  For truncate(2), Linux removes
+        # them itself.
         take_set_ids(inode, caller)
     else:
         written_by(batch, inode, caller)
     if size < inode.size:
-        # old data must not reappear when the file grows
+        # Zero the tail of the last block, so that old data does not reappear when the file grows.
         clear_in_block(batch, inode, size, size + -size % BLOCK_SIZE, caller)
     if size <= inode.size:
         inode.flags |= InodeFlag.TRUNCATE
-    data_version, is_same = inode.data_version, size == inode.size
+    data_version = inode.data_version
+    is_same = size == inode.size
     set_contents_changed(batch, inode, size)
     if is_same:
         inode.data_version = data_version
@@ -58,9 +61,9 @@ def set_size(batch: WriteBatch, ino: int, size: int, caller: Caller) -> InodeIte
 
 
 def finish_truncate(batch: WriteBatch, ino: int) -> bool:
-    """Free some of the blocks beyond the end of a truncated file; return True if none are left.
+    """Free some of the blocks past EOF of a truncated file.  Return True if none are left.
 
-    Run each call in its own transaction.  Raises as `WriteBatch` does.
+    Run each call in its own transaction.  Raises the errors of `WriteBatch`.
     """
     inode = batch.open(ino)
     if not inode.is_regular or not inode.flags & InodeFlag.TRUNCATE:
@@ -73,17 +76,20 @@ def finish_truncate(batch: WriteBatch, ino: int) -> bool:
 
 
 def clear_in_block(batch: WriteBatch, inode: InodeItem, start: int, end: int, caller: Caller) -> None:
-    """Zero the bytes from `start` to `end`, which are in one block, if that block has data.
+    """Zero the bytes from `start` to `end`, which must lie in one block.  Do nothing if that block has no data.
 
-    The old data may have been synced, and must survive if this transaction is never committed.  Therefore the block is
-    copied to a new one, even if the bytes are zeros, which an append would overwrite.  It stays only if no block is
-    free.  Call this after `written_by`.  Raises as `check_overwrite` and reading items do, and DeviceError.
+    The old data may have been synced, so it must survive if this transaction never commits.  The block is therefore
+    copied on write, even if the bytes are already zero, because a later append would overwrite them.  It is modified in
+    place only if this transaction allocated it or no block is free.
+
+    Call this after `written_by`.  Raises DeviceError, the errors of `check_overwrite`, and errors from reading items.
     """
     block, first = divmod(start, BLOCK_SIZE)
     found = extent_at(batch, inode.ino, block) if start < end else None
     if found is None or found.start > block or not found.written:
         return
-    blkno, cleared = found.blkno + block - found.start, slice(first, first + end - start)
+    blkno = found.blkno + block - found.start
+    cleared = slice(first, first + end - start)
     contents = read_block(batch, inode, found, block)
     if not batch.space.is_new(blkno, 1):
         try:

@@ -39,7 +39,7 @@ ALLOCATED_BLOCKS_MAX = 32768
 
 
 class Written(NamedTuple):
-    """Result of a write: offset and number of the bytes written, and the inode."""
+    """Result of a write: the offset and length of the bytes written, and the updated inode."""
 
     offset: int
     length: int
@@ -59,13 +59,13 @@ def write(
     """Write bytes to a regular file.
 
     offset: first byte to write, None to append
-    caller: credentials for clearing set-id bits and capabilities, None if they were cleared already
-    pages: True for dirty pages of a memory mapping, which keep set-id bits, which a lack of metadata blocks does not
-        reject, and quotas only in holes (spec 06 §9.4, §14)
+    caller: credentials for clearing set-id bits and capabilities, or None if they were cleared already
+    pages: True for writeback of a memory mapping.  It keeps the set-id bits, succeeds even if metadata space is low,
+        and is checked against quotas only if it fills holes (spec 06 §9.4, §14).
 
     Processes as much as fits in one transaction, at least one byte; call it again for the rest.  Raises IsADirectory,
     WrongType, NotPermitted for a retained file, FileTooLarge, QuotaExceeded, NoSpace, CommitNeeded, VersionNotOpen,
-    TruncatePending, OfflineError if any data of the file is offline, DeviceError, and as `WriteBatch` does.
+    TruncatePending, OfflineError if any data of the file is offline, DeviceError, and the errors of `WriteBatch`.
     """
     inode = batch.open(ino)
     check_changeable(inode)
@@ -98,8 +98,8 @@ def preallocate(
     """Preallocate blocks for a range of a file, which read as zeros, as fallocate(2) does.
 
     Clears set-id bits and capabilities like a write.  Processes as much as fits in one transaction.  Returns the offset
-    at which to continue, finally at least `offset` + `length`.  Raises Refused, NotPermitted for a retained file, and
-    as `write` does.
+    at which to continue, which is at least `offset` + `length` when done.  Raises Refused, NotPermitted for a retained
+    file, and the errors of `write`.
     """
     inode = batch.open(ino)
     check_changeable(inode)
@@ -112,10 +112,12 @@ def preallocate(
         return end
     check_allocation(batch, inode, offset, end)
     if not keep_size and end > inode.size:
-        check_online(batch, inode, batch.space.total_blocks)  # its copy is of the present version
+        # Growing the file changes its data version, after which its offline data could no longer be staged.
+        check_online(batch, inode, batch.space.total_blocks)
     batch.need_space()
     written_by(batch, inode, caller)
-    block, last = offset // BLOCK_SIZE, (end - 1) // BLOCK_SIZE
+    block = offset // BLOCK_SIZE
+    last = (end - 1) // BLOCK_SIZE
     allocated = 0
     while block <= last and allocated < ALLOCATED_EXTENTS_MAX:
         found = extent_at(batch, ino, block)
@@ -123,7 +125,12 @@ def preallocate(
         if here is not None and here.blkno:
             block = here.end
             continue
-        stop = here.end if here is not None else found.start if found is not None else BLOCK_MAX + 1
+        if here is not None:
+            stop = here.end
+        elif found is not None:
+            stop = found.start
+        else:
+            stop = BLOCK_MAX + 1
         try:
             blkno, got = batch.allocate(min(stop - block, last + 1 - block, ALLOCATED_BLOCKS_MAX))
         except (NoSpace, CommitNeeded):
@@ -159,7 +166,7 @@ def check_changeable(inode: InodeItem) -> None:
 
 
 def check_overwrite(batch: WriteBatch, inode: InodeItem, caller: Caller | None, blkno: int, count: int) -> None:
-    """Raise VersionNotOpen or CommitNeeded unless the data in these blocks may change before the next commit.
+    """Raise VersionNotOpen or CommitNeeded unless these device blocks may be overwritten in the open transaction.
 
     Call this after `written_by`, and before the size changes.
     """
@@ -168,8 +175,9 @@ def check_overwrite(batch: WriteBatch, inode: InodeItem, caller: Caller | None, 
 
 
 def set_contents_changed(batch: WriteBatch, inode: InodeItem, size: int) -> None:
-    """Write an inode after a change of its data, with a size, and with new versions, seqs and times."""
-    inode.size, inode.data_seq = size, batch.seq
+    """Record a change to a file's data: set its size, advance its versions, seqs and times, and mark it dirty."""
+    inode.size = size
+    inode.data_seq = batch.seq
     inode.next_data_version()
     inode.modified(batch.now)
     batch.set(inode)
@@ -185,16 +193,23 @@ def write_blocks(
 ) -> int:
     """Write as many bytes as fit in one transaction; update the block counts, and return the number of bytes.
 
-    overwrites: called with the first and the number of the device blocks that have data already
+    overwrites: called with (first device block, count) before existing data is overwritten
 
-    The caller updates size, versions and times.  Raises NoSpace, CommitNeeded, DeviceError, and as reading items does.
+    The caller updates size, versions and times.  Raises NoSpace, CommitNeeded, DeviceError, and errors from reading
+    items.
     """
     end = offset + len(data)
-    block, last = offset // BLOCK_SIZE, (end - 1) // BLOCK_SIZE
+    block = offset // BLOCK_SIZE
+    last = (end - 1) // BLOCK_SIZE
     for run in range(RUNS_MAX):
         found = extent_at(batch, inode.ino, block)
         here = found if found is not None and found.start <= block else None
-        stop = here.end if here is not None else found.start if found is not None else BLOCK_MAX + 1
+        if here is not None:
+            stop = here.end
+        elif found is not None:
+            stop = found.start
+        else:
+            stop = BLOCK_MAX + 1
         count = min(stop, last + 1) - block
         written = here if here is not None and here.written else None
         if here is not None and here.blkno:
@@ -218,9 +233,9 @@ def write_blocks(
 
 
 def clear_past_eof(batch: WriteBatch, inode: InodeItem) -> None:
-    """Zero the last block after end of file before the file grows: an uncommitted write may have left data there.
+    """Zero the last block past EOF before the file grows, because an uncommitted write may have left data there.
 
-    Raises DeviceError, and as reading items does.
+    Raises DeviceError, and errors from reading items.
     """
     block, kept = divmod(inode.size, BLOCK_SIZE)
     extent = extent_at(batch, inode.ino, block) if kept else None
@@ -232,7 +247,7 @@ def clear_past_eof(batch: WriteBatch, inode: InodeItem) -> None:
 
 
 def read_block(batch: WriteBatch, inode: InodeItem, extent: DataExtent, block: int) -> bytearray:
-    """Return the data of a written block of a file, with zeros after end of file.  Raises DeviceError."""
+    """Return the data of a written block of a file, with zeros past EOF.  Raises DeviceError."""
     contents = bytearray(batch.space.read(extent.blkno + block - extent.start, 1))
     kept = min(max(inode.size - block * BLOCK_SIZE, 0), BLOCK_SIZE)
     contents[kept:] = bytes(BLOCK_SIZE - kept)
@@ -249,18 +264,24 @@ def _write_run(
     offset: int,
     data: Buffer,
 ) -> None:
-    """Write the part of `data` that belongs to `count` blocks; partial blocks keep the rest of their data.
+    """Write the part of `data` that falls into `count` contiguous blocks, starting at file block `block`.
 
-    The rest of new blocks is zeros.  Whole blocks are not copied, although `data` is not aligned to blocks in general.
+    A partly covered block keeps the rest of its data, or is padded with zeros if it is new.  Whole blocks of a
+    read-only buffer are written without copying.
     """
-    start, stop = block * BLOCK_SIZE, (block + count) * BLOCK_SIZE
-    first, last = max(offset, start), min(offset + len(data), stop)
+    start = block * BLOCK_SIZE
+    stop = (block + count) * BLOCK_SIZE
+    first = max(offset, start)
+    last = min(offset + len(data), stop)
     middle = memoryview(data)[first - offset : last - offset]
     if first > start:
-        old, skipped = _old_contents(batch, inode, written, block), first - start
+        old = _old_contents(batch, inode, written, block)
+        skipped = first - start
         part = middle[: BLOCK_SIZE - skipped]
         batch.write(blkno, b"".join((old[:skipped], part, old[skipped + len(part) :])))
-        middle, blkno, count = middle[len(part) :], blkno + 1, count - 1
+        middle = middle[len(part) :]
+        blkno += 1
+        count -= 1
     rest = len(middle) % BLOCK_SIZE
     if rest:
         old = _old_contents(batch, inode, written, last // BLOCK_SIZE)

@@ -1,4 +1,4 @@
-"""Punched holes and zeroed ranges (spec 06 §5.9).
+"""Hole punching and range zeroing (spec 06 §5.9).
 
 Data that may have been synced is not overwritten, so a crash before the commit leaves the old contents.
 """
@@ -30,24 +30,26 @@ def zero(
     keep_blocks: bool = False,
     has_begun: bool = False,
 ) -> int:
-    """Make bytes of a file read as zeros, and free the whole blocks among them.  The size stays.
+    """Zero a byte range of a file, and free the whole blocks within it.  The file size does not change.
 
-    keep_blocks: mark these blocks unwritten instead
-    has_begun: this continues an earlier call.  Data is gone by then, so a lack of space must not stop it.
+    keep_blocks: mark those blocks unwritten instead of freeing them
+    has_begun: this call continues an earlier one.  Data is already gone, so it must not fail for lack of space.
 
-    Changes versions, times, set-id bits and capabilities like a write.  Processes as much as fits in one transaction.
-    Returns the offset at which to continue, finally `offset` + `length`.  Raises Refused, and as `write` does: offline
-    data could not be staged under the new version.  Checks no quota, and raises NoSpace only if the file may get more
-    extents while metadata is low.
+    Updates versions, times, set-id bits and capabilities like a write.  Processes as much as fits in one transaction.
+    Returns the offset at which to continue, or `offset` + `length` when done.
+
+    Raises Refused and the errors of `write`, including OfflineError, since offline data could not be staged under the
+    new data version.  Quotas are not checked.  NoSpace is raised only if metadata is low and extents may be split.
     """
-    inode, end = batch.open(ino), offset + length
+    inode = batch.open(ino)
+    end = offset + length
     check_changeable(inode)
     if offset < 0 or length <= 0:
         raise Refused(f"{length} bytes at {offset}")
     if end > SIZE_MAX:
         raise FileTooLarge(f"inode {ino}: byte {end} exceeds the maximum file size")
     check_online(batch, inode, batch.space.total_blocks)
-    # the rest of the last block is zeros already
+    # The last block is already zero past EOF, so a range that reaches EOF can cover that whole block.
     stop = max(end, inode.size + -inode.size % BLOCK_SIZE) if end >= inode.size else end
     if not has_begun and (keep_blocks or _may_split_extents(batch, ino, offset, stop)):
         batch.need_space()
@@ -72,20 +74,23 @@ def _may_split_extents(batch: WriteBatch, ino: int, start: int, end: int) -> boo
         found = extent_at(batch, ino, block) if inside else None
         if found is not None and found.start <= block and found.written:
             return True
-    first, stop = -(-start // BLOCK_SIZE), end // BLOCK_SIZE
+    first = -(-start // BLOCK_SIZE)
+    stop = end // BLOCK_SIZE
     found = extent_at(batch, ino, first) if first < stop else None
     return found is not None and found.start < first and stop < found.end
 
 
 def _zero_blocks(batch: WriteBatch, inode: InodeItem, first: int, end: int, keep_blocks: bool) -> int:
-    """Zero the blocks from `first` to before `end`, in at most `EXTENTS_MAX` extents; return the next block."""
+    """Zero the blocks in [first, end), up to `EXTENTS_MAX` extents.  Return the block at which to continue."""
     found = list(islice(read_extents(batch, inode.ino, batch.space.total_blocks, first, end - 1), EXTENTS_MAX + 1))
     for extent in found[:EXTENTS_MAX]:
         start, length, blkno, _ = extent.part(max(extent.start, first), min(extent.end, end))
-        is_kept = keep_blocks and blkno
-        set_extent(batch, inode, DataExtent(start, length, *((blkno, ExtentFlag.UNWRITTEN) if is_kept else (0, 0))))
-        if is_kept and extent.written:
-            batch.move(blkno, length)
-        elif blkno and not is_kept:
-            batch.free(blkno, length)
+        if keep_blocks and blkno:
+            set_extent(batch, inode, DataExtent(start, length, blkno, ExtentFlag.UNWRITTEN))
+            if extent.written:
+                batch.move(blkno, length)  # protects the old data from overwrites until the commit
+        else:
+            set_extent(batch, inode, DataExtent(start, length, 0, 0))
+            if blkno:
+                batch.free(blkno, length)
     return found[-1].start if len(found) > EXTENTS_MAX else end
