@@ -22,7 +22,7 @@ from scoutfs.format.block import BlockError
 
 
 class Access(IntFlag):
-    """Permissions to check, as bits of a mode."""
+    """Permissions to check, with the same values as the rwx bits of a mode."""
 
     EXECUTE = 1
     WRITE = 2
@@ -36,8 +36,8 @@ def may_access(
 
     The user `root` may read and write every file, and execute directories and files with any execute bit.
 
-    groups: groups of the user, the effective one included
-    acl: access control list of the inode, None if it has none
+    groups: the user's groups, including the effective group
+    acl: the inode's ACL, or None if it has none
     """
     if uid == root:
         return not want & Access.EXECUTE or inode.is_directory or bool(stat.S_IMODE(inode.mode) & 0o111)
@@ -47,7 +47,7 @@ def may_access(
 
 
 def permits(items: Items, inode: InodeItem, want: int, caller: Caller, uses_acl: bool = True) -> bool:
-    """Return True if the mode, the list or a capability grants `want`.  Raises as `read_acl` does."""
+    """Return True if the inode's mode, its ACL or a capability grants `want`.  Raises the errors of `read_acl`."""
     if overrides_permissions(caller, want):
         return True
     acl = read_acl(items, inode.ino, ACCESS_NAME) if uses_acl and inode.next_xattr_id else None
@@ -55,7 +55,7 @@ def permits(items: Items, inode: InodeItem, want: int, caller: Caller, uses_acl:
 
 
 def overrides_permissions(caller: Caller, want: int) -> bool:
-    """Return True if a capability grants `want`, whatever the mode and the list are."""
+    """Return True if a capability of the caller grants `want`, regardless of mode and ACL."""
     sufficient = Capability.DAC_OVERRIDE | (0 if want & Access.WRITE else Capability.DAC_READ_SEARCH)
     return bool(caller.capabilities & sufficient)
 
@@ -67,9 +67,10 @@ def _mode_permissions(inode: AnyInode, uid: int, groups: Container[int]) -> int:
 
 
 def _acl_allows(acl: Sequence[AclEntry], inode: AnyInode, want: int, uid: int, groups: Container[int]) -> bool:
-    """Return True if the list grants `want`.
+    """Return True if the ACL grants `want`.
 
-    The first matching class decides; of several matching groups, one must grant all of `want`.
+    The first matching class (owner, named user, group, other) decides.  If several group entries match, a single one
+    must grant all of `want`.
     """
     mask = next((entry.perm for entry in acl if entry.tag == AclTag.MASK), 7)
     for entry in acl:
@@ -88,13 +89,13 @@ def _acl_allows(acl: Sequence[AclEntry], inode: AnyInode, want: int, uid: int, g
 
 
 BASE_ENTRIES = 3
-"""Number of entries of a minimal list, which is equivalent to a mode."""
+"""Number of entries in a minimal ACL, which is equivalent to a plain mode."""
 
 Acl = tuple[AclEntry, ...]
 
 
 class Inherited(NamedTuple):
-    """Mode and access control lists of a new inode; a list is None if none is stored."""
+    """Mode and ACLs of a new inode.  An ACL is None if it does not need to be stored."""
 
     mode: int
     access: Acl | None
@@ -102,9 +103,9 @@ class Inherited(NamedTuple):
 
 
 def inherit(mode: int, umask: int, parent_default: Acl | None) -> Inherited:
-    """Return mode and lists of an inode created with `mode` in a directory with the default list `parent_default`.
+    """Return the mode and ACLs for an inode created with `mode`, given the default ACL of its parent directory.
 
-    With a default list, `umask` is ignored.  Symbolic links use neither.
+    If there is a default ACL, `umask` is ignored.  Symbolic links are affected by neither.
     """
     if stat.S_ISLNK(mode):
         return Inherited(mode, None, None)
@@ -117,14 +118,14 @@ def inherit(mode: int, umask: int, parent_default: Acl | None) -> Inherited:
 
 
 def permissions(acl: Sequence[AclEntry]) -> int:
-    """Return the permission bits of the mode that correspond to a list."""
+    """Return the permission bits of the mode that corresponds to an ACL."""
     perms = {entry.tag: entry.perm for entry in acl}
     group = perms.get(AclTag.MASK, perms[AclTag.GROUP_OBJ])
     return perms[AclTag.USER_OBJ] << 6 | group << 3 | perms[AclTag.OTHER]
 
 
 def with_permissions(acl: Sequence[AclEntry], mode: int) -> Acl:
-    """Return a list with its permissions set to those of a mode."""
+    """Return the ACL updated to match the permission bits of `mode`, as chmod(2) does."""
     group = AclTag.MASK if any(entry.tag == AclTag.MASK for entry in acl) else AclTag.GROUP_OBJ
     shifts = {AclTag.USER_OBJ: 6, group: 3, AclTag.OTHER: 0}
     return tuple(entry._replace(perm=mode >> shifts[entry.tag] & 7) if entry.tag in shifts else entry for entry in acl)
@@ -133,7 +134,7 @@ def with_permissions(acl: Sequence[AclEntry], mode: int) -> Acl:
 ACL_NAMES = (ACCESS_NAME, DEFAULT_NAME)
 
 _EMPTY_SIZE = 4
-"""Size in bytes of a list without entries, which is the version field."""
+"""Size in bytes of an ACL without entries, which consists of just the version field."""
 
 
 def set_attribute(
@@ -146,7 +147,7 @@ def set_attribute(
     create: bool = False,
     replace: bool = False,
 ) -> None:
-    """Set any extended attribute, including access control lists.  Raises as `set_xattr` and `set_acl` do."""
+    """Set any extended attribute, including access control lists.  Raises the errors of `set_xattr` and `set_acl`."""
     if name not in ACL_NAMES:
         set_xattr(batch, ino, name, value, caller, create=create, replace=replace)
         return
@@ -161,7 +162,7 @@ def set_attribute(
 
 
 def remove_attribute(batch: WriteBatch, ino: int, name: bytes, caller: Caller) -> None:
-    """Remove any extended attribute; a missing access control list is no error.  Raises as `remove_xattr` does."""
+    """Remove any extended attribute.  Removing a missing ACL succeeds.  Raises the errors of `remove_xattr`."""
     if name in ACL_NAMES:
         set_acl(batch, ino, name, None, caller)
     else:
@@ -169,10 +170,10 @@ def remove_attribute(batch: WriteBatch, ino: int, name: bytes, caller: Caller) -
 
 
 def set_acl(batch: WriteBatch, ino: int, name: bytes, value: bytes | None, caller: Caller) -> None:
-    """Set the access or the default list of an inode to the value of an attribute, or remove it if `value` is None.
+    """Set an inode's access or default ACL from an xattr value, or remove the ACL if `value` is None.
 
-    Setting the access list also sets the mode; a minimal list is not stored.  Raises Unsupported for a symbolic link,
-    NotPermitted, Refused for an invalid list, NoSpace, and as `WriteBatch` does.
+    Setting the access ACL also sets the mode; a minimal ACL is not stored.  Raises Unsupported for a symbolic link,
+    NotPermitted, Refused for an invalid ACL, NoSpace, and the errors of `WriteBatch`.
     """
     inode = batch.open(ino)
     if inode.is_symlink:
@@ -196,7 +197,7 @@ def set_acl(batch: WriteBatch, ino: int, name: bytes, value: bytes | None, calle
 
 
 def change_mode(batch: WriteBatch, inode: InodeItem, mode: int) -> None:
-    """Set the permission bits of an inode, and update its access list.  Raises as `WriteBatch` does."""
+    """Set an inode's permission bits, and update its access ACL to match.  Raises the errors of `WriteBatch`."""
     acl = read_acl(batch, inode.ino, ACCESS_NAME) if inode.next_xattr_id else None
     if acl is not None:
         _store(batch, inode, ACCESS_NAME, with_permissions(acl, mode))
@@ -204,7 +205,7 @@ def change_mode(batch: WriteBatch, inode: InodeItem, mode: int) -> None:
 
 
 def read_acl(items: Items, ino: int, name: bytes) -> Acl | None:
-    """Return an access control list of an inode, or None.  Raises DamagedItem, and as reading items does."""
+    """Return an inode's ACL `name`, or None if it has none.  Raises DamagedItem, and errors from reading items."""
     value = find_xattr(items, ino, name)
     try:
         return None if value is None else parse_acl(value, f"inode {ino}")

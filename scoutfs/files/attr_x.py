@@ -1,4 +1,4 @@
-"""Extended setattr: data version, size of archived files, creation time, retention, project (spec 06 §6.1, §10)."""
+"""ScoutFS-specific inode attributes: data version, offline size, crtime, retention, project (spec 06 §6.1, §10)."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from scoutfs.format.inode import InodeFlag
 
 
 class NewAttrX(NamedTuple):
-    """New values of attributes, None for those that stay unchanged.  Times are nanoseconds since the epoch.
+    """New attribute values for `set_attr_x`; None leaves a value unchanged.  Times are nanoseconds since the epoch.
 
-    size_offline: True if the file's contents, `size` bytes, are offline
+    size_offline: True to create the file's `size` bytes as offline data
     """
 
     data_version: int | None = None
@@ -36,11 +36,11 @@ NOTHING = NewAttrX()
 
 
 def set_attr_x(batch: WriteBatch, ino: int, new: NewAttrX, caller: Caller) -> InodeItem:
-    """Change all given attributes or none; return the inode.
+    """Set all the given attributes atomically, and return the inode.
 
-    The data version and the size can only be set on a regular file that never had contents.  Raises NotPermitted, also
-    for a retained inode unless retention ends; Unsupported for retention and project on volumes of format version 1;
-    Refused, NoSpace, and as `WriteBatch` does.
+    The data version and the size can be set only on a regular file that has never had data.  Raises NotPermitted
+    (also for a retained inode, unless this call ends retention), Unsupported for retention and projects on format
+    version 1, Refused, NoSpace, and the errors of `WriteBatch`.
     """
     if not caller.capabilities & Capability.SYS_ADMIN:
         raise NotPermitted("setting these attributes requires CAP_SYS_ADMIN")
@@ -56,12 +56,16 @@ def set_attr_x(batch: WriteBatch, ino: int, new: NewAttrX, caller: Caller) -> In
     if new.size_offline and new.size is not None:
         _take_offline(batch, inode, -(-new.size // BLOCK_SIZE))
     if new.retention is not None:
-        inode.flags = inode.flags & ~int(InodeFlag.RETENTION) | (InodeFlag.RETENTION if new.retention else 0)
+        inode.flags &= ~int(InodeFlag.RETENTION)
+        if new.retention:
+            inode.flags |= InodeFlag.RETENTION
     inode.data_version = _given(new.data_version, inode.data_version)
-    inode.ctime, inode.crtime = _given(new.ctime, inode.ctime), _given(new.crtime, inode.crtime)
+    inode.ctime = _given(new.ctime, inode.ctime)
+    inode.crtime = _given(new.crtime, inode.crtime)
     if new.project_id is not None:
         transfer(batch, inode, Attributes(new.project_id, inode.uid, inode.gid), is_checked=False)
-    inode.size, inode.proj = _given(new.size, inode.size), _given(new.project_id, inode.proj)
+    inode.size = _given(new.size, inode.size)
+    inode.proj = _given(new.project_id, inode.proj)
     batch.set(inode)
     return inode
 

@@ -1,5 +1,5 @@
 # cython: annotation_typing=False, auto_pickle=False
-"""Mode, owner and times of inodes (spec 06 §2.6)."""
+"""Changes to the mode, owner and times of inodes (spec 06 §2.6)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from scoutfs.files.xattr.writing import CAPABILITIES, take_capabilities
 
 
 class NewAttributes(NamedTuple):
-    """New values of attributes, None to keep the old one.  Times are nanoseconds; `ctime` is always updated."""
+    """New values for `set_attributes`; None keeps the old value.  Times are in nanoseconds; ctime always changes."""
 
     mode: int | None = None
     uid: int | None = None
@@ -38,14 +38,14 @@ def set_attributes(
 ) -> InodeItem:
     """Change mode, owner, group and times; return the inode.
 
-    A new owner or group clears S_ISUID and S_ISGID, except on directories or if a mode is given too; so does chown(2)
-    without a new owner and group.  The caller must have checked the permission to change times.
+    Unless a mode is given too, changing the owner or group of a non-directory clears S_ISUID and S_ISGID.  So does
+    chown(2) with both IDs set to -1.  Permission to change the times must already have been checked.
 
-    checked_uid: user checked before the lock was granted; the inode must still belong to this user,
-        unless only times change or set-id bits are cleared
+    checked_uid: user whose permissions were checked before the cluster lock was granted.  The inode must still belong
+        to this user, unless the call only changes times or clears set-id bits.
 
-    Raises NotPermitted, also for a retained inode, Unsupported for the mode of a symbolic link, QuotaExceeded if
-    an unprivileged caller gives the inode to a group that has no room for it, and as `WriteBatch` does.
+    Raises NotPermitted (also for a retained inode), Unsupported for the mode of a symbolic link, QuotaExceeded if an
+    unprivileged caller's chgrp would exceed the new group's quota, and the errors of `WriteBatch`.
     """
     inode = batch.open(ino)
     _check_owner(inode, new, caller)
@@ -79,7 +79,7 @@ def set_attributes(
 def without_privileges(inode: InodeItem, caller: Caller) -> int:
     """Return the mode of an inode without S_ISUID and S_ISGID.
 
-    S_ISGID stays on a file that its group may not execute, if the caller may set the bit.
+    S_ISGID is kept if the file is not group-executable and the caller is allowed to set that bit.
     """
     mode = inode.mode & ~stat.S_ISUID
     if mode & stat.S_ISGID and (mode & stat.S_IXGRP or not caller.may_set_group_id(inode.gid)):
@@ -88,7 +88,7 @@ def without_privileges(inode: InodeItem, caller: Caller) -> int:
 
 
 def has_privileges(items: Items, ino: int, fmt_vers: int) -> bool:
-    """Return True for a regular file with set-id bits or capabilities.  Raises as reading items does."""
+    """Return True for a regular file with set-id bits or capabilities.  Raises errors from reading items."""
     inode = read_inode_item(items, ino, fmt_vers)
     if inode is None or not inode.is_regular:
         return False
@@ -97,22 +97,22 @@ def has_privileges(items: Items, ino: int, fmt_vers: int) -> bool:
 
 
 def written_by(batch: WriteBatch, inode: InodeItem, caller: Caller) -> None:
-    """Remove the capabilities of a file that the caller writes to, and its set-id bits unless it has CAP_FSETID."""
+    """Strip a file's privileges for a write: its capabilities, and its set-id bits unless the caller has CAP_FSETID."""
     if inode.next_xattr_id:
         take_capabilities(batch, inode)
     take_set_ids(inode, caller)
 
 
 def take_set_ids(inode: InodeItem, caller: Caller) -> None:
-    """Remove the set-id bits of a file that the caller changes, unless it has CAP_FSETID."""
+    """Clear the set-id bits of a file that is being modified, unless the caller has CAP_FSETID."""
     if inode.mode & (stat.S_ISUID | stat.S_ISGID) and Capability.FSETID not in caller.capabilities:
         versions.set_mode(inode, without_privileges(inode, caller))
 
 
 def prepare_write(batch: WriteBatch, ino: int, caller: Caller) -> InodeItem:
-    """Remove the privileges of a program that the caller is about to write to; return the inode.
+    """Strip the set-id bits and capabilities of a file that is about to be written, and return its inode.
 
-    Raises NotPermitted for a retained inode, and as `WriteBatch` does.
+    Raises NotPermitted for a retained inode, and the errors of `WriteBatch`.
     """
     inode = batch.open(ino)
     if inode.retention:

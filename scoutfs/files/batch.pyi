@@ -1,4 +1,4 @@
-"""Write batch of one operation: applied as a whole when the operation has succeeded (spec 06 §2.2)."""
+"""The write batch, which buffers an operation's changes and applies them atomically on success (spec 06 §2.2)."""
 
 from collections.abc import Callable, Iterator
 from typing import Any, Concatenate, ParamSpec, TypeVar
@@ -14,12 +14,12 @@ _P = ParamSpec("_P")
 _Result = TypeVar("_Result")
 
 class ItemChange:
-    """Change of one item.
+    """Pending change to one item.
 
-    value: new value; empty for deletions, the summand for a DELTA
+    value: new value; empty for a deletion, and the amount to add for a DELTA
     lock: name of the lock that covers the item
-    primary: for an item under a WRITE_ONLY lock, name of the WRITE lock of the inode that it belongs to.  The seq of
-        the item is at least the write_seq of both locks.
+    primary: for an item under a WRITE_ONLY lock, the name of the WRITE lock on the inode that it belongs to.  The
+        item's seq will be at least the write_seq of both locks.
     """
 
     kind: ChangeKind
@@ -31,7 +31,7 @@ class ItemChange:
     def __init__(self, kind: ChangeKind, key: bytes, value: bytes, lock: bytes, primary: bytes | None) -> None: ...
 
 def item_key(ino: int, type: int, second: int, third: int) -> bytes:
-    """Return a key as `fs_key` does, for compiled callers."""
+    """Return the key of an inode's item.  This is a faster `fs_key` for compiled callers."""
 
 def run_operation(
     context: OperationContext,
@@ -46,11 +46,11 @@ def run_operation(
 class WriteBatch:
     """Changes of one operation, buffered until the operation has succeeded.
 
-    Reads as `scoutfs.files.items.Items` what the volume would hold after the batch, except for the items of inodes.
-    Locks for reading are checked at once, those for changes by `apply`.
+    The batch implements `scoutfs.files.items.Items`.  Reads see its pending changes, except those to inode items.
+    Locks needed for reading are checked immediately; locks needed for changes are checked by `apply`.
 
     now: time of the operation in nanoseconds since the epoch
-    seq: that of the transaction
+    seq: sequence number of the open transaction
     """
 
     now: int
@@ -63,44 +63,47 @@ class WriteBatch:
 
     def __init__(self, context: OperationContext, now: int) -> None: ...
     def run(self, operation: Callable[..., _Result], a: tuple[Any, ...], k: dict[str, Any]) -> _Result:
-        """Do as `run_operation` does; a batch runs only once."""
+        """Run an operation and apply its changes, like `run_operation`.  A batch can be run only once."""
 
     def apply(self) -> None:
-        """Write the data, then change all items.  Raises LocksNeeded, and as `ItemStore.apply`; nothing has changed."""
+        """Write the file data, then apply all item changes.
+
+        Raises LocksNeeded and the errors of `ItemStore.apply`, in which case nothing has changed.
+        """
 
     def discard(self) -> None:
-        """Return the allocated blocks."""
+        """Abandon the batch, and give the blocks that it allocated back to the allocator."""
 
     def need(self, request: LockRequest) -> None:
-        """Check that a lock is held.  Raises LocksNeeded with all locks that were needed so far."""
+        """Check that a lock is held.  Raises LocksNeeded, listing all locks that the operation has needed so far."""
 
     def need_space(self) -> None:
-        """Check that items may be added.  Raises NoSpace; called by operations that need more space than they free."""
+        """Raise NoSpace if metadata space is low.  Operations call this if they use more space than they free."""
 
     def will_open(self, ino: int) -> None:
-        """Add the lock of an inode to the next check, so that missing locks are requested together."""
+        """Declare that an inode will be opened, so that its lock is requested together with other missing locks."""
 
     def open(self, ino: int) -> InodeItem:
-        """Return an inode, the same object each time.  Raises NotFound, LocksNeeded, and the errors of reading."""
+        """Return a mutable inode, the same object on every call.  Raises NotFound, LocksNeeded, and read errors."""
 
     def set(self, inode: InodeItem) -> None:
-        """Give an opened inode the seq of the transaction, and have it written as it is when the operation ends."""
+        """Mark an opened inode dirty and update its meta_seq.  Its state at the end of the operation is written."""
 
     def add_inode(self, inode: InodeItem) -> None:
-        """Do as `set` does for a new inode; its number must never have been in use."""
+        """Add a new inode and mark it dirty.  Its number must never have been used before."""
 
     def delete_inode(self, inode: InodeItem) -> None:
         """Delete the item of an opened inode and its index items."""
 
     @property
     def deleted_inodes(self) -> int:
-        """Number of inodes that `delete_inode` has deleted."""
+        """Number of inodes deleted in this batch."""
 
     def set_orphan(self, ino: int, orphan: bool) -> None:
         """Create or delete the orphan item of an inode, which marks it as unlinked."""
 
     def create(self, key: bytes, value: bytes) -> None:
-        """Create an item of an inode; none must exist with this key."""
+        """Create an item that belongs to an inode.  The key must not exist yet."""
 
     def update(self, key: bytes, value: bytes) -> None:
         """Replace the value of an existing item of an inode."""
@@ -109,37 +112,37 @@ class WriteBatch:
         """Delete an existing item of an inode."""
 
     def create_under(self, lock: LockRequest, key: bytes, value: bytes) -> None:
-        """Create an item under another WRITE lock than that of an inode; none must exist with this key."""
+        """Create an item under the given WRITE lock instead of an inode lock.  The key must not exist yet."""
 
     def delete_under(self, lock: LockRequest, key: bytes) -> None:
-        """Delete an existing item under another WRITE lock than that of an inode."""
+        """Delete an existing item under the given WRITE lock instead of an inode lock."""
 
     def set_indx(self, ino: int, key: bytes, *, there: bool) -> None:
-        """Create or delete an indx item of an inode, whether or not it exists."""
+        """Create (if `there`) or delete an inode's xattr index item, regardless of whether it already exists."""
 
     def add_total(self, name: tuple[int, int, int], total: int, count: int) -> None:
-        """Add to a total of attributes (spec 06 §8.4)."""
+        """Add deltas to the sum and the count of an xattr total (spec 06 §8.4)."""
 
     def when_applied(self, step: Callable[[], object]) -> None:
-        """Call a function after the changes have been applied; never if they are discarded."""
+        """Register a callback to run after the batch is applied.  It does not run if the batch is discarded."""
 
     def add_search_entry(self, entry: SearchEntry) -> None:
-        """Log an entry for the search of attributes by name."""
+        """Add an entry to the search log, which is used to find inodes by xattr name."""
 
     def allocate(self, count: int) -> tuple[int, int]:
-        """Return the first of at most `count` consecutive blocks of the data device, and their number."""
+        """Allocate up to `count` contiguous data blocks, and return (first block, number allocated)."""
 
     def free(self, blkno: int, count: int) -> None:
-        """Free blocks of the data device."""
+        """Free data blocks once the batch is applied."""
 
     def move(self, blkno: int, count: int) -> None:
         """Record that blocks of the data device now belong to another file."""
 
     def write(self, blkno: int, data: Buffer) -> None:
-        """Write whole blocks of the data device; `data` must not change any more.
+        """Queue a write of whole data blocks.  The caller must not modify `data` afterwards.
 
-        Raises CommitNeeded if the blocks belonged to another file before the open transaction: until it is committed,
-        a crash gives them back to that file.
+        Raises CommitNeeded if the open transaction moved the blocks from another file, because a crash before the
+        commit would give them back to that file.
         """
 
     def lookup(self, key: bytes) -> bytes | None: ...

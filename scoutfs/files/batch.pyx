@@ -51,7 +51,7 @@ cdef class ItemChange:
 @cython.freelist(8)
 @cython.no_gc
 cdef class _Opened:
-    """Inode of a batch, with its stored value and its positions in the indexes: None and NO_SEQ for a new one."""
+    """Inode opened in a batch, with its stored value and its index seqs (None and NO_SEQ for a new inode)."""
 
     cdef InodeItem inode
     cdef bytes stored
@@ -89,8 +89,8 @@ cdef class WriteBatch:
     cpdef apply(self):
         cdef Py_ssize_t created = self._finish_inodes()
         self._check_locks()
-        # If the items conflict, no data may reach blocks that the file has already: when the operation is retried,
-        # another mount may own them.
+        # The store writes the data only after it has checked the items.  If that check fails, no data may reach the
+        # file's existing blocks, because another node may own them by the time the operation is retried.
         if self._changes:
             self.store.apply(list(self._changes.values()), self._write_data if self._writes else None)
         else:
@@ -128,7 +128,7 @@ cdef class WriteBatch:
     cdef bytes _inode_lock(self, uint64_t ino):
         """Ask for the lock of an inode."""
         cdef uint64_t group = ino // LOCK_GROUP
-        # most operations alternate between two inodes
+        # Cache two locks, because most operations alternate between two inodes.
         if self._last_lock is None or self._last_group != group:
             self._last_group, self._other_group = self._other_group, self._last_group
             self._last_lock, self._other_lock = self._other_lock, self._last_lock
@@ -184,7 +184,7 @@ cdef class WriteBatch:
         self._put(kind, sort_form(&key), b"", self._ask(store.ORPHAN_LOCK), self._inode_lock(ino))
 
     cdef Py_ssize_t _finish_inodes(self) except? -1:
-        """Record the changes of inodes and of their positions in the indexes; return the change of their number."""
+        """Turn dirty and deleted inodes into item and index changes.  Return the net number of inodes created."""
         cdef _Opened opened
         cdef Py_ssize_t created = 0
         cdef uint64_t meta_seq, data_seq
@@ -268,7 +268,7 @@ cdef class WriteBatch:
         self._afterwards += (partial(self.transaction.add_search_entry, entry),)
 
     cdef _put(self, kind, bytes key, bytes value, bytes lock, bytes primary):
-        """Record the change of an item; without `lock` it is an item of an inode, under the lock of the inode."""
+        """Record a change to an item.  If `lock` is None, the item is covered by the lock of its inode."""
         cdef ItemChange change = ItemChange.__new__(ItemChange)
         cdef Key fields
         if lock is None:
@@ -301,7 +301,7 @@ cdef class WriteBatch:
         for blkno, data in self._writes:
             self.space.write(blkno, data)
 
-    # Reading, as `Items`
+    # Reading (the `Items` protocol)
 
     cpdef bytes lookup(self, bytes key):
         cdef ItemChange known = self._changes.get(key)
@@ -321,7 +321,7 @@ cdef class WriteBatch:
             yield Batch([key], [0], [value])
 
     cdef list _changed_in(self, bytes first, bytes last):
-        """Return the keys of changed items from `first` to `last`, ascending."""
+        """Return the keys of changed items from `first` to `last`, in ascending order."""
         if not self._changes:
             return None
         if self._keys is None:
@@ -330,7 +330,7 @@ cdef class WriteBatch:
 
 
 def _merged(stored, list changes):
-    """Yield key and value of stored items as they are after changes; both ascend."""
+    """Yield (key, value) for the stored items with `changes` applied.  Both inputs must be sorted by key."""
     cdef ItemChange change
     item = next(stored, None)
     for change in changes:

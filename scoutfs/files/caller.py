@@ -22,19 +22,19 @@ ALL_CAPABILITIES = ~Capability(0)
 
 
 class Capabilities(Protocol):
-    """Capabilities of a process: a `Capability`, or an object that looks them up when it is asked."""
+    """Capabilities of a process: either `Capability` flags, or an object that looks them up lazily."""
 
     def __contains__(self, capability: Capability, /) -> bool: ...
     def __and__(self, capabilities: Capability, /) -> Capability: ...
 
 
 class Caller(NamedTuple):
-    """Credentials of a process.  To look up groups or capabilities may be slow: ask only if the outcome depends on it.
+    """Credentials of a process.  Groups and capabilities may be slow to look up, so test them only when necessary.
 
     uid: owner of new files
     gid: group of new files
-    groups: all groups, the effective one included
-    mapped_groups: groups on which CAP_FSETID counts though the process has it only in another user namespace
+    groups: all groups, including the effective group
+    mapped_groups: group IDs for which the process has CAP_FSETID through another user namespace
     """
 
     uid: int
@@ -44,7 +44,7 @@ class Caller(NamedTuple):
     mapped_groups: tuple[range, ...] = ()
 
     def owns(self, uid: int) -> bool:
-        """Return True if the process has the rights of the owner `uid`."""
+        """Return True if the process may act as the owner of a file owned by `uid`."""
         return self.uid == uid or Capability.FOWNER in self.capabilities
 
     def may_set_group_id(self, gid: int) -> bool:

@@ -92,17 +92,17 @@ class LinksExhausted(FileError):
 
 
 class NoSpace(FileError):
-    """No free blocks or no free numbers are left (ENOSPC)."""
+    """The volume has no free blocks left, or a counter such as a directory position is exhausted (ENOSPC)."""
 
     number = errno.ENOSPC
 
 
 class NoDataSpace(NoSpace):
-    """No free block of the data device is left (ENOSPC)."""
+    """The data device has no free blocks left (ENOSPC)."""
 
 
 class OtherProject(FileError):
-    """A link or rename would cross the border of a project; mv(1) copies the file instead (EXDEV)."""
+    """A link or rename would cross a project boundary (EXDEV).  mv(1) then copies the file instead."""
 
     number = errno.EXDEV
 
@@ -138,7 +138,7 @@ class BadRange(FileError):
 
 
 class Stale(FileError):
-    """The file was replaced, or its contents have another version (ESTALE)."""
+    """The file was replaced, or its data version differs from the expected one (ESTALE)."""
 
     number = errno.ESTALE
 
@@ -153,7 +153,9 @@ class OfflineError(FileError):
     number = errno.ENODATA
 
     def __init__(self, ino: int, offset: int, length: int) -> None:
-        self.ino, self.offset, self.length = ino, offset, length
+        self.ino = ino
+        self.offset = offset
+        self.length = length
         super().__init__(f"inode {ino}: {length} bytes at {offset} are offline: stage them first")
 
 
@@ -168,7 +170,7 @@ class TruncatePending(FileError):
 
 
 class DamagedItem(ScoutfsError):
-    """An item with invalid contents (EIO); the text names device, item and field."""
+    """An item has invalid contents (EIO).  The message names the device, the item and the field."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text, errno.EIO)

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
 
 Name = str | bytes | os.PathLike[str] | os.PathLike[bytes]
-"""Path or file name in any form that `os.fsencode` takes."""
+"""Path or file name in any form that `os.fsencode` accepts."""
 
 _BUFFER_SIZE = 128 << 10
 _OfClass = ParamSpec("_OfClass")
@@ -54,14 +54,15 @@ def file_object(
 
 
 class ClassOrInstanceMethod(Generic[_Owner, _OfClass, _OfInstance]):
-    """One name for two methods: `Filesystem.open` opens a volume, and `open` of that volume opens a file in it."""
+    """Descriptor that calls one method on the class and another on an instance, as `Filesystem.open` does."""
 
     def __init__(
         self,
         of_class: Callable[Concatenate[Any, _OfClass], _Owner],
         of_instance: Callable[Concatenate[Any, _OfInstance], IO[Any]],
     ) -> None:
-        self._of_class, self._of_instance = of_class, of_instance
+        self._of_class = of_class
+        self._of_instance = of_instance
 
     @overload
     def __get__(self, instance: None, owner: type) -> Callable[_OfClass, _Owner]: ...
@@ -80,7 +81,8 @@ class _RawFile(io.RawIOBase):
 
     def __init__(self, files: ContentSource, ino: int, name: object) -> None:
         self.name = name
-        self._files, self._ino = files, ino
+        self._files = files
+        self._ino = ino
         self._position = 0
 
     def readable(self) -> bool:
@@ -104,7 +106,7 @@ class _RawFile(io.RawIOBase):
         try:
             data = self._files.read(self._ino, self._position, len(view))
         except OfflineError as offline:
-            # The buffer reads ahead: offline data is an error only for the read that begins in it.
+            # The buffered reader reads ahead, so fail only if the read starts in offline data.
             if offline.offset <= self._position:
                 raise
             data = self._files.read(self._ino, self._position, offline.offset - self._position)
@@ -113,7 +115,7 @@ class _RawFile(io.RawIOBase):
         return len(data)
 
     def readall(self) -> bytes:
-        # That of the base class reads 8 KiB at a time, each from the device.
+        # The inherited method would issue one device read per 8 KiB.
         data = self._files.read(self._ino, self._position, self._files.inode(self._ino).size - self._position)
         self._position += len(data)
         return data

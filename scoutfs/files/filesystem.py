@@ -42,13 +42,14 @@ READ_SIZE = 1 << 20
 
 
 class Filesystem:
-    """Files of an open volume, which other mounts may be writing.
+    """Read-only view of the files on an open volume, which other nodes may be writing to.
 
-    No cluster lock is taken.  A read without a lock sees the volume as of some commit since the last `refresh`; two
-    calls may see different commits.  Names and paths are returned as bytes, and may be given as `os.fsencode` takes
-    them.  Every method blocks on the devices, and besides the documented errors raises DamagedBlock, DamagedItem,
-    DeviceError or VolumeError if data cannot be read.  Iterators hold a few blocks in memory, however many items they
-    yield.  Not thread-safe.
+    It takes no cluster locks.  Each read sees the volume as of some commit since the last `refresh`, and two calls may
+    see different commits.  Names and paths are returned as bytes, and accepted in any form that `os.fsencode` accepts.
+
+    Every method does blocking I/O.  In addition to its documented errors, it raises DamagedBlock, DamagedItem,
+    DeviceError or VolumeError if data cannot be read.  Iterators keep only a few blocks in memory, however many items
+    they yield.  Not thread-safe.
     """
 
     def __init__(
@@ -59,16 +60,16 @@ class Filesystem:
         cache_bytes: int = DEFAULT_CACHE_BYTES,
         report_damage: Report | None = None,
     ) -> None:
-        """Use an open volume.
+        """Wrap a volume that is already open.
 
-        get_roots: function that requests the roots from a server; without it they are read from the super block
+        get_roots: function that requests the roots from a server; without it they are read from the superblock
         cache_bytes: size of the block cache
-        report_damage: called for each damaged block.  With it, everything that does not need the block can be read, and
-            names are rebuilt (`rebuild`); without it, damage is an error
+        report_damage: called for each damaged block.  If it is given, everything outside damaged blocks stays readable
+            and lost names are reconstructed (see `rebuild`).  Otherwise damage raises an error.
         """
         self.volume = volume
         self.damage = None
-        """Damage found so far, None without `report_damage`."""
+        """Damage found so far, or None without `report_damage`."""
         if report_damage is not None:
             self.damage = Damage(volume.read_super, report_damage, lambda snapshot: rebuild(snapshot, volume.fmt_vers))
             if isinstance(volume, RootlessVolume):
@@ -89,7 +90,7 @@ class Filesystem:
     ) -> Self:
         """Open a volume for reading.  Raises VolumeError, DeviceError.
 
-        metadata_path: metadata device, None if the volume is on one device
+        metadata_path: metadata device, or None if the volume is on one device
         report_damage: see `__init__`
         """
         if report_damage is None:
@@ -111,7 +112,8 @@ class Filesystem:
 
         mode: "rb" for bytes; "r" or "rt" for text, with the other arguments as for the built-in `open`
 
-        Raises as `resolve` does, IsADirectory, WrongType, and ValueError for other modes.  Reads raise as `read` does.
+        Raises the errors of `resolve`, IsADirectory, WrongType, and ValueError for other modes.  Reads raise the errors
+        of `read`.
         """
         inode = self.inode(file) if isinstance(file, int) else self.resolve(file)
         return file_object(self, inode, file, mode, encoding, errors, newline)
@@ -129,11 +131,11 @@ class Filesystem:
         self.close()
 
     def refresh(self) -> None:
-        """Discard cached roots, to see newer commits.  Call it after a cluster lock was granted, or to poll."""
+        """Discard the cached roots, so that newer commits become visible.  Call it after a lock grant, or to poll."""
         self.forest.refresh()
 
     def inode(self, ino: int) -> Inode:
-        """Return inode `ino`, including an unlinked one.  Raises NotFound."""
+        """Return inode `ino`, even if it is unlinked.  Raises NotFound."""
         found = None
         if 0 < ino <= NUMBER_MAX:
             found = self.forest.run(lambda items: read_inode(items, ino, self._fmt_vers))
@@ -142,15 +144,15 @@ class Filesystem:
         return found
 
     def inodes(self, inos: Iterable[int]) -> dict[int, Inode | ScoutfsError]:
-        """Return the existing ones of the inodes `inos`; an inode that cannot be read is replaced by the error."""
+        """Return {ino: inode} for the given inodes, omitting missing ones.  An unreadable inode maps to its error."""
         return read_inodes(self.forest, inos, self._fmt_vers)
 
     def entry(self, dir_ino: int, name: bytes) -> DirEntry | None:
-        """Return the entry called `name` in a directory, None if there is none.  Raises NameTooLong."""
+        """Return the entry called `name` in a directory, or None if there is none.  Raises NameTooLong."""
         return self.forest.run(lambda items: directory.find_entry(items, dir_ino, name))
 
     def lookup(self, dir_ino: int, name: Name) -> Inode:
-        """Return the inode called `name` in a directory; `.` and `..` too.  Raises NotFound, NameTooLong."""
+        """Return the inode called `name` in a directory, including `.` and `..`.  Raises NotFound, NameTooLong."""
         name = os.fsencode(name)
         if name == b".":
             return self.inode(dir_ino)
@@ -170,8 +172,8 @@ class Filesystem:
     def resolve(self, path: Name, *, follow: bool = True) -> Inode:
         """Return the inode at `path`, relative to the root of the volume, with or without a leading slash.
 
-        Symbolic links in the path are followed; absolute targets start at the same root.  The last component is only
-        followed with `follow`.  Raises NotFound, NotADirectory, NameTooLong, TooManyLinks.
+        Symbolic links are followed, and absolute targets start at the volume's root.  A link in the last component is
+        followed only if `follow` is set.  Raises NotFound, NotADirectory, NameTooLong, TooManyLinks.
         """
         path = os.fsencode(path)
         inode = self.inode(ROOT_INO)
@@ -199,7 +201,7 @@ class Filesystem:
         return inode
 
     def readdir(self, ino: int, pos: int = 0) -> Iterator[DirectoryEntry]:
-        """Yield the entries of a directory from position `pos` on: `.` and `..`, then the others in order of creation.
+        """Yield the entries of a directory, starting at `pos`: `.` and `..`, then the others in order of creation.
 
         To continue a listing, pass the `next_pos` of its last entry.  Raises NotFound, NotADirectory.
         """
@@ -208,7 +210,7 @@ class Filesystem:
         return directory.list_directory(self.forest, ino, pos)
 
     def list_batch(self, ino: int, pos: int, limit: int) -> list[Listed]:
-        """Return up to `limit` entries of a directory from position `pos` on; see `directory.list_batch`."""
+        """Return up to `limit` entries of a directory starting at position `pos`; see `directory.list_batch`."""
         return directory.list_batch(self.forest, ino, pos, limit)
 
     def list_by_hash(self, ino: int) -> Iterator[Listed]:
@@ -221,16 +223,14 @@ class Filesystem:
         return self.forest.run(lambda items: read_target(items, inode))
 
     def getxattr(self, ino: int, name: str | bytes) -> bytes:
-        """Return the value of the attribute called `name`, its prefix included.  Raises NoAttribute."""
+        """Return the value of an xattr, given its full name such as `user.x`.  Raises NoAttribute."""
         value = self.forest.run(lambda items: reading.find_xattr(items, ino, os.fsencode(name)))
         if value is None:
             raise NoAttribute(f"inode {ino} has no attribute {name!r}")
         return value
 
     def listxattr(self, ino: int, *, hidden: bool = False) -> list[bytes]:
-        """Return the names of the visible attributes of an inode in hash order, or with `hidden` those of the hidden
-        ones.
-        """
+        """Return the names of an inode's visible xattrs in hash order, or of its hidden xattrs if `hidden` is set."""
         return [found.name for found in self.xattr_names(ino) if found.hidden == hidden]
 
     def xattr_names(self, ino: int) -> list[XattrName]:
@@ -238,11 +238,11 @@ class Filesystem:
         return self.forest.run(lambda items: list(reading.list_xattrs(items, ino)))
 
     def xattrs(self, ino: int) -> list[Xattr]:
-        """Return all attributes of an inode with their values, including hidden ones.  A value has up to 64 KiB."""
+        """Return all xattrs of an inode, including hidden ones, with their values of up to 64 KiB each."""
         return self.forest.run(lambda items: list(reading.read_xattrs(items, ino)))
 
     def acl(self, ino: int, name: str | bytes = ACCESS_NAME) -> tuple[AclEntry, ...] | None:
-        """Return an access control list of an inode, None if it has none.  Raises DamagedItem if it is invalid."""
+        """Return an access control list of an inode, or None if it has none.  Raises DamagedItem if it is invalid."""
         try:
             return parse_acl(self.getxattr(ino, name), f"inode {ino}")
         except NoAttribute:
@@ -251,7 +251,7 @@ class Filesystem:
             raise DamagedItem(f"{self.volume.metadata_path}: {error}") from error
 
     def read(self, ino: int, offset: int, size: int) -> bytes:
-        """Return up to `size` bytes of a regular file, fewer only at end of file; holes read as zeros.
+        """Return up to `size` bytes of a regular file, fewer only at EOF; holes read as zeros.
 
         Raises NotFound, WrongType, and OfflineError if a part is offline.
         """
@@ -261,22 +261,22 @@ class Filesystem:
     def contents(self, ino: int) -> Iterator[tuple[int, bytes]]:
         """Yield (offset, bytes) of the data of a regular file, without holes, in pieces of at most 1 MiB.
 
-        Raises as `read` does.
+        Raises the errors of `read`.
         """
         for start, length in self.data_segments(ino):
             for offset in range(start, start + length, READ_SIZE):
                 yield offset, self.read(ino, offset, min(READ_SIZE, start + length - offset))
 
     def extents(self, ino: int) -> Iterator[data.DataExtent]:
-        """Yield the extents of a file as stored, ascending, including those beyond end of file; holes have none."""
+        """Yield the extents of a file as stored, ascending, including those past EOF; holes have none."""
         return data.read_extents(self.forest, ino, self._total_data_blocks)
 
     def find_data(self, ino: int, offset: int) -> int | None:
-        """Return the offset that SEEK_DATA finds from `offset` on, None if there is none."""
+        """Return the next offset with data, like SEEK_DATA, or None if there is none."""
         return data.find_data(self.forest, self.inode(ino), self._total_data_blocks, offset)
 
     def find_hole(self, ino: int, offset: int) -> int | None:
-        """Return the offset that SEEK_HOLE finds from `offset` on, None beyond end of file."""
+        """Return the next offset in a hole, like SEEK_HOLE, or None if `offset` is at or past EOF."""
         inode = self.inode(ino)
         return data.find_hole(self.forest, inode, self._total_data_blocks, offset) if offset < inode.size else None
 
@@ -289,7 +289,7 @@ class Filesystem:
         return data.fiemap(self.forest, ino, self._total_data_blocks)
 
     def links(self, ino: int, dir_ino: int = 0, pos: int = 0) -> Iterator[Link]:
-        """Yield the links of an inode, ordered by directory and position, from (`dir_ino`, `pos`) on."""
+        """Yield the links of an inode, ordered by directory and position, starting at (`dir_ino`, `pos`)."""
         return links.links(self.forest, ino, dir_ino, pos)
 
     def paths(self, ino: int, dir_ino: int = 0, pos: int = 0) -> Iterator[tuple[bytes, Link]]:
@@ -299,12 +299,12 @@ class Filesystem:
     def walk_inodes(
         self, index: InodeIndexType, first: IndexedInode = FIRST_INDEXED, last: IndexedInode = LAST_INDEXED
     ) -> Iterator[IndexedInode]:
-        """Yield the inodes of an index from `first` to `last`, ordered by the seq of their last change and by number.
+        """Yield the entries of an inode index from `first` to `last`, ordered by (seq of last change, inode number).
 
-        index: DATA_SEQ for regular files by the last change of contents or size, META_SEQ for all inodes by any change
+        index: DATA_SEQ tracks changes to the contents or size of regular files; META_SEQ tracks any change to any inode
 
-        While other mounts write, an inode may already have a newer seq or be deleted.  A program that continues later
-        must stop at `last_stable_seq`.
+        If other nodes are writing, an inode may already have a newer seq or be deleted.  To resume later without
+        missing changes, stop at `last_stable_seq`.
         """
         return indexes.walk_inodes(self.forest, index, first, last)
 
@@ -315,11 +315,11 @@ class Filesystem:
         return indexes.walk_inode_batches(self.forest, index, first, last)
 
     def orphans(self, first: int = 0) -> Iterator[int]:
-        """Yield the numbers of unlinked inodes that still exist, from `first` on."""
+        """Yield the numbers of unlinked inodes that still exist, starting at `first`."""
         return indexes.orphans(self.forest, first)
 
     def totals(self, first: tuple[int, int, int] = (0, 0, 0)) -> Iterator[Total]:
-        """Yield the totals of totl attributes from the name `first` on, ordered by name, as of the last commit."""
+        """Yield the totals of totl attributes starting at the name `first`, ordered by name, as of the last commit."""
         self._committed.refresh()
         return indexes.read_totals(self._committed, first)
 
@@ -331,7 +331,7 @@ class Filesystem:
         return indexes.read_xattr_index(self._committed, first, last)
 
     def search_xattrs(self, name: str | bytes, first_ino: int = 0, last_ino: int = NUMBER_MAX) -> Iterator[int]:
-        """Yield the inodes that probably have the attribute `name`, ascending: some may have lost it since.
+        """Yield the inodes that have the xattr `name`, in ascending order.  Some may have lost it in the meantime.
 
         Raises BadTag for a name without the tag srch.
         """
@@ -342,7 +342,7 @@ class Filesystem:
         return quota_rules.read_rules(self.forest)
 
     def may_be_older(self, ino: int) -> bool:
-        """Return True if items of an inode, or newer versions of them, may be in the damaged blocks met so far."""
+        """Return True if an inode's items may be missing or outdated because of the damaged blocks found so far."""
         if self.damage is None or not (self.damage.holes or self.damage.logs_lost):
             return False
         keys = key_of(Zone.FS, ino, 0, 0, 0, 0), key_of(Zone.FS, ino, 255, 0, 0, 0)

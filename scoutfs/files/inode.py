@@ -94,16 +94,16 @@ class Inode(NamedTuple):
 
     @property
     def retention(self) -> bool:
-        """True if only attributes may change."""
+        """True if the retention flag is set, which makes the file immutable."""
         return bool(self.flags & InodeFlag.RETENTION)
 
 
 AnyInode = Union[Inode, "InodeItem"]
-"""Inode of a reader or of an operation, for functions that change neither."""
+"""Either an immutable or a mutable inode, for functions that only read it."""
 
 
 def read_inode(items: Items, ino: int, fmt_vers: int) -> Inode | None:
-    """Return inode `ino`, None if it does not exist.  Raises DamagedItem, and as reading items does."""
+    """Return inode `ino`, or None if it does not exist.  Raises DamagedItem, and errors from reading items."""
     value = items.lookup(fs_key(ino, FsType.INODE))
     return None if value is None else decode_stored_inode(items, ino, value, fmt_vers)
 
@@ -117,9 +117,9 @@ def decode_stored_inode(items: Items, ino: int, value: bytes, fmt_vers: int) -> 
 
 
 def read_inodes(items: Items, inos: Iterable[int], fmt_vers: int) -> dict[int, Inode | ScoutfsError]:
-    """Return the existing ones of the inodes `inos`; an inode that cannot be read is replaced by the error.
+    """Return {ino: inode} for the given inodes, omitting missing ones.  An unreadable inode maps to its error.
 
-    Each leaf is read once for all inodes in it.
+    Each B-tree leaf is read only once, however many of the inodes it holds.
     """
     wanted = [fs_key(ino, FsType.INODE) for ino in sorted(set(inos))]
     found: dict[int, Inode | ScoutfsError] = {}
@@ -167,7 +167,7 @@ def decode_inode(ino: int, value: bytes, fmt_vers: int) -> Inode:
 
 
 def encode_inode(inode: Inode, fmt_vers: int) -> bytes:
-    """Return the value of an inode item, in the size of the volume's format version.
+    """Encode an inode as an item value for the given format version.
 
     Counters wrap at 64 bits.  Raises FormatError if another field is out of range.
     """

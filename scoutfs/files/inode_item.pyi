@@ -1,4 +1,4 @@
-"""Inode as C fields, which operations change in place (spec 06 §2)."""
+"""Mutable inode stored in C fields, which operations modify in place (spec 06 §2)."""
 
 from scoutfs.files.inode import Inode
 from scoutfs.files.items import Items
@@ -6,7 +6,7 @@ from scoutfs.files.items import Items
 class InodeItem:
     """Mutable inode with the fields and properties of `Inode`.
 
-    Assignments raise OverflowError for a number out of range, and OSError (EOVERFLOW) for a time.
+    Assigning an out-of-range value raises OverflowError, or OSError (EOVERFLOW) for a time.
     """
 
     ino: int
@@ -44,16 +44,16 @@ class InodeItem:
         """Set the ctime, and advance the version, which wraps at 64 bits."""
 
     def modified(self, now: int) -> None:
-        """Set the mtime, and do as `changed` does."""
+        """Set the mtime and the ctime, and advance the version."""
 
     def next_data_version(self) -> None:
         """Advance the data version, which wraps at 64 bits."""
 
     def encode(self, fmt_vers: int) -> bytes:
-        """Return the value of the item, in the size of the volume's format version."""
+        """Encode the inode as an item value for the given format version."""
 
 def new_inode_item(ino: int, now: int) -> InodeItem:
     """Return an inode whose four times are `now`, and whose other fields are 0."""
 
 def read_inode_item(items: Items, ino: int, fmt_vers: int) -> InodeItem | None:
-    """Return inode `ino`, None if it does not exist.  Raises as `read_inode` does."""
+    """Return inode `ino`, or None if it does not exist.  Raises the errors of `read_inode`."""

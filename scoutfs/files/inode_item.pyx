@@ -1,5 +1,5 @@
 # cython: language_level=3, auto_pickle=False
-"""Inode as C fields, which operations change in place (spec 06 §2).  `inode_item.pyi` documents the interface."""
+"""Mutable inode stored in C fields (spec 06 §2).  `inode_item.pyi` documents the interface."""
 
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
@@ -149,7 +149,7 @@ cdef bytes inode_key(uint64_t ino):
 
 
 cdef inline Time _normal(Time time) noexcept:
-    """Return a stored time with less than a second of nanoseconds."""
+    """Normalize a stored time, carrying any whole seconds out of its nanoseconds field."""
     cdef int64_t more = time.nanoseconds // NANOSECONDS
     return Time(min(time.seconds, INT64_MAX - more) + more, time.nanoseconds % NANOSECONDS, 0)
 

@@ -1,4 +1,7 @@
-"""Keys of file items, and the interface to read items (spec 06 §1.1)."""
+"""Keys of file items, and the interface for reading items (spec 06 §1.1).
+
+Keys are passed in *sort form*: big-endian bytes that compare in the same order as the keys.
+"""
 
 from __future__ import annotations
 
@@ -24,21 +27,21 @@ NUMBER_MAX = 2**64 - 1
 
 
 class Items(Protocol):
-    """Items of a volume by the sort forms of their keys: a `Snapshot` or a `Forest`."""
+    """Read access to a volume's items by key (in sort form), as provided by a `Snapshot` or a `Forest`."""
 
     blocks: BlockReader
 
     def lookup(self, key: bytes) -> bytes | None:
-        """Return the value of the item with `key`, None if there is none."""
+        """Return the value of the item with `key`, or None if there is none."""
 
     def next(self, key: bytes, last: bytes = ...) -> tuple[bytes, bytes] | None:
-        """Return key and value of the first item from `key` to `last`, None if there is none."""
+        """Return (key, value) of the first item from `key` to `last`, or None if there is none."""
 
     def items(self, first: bytes = ..., last: bytes = ...) -> Iterator[tuple[bytes, bytes]]:
-        """Yield (key, value) of the items from `first` to `last`, ascending."""
+        """Yield (key, value) of the items from `first` to `last`, in ascending order."""
 
     def batches(self, first: bytes = ..., last: bytes = ...) -> Iterator[Batch]:
-        """Yield the items from `first` to `last` in batches, none of them empty, ascending."""
+        """Yield the items from `first` to `last` in batches, none of them empty, in ascending order."""
 
 
 def fs_key(ino: int, type: FsType, second: int = 0, third: int = 0, fourth: int = 0) -> bytes:
@@ -47,14 +50,18 @@ def fs_key(ino: int, type: FsType, second: int = 0, third: int = 0, fourth: int 
 
 
 def fs_range(ino: int, type: FsType, second: int | None = None) -> tuple[bytes, bytes]:
-    """Return the first and the last key of one type of items of inode `ino`; `second` limits the range further."""
+    """Return the first and last possible key of an inode's items of one type.
+
+    second: if given, restrict the range to keys that have this value in their `second` field
+    """
     low, high = (0, NUMBER_MAX) if second is None else (second, second)
     return key_of(_FS, ino, type, low, 0, 0), key_of(_FS, ino, type, high, NUMBER_MAX, 255)
 
 
 def without_entries(items: Items, first_ino: int, last_ino: int) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the items of a range of inodes, and jump over the entries of directories."""
-    first, last = fs_key(first_ino, FsType.INODE), fs_range(last_ino, FsType.DATA_EXTENT)[1]
+    """Yield the items of a range of inodes, skipping directory entries."""
+    first = fs_key(first_ino, FsType.INODE)
+    _, last = fs_range(last_ino, FsType.DATA_EXTENT)
     while True:
         for key, value in items.items(first, last):
             _, ino, type, *_ = key_fields(key)
@@ -67,7 +74,7 @@ def without_entries(items: Items, first_ino: int, last_ino: int) -> Iterator[tup
 
 
 def item_name(items: Items, key: bytes) -> str:
-    """Return the name of an item for messages: device and key."""
+    """Return a description of an item for error messages, with its device and key."""
     return f"{items.blocks.device.path}: item {Key.from_sort_bytes(key)}"
 
 

@@ -1,4 +1,8 @@
-"""Outdated extents of a damaged volume: their removal was in a hole, and their blocks may have other files' data."""
+"""Detection of stale extents on a damaged volume.
+
+If the item that deleted an extent was in a lost block (a *hole* in the metadata), the extent reappears.  Its blocks may
+by now contain another file's data.
+"""
 
 from __future__ import annotations
 
@@ -24,10 +28,10 @@ _TYPE_AT = 9
 
 
 def outdated_extents(snapshot: DamagedSnapshot, fmt_vers: int) -> set[bytes]:
-    """Return the keys of the extents in holes that a later item contradicts.  Reads all items of files.
+    """Return the keys of the extents in metadata holes that a newer item contradicts.  This reads all file items.
 
-    Such an item is a record of free space or an extent with the same blocks, an extent at the same place in the file,
-    or an inode that ends before the extent does.
+    A newer item contradicts an extent if it is a free-space record or an extent with the same device blocks, an extent
+    at the same file offset, or an inode whose size ends before the extent.
     """
     on_device = Sorter()
     outdated: set[Claim] = set()
@@ -54,12 +58,14 @@ def outdated_extents(snapshot: DamagedSnapshot, fmt_vers: int) -> set[bytes]:
 
 
 def is_truncated(inode: Inode, inode_seq: int, end: int, flags: int, seq: int) -> bool:
-    """Return True if a later version of the inode proves that an extent was cut off, which ends before block `end`.
+    """Return True if an inode is newer than an extent and proves that the extent was truncated away.
 
-    Only preallocated blocks may be behind the end of a file, unless a truncate is pending (spec 06 §5.5).
+    Only preallocated blocks can lie past EOF, unless a truncate is pending (spec 06 §5.5).
+
+    end, flags, seq: the extent's end block (exclusive), flags and item seq
     """
-    is_behind = (end - 1) * BLOCK_SIZE >= inode.size and flags != ExtentFlag.UNWRITTEN
-    return is_behind and seq < inode_seq and not inode.flags & InodeFlag.TRUNCATE
+    is_past_eof = (end - 1) * BLOCK_SIZE >= inode.size and flags != ExtentFlag.UNWRITTEN
+    return is_past_eof and seq < inode_seq and not inode.flags & InodeFlag.TRUNCATE
 
 
 def _items(snapshot: DamagedSnapshot) -> Iterator[tuple[bytes, int, bytes]]:

@@ -1,6 +1,6 @@
-"""Quotas: checks and charges of operations, and changes of the rules (spec 06 §9, 08 §5).
+"""Quota enforcement: checking and charging operations, and adding and deleting rules (spec 06 §9, 08 §5).
 
-For reading rules see `quota_rules`; for the count of usage, `quota_ledger`.
+See `quota_rules` for reading rules, and `quota_ledger` for usage accounting.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ from scoutfs.format.keys import QUOTA_RULE_TYPE, Zone
 from scoutfs.format.quota import QuotaOp, QuotaRuleFlag, QuotaSource
 
 USER_XATTRS_MAX = 65 << 10
-"""Bytes of `user.` attributes that an inode under a limit may have, since no total counts them.  Any one value fits."""
+"""Cap on the `user.` xattr bytes of an inode under a quota, since no total counts them.  Any single value fits."""
 XATTR_OVERHEAD = 64
-"""Bytes that an attribute counts besides its name and its value."""
+"""Bytes charged for each xattr in addition to its name and value."""
 
 
 class LimitReached(QuotaExceeded):
-    """A request may not fit the limit of `account`: recount it and retry (EDQUOT).
+    """A request may exceed the limit of `account` (EDQUOT).  The caller should recount the usage and retry.
 
-    is_certain: it does not even fit the usage of the last recount
+    is_certain: True if it exceeds the limit even without the estimated growth since the last recount
     """
 
     def __init__(self, account: Account, op: QuotaOp, amount: int) -> None:
@@ -45,32 +45,35 @@ class LimitReached(QuotaExceeded):
 
 
 def check_quota(batch: WriteBatch, op: QuotaOp, attributes: Attributes, amount: int = 1) -> int:
-    """Raise QuotaExceeded if the rules forbid `op`, and as `WriteBatch` does; return the room that is left after it.
+    """Check `op` against the quota rules, and return the headroom left after it, in bytes or inodes.
 
-    amount: bytes or inodes that the request adds.  Only the limits of `scoutfs quota` look at it, and have room.
+    Raises QuotaExceeded and the errors of `WriteBatch`.
+
+    amount: bytes or inodes that the request adds.  It matters, as does headroom, only for `scoutfs quota` limits.
     """
     accounts = _limiting(batch, op, attributes)
     return _room(batch, accounts, op, amount)
 
 
 def check_write(batch: WriteBatch, inode: InodeItem, offset: int, end: int) -> int:
-    """Run `check_quota` for a write of the bytes from `offset` to `end`."""
+    """Check the quota for writing the bytes from `offset` to `end`, like `check_quota`."""
     accounts = _limiting(batch, QuotaOp.DATA, attributes_of(inode))
     amount = bytes_to_write(batch, inode, offset, end) if accounts else 0
     return _room(batch, accounts, QuotaOp.DATA, amount)
 
 
 def check_allocation(batch: WriteBatch, inode: InodeItem, offset: int, end: int) -> int:
-    """Run `check_quota` for blocks in the holes from byte `offset` to `end`."""
+    """Check the quota for allocating the holes between the bytes `offset` and `end`, like `check_quota`."""
     accounts = _limiting(batch, QuotaOp.DATA, attributes_of(inode))
     amount = bytes_to_allocate(batch, inode.ino, offset, end) if accounts else 0
     return _room(batch, accounts, QuotaOp.DATA, amount)
 
 
 def check_project(batch: WriteBatch, directory: InodeItem, inode: InodeItem, *, is_inside: bool = False) -> None:
-    """Raise OtherProject if an inode would get a name under the limit of a project that it is not charged to.
+    """Raise OtherProject if an inode would be linked into a directory of a different project that has a limit.
 
-    is_inside: it is renamed within the directory.  Only a limited tree may be: others could evade `scoutfs quota set`.
+    is_inside: the inode is renamed within the directory.  That is allowed only for the top of a nested project with its
+        own limit.  Any other inode could use such a rename to evade the walk of `scoutfs quota set`.
     """
     if directory.proj not in (0, inode.proj):
         _rules(batch)
@@ -81,7 +84,7 @@ def check_project(batch: WriteBatch, directory: InodeItem, inode: InodeItem, *, 
 
 
 def check_user_xattr(batch: WriteBatch, inode: InodeItem, name: bytes, size: int) -> None:
-    """Raise QuotaExceeded if a value of `size` bytes would grow the `user.` attributes of a limited inode too far."""
+    """Raise QuotaExceeded if setting `name` to `size` bytes would take an inode under quota past `USER_XATTRS_MAX`."""
     _rules(batch)
     if not batch.quotas.ledger.of_inode(attributes_of(inode)):
         return
@@ -93,15 +96,16 @@ def check_user_xattr(batch: WriteBatch, inode: InodeItem, name: bytes, size: int
 
 
 def charge(batch: WriteBatch, inode: InodeItem, growth: Usage) -> None:
-    """Record that the operation changes the usage of an inode, and adds at most `growth`.  This takes no lock."""
+    """Record that the operation changes an inode's usage, increasing it by at most `growth`.  This takes no lock."""
     for account in batch.quotas.ledger.of_inode(attributes_of(inode)):
         batch.when_applied(partial(account.changed, batch.seq, inode.ino, growth))
 
 
 def transfer(batch: WriteBatch, inode: InodeItem, new: Attributes, *, is_checked: bool) -> None:
-    """Move the charge for an inode to its new owners; call it before they are set.
+    """Transfer an inode's quota charge to a new user, group or project.  Call this before changing the inode.
 
-    Raises QuotaExceeded if it `is_checked` and does not fit their limits, and as `WriteBatch` does.
+    If `is_checked`, raises QuotaExceeded when a new owner's limit would be exceeded.  Raises the errors of
+    `WriteBatch`.
     """
     old = attributes_of(inode)
     if new == old:
@@ -119,12 +123,15 @@ def transfer(batch: WriteBatch, inode: InodeItem, new: Attributes, *, is_checked
 
 
 def remember_rules(items: Items, quotas: Quotas) -> None:
-    """Read the rules into the cache; the caller holds the quota lock.  Raises as reading items does."""
+    """Read the rules into the cache; the caller holds the quota lock.  Raises errors from reading items."""
     quotas.remember(tuple(read_rules(items)))
 
 
 def _rules(batch: WriteBatch) -> Sequence[Rule]:
-    """Bring the ledger up to date with the rules, and return those that are not in it.  Format version 1 has none."""
+    """Load the rules if they are not cached, and return those that the ledger does not handle.
+
+    Volumes of format version 1 have no rules.
+    """
     if batch.fmt_vers >= 2 and batch.quotas.rules() is None:
         batch.need(QUOTA_READ_LOCK)
         remember_rules(batch, batch.quotas)
@@ -132,7 +139,10 @@ def _rules(batch: WriteBatch) -> Sequence[Rule]:
 
 
 def _limiting(batch: WriteBatch, op: QuotaOp, attributes: Attributes) -> list[Account]:
-    """Return the accounts whose limits apply.  If another rule outranks them, check that one (spec 06 §9.4)."""
+    """Return the accounts whose limits apply to `op`.
+
+    If an ordinary rule outranks all of them, enforce that rule instead and return no accounts (spec 06 §9.4).
+    """
     rule = matching_rule(_rules(batch), op, attributes)
     accounts = [account for account in batch.quotas.ledger.of_inode(attributes) if op in account.rules]
     if rule is None or any(rank(account.rules[op]) > rank(rule) for account in accounts):
@@ -146,7 +156,10 @@ def _limiting(batch: WriteBatch, op: QuotaOp, attributes: Attributes) -> list[Ac
 
 
 def _room(batch: WriteBatch, accounts: Iterable[Account], op: QuotaOp, amount: int) -> int:
-    """Return the least room that the accounts have after `amount` more.  A request for nothing always fits."""
+    """Return the smallest headroom among the accounts after adding `amount`.
+
+    Raises LimitReached if a limit would be exceeded.  An `amount` of 0 always fits.
+    """
     room = NUMBER_MAX
     for account in accounts if amount else ():
         left = account.rules[op].limit - batch.quotas.used(account)[op] - amount
@@ -157,7 +170,7 @@ def _room(batch: WriteBatch, accounts: Iterable[Account], op: QuotaOp, amount: i
 
 
 def matching_rule(rules: Iterable[Rule], op: QuotaOp, attributes: Attributes) -> Rule | None:
-    """Return the matching rule with the highest rank, None if no rule matches."""
+    """Return the matching rule with the highest rank, or None if no rule matches."""
     matching = [rule for rule in rules if rule.op == op and _selects(rule, attributes)]
     return max(matching, key=rank, default=None)
 
@@ -184,11 +197,11 @@ def _attribute(source: QuotaSource, attributes: Attributes) -> int:
 
 
 def add_rule(batch: WriteBatch, rule: Rule, caller: Caller) -> None:
-    """Add a rule.
+    """Add a quota rule.
 
-    Mounts cache the rules and must read them again; the quota lock invalidates the caches of other mounts.  Raises
-    NotPermitted, Unsupported on volumes of format version 1, NoSpace, Refused for a rule that selects one attribute by
-    two values, Exists, and as `WriteBatch` does.
+    Nodes cache the rules; taking the quota lock invalidates the caches of other nodes.  Raises NotPermitted,
+    Unsupported on format version 1, NoSpace, Refused for a rule that selects two different values of one attribute,
+    Exists, and the errors of `WriteBatch`.
     """
     value, found, unused = _find(batch, rule, caller)
     if found is not None:
@@ -198,7 +211,7 @@ def add_rule(batch: WriteBatch, rule: Rule, caller: Caller) -> None:
 
 
 def delete_rule(batch: WriteBatch, rule: Rule, caller: Caller) -> None:
-    """Delete a rule.  Raises NotFound, and as `add_rule` does."""
+    """Delete a rule.  Raises NotFound, and the errors of `add_rule`."""
     _, found, _ = _find(batch, rule, caller)
     if found is None:
         raise NotFound("the rule does not exist")
@@ -207,7 +220,7 @@ def delete_rule(batch: WriteBatch, rule: Rule, caller: Caller) -> None:
 
 
 def _find(batch: WriteBatch, rule: Rule, caller: Caller) -> tuple[bytes, bytes | None, bytes]:
-    """Return the value of a rule, its key or None if it does not exist, and the first free key for its hash."""
+    """Look up a rule.  Return (its encoded value, its key or None if it is absent, the first free key for its hash)."""
     if not caller.capabilities & Capability.SYS_ADMIN:
         raise NotPermitted("changing quota rules requires CAP_SYS_ADMIN")
     if batch.fmt_vers < 2:
@@ -215,7 +228,8 @@ def _find(batch: WriteBatch, rule: Rule, caller: Caller) -> tuple[bytes, bytes |
     value = encode_rule(rule)
     batch.need(QUOTA_LOCK)
     batch.need_space()
-    hash, number = hash64(value), 0
+    hash = hash64(value)
+    number = 0
     last = key_of(Zone.QUOTA, 0, QUOTA_RULE_TYPE, hash, NUMBER_MAX, 255)
     for key, stored in batch.items(key_of(Zone.QUOTA, 0, QUOTA_RULE_TYPE, hash, 0, 0), last):
         if stored == value:

@@ -1,14 +1,14 @@
-"""Limits of `scoutfs quota`, and one node's count of the usage that the totals do not show yet (spec 08 §5).  Pure.
+"""The limits set by `scoutfs quota`, and one node's accounting of usage not yet in the totals (spec 08 §5).  Pure.
 
-The archive service adds a file to a total some time after the file has changed, or never if it is not running.  So the
-usage of an account has three parts:
+The archive service adds a changed file to the totals only after a delay, or never if it is not running.  The usage of
+an account therefore has three parts:
 
-* the total, from a snapshot of the committed trees;
-* the backlog: what the inodes that this node has changed use in the same snapshot, less what the total has for them;
-* the growth in this node's transactions that the snapshot may lack.
+* the total, read from a snapshot of the committed trees;
+* the backlog: the usage, in that snapshot, of the inodes that this node changed, minus what the total has for them;
+* the growth in this node's transactions that may be newer than the snapshot.
 
-The first two are exact, whatever else has changed the total.  The third is an upper bound, because it ignores what was
-freed.  So a request that does not fit is refused only after a commit and a recount.
+The first two are exact, whatever else has changed the total.  The third is an upper bound, because it ignores freed
+space.  A request that seems not to fit is therefore refused only after a commit and a recount.
 """
 
 from __future__ import annotations
@@ -20,15 +20,17 @@ from scoutfs.files.quota_rules import Rule, RuleName
 from scoutfs.format.quota import QuotaOp, QuotaRuleFlag, QuotaSource
 
 TOTALS = 0x61726300
-"""First number in the names of the archive service's totals; an account adds its kind to it."""
-LIMIT_PRIO, REACHED_PRIO = 100, 101
-"""Priorities of the rule of a limit, and of its copy that makes the kernel module check a limit that is reached."""
+"""First component of the names of the archive service's totals.  An account's total adds its kind to this number."""
+LIMIT_PRIO = 100
+"""Priority of the rule that defines a limit."""
+REACHED_PRIO = 101
+"""Priority of the extra rule that is added when a limit is reached, so that the kernel module enforces it."""
 SPAN = 32
-"""Number of consecutive inodes that share an entry of the backlog.  They are read in one scan."""
+"""Number of consecutive inodes (a *span*) that share one backlog entry and are read in one scan."""
 
 
 class Attributes(NamedTuple):
-    """Attributes that quota rules match, of an inode or of one that is about to be created."""
+    """The IDs that quota rules match on, for an existing inode or one about to be created."""
 
     proj: int
     uid: int
@@ -36,38 +38,38 @@ class Attributes(NamedTuple):
 
 
 class QuotaOwner(NamedTuple):
-    """User, group or project."""
+    """User, group or project to which usage is charged."""
 
     kind: QuotaSource
     id: int
 
     @property
     def total_name(self) -> tuple[int, int, int]:
-        """Name of the total of its files."""
+        """Name of the total that sums this owner's usage."""
         return TOTALS + self.kind, self.id, 0
 
     @property
     def mark(self) -> bytes:
-        """Name of the attribute with which the archive service adds an inode to that total."""
+        """Name of the xattr that the archive service sets to add an inode to this owner's total."""
         return b"scoutfs.hide.totl.archive.%d.%d.%d" % self.total_name
 
     def owns(self, attributes: Attributes) -> bool:
-        """Return True if an inode with these attributes is charged to it."""
+        """Return True if an inode with these attributes is charged to this owner."""
         return attributes[self.kind - QuotaSource.PROJ] == self.id
 
 
 class Usage(NamedTuple):
-    """Number of inodes and of their bytes; a `QuotaOp` is the index of what it limits."""
+    """Usage in inodes and bytes.  A `QuotaOp` can be used as an index to select the field that it limits."""
 
     inodes: int = 0
     bytes: int = 0
 
     def plus(self, other: Usage) -> Usage:
-        """Return the sum."""
+        """Return the field-by-field sum of two usages."""
         return Usage(self.inodes + other.inodes, self.bytes + other.bytes)
 
     def at_least_zero(self) -> Usage:
-        """Return it without its negative parts."""
+        """Return this usage with negative fields clamped to zero."""
         return Usage(max(self.inodes, 0), max(self.bytes, 0))
 
 
@@ -96,21 +98,21 @@ class Account:
     def __init__(self, owner: QuotaOwner) -> None:
         self.owner = owner
         self.rules: dict[QuotaOp, Rule] = {}
-        """Rule of each limit."""
+        """The rule that defines each of the owner's limits."""
         self.counted = NOTHING
-        """Total and backlog, as of the last recount."""
+        """Total plus backlog, as of the last recount."""
         self.growth = NOTHING
-        """Upper bound of what this node has added to `counted`."""
+        """Upper bound on the usage that this node has added on top of `counted`."""
         self.counted_at = float("-inf")
         """Time at which the last recount ended, in seconds."""
         self._backlog: dict[int, Usage] = {}
-        """Usage that the total lacks, by span; the span that has waited longest for a recount is first."""
+        """Usage missing from the total, by span.  The span that has waited longest for a recount comes first."""
         self._growths: dict[int, dict[int, Usage]] = {}
-        """Parts of `growth`, by transaction seq and span."""
+        """Breakdown of `growth` as {transaction seq: {span: usage}}."""
 
     @property
     def used(self) -> Usage:
-        """Upper bound of the usage, apart from recent changes by other nodes."""
+        """Upper bound on the usage, not counting recent changes by other nodes."""
         return self.counted.plus(self.growth)
 
     @property
@@ -119,26 +121,27 @@ class Account:
         return bool(self._growths)
 
     def changed(self, seq: int, ino: int, growth: Usage) -> None:
-        """Record that transaction `seq` has changed the usage of an inode, and has added at most `growth`."""
+        """Record that transaction `seq` changed an inode's usage, increasing it by at most `growth`."""
         spans = self._growths.setdefault(seq, {})
         span = ino // SPAN
         spans[span] = spans.get(span, NOTHING).plus(growth)
         self.growth = self.growth.plus(growth)
 
     def spans(self, open_seq: int) -> list[int]:
-        """Return the spans for a recount, the most urgent first; the transactions before `open_seq` are committed."""
+        """Return the spans to recount, most urgent first.  All transactions before `open_seq` must be committed."""
         changed = (span for seq, spans in self._growths.items() if seq < open_seq for span in spans)
         return list(dict.fromkeys([*self._backlog, *changed]))
 
     def recounted(self, now: float, open_seq: int, total: Usage, backlogs: Mapping[int, Usage | None]) -> None:
-        """Take over the numbers of one snapshot, which has all transactions before `open_seq`.
+        """Apply the result of a recount from one snapshot, which includes all transactions before `open_seq`.
 
-        backlogs: for some of the `spans`; None if the total is right for each inode of the span
+        backlogs: {span: backlog} for the spans that were read; None if the total is correct for all inodes of a span
         """
         for seq in [seq for seq in self._growths if seq < open_seq]:
             for span, growth in self._growths.pop(seq).items():
                 self._backlog[span] = self._backlog.get(span, NOTHING).plus(growth)
-        # A span that was not read loses its credit: the new total may have been lowered by the same amount.
+        # A span that was not reread loses any negative backlog, because the new total may already reflect that
+        # decrease.
         unread = {span: old.at_least_zero() for span, old in self._backlog.items() if span not in backlogs}
         self._backlog = unread | {span: new for span, new in backlogs.items() if new is not None}
         self.counted = _sum([total, *self._backlog.values()]).at_least_zero()
@@ -155,10 +158,10 @@ class Ledger:
         """True if a project has a limit."""
 
     def adopt(self, rules: Iterable[Rule]) -> list[Rule]:
-        """Take the limits from the rules of the volume; return the others.  Accounts that stay keep their usage."""
+        """Set up accounts for the limits among `rules`, keeping known usage.  Return the rules that are not limits."""
         limits: dict[QuotaOwner, dict[QuotaOp, Rule]] = {}
         others = []
-        # While a limit is being changed it has two rules.  The lower one comes last, and counts.
+        # A limit briefly has two rules while it is being changed.  The lower one sorts last, so it wins.
         for rule in sorted(rules, key=lambda rule: -rule.limit):
             owner = limited_owner(rule)
             if owner is None:
@@ -172,7 +175,7 @@ class Ledger:
         return others
 
     def of_project(self, project: int) -> Account | None:
-        """Return the account of a project, None if it has no limit."""
+        """Return the account of a project, or None if it has no limit."""
         return self.accounts.get((QuotaSource.PROJ, project))
 
     def of_inode(self, attributes: Attributes) -> list[Account]:

@@ -18,7 +18,11 @@ _RULE = struct.Struct("<4Q9B7x")
 
 
 class RuleName(NamedTuple):
-    """One of three numbers of a rule; with `select` the rule only applies to inodes whose attribute is this value."""
+    """One of the three components of the name of the total that a rule limits.
+
+    source: where the component comes from: the literal `value`, or the inode's project, user or group
+    select: True if the rule applies only to inodes whose `source` attribute equals `value`
+    """
 
     value: int
     source: QuotaSource
@@ -36,12 +40,15 @@ class Rule(NamedTuple):
 
 
 def read_rules(items: Items) -> Iterator[Rule]:
-    """Yield all quota rules, ordered by hash.  Raises DamagedItem for an invalid rule, and as reading items does."""
+    """Yield all quota rules, ordered by hash.
+
+    Raises DamagedItem for an invalid rule, and errors from reading items.
+    """
     return (rule for _, rule in placed_rules(items, (0, 0)))
 
 
 def placed_rules(items: Items, first: tuple[int, int]) -> Iterator[tuple[tuple[int, int], Rule]]:
-    """Yield the rules from a position on, each after its position: hash and collision number.  See `read_rules`."""
+    """Yield (position, rule) starting at position `first`, where a position is (hash, collision number)."""
     low = key_of(Zone.QUOTA, 0, QUOTA_RULE_TYPE, *first, 0)
     for key, value in items.items(low, key_of(Zone.QUOTA, 0, QUOTA_RULE_TYPE, NUMBER_MAX, NUMBER_MAX, 255)):
         try:
@@ -51,7 +58,7 @@ def placed_rules(items: Items, first: tuple[int, int]) -> Iterator[tuple[tuple[i
 
 
 def encode_rule(rule: Rule) -> bytes:
-    """Return the value of a rule's item.  Raises Refused for an invalid rule, FormatError for a number out of range."""
+    """Encode a rule as an item value.  Raises Refused for an invalid rule, FormatError for a number out of range."""
     selected: dict[int, int] = {}
     for value, source, select in rule.names:
         if select and (not source or selected.setdefault(source, value) != value):
@@ -69,11 +76,12 @@ def encode_rule(rule: Rule) -> bytes:
 
 
 def decode_rule(value: bytes) -> Rule:
-    """Return the rule in the value of an item.  Raises Refused."""
+    """Decode a rule from an item value.  Raises Refused."""
     if len(value) != _RULE.size:
         raise Refused(f"quota rule of {len(value)} bytes")
     *numbers, limit, prio, op, rule_flags, source0, source1, source2, flags0, flags1, flags2 = _RULE.unpack(value)
-    sources, flags = (source0, source1, source2), (flags0, flags1, flags2)
+    sources = (source0, source1, source2)
+    flags = (flags0, flags1, flags2)
     if op > max(QuotaOp) or rule_flags > QuotaRuleFlag.TOTL_COUNT:
         raise Refused("unknown operation or flags in a quota rule")
     if max(sources) > max(QuotaSource) or max(flags) > QuotaNameFlag.SELECT:
@@ -134,6 +142,6 @@ def parse_rule(text: str) -> Rule:
 
 
 def rank(rule: Rule) -> tuple[int, ...]:
-    """Return the sort key of a rule."""
+    """Return a sort key for rules: among matching rules, the one with the highest key applies."""
     names = [number for value, source, select in rule.names for number in (value, source, select)]
     return (rule.prio, *names, rule.op, rule.limit, rule.rule_flags)

@@ -1,4 +1,4 @@
-"""Usage of inodes as quotas count it, and the part of it that the totals lack (spec 08 §5)."""
+"""Calculation of an inode's quota usage, and of the usage that is not yet in the totals (spec 08 §5)."""
 
 from __future__ import annotations
 
@@ -18,37 +18,47 @@ from scoutfs.format.block import BlockError
 from scoutfs.format.keys import FsType
 
 PREALLOCATED = 2048
-"""Blocks past EOF that a node may have added to a file by itself.  They are free, up to the number of written ones."""
+"""Number of blocks past EOF that quotas do not charge for, because a node may have preallocated them on its own.
+
+A file never gets more of these free blocks than it has online blocks.
+"""
 EXTENTS_MAX = 256
-"""Number of extents that the check of a request looks at; one transaction changes fewer."""
+"""Maximum number of extents examined when checking a request.  One transaction changes fewer than this."""
 
 _Pair = tuple[bytes, bytes]
 
 
 def attributes_of(inode: AnyInode) -> Attributes:
-    """Return the owners of an inode."""
+    """Return the project, user and group of an inode."""
     return Attributes(inode.proj, inode.uid, inode.gid)
 
 
 def charged_bytes(inode: AnyInode, extents: Iterable[DataExtent], stored: int | None = None) -> int:
     """Return the bytes that a file is charged for its blocks, whether online, offline or preallocated.
 
-    stored: bytes of data in the copy of an offline file, if known; the holes of a restored file are offline too
+    stored: bytes of data in an offline file's copy, if known.  It is more accurate than the offline block count,
+        because the holes of a restored file are offline too.
     """
     end = _blocks(inode.size)
-    blocks = past_eof = 0
+    blocks = 0
+    past_eof = 0
     for extent in extents if inode.is_regular else ():
         inside = max(min(extent.end, end) - extent.start, 0)
-        blocks += inside if extent.blkno else 0
+        if extent.blkno:
+            blocks += inside
         past_eof += extent.length - inside
     if inode.offline_blocks:
-        blocks = blocks + inode.offline_blocks if stored is None else max(blocks, _blocks(stored))
+        if stored is None:
+            blocks += inode.offline_blocks
+        else:
+            blocks = max(blocks, _blocks(stored))
     return (blocks + _charged_past_eof(inode, past_eof)) * BLOCK_SIZE
 
 
 def bytes_to_allocate(items: Items, ino: int, offset: int, end: int) -> int:
-    """Return the bytes of the blocks that a range of a file lacks, as far as its first `EXTENTS_MAX` extents reach."""
-    first, stop = offset // BLOCK_SIZE, _blocks(end)
+    """Return the size in bytes of the holes in a byte range, looking only at its first `EXTENTS_MAX` extents."""
+    first = offset // BLOCK_SIZE
+    stop = _blocks(end)
     extents = list(islice(read_extents(items, ino, NUMBER_MAX, first, stop - 1), EXTENTS_MAX))
     if len(extents) == EXTENTS_MAX:
         stop = min(stop, extents[-1].end)
@@ -56,9 +66,10 @@ def bytes_to_allocate(items: Items, ino: int, offset: int, end: int) -> int:
 
 
 def bytes_to_write(items: Items, inode: AnyInode, offset: int, end: int) -> int:
-    """Return the bytes that a write adds to the charge: for holes, and for preallocated blocks that were free."""
+    """Return the bytes that a write adds to the charge, by filling holes and using uncharged preallocated blocks."""
     holes = bytes_to_allocate(items, inode.ino, offset, end)
-    eof, stop = _blocks(inode.size), _blocks(end)
+    eof = _blocks(inode.size)
+    stop = _blocks(end)
     if stop <= eof:
         return holes
     extents = list(islice(read_extents(items, inode.ino, NUMBER_MAX, eof), EXTENTS_MAX))
@@ -67,15 +78,15 @@ def bytes_to_write(items: Items, inode: AnyInode, offset: int, end: int) -> int:
 
 
 def read_total(items: Items, owner: QuotaOwner) -> Usage:
-    """Return the total of an owner.  Raises as reading items does."""
+    """Return the total of an owner.  Raises errors from reading items."""
     total = next(read_totals(items, owner.total_name), None)
     return Usage(total.count, total.total) if total is not None and total.name == owner.total_name else NOTHING
 
 
 def read_backlog(items: Items, owner: QuotaOwner, span: int) -> Usage | None:
-    """Return what the inodes of a span add to the total of an owner; None if the total is right for each of them.
+    """Return how much a span's real usage exceeds what the owner's total has for it; None if every inode matches.
 
-    Raises as reading items does.
+    Raises errors from reading items.
     """
     backlog = None
     scan = without_entries(items, span * SPAN, (span + 1) * SPAN - 1)
@@ -87,8 +98,10 @@ def read_backlog(items: Items, owner: QuotaOwner, span: int) -> Usage | None:
 
 
 def _used_and_marked(items: Items, owner: QuotaOwner, ino: int, pairs: Iterable[_Pair]) -> tuple[Usage, Usage]:
-    """Return what an inode costs an owner, and what the owner's total has for it; `pairs` are its items."""
-    inode, marked, used_bytes = None, NOTHING, 0
+    """Return (an inode's real usage for `owner`, its usage recorded in the total).  `pairs` are the inode's items."""
+    inode = None
+    marked = NOTHING
+    used_bytes = 0
     for type, group in groupby(pairs, lambda pair: key_fields(pair[0])[2]):
         if type == FsType.INODE:
             inode = _decoded(items, ino, *next(group))
@@ -97,7 +110,7 @@ def _used_and_marked(items: Items, owner: QuotaOwner, ino: int, pairs: Iterable[
                 if name == owner.mark:
                     marked = Usage(1, parse_number(value))
         elif type == FsType.DATA_EXTENT and inode is not None and owner.owns(attributes_of(inode)):
-            # only the archive service knows the size of a copy, and has put it into the mark
+            # Only the archive service knows the size of a copy, so take it from the mark that the service wrote.
             stored = min(marked.bytes, inode.size) if marked.inodes else None
             used_bytes = charged_bytes(inode, read_extents(_as_items(items, group), ino, NUMBER_MAX), stored)
     is_owned = inode is not None and owner.owns(attributes_of(inode))
@@ -112,7 +125,7 @@ def _decoded(items: Items, ino: int, key: bytes, value: bytes) -> Inode:
 
 
 def _as_items(items: Items, pairs: Iterator[_Pair]) -> Items:
-    """Return part of a scan in the form that the decoders take: one scan is much faster than a search for each."""
+    """Wrap part of a scan as `Items` for the decoders.  One scan is much faster than a separate search for each."""
     return cast(Items, SimpleNamespace(items=lambda first, last: pairs, blocks=items.blocks))
 
 
@@ -121,7 +134,7 @@ def _charged_past_eof(inode: AnyInode, blocks: int) -> int:
 
 
 def _overlap(extents: Iterable[DataExtent], first: int, stop: int) -> int:
-    """Return the number of blocks from `first` to before `stop` that are in one of the extents."""
+    """Return how many blocks in [first, stop) are covered by the extents."""
     return sum(max(min(extent.end, stop) - max(extent.start, first), 0) for extent in extents)
 
 

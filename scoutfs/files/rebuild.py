@@ -1,6 +1,7 @@
-"""Names and directories in the holes of a damaged volume, rebuilt from the items that can still be read.
+"""Reconstruction of lost names and directories on a damaged volume, from the items that are still readable.
 
-Each name is stored three times: twice with its directory, once with its inode (spec 06 §3.1).  One of them is enough.
+A *hole* is a key range whose metadata block is unreadable.  Each name is stored three times: twice with its directory
+and once with its inode (spec 06 §3.1).  Any one of these is enough to rebuild the others.
 """
 
 from __future__ import annotations
@@ -23,11 +24,12 @@ from scoutfs.format.superblock import ROOT_INO
 from scoutfs.metadata.damaged import DamagedSnapshot
 
 LOST_FOUND = b"lost+found"
-"""Name of the rebuilt directory for inodes without a known name, in the root."""
+"""Name of the directory, created in the root, that collects inodes without a known name."""
 LOST_FOUND_INO = 2**63 - 1
-"""Inode number of `LOST_FOUND`, which no volume reaches."""
+"""Inode number of `LOST_FOUND`, higher than any volume will ever allocate."""
 _LOST_FOUND_POS = 2**62
-_FS_FIRST, _FS_LAST = key_of(Zone.FS, 0, 0, 0, 0, 0), key_of(Zone.FS, NUMBER_MAX, 255, NUMBER_MAX, NUMBER_MAX, 255)
+_FS_FIRST = key_of(Zone.FS, 0, 0, 0, 0, 0)
+_FS_LAST = key_of(Zone.FS, NUMBER_MAX, 255, NUMBER_MAX, NUMBER_MAX, 255)
 _TYPE_AT = 9
 """Offset of the type in the sort form of a key."""
 _POS = attrgetter("pos")
@@ -36,29 +38,30 @@ _NAMES = (FsType.DIRENT, FsType.READDIR, FsType.LINK_BACKREF)
 
 
 def rebuild(snapshot: DamagedSnapshot, fmt_vers: int) -> Leaf:
-    """Return the items that can be derived from others, with seq 0: versions in trees take precedence.
+    """Return a leaf of reconstructed items.  They have seq 0, so surviving items take precedence.
 
-    Reads all items of files.  Adds:
-    - directory entries, from the links of their inodes
-    - links, from directory entries
-    - directories whose inode is lost, with the permissions of root only
-    - the directory `LOST_FOUND` with all inodes that have no known name, as #NUMBER
+    This reads all file items, and adds:
+    - directory entries, from the back references of their inodes
+    - back references, from directory entries
+    - inodes for directories that lost theirs, accessible only to root
+    - the directory `LOST_FOUND`, which lists every inode without a known name as #NUMBER
 
-    Deletes outdated items: entries that were removed, and extents whose blocks are free or have a later owner.
+    It also deletes stale items: entries that were removed, and extents whose blocks are free or have a newer owner.
     """
     return _Rebuilder(snapshot, fmt_vers).run()
 
 
 class _Rebuilder:
     def __init__(self, snapshot: DamagedSnapshot, fmt_vers: int) -> None:
-        self._snapshot, self._fmt_vers = snapshot, fmt_vers
+        self._snapshot = snapshot
+        self._fmt_vers = fmt_vers
         self._items: dict[bytes, bytes] = {}
-        """Values by key; an empty one deletes the item."""
+        """Reconstructed items as {key: value}.  An empty value deletes the item."""
         self._replaced: list[tuple[int, DirEntry]] = []
-        """Directories with entries whose removal was in a hole."""
+        """(directory, entry) for stale entries, which reappeared because their deletion was lost in a hole."""
 
     def run(self) -> Leaf:
-        # the search has to come first: it also finds all holes
+        # The search must come first, because it also discovers all holes.
         unnamed, parents = self._search()
         for ino in parents:
             if not self._snapshot.survives(fs_key(ino, FsType.INODE)):
@@ -87,7 +90,7 @@ class _Rebuilder:
         return Leaf(keys, seqs, [0 if value else int(ItemFlag.DELETION) for value in values], values)
 
     def _search(self) -> tuple[dict[int, int], set[int]]:
-        """Return the inodes without a link, each with its `DirentType`, and all inodes that others name as parents."""
+        """Return ({ino: `DirentType`} for inodes without a back reference, all inodes referenced as parents)."""
         unnamed: dict[int, int] = {}
         parents = {ROOT_INO}
         inode: tuple[int, bytes] | None = None
@@ -109,12 +112,12 @@ class _Rebuilder:
             return
         with suppress(FormatError):
             found = decode_inode(*inode, self._fmt_vers)
-            # an inode without links was deleted while it was open
+            # An inode with nlink 0 was deleted while open, so it needs no name.
             if found.nlink:
                 unnamed[inode[0]] = type_of_mode(found.mode)
 
     def _names(self) -> Iterator[tuple[int, bytes, bytes]]:
-        """Yield type, key and value of all items with a name."""
+        """Yield (type, key, value) for all directory entry items and back references."""
         for batch in self._snapshot.surviving(_FS_FIRST, _FS_LAST):
             for key, value in zip(batch.keys, batch.values):
                 if key[_TYPE_AT] in _NAMES:
@@ -124,9 +127,9 @@ class _Rebuilder:
         return next(self._snapshot.surviving(*fs_range(ino, FsType.LINK_BACKREF)), None) is not None
 
     def _add_entry(self, directory: int, entry: DirEntry, value: bytes) -> bool:
-        """Add those of the three items of a directory entry that are in a hole; return False if it was removed.
+        """Rebuild whichever of an entry's three items were lost in a hole.  Return False if the entry is stale.
 
-        It was removed if one of its items is deleted, or is missing outside of the holes.
+        It is stale if one of its items was deleted, or is missing from an undamaged key range.
         """
         snapshot = self._snapshot
         doubtful = {key: snapshot.is_doubtful(key, key) for key in _keys(directory, entry)}
@@ -140,9 +143,9 @@ class _Rebuilder:
         return True
 
     def _remove_replaced(self, unnamed: dict[int, int]) -> None:
-        """Remove the entries of `_replaced`, and those whose names later entries have.
+        """Delete the stale entries in `_replaced`, and any entry whose name was reused by a later entry.
 
-        An inode that has no other link gets into `unnamed`: it may have got a new name.
+        An inode left without a link is added to `unnamed`, because it may have been renamed rather than deleted.
         """
         latest: dict[tuple[int, bytes], DirEntry] = {}
         for key, value in self._items.items():

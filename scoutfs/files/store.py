@@ -1,23 +1,23 @@
 """Interfaces for operations that change files: items, locks, data blocks and the open transaction (spec 04 §8, 05 §1).
 
-An operation is a plain function `operation(batch, ...)`: it takes no locks and never waits.  Its `WriteBatch`
-(`scoutfs.files.batch`) buffers the changes, and applies them together after the operation has returned.  So an
-operation that raises an error has changed nothing, and can be retried.  This is how an operation gets its locks: the
-batch checks each lock before it reads or changes items under the lock.  If the lock is not held, it raises
-`LocksNeeded` with all locks that were needed so far.  The caller is a loop:
+An operation is a plain function `operation(batch, ...)` that takes no locks and never waits.  Its `WriteBatch`
+(`scoutfs.files.batch`) buffers the changes and applies them together after the operation returns.  An operation that
+raises an error has therefore changed nothing, and can be retried.  Locking builds on this.  The batch checks each lock
+before it reads or changes the items under it.  If the lock is not held, it raises `LocksNeeded`, listing all locks
+needed so far.  The caller runs this loop:
 
     wanted = the locks of the last such operation, or nothing
     while True:
         take the locks `wanted`, in lock order; hold the transaction
         try: return run_operation(context, now, operation, ...)
         except LocksNeeded as needed: wanted = needed.locks
-        release the transaction and the locks (the mount keeps their grants, so taking them again is cheap)
+        release the transaction and the locks (the node keeps their grants, so taking them again is cheap)
 
-This loop replaces those of spec 05 §1.2, for example when a name leads to another inode than before, or when a new
-transaction seq selects other index locks.  Other conditions use the same way: `CommitNeeded` when data blocks run out,
-`TruncatePending` when a truncation must be completed first, `OfflineError` when data must be staged, and errors of the
-store when items must be read first.  The caller resolves the condition, and retries the operation.  An operation that
-needs several transactions is split into steps; each step returns what is left to do.
+This loop replaces the retry loops of spec 05 §1.2, for example when a name now refers to a different inode, or when a
+new transaction seq needs different index locks.  Other conditions are handled the same way: `CommitNeeded` when data
+blocks run out, `TruncatePending` when a truncation must be completed first, `OfflineError` when data must be staged,
+and the store's errors when items must be read first.  The caller resolves the condition and retries the operation.  An
+operation that needs several transactions is split into steps, each of which returns what is left to do.
 """
 
 from __future__ import annotations
@@ -59,9 +59,9 @@ class LockClass(IntEnum):
 
 
 class LockRequest(NamedTuple):
-    """Lock and the mode in which it is needed; sorted requests are in lock order.
+    """A lock and the mode in which it is needed.  Sorting requests puts them in lock order.
 
-    `start` and `end` are the sort forms of the first and the last key under the lock; `start` is its name.
+    `start` and `end` are the first and last key that the lock covers, in sort form.  `start` is also the lock's name.
     """
 
     kind: LockClass
@@ -104,32 +104,32 @@ class ItemConflict(ScoutfsError):
 
 
 class ItemStore(Protocol):
-    """Item cache of a mount, as operations see it.  Keys are sort forms.
+    """A node's item cache, as operations see it.  Keys are in sort form.
 
-    Operations read only keys under locks that `Locks` holds for reading or writing.  If an item must be read from the
-    volume, the store either reads it, or raises an error; then the caller reads it and retries the operation.
+    Operations read only keys that are covered by a lock held for reading or writing.  On a cache miss, the store either
+    reads the item from the volume or raises an error, after which the caller reads it and retries the operation.
     """
 
     blocks: BlockReader
 
     def lookup(self, key: bytes) -> bytes | None:
-        """Return the value of the item with `key`, None if there is none."""
+        """Return the value of the item with `key`, or None if there is none."""
 
     def next(self, key: bytes, last: bytes = ...) -> tuple[bytes, bytes] | None:
-        """Return key and value of the first item from `key` to `last`, None if there is none."""
+        """Return (key, value) of the first item from `key` to `last`, or None if there is none."""
 
     def items(self, first: bytes = ..., last: bytes = ...) -> Iterator[tuple[bytes, bytes]]:
-        """Yield (key, value) of the items from `first` to `last`, ascending."""
+        """Yield (key, value) of the items from `first` to `last`, in ascending order."""
 
     def batches(self, first: bytes = ..., last: bytes = ...) -> Iterator[Batch]:
-        """Yield the items from `first` to `last` in batches, none of them empty, ascending."""
+        """Yield the items from `first` to `last` in batches, none of them empty, in ascending order."""
 
     def apply(self, changes: list[ItemChange], write: Callable[[], None] | None) -> None:
         """Apply all changes or none.  Raises ItemConflict.
 
-        changes: changes with different keys
-        write: writes the data that the changes refer to; called after all checks and before the first change.  If it
-            raises, nothing is changed.
+        changes: at most one for each key
+        write: callback that writes the file data for these changes.  It is called after all checks and before the first
+            change.  If it raises, nothing is changed.
         """
 
 
@@ -141,11 +141,12 @@ class CommitNeeded(ScoutfsError):
 
 
 class VersionNotOpen(CommitNeeded):
-    """An operation of `caller` would overwrite committed data: open the version of the file, then retry it."""
+    """An operation would overwrite committed data: open the file's data version (see `versions`), then retry."""
 
     def __init__(self, ino: int, caller: Caller | None) -> None:
         super().__init__()
-        self.ino, self.caller = ino, caller
+        self.ino = ino
+        self.caller = caller
 
 
 class DataSpace(Protocol):
@@ -154,24 +155,24 @@ class DataSpace(Protocol):
     total_blocks: int
     """Size of the device in blocks."""
     wants_commit: bool
-    """True if free space is low and the next transaction can bring more."""
+    """True if free space is low and a commit could make more available."""
 
     def allocate(self, count: int) -> tuple[int, int]:
-        """Return the first of at most `count` consecutive free blocks, and their number.
+        """Allocate up to `count` contiguous blocks, and return (first block, number allocated).
 
         Raises NoSpace if there are none, CommitNeeded if there will be some after a commit.
         """
 
     def give_back(self, blkno: int, count: int) -> None:
-        """Return blocks to the free space that were just allocated and not used."""
+        """Undo the allocation of blocks that were just allocated and never used."""
 
     def free(self, blkno: int, count: int) -> None:
         """Free blocks; they are not overwritten before the open transaction is committed."""
 
     def move(self, blkno: int, count: int) -> None:
-        """Record that blocks now belong to another file, or count as unwritten.
+        """Record that blocks now belong to another file, or have been marked unwritten.
 
-        Until the commit, a crash brings their old contents back; so they must not be overwritten.
+        They must not be overwritten before the commit, because a crash would make their old contents visible again.
         """
 
     def is_moved(self, blkno: int, count: int) -> bool:
@@ -184,9 +185,9 @@ class DataSpace(Protocol):
         """Return the latest contents of blocks.  Raises DeviceError."""
 
     def write(self, blkno: int, data: Buffer) -> None:
-        """Write whole blocks; `data` must not change any more.  Raises DeviceError.
+        """Write whole blocks.  The caller must not modify `data` afterwards.  Raises DeviceError.
 
-        They are on the device before the open transaction is committed.
+        The data reaches the device before the open transaction commits.
         """
 
 
@@ -196,16 +197,19 @@ class Transaction(Protocol):
     seq: int
     """Sequence number; part of the keys in the inode indexes."""
     low: bool
-    """True if metadata blocks are so low that no items may be added (spec 04 §6.6)."""
+    """True if metadata space is so low that no items may be added (spec 04 §6.6)."""
 
     inodes: int
-    """Number of created inodes minus number of deleted ones."""
+    """Net number of inodes created in this transaction (created minus deleted)."""
 
     def may_overwrite(self, inode: InodeItem) -> bool:
-        """Return True if this mount has committed an open version of the file.  Raises CommitNeeded if that is due."""
+        """Return True if this node has committed an open data version for the file, so it may overwrite in place.
+
+        Raises CommitNeeded if the version was opened but still has to be committed.
+        """
 
     def add_search_entry(self, entry: SearchEntry) -> None:
-        """Log an entry for the search of attributes by name (spec 06 §8.1)."""
+        """Add an entry to the search log, which is used to find inodes by xattr name (spec 06 §8.1)."""
 
 
 class Quotas(Protocol):
@@ -217,23 +221,23 @@ class Quotas(Protocol):
     """Limits of `scoutfs quota`, as of the last `remember`."""
 
     def rules(self) -> Sequence[Rule] | None:
-        """Return the rules that are not in the ledger, None if they are not cached."""
+        """Return the rules that are not in the ledger, or None if they are not cached."""
 
     def remember(self, rules: Sequence[Rule]) -> None:
         """Cache the rules until the quota lock is revoked."""
 
     def forget(self) -> None:
-        """Drop the cached rules before they change."""
+        """Drop the cached rules, because they are about to change."""
 
     def total(self, name: tuple[int, int, int]) -> Total | None:
-        """Return a committed total, None if there is none."""
+        """Return a committed total, or None if there is none."""
 
     def used(self, account: Account) -> Usage:
         """Return the usage of an account."""
 
 
 class OperationContext(NamedTuple):
-    """Environment of the operations of a mount while a transaction is open."""
+    """Everything that a node's operations need while a transaction is open."""
 
     store: ItemStore
     locks: Locks
@@ -267,7 +271,7 @@ def _of_zone(kind: LockClass, key: Key, mode: LockMode) -> LockRequest:
 
 _RENAME = Key(Zone.LOCK, 0, RENAME_TYPE)
 RENAME_LOCK = _request(LockClass.RENAME, LockRange(_RENAME, _RENAME), LockMode.WRITE)
-"""Held by a rename between directories: two concurrent renames could create a directory loop."""
+"""Lock held for a rename between directories.  Without it, two concurrent renames could create a directory loop."""
 ORPHAN_LOCK = _of_zone(LockClass.ORPHANS, Key(Zone.ORPHAN, 0, ORPHAN_TYPE), LockMode.WRITE_ONLY)
 QUOTA_READ_LOCK = _of_zone(LockClass.QUOTA, Key(Zone.QUOTA), LockMode.READ)
 QUOTA_LOCK = _of_zone(LockClass.QUOTA, Key(Zone.QUOTA), LockMode.WRITE)

@@ -1,6 +1,7 @@
 """Open and closed data versions (docs/design.md#data-versions, spec 07 §2.7).
 
-A closed version stands for one content of a file.  An open one stands for none: blocks may be overwritten under it.
+A closed version identifies the exact contents of a file.  An open version does not: blocks may be overwritten in place
+without changing it.
 """
 
 from __future__ import annotations
@@ -15,26 +16,30 @@ from scoutfs.format.inode import InodeFlag
 def is_open(inode: AnyInode) -> bool:
     """Return True if the data version of a file is open.
 
-    The kernel module ignores the flag.  If it has released blocks, the version must stay, or they could not be staged.
+    The kernel module ignores the flag, and may release blocks anyway.  A file with offline blocks therefore counts as
+    closed, because staging them requires the version to stay the same.
     """
     return bool(inode.flags & InodeFlag.OPEN_VERSION) and not inode.offline_blocks
 
 
 def begin_open(inode: InodeItem) -> None:
-    """Give a file a new version that is open."""
+    """Advance a file's data version and mark it open."""
     inode.flags |= InodeFlag.OPEN_VERSION
     inode.next_data_version()
 
 
 def set_mode(inode: InodeItem, mode: int) -> None:
-    """Change the mode.  No overwrite may reach the device while the committed inode has other set-id bits."""
+    """Set an inode's mode, and close its data version if that clears a set-id bit.
+
+    Closing forces a commit before the next overwrite.  Otherwise a crash could leave new data in a set-id file.
+    """
     if inode.mode & ~mode & (stat.S_ISUID | stat.S_ISGID):
         close(inode)
     inode.mode = mode
 
 
 def close(inode: InodeItem) -> None:
-    """Give a file a new version that is closed, if its version is open."""
+    """Advance a file's data version and mark it closed, if it is currently open."""
     if is_open(inode):
         inode.flags &= ~int(InodeFlag.OPEN_VERSION)
         inode.next_data_version()

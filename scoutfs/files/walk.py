@@ -22,7 +22,7 @@ Report = Callable[[bytes, ScoutfsError], None]
 _CHUNK = 512
 _CHUNK_DEEP = 32
 _DEEP = 16
-"""Depth from which on fewer entries of each directory are kept in memory."""
+"""Depth beyond which the walk buffers fewer entries per directory, to bound memory use."""
 _POS = attrgetter("pos")
 
 
@@ -43,7 +43,11 @@ class Visited(NamedTuple):
 
 @dataclass(slots=True)
 class _Frame:
-    """Directory on the stack of the walk; `pos` is the position of the next batch, `pending` the rest of this batch."""
+    """Directory on the walk's stack.
+
+    pos: position of the next batch of entries, or -1 if there are no more
+    pending: entries of the current batch that are not yet visited, in reverse order
+    """
 
     visited: Visited
     pos: int = 0
@@ -56,7 +60,7 @@ def join(directory: bytes, name: bytes) -> bytes:
 
 
 def raise_error(path: bytes, error: ScoutfsError) -> None:
-    """Raise the error: the `Report` of a walk that ends at the first file that cannot be read."""
+    """Raise `error`.  This is the default `Report`, which ends the walk at the first unreadable file."""
     raise error
 
 
@@ -73,7 +77,7 @@ def walk(
 
     path: path of `start`
     report: called for files that cannot be read, which are skipped; by default the error is raised
-    descend: returns False for directories that are not to be entered
+    descend: callback that returns False for directories to skip
     leaving: True to yield each directory again after its contents
     """
     path = os.fsencode(path)
@@ -97,7 +101,8 @@ def walk(
         frame = stack[-1]
         depth = len(stack)
         if not frame.pending and frame.pos >= 0:
-            frame.pending, frame.pos = _more(files, frame, _CHUNK if depth < _DEEP else _CHUNK_DEEP, report)
+            limit = _CHUNK if depth < _DEEP else _CHUNK_DEEP
+            frame.pending, frame.pos = _more(files, frame, limit, report)
             frame.pending.reverse()
         if not frame.pending:
             if frame.pos >= 0:
@@ -139,14 +144,17 @@ def with_inodes(
             pairs.append((listed, inode))
         elif inode is not None:
             report(join(path, listed.name), inode)
-        elif (late := _retry_lookup(files, directory, join(path, listed.name), listed, report)) is not None:
-            pairs.append((listed, late))
+        else:
+            late = _retry_lookup(files, directory, join(path, listed.name), listed, report)
+            if late is not None:
+                pairs.append((listed, late))
     return pairs
 
 
 def _more(files: Filesystem, frame: _Frame, limit: int, report: Report) -> tuple[list[tuple[Listed, Inode]], int]:
     """Return the next entries of a directory with their inodes, and the position to continue at, -1 at the end."""
-    ino, path = frame.visited.inode.ino, frame.visited.path
+    ino = frame.visited.inode.ino
+    path = frame.visited.path
     batch, pos = _next_entries(files, ino, path, frame.pos, limit, report)
     return with_inodes(files, ino, path, batch, report), pos
 
@@ -154,7 +162,7 @@ def _more(files: Filesystem, frame: _Frame, limit: int, report: Report) -> tuple
 def _next_entries(
     files: Filesystem, ino: int, path: bytes, pos: int, limit: int, report: Report
 ) -> tuple[list[Listed], int]:
-    """Return entries of a directory from `pos` on, and the position to continue at, -1 at the end.
+    """Return entries of a directory starting at `pos`, and the position to continue at, -1 at the end.
 
     If a range of positions is unreadable, the error goes to `report`, and its entries are recovered from the items that
     are sorted by hash.
@@ -190,15 +198,19 @@ def _readable_position(files: Filesystem, ino: int, pos: int) -> int:
         if pos + step >= LAST_POS:
             return -1
         step *= 2
-    low, high = pos + step // 2, min(pos + step, LAST_POS)
+    low = pos + step // 2
+    high = min(pos + step, LAST_POS)
     while low + 1 < high:
         middle = (low + high) // 2
-        low, high = (low, middle) if is_readable(middle) else (middle, high)
+        if is_readable(middle):
+            high = middle
+        else:
+            low = middle
     return high
 
 
 def _retry_lookup(files: Filesystem, directory: int, path: bytes, listed: Listed, report: Report) -> Inode | None:
-    """Look up an entry without an inode again; return None if the file was removed meanwhile or is damaged."""
+    """Retry an entry whose inode was missing, with fresh roots.  Return None if it was removed or is damaged."""
     try:
         files.refresh()
         entry = files.entry(directory, listed.name)

@@ -43,13 +43,13 @@ def create(
 ) -> InodeItem:
     """Create an inode of any type except a symbolic link, and its directory entry; return the inode.
 
-    ino: inode number that was never used
+    ino: number for the new inode, which must never have been used
     mode: file type and permissions
     device: `st_rdev` of a device node
     acl: False to ignore the default access control list of the directory
 
-    Raises Exists, NotFound, NotADirectory, NameTooLong, QuotaExceeded, NoSpace, Refused, LinksExhausted, and as
-    `WriteBatch` does.
+    Raises Exists, NotFound, NotADirectory, NameTooLong, QuotaExceeded, NoSpace, Refused, LinksExhausted, and the errors
+    of `WriteBatch`.
     """
     if target is None and mode & _FORMAT == S_IFLNK:
         raise Refused("a symbolic link needs a target")
@@ -71,7 +71,7 @@ def create(
 
 
 def symlink(batch: WriteBatch, dir_ino: int, name: bytes, ino: int, target: bytes, caller: Caller) -> InodeItem:
-    """Create a symbolic link; return its inode.  Raises as `create` does, and NameTooLong also for a long target."""
+    """Create a symbolic link and return its inode.  Raises the errors of `create`; NameTooLong covers the target."""
     if len(target) >= SYMLINK_MAX_SIZE:
         raise NameTooLong(f"a target of {len(target)} bytes is too long: the maximum is {SYMLINK_MAX_SIZE - 1}")
     if not target:
@@ -109,7 +109,7 @@ def write_target(batch: WriteBatch, ino: int, target: bytes) -> None:
 def _add_inode(
     batch: WriteBatch, directory: InodeItem, ino: int, mode: int, caller: Caller, umask: int, acl: bool
 ) -> InodeItem:
-    """Add an inode with one link, and with all that it inherits from a directory."""
+    """Add a new inode with one link, inheriting its project, set-gid group and ACLs from the directory."""
     if mode & _FORMAT not in _TYPES:
         raise Refused(f"mode {mode:#o} has no file type")
     inode = new_inode_item(ino, batch.now)

@@ -16,21 +16,24 @@ PARTS_MAX = 16
 
 
 def delete_some(batch: WriteBatch, ino: int) -> bool:
-    """Delete some items of an orphaned inode, and finally the inode; return True if nothing is left to do.
+    """Delete the next portion of an orphan's items, and the inode itself last.  Return True when nothing is left.
 
-    The caller has checked that no mount has the inode open.  Run each call in its own transaction; after a crash the
-    deletion can be resumed.  Inodes that do not exist or have a name are left alone.  So are inodes with nlink 0 that
-    still have names: that is damage, and deleting them would destroy data.  Raises as `WriteBatch` does.
+    The caller must have checked that no node has the inode open.  Run each call in its own transaction; the deletion
+    can be resumed after a crash.  An inode that does not exist or is still linked is left alone.  That includes one
+    with nlink 0 that still has a name, which indicates corruption: deleting it would destroy data.
+
+    Raises the errors of `WriteBatch`.
     """
     try:
         inode = batch.open(ino)
     except NotFound:
         return True
-    named = fs_key(ino, FsType.DIRENT), fs_range(ino, FsType.LINK_BACKREF)[1]  # its entries and its links
+    # This range covers the inode's own directory entries and the back references to its names.
+    named = fs_key(ino, FsType.DIRENT), fs_range(ino, FsType.LINK_BACKREF)[1]
     if inode.nlink or batch.next(*named) is not None:
         return True
     batch.need(ORPHAN_LOCK)
-    # The inode is about to be deleted: its new block counts are not written.
+    # The inode is about to be deleted, so there is no need to write its new block counts.
     if inode.is_regular and not remove_extents(batch, inode, 0, EXTENTS_MAX):
         return False
     if inode.next_xattr_id and not delete_parts(batch, ino, PARTS_MAX):

@@ -42,7 +42,7 @@ POSITION_END = 2**63 - 1
 
 
 class Listed(NamedTuple):
-    """Entry of a batch: name, inode number, type as in `DirectoryEntry`, and position."""
+    """Directory entry as returned by `list_batch`: like `DirectoryEntry`, but without `next_pos`."""
 
     name: bytes
     ino: int
@@ -66,19 +66,19 @@ class DirectoryEntry(NamedTuple):
 
     @property
     def d_type(self) -> int:
-        """Type in the numbering of readdir(3), 0 if unknown."""
+        """File type as a `DT_*` value of readdir(3); 0 if unknown."""
         return d_type(self.type)
 
 
 def d_type(type: int) -> int:
-    """Return the type of an entry in the numbering of readdir(3), 0 if it is unknown."""
+    """Convert an on-disk entry type to a `DT_*` value of readdir(3); 0 if it is unknown."""
     return _D_TYPES.get(type, 0)
 
 
 def find_entry(items: Items, dir_ino: int, name: bytes) -> DirEntry | None:
-    """Return the entry `name` of a directory, None if it does not exist; `.` and `..` are not stored.
+    """Return the entry `name` of a directory, or None if it does not exist; `.` and `..` are not stored.
 
-    Raises NameTooLong, DamagedItem, and as reading items does.
+    Raises NameTooLong, DamagedItem, and errors from reading items.
     """
     if len(name) > NAME_MAX:
         raise NameTooLong(f"a name of {len(name)} bytes is too long: the maximum is {NAME_MAX}")
@@ -93,10 +93,10 @@ def find_entry(items: Items, dir_ino: int, name: bytes) -> DirEntry | None:
 
 
 def list_directory(items: Items, dir_ino: int, pos: int = 0) -> Iterator[DirectoryEntry]:
-    """Yield the entries from position `pos` on: `.` and `..` at 0 and 1, then the others in order of creation.
+    """Yield the entries starting at position `pos`: `.` and `..` at 0 and 1, then the others in order of creation.
 
     Continue with the `next_pos` of the last entry used.  The parent of an unlinked directory is the directory itself.
-    Raises DamagedItem, and as reading items does.
+    Raises DamagedItem, and errors from reading items.
     """
     pending: tuple[bytes, int, int, int] | None = None
     if pos <= 0:
@@ -118,9 +118,9 @@ def list_directory(items: Items, dir_ino: int, pos: int = 0) -> Iterator[Directo
 
 
 def unlisted(dir_ino: int, entry: DirectoryEntry) -> DamagedItem | None:
-    """Return an error if readdir(2) cannot list an entry, None if it can.
+    """Return an error if an entry cannot be passed to readdir(2), otherwise None.
 
-    The kernel rejects a whole buffer of entries that contains an invalid name.
+    Linux rejects the whole buffer if a single entry has an invalid name.
     """
     if entry.pos >= POSITION_END:
         problem = f"its position {entry.pos} is out of range"
@@ -132,9 +132,9 @@ def unlisted(dir_ino: int, entry: DirectoryEntry) -> DamagedItem | None:
 
 
 def list_batch(items: Items, dir_ino: int, pos: int, limit: int) -> list[Listed]:
-    """Return up to `limit` entries from position `pos` on, without `.` and `..`; an empty list at the end.
+    """Return up to `limit` entries starting at position `pos`, without `.` and `..`; an empty list at the end.
 
-    Continue at the position after the last entry.  Raises DamagedItem, and as reading items does.
+    Continue at the position after the last entry.  Raises DamagedItem, and errors from reading items.
     """
     batch = next(items.batches(fs_key(dir_ino, FsType.READDIR, pos), fs_range(dir_ino, FsType.READDIR)[1]), None)
     if batch is None:
@@ -151,7 +151,7 @@ def list_batch(items: Items, dir_ino: int, pos: int, limit: int) -> list[Listed]
 def list_by_hash(items: Items, dir_ino: int) -> Iterator[Listed]:
     """Yield the entries of a directory in the order of their name hashes, from the items that lookups use.
 
-    Raises DamagedItem, and as reading items does.
+    Raises DamagedItem, and errors from reading items.
     """
     for key, value in items.items(*fs_range(dir_ino, FsType.DIRENT)):
         entry = _parsed(items, key, value)

@@ -1,5 +1,5 @@
 # cython: annotation_typing=False, auto_pickle=False
-"""Adding and removing directory entries, which have three items each (spec 06 §3.1, §3.4)."""
+"""Adding and removing directory entries, each of which is stored as three items (spec 06 §3.1, §3.4)."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def check_name(name: bytes) -> None:
 
 
 def check_directory(directory: InodeItem) -> None:
-    """Raise NotADirectory for another type of inode, or NotFound for a removed directory."""
+    """Raise NotADirectory if the inode is not a directory, or NotFound if it was removed."""
     if not directory.is_directory:
         raise NotADirectory(f"inode {directory.ino} is not a directory")
     if not directory.nlink:
@@ -49,15 +49,15 @@ def check_directory(directory: InodeItem) -> None:
 def check_empty(batch: WriteBatch, directory: InodeItem) -> None:
     """Raise NotEmpty if the directory has entries.
 
-    Checks the items instead of the size (spec 06 §3.4): on a damaged volume the size may be 0 although there are
-    entries, which would be lost.
+    This looks at the items rather than the size (spec 06 §3.4).  On a corrupt volume the size may be 0 even though
+    entries exist, and they would be lost.
     """
     if batch.next(fs_key(directory.ino, FsType.DIRENT), fs_range(directory.ino, FsType.READDIR)[1]) is not None:
         raise NotEmpty(f"directory {directory.ino} has entries")
 
 
 def check_absent(batch: WriteBatch, directory: InodeItem, name: bytes) -> None:
-    """Raise Exists if the directory has an entry `name`, and as `check_name` and `check_directory` do."""
+    """Raise Exists if the directory has an entry `name`, and the errors of `check_name` and `check_directory`."""
     check_name(name)
     check_directory(directory)
     if find_entry(batch, directory.ino, name) is not None:
@@ -65,7 +65,7 @@ def check_absent(batch: WriteBatch, directory: InodeItem, name: bytes) -> None:
 
 
 def present(batch: WriteBatch, directory: InodeItem, name: bytes) -> DirEntry:
-    """Return the entry `name`.  Raises NotFound, and as `check_name` and `check_directory` do."""
+    """Return the entry `name`.  Raises NotFound, and the errors of `check_name` and `check_directory`."""
     check_name(name)
     check_directory(directory)
     entry = find_entry(batch, directory.ino, name)
@@ -101,7 +101,7 @@ def add_entry(batch: WriteBatch, directory: InodeItem, name: bytes, inode: Inode
 def remove_entry(batch: WriteBatch, directory: InodeItem, entry: DirEntry) -> None:
     """Remove an entry from a directory.
 
-    The size does not drop below zero, even if it was too small after damage: stat(2) could not report it.
+    The directory's size is clamped at zero in case it was corrupt, because stat(2) cannot report a negative size.
     """
     for key in _keys(directory.ino, entry.ino, entry.hash, entry.pos):
         batch.delete(key)
@@ -110,7 +110,7 @@ def remove_entry(batch: WriteBatch, directory: InodeItem, entry: DirEntry) -> No
 
 
 def redirect_entry(batch: WriteBatch, directory: InodeItem, entry: DirEntry, inode: InodeItem) -> None:
-    """Make an entry name another inode.  It keeps its position, so a listing in progress returns the name once."""
+    """Point an entry at another inode.  It keeps its position, so a listing in progress returns the name only once."""
     for key in _keys(directory.ino, entry.ino, entry.hash, entry.pos):
         batch.delete(key)
     value = build_entry(inode.ino, entry.hash, entry.pos, type_of_mode(inode.mode), entry.name)
@@ -119,25 +119,25 @@ def redirect_entry(batch: WriteBatch, directory: InodeItem, entry: DirEntry, ino
 
 
 def add_subdirectory(directory: InodeItem) -> None:
-    """Count a new subdirectory.  Raises LinksExhausted."""
+    """Increment a directory's link count for a new subdirectory.  Raises LinksExhausted."""
     if directory.nlink == _NLINK_MAX:
         raise LinksExhausted(f"directory {directory.ino} has {directory.nlink} links")
     directory.nlink += 1
 
 
 def remove_subdirectory(directory: InodeItem) -> None:
-    """Count one subdirectory less; nlink stays at least 2, because 0 marks a removed directory."""
+    """Decrement a directory's link count, but not below 2: a count of 0 would mark it as removed."""
     directory.nlink = max(directory.nlink, 3) - 1
 
 
 def set_changed(batch: WriteBatch, inode: InodeItem) -> None:
-    """Write an inode with a new ctime and version."""
+    """Update an inode's ctime and version, and mark it dirty."""
     inode.changed(batch.now)
     batch.set(inode)
 
 
 def set_modified(batch: WriteBatch, directory: InodeItem) -> None:
-    """Write a directory with a new mtime, ctime and version, after a change of its entries."""
+    """Update a directory's mtime, ctime and version after its entries changed, and mark it dirty."""
     directory.modified(batch.now)
     batch.set(directory)
 

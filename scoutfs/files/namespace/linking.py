@@ -30,10 +30,10 @@ from scoutfs.format.dirent import LINK_MAX, DirEntry
 def link(batch: WriteBatch, ino: int, dir_ino: int, name: bytes, *, revive: bool = False) -> InodeItem:
     """Add a link to an inode; return the inode.
 
-    revive: True to allow an inode without links, made by `create_unlinked`
+    revive: True to allow linking an inode that has no links, such as one from `create_unlinked`
 
     Raises NotFound, NotPermitted for a directory, Exists, NotADirectory, NameTooLong, LinksExhausted, OtherProject,
-    NoSpace, and as `WriteBatch` does.
+    NoSpace, and the errors of `WriteBatch`.
     """
     batch.will_open(ino)
     directory, inode = batch.open(dir_ino), batch.open(ino)
@@ -56,12 +56,12 @@ def link(batch: WriteBatch, ino: int, dir_ino: int, name: bytes, *, revive: bool
 
 
 def unlink(batch: WriteBatch, dir_ino: int, name: bytes, checked_uid: int | None = None) -> InodeItem:
-    """Remove a link to an inode that is not a directory; return the inode, which is an orphan after its last link.
+    """Remove a link to a non-directory and return its inode, which becomes an orphan if that was the last link.
 
     checked_uid: user to check in sticky directories, None to skip the check
 
-    Raises NotFound, NotADirectory, NameTooLong, IsADirectory, NotPermitted, also for a retained inode, and as
-    `WriteBatch` does.
+    Raises NotFound, NotADirectory, NameTooLong, IsADirectory, NotPermitted, also for a retained inode, and the errors
+    of `WriteBatch`.
     """
     directory = batch.open(dir_ino)
     entry = present(batch, directory, name)
@@ -77,7 +77,10 @@ def unlink(batch: WriteBatch, dir_ino: int, name: bytes, checked_uid: int | None
 
 
 def rmdir(batch: WriteBatch, dir_ino: int, name: bytes, checked_uid: int | None = None) -> InodeItem:
-    """Remove an empty directory; return its inode, now an orphan.  Raises as `unlink` does, NotADirectory, NotEmpty."""
+    """Remove an empty directory and return its inode, now an orphan.
+
+    Raises NotADirectory, NotEmpty, and the errors of `unlink`.
+    """
     directory = batch.open(dir_ino)
     entry = present(batch, directory, name)
     inode = batch.open(entry.ino)
@@ -91,10 +94,10 @@ def rmdir(batch: WriteBatch, dir_ino: int, name: bytes, checked_uid: int | None 
 
 
 def drop_link(batch: WriteBatch, directory: InodeItem, entry: DirEntry, inode: InodeItem) -> None:
-    """Remove an entry, and write its inode with one link less, or with none if it is a directory.
+    """Remove an entry and decrement its inode's link count, which drops straight to 0 for a directory.
 
-    The inode is an orphan after its last link.  On a damaged volume nlink may already be 0; removing the name must
-    still succeed.
+    The inode becomes an orphan when its last link goes.  On a corrupt volume nlink may already be 0; removing the name
+    must still succeed.
     """
     remove_entry(batch, directory, entry)
     if inode.is_directory:

@@ -28,9 +28,9 @@ class Link(NamedTuple):
 
 
 def links(items: Items, ino: int, dir_ino: int = 0, pos: int = 0) -> Iterator[Link]:
-    """Yield the links of inode `ino`, ordered by directory and position, from (`dir_ino`, `pos`) on; the root has none.
+    """Yield the links of inode `ino`, ordered by (directory, position), starting at (`dir_ino`, `pos`).
 
-    Raises DamagedItem, and as reading items does.
+    The root has no links.  Raises DamagedItem, and errors from reading items.
     """
     _, last = fs_range(ino, FsType.LINK_BACKREF)
     for key, value in items.items(fs_key(ino, FsType.LINK_BACKREF, dir_ino, pos), last):
@@ -43,7 +43,7 @@ def links(items: Items, ino: int, dir_ino: int = 0, pos: int = 0) -> Iterator[Li
 
 
 def links_among(changes: Iterable[tuple[bytes, bytes]]) -> Iterator[Link]:
-    """Yield the links that are made by changed items, given as key and value; the value of a deletion is empty."""
+    """Yield the links created by a set of item changes, given as (key, value).  An empty value is a deletion."""
     for key, value in changes:
         zone, ino, type, dir_ino, pos, _ = key_fields(key)
         if zone == Zone.FS and type == FsType.LINK_BACKREF and value:
@@ -52,7 +52,7 @@ def links_among(changes: Iterable[tuple[bytes, bytes]]) -> Iterator[Link]:
 
 
 def parent(items: Items, ino: int) -> int | None:
-    """Return the directory of the first link of `ino`, None if it has no link.  Raises as `links` does."""
+    """Return the directory of the first link of `ino`, or None if it has no link.  Raises the errors of `links`."""
     first = next(links(items, ino), None)
     return None if first is None else first.dir_ino
 
@@ -61,7 +61,7 @@ def paths(items: Items, ino: int, dir_ino: int = 0, pos: int = 0) -> Iterator[tu
     """Yield the paths of inode `ino`, relative to the root and without a leading slash, each with its link.
 
     Starts with the first link at or after (`dir_ino`, `pos`).  Raises TooManyLinks if the parents do not lead to the
-    root, and as `links` does.
+    root, and the errors of `links`.
     """
     for link in links(items, ino, dir_ino, pos):
         yield b"/".join([*_names_up_to(items, link.dir_ino), link.name]), link
@@ -87,7 +87,7 @@ _PARTS_MAX = -(-SYMLINK_MAX_SIZE // MAX_VALUE_SIZE)
 def read_target(items: Items, inode: Inode) -> bytes:
     """Return the target of a symbolic link.
 
-    Raises WrongType for any other inode, DamagedItem, and as reading items does.
+    Raises WrongType for any other inode, DamagedItem, and errors from reading items.
     """
     if not inode.is_symlink:
         raise WrongType(f"inode {inode.ino} is not a symbolic link")

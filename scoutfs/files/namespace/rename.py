@@ -42,7 +42,7 @@ from scoutfs.files.store import RENAME_LOCK
 from scoutfs.format.superblock import ROOT_INO
 
 ANCESTOR_TRIES = 10
-"""Maximum number of attempts to walk to the root while directories on the way are removed."""
+"""Maximum number of attempts to walk up to the root, in case ancestors are removed concurrently."""
 
 
 class RenameFlag(IntFlag):
@@ -53,7 +53,7 @@ class RenameFlag(IntFlag):
     WHITEOUT = 4
 
 
-# as plain numbers, since operations on an IntFlag are slow
+# Plain integers, because operations on an IntFlag are slow.
 _NOREPLACE, _EXCHANGE, _WHITEOUT = int(RenameFlag.NOREPLACE), int(RenameFlag.EXCHANGE), int(RenameFlag.WHITEOUT)
 _VALID_FLAGS = frozenset({0, _NOREPLACE, _EXCHANGE, _WHITEOUT, _NOREPLACE | _WHITEOUT})
 
@@ -68,10 +68,10 @@ class Names(NamedTuple):
 
 
 class Kinship(NamedTuple):
-    """Ancestry of two directories.
+    """Ancestor relation between the source and destination directories of a rename.
 
-    below_old: child of the old directory through which the path to the new one leads, None if it is not below it
-    below_new: child of the new directory through which the path to the old one leads, None if it is not below it
+    below_old: if the new directory is below the old one, the old one's child on the path to it; otherwise None
+    below_new: if the old directory is below the new one, the new one's child on the path to it; otherwise None
     """
 
     below_old: int | None
@@ -79,7 +79,7 @@ class Kinship(NamedTuple):
 
 
 class Whiteout(NamedTuple):
-    """Character device 0:0 that takes the old name, by which overlayfs hides a file; the fields are as for `create`."""
+    """Arguments to `create` for a whiteout: the 0:0 character device that overlayfs leaves under the old name."""
 
     ino: int
     caller: Caller
@@ -94,16 +94,16 @@ def rename(
     checked_uid: int | None = None,
     whiteout: Whiteout | None = None,
 ) -> InodeItem | None:
-    """Rename an entry; return the inode that had the new name, which is replaced unless a flag says otherwise.
+    """Rename a directory entry.  Return the inode that previously had the new name, or None.
 
-    flags: of `RenameFlag`
-    kinship: result of `find_kinship`, required for different directories; keep holding the rename lock
+    flags: `RenameFlag` bits
+    kinship: result of `find_kinship`, required between different directories; the rename lock must still be held
     checked_uid: as for `unlink`
-    whiteout: required with WHITEOUT, and only then
+    whiteout: required with the WHITEOUT flag, and forbidden without it
 
-    Two links to one inode stay unchanged.  Raises Refused for invalid flags, for moving a directory below itself and
-    for replacing a parent; NotFound, NotADirectory, IsADirectory, NotEmpty, Exists, NameTooLong, NotPermitted, NoSpace,
-    LinksExhausted, QuotaExceeded for the whiteout, and as `WriteBatch` does.
+    If both names are links to the same inode, nothing changes.  Raises Refused for invalid flags, for moving a
+    directory below itself and for replacing an ancestor; NotFound, NotADirectory, IsADirectory, NotEmpty, Exists,
+    NameTooLong, NotPermitted, NoSpace, LinksExhausted, QuotaExceeded for the whiteout, and the errors of `WriteBatch`.
     """
     if flags not in _VALID_FLAGS or (flags & _WHITEOUT != 0) != (whiteout is not None):
         raise Refused(f"flags {flags:#x} are not valid for a rename")
@@ -126,7 +126,7 @@ def rename(
     moved = batch.open(old_entry.ino)
     check_sticky(old_dir, moved, checked_uid)
     if target is not None:
-        # An overlay replaces its whiteouts in the name of any user, with capabilities that the user does not have.
+        # overlayfs replaces its whiteouts on behalf of any user, using capabilities that this user does not have.
         is_whiteout = target.mode == S_IFCHR and not target.rdev
         check_sticky(new_dir, target, None if is_whiteout else checked_uid)
         if flags & _NOREPLACE:
@@ -163,10 +163,10 @@ def rename(
 
 
 def find_kinship(old_dir: int, new_dir: int) -> Generator[int, int | None, Kinship]:
-    """Determine the ancestry of two directories, one parent at a time, so that only one inode lock is held at once.
+    """Find out if one directory is an ancestor of the other, step by step so that only one inode lock is needed.
 
-    Yields the number of a directory and expects its parent to be sent, None for a directory without one.  Raises
-    NotFound if one of the two was removed, TooManyLinks if the parents do not lead to the root.
+    The generator yields a directory's inode number, and expects to be sent its parent, or None if it has none.  Raises
+    NotFound if either directory was removed, and TooManyLinks if the parents do not lead to the root.
     """
     below_old = yield from _below(new_dir, old_dir)
     below_new = None
@@ -195,7 +195,7 @@ def _below(start: int, above: int) -> Generator[int, int | None, int | None]:
 
 
 def _record_move(batch: WriteBatch, inode: InodeItem, source: InodeItem, destination: InodeItem) -> None:
-    """Write an inode that has a new name, and count it in its new parent if it is a directory."""
+    """Update the ctime of a renamed inode and, if it is a directory, the link counts of its old and new parents."""
     if source is not destination and inode.is_directory:
         remove_subdirectory(source)
         add_subdirectory(destination)

@@ -17,7 +17,7 @@ _INDEXED = struct.Struct(">10xQQx")
 
 
 class IndexedInode(NamedTuple):
-    """Index entry of an inode: the seq of the transaction that last changed the inode or its data, and its number."""
+    """Entry of an inode index: the seq of the last change to the inode or its data, and the inode number."""
 
     seq: int
     ino: int
@@ -25,7 +25,7 @@ class IndexedInode(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Total:
-    """Signed sum and number of the values of all totl attributes whose names end in the three numbers `name`."""
+    """Signed sum and count of all `totl` xattrs whose names end in the three numbers in `name`."""
 
     name: tuple[int, int, int]
     total: int
@@ -45,7 +45,8 @@ def walk_inodes(
 ) -> Iterator[IndexedInode]:
     """Yield the inodes of an index from `first` to `last`, ordered by seq and number.
 
-    While other mounts write, an inode may already have a newer seq or be deleted.  Raises as reading items does.
+    While other nodes are writing, an inode may already have a newer seq or be deleted.  Raises errors from reading
+    items.
     """
     for batch in walk_inode_batches(items, index, first, last):
         yield from map(IndexedInode._make, batch)
@@ -54,21 +55,21 @@ def walk_inodes(
 def walk_inode_batches(
     items: Items, index: InodeIndexType, first: tuple[int, int], last: tuple[int, int]
 ) -> Iterator[list[tuple[int, int]]]:
-    """Yield the same as `walk_inodes` in non-empty lists of plain (seq, ino), which is much faster."""
+    """Yield the entries of `walk_inodes` as non-empty lists of plain (seq, ino) tuples, which is much faster."""
     low, high = (key_of(Zone.INODE_INDEX, 0, index, seq, ino, 0) for seq, ino in (first, last))
     for batch in items.batches(low, high):
         yield list(_INDEXED.iter_unpack(b"".join(batch.keys)))
 
 
 def orphans(items: Items, first: int = 0) -> Iterator[int]:
-    """Yield the numbers of unlinked inodes that still exist, from `first` on.  Raises as reading items does."""
+    """Yield the numbers of unlinked inodes that still exist, starting at `first`.  Raises errors from reading items."""
     last = key_of(Zone.ORPHAN, 0, ORPHAN_TYPE, NUMBER_MAX, NUMBER_MAX, 255)
     for key, _ in items.items(key_of(Zone.ORPHAN, 0, ORPHAN_TYPE, first, 0, 0), last):
         yield key_fields(key)[3]
 
 
 def read_totals(items: Items, first: tuple[int, int, int] = (0, 0, 0)) -> Iterator[Total]:
-    """Yield the totals of totl attributes, ordered by name, from `first` on.  Raises as reading items does."""
+    """Yield the totals of totl attributes, ordered by name, starting at `first`.  Raises errors from reading items."""
     low = key_of(Zone.XATTR_TOTL, first[0], 0, first[1], first[2], 0)
     for key, value in items.items(low, key_of(Zone.XATTR_TOTL, NUMBER_MAX, 0, NUMBER_MAX, NUMBER_MAX, 255)):
         if len(value) != _TOTL.size:
@@ -80,7 +81,7 @@ def read_totals(items: Items, first: tuple[int, int, int] = (0, 0, 0)) -> Iterat
 def read_xattr_index(
     items: Items, first: IndxEntry = FIRST_INDX, last: IndxEntry = LAST_INDX
 ) -> Iterator[tuple[int, int, int]]:
-    """Yield unique (major, minor, ino) of indx attributes from `first` to `last`.  Raises as reading items does."""
+    """Yield unique (major, minor, ino) of indx attributes from `first` to `last`.  Raises errors from reading items."""
     previous = None
     for key, _ in items.items(indx_key(first).sort_bytes, indx_key(last).sort_bytes):
         found = indx_entry(Key.from_sort_bytes(key))[:3]

@@ -14,7 +14,7 @@ from scoutfs.format.xattr import HEADER_SIZE, NAME_MAX, Xattr, join_xattr, xattr
 
 
 class XattrName(NamedTuple):
-    """Name of an attribute in a listing; names are ordered by `hash` and `id`, `size` is that of the value in bytes."""
+    """Entry in a listing of xattrs, which is ordered by `hash` and `id`.  `size` is the value's length in bytes."""
 
     name: bytes
     hash: int
@@ -28,23 +28,26 @@ class XattrName(NamedTuple):
 
 
 class StoredXattr(NamedTuple):
-    """Stored attribute: its id, and the values of its parts."""
+    """Xattr as stored on disk: its ID, and the values of the items (parts) that it is split into."""
 
     id: int
     parts: list[bytes]
 
 
 def find_xattr(items: Items, ino: int, name: bytes) -> bytes | None:
-    """Return the value of the attribute `name`, including its prefix; None if it does not exist.
+    """Return the value of an xattr, given its full name such as `user.x`; None if it does not exist.
 
-    Raises DamagedItem, and as reading items does.
+    Raises DamagedItem, and errors from reading items.
     """
     found = locate_xattr(items, ino, name)
     return None if found is None else stored_value(items, ino, name, found)
 
 
 def locate_xattr(items: Items, ino: int, name: bytes) -> StoredXattr | None:
-    """Return the stored parts of the attribute `name`, None if it does not exist.  Raises as `find_xattr` does."""
+    """Return the stored parts of the attribute `name`, or None if it does not exist.
+
+    Raises the errors of `find_xattr`.
+    """
     if not 1 <= len(name) <= NAME_MAX:
         return None
     parts: list[bytes] = []
@@ -73,9 +76,9 @@ def stored_value(items: Items, ino: int, name: bytes, found: StoredXattr) -> byt
 
 
 def list_xattrs(items: Items, ino: int, hash: int = 0, id: int = 0) -> Iterator[XattrName]:
-    """Yield all attributes of an inode, including hidden ones, ordered by hash and id, from (`hash`, `id`) on.
+    """Yield all attributes of an inode, including hidden ones, ordered by hash and id, starting at (`hash`, `id`).
 
-    Raises DamagedItem, and as reading items does.
+    Raises DamagedItem, and errors from reading items.
     """
     _, last = fs_range(ino, FsType.XATTR)
     listed = (-1, -1)
@@ -93,7 +96,7 @@ def list_xattrs(items: Items, ino: int, hash: int = 0, id: int = 0) -> Iterator[
 def read_xattrs(items: Items, ino: int) -> Iterator[Xattr]:
     """Yield all attributes of an inode with their values, including hidden ones, ordered by hash and id.
 
-    Raises DamagedItem, and as reading items does.
+    Raises DamagedItem, and errors from reading items.
     """
     parts: list[bytes] = []
     at = (0, 0)

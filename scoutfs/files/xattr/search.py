@@ -17,7 +17,7 @@ from scoutfs.metadata.log_trees import wrong_size
 from scoutfs.metadata.snapshot import Snapshot
 
 MEMBERS_MAX = 1_000_000
-"""Maximum number of entries that a search keeps in memory; the search continues after yielding them."""
+"""Maximum number of entries that a search holds in memory.  A larger result is produced in several passes."""
 
 _HEIGHT_MAX = 7
 """Maximum height of a search file: 2^64 blocks need six levels of parents."""
@@ -39,19 +39,20 @@ class _Found(NamedTuple):
 def search_xattrs(
     run: Run, name: bytes, first_ino: int = 0, last_ino: int = NUMBER_MAX, *, members_max: int = MEMBERS_MAX
 ) -> Iterator[int]:
-    """Yield the inodes from `first_ino` to `last_ino` that probably have the attribute `name`, ascending.
+    """Yield the inodes from `first_ino` to `last_ino` that probably have the attribute `name`, in ascending order.
 
     run: `Forest.run`
 
     Verify the result: an inode may have lost the attribute since.  Raises BadTag for a name without the srch tag,
-    DamagedBlock, and as reading items does.
+    DamagedBlock, and errors from reading items.
     """
     if not parse_tags(name).srch:
         raise BadTag(
             f"attribute {name.decode(errors='backslashreplace')}: only names with the srch tag can be searched"
         )
     hash = hash64(name)
-    start, final = SearchEntry(hash, first_ino, 0), SearchEntry(hash, last_ino, NUMBER_MAX)
+    start = SearchEntry(hash, first_ino, 0)
+    final = SearchEntry(hash, last_ino, NUMBER_MAX)
     previous = None
     while start <= final:
         found = run(lambda snapshot, start=start: _search(snapshot, start, final, members_max))  # type: ignore[misc]
@@ -65,7 +66,7 @@ def search_xattrs(
 
 
 def _search(snapshot: Snapshot, start: SearchEntry, final: SearchEntry, members_max: int) -> _Found:
-    """Return the entries from `start` on, and the end of the searched range.
+    """Return the entries starting at `start`, and the end of the searched range.
 
     The range ends before `final` if there are too many entries.
     """
@@ -75,7 +76,7 @@ def _search(snapshot: Snapshot, start: SearchEntry, final: SearchEntry, members_
         for entry in file.entries(start, end, sorted_entries):
             if not start <= entry <= end:
                 continue
-            members ^= {entry}
+            members ^= {entry}  # creation and deletion log the same entry, so pairs cancel out
             if len(members) > 2 * members_max:
                 kept = sorted(members)
                 end = min(end, _before(kept[members_max]))
@@ -87,7 +88,7 @@ def _search(snapshot: Snapshot, start: SearchEntry, final: SearchEntry, members_
 
 
 def _files(snapshot: Snapshot) -> Iterator[tuple[SearchFile, bool]]:
-    """Yield all search files, and True for those with sorted entries."""
+    """Yield (search file, True if its entries are sorted) for all search files."""
     blocks = snapshot.blocks
     for key, _, _, value in Btree(blocks, snapshot.roots.srch_root).items(_FIRST_FILE, _LAST_FILE):
         if len(value) != _FILE_SIZE:
@@ -98,17 +99,20 @@ def _files(snapshot: Snapshot) -> Iterator[tuple[SearchFile, bool]]:
 
 
 class SearchFile:
-    """Search file, from its 88 byte `scoutfs.format.srch.SrchFile`; its blocks are numbered from 0."""
+    """Reader of one search file, given its 88-byte `scoutfs.format.srch.SrchFile`.  Blocks are numbered from 0."""
 
     def __init__(self, blocks: BlockReader, value: bytes) -> None:
         self._blocks = blocks
         parsed = SrchFile.parse(value)
-        self._ref, self._height, self._count = Ref(parsed.ref.blkno, parsed.ref.seq), parsed.height, parsed.blocks
-        self._first, self._last = _entry(parsed.first), _entry(parsed.last)
+        self._ref = Ref(parsed.ref.blkno, parsed.ref.seq)
+        self._height = parsed.height
+        self._count = parsed.blocks
+        self._first = _entry(parsed.first)
+        self._last = _entry(parsed.last)
         self._parents: dict[int, tuple[Ref, dict[int, Ref]]] = {}
 
     def entries(self, first: SearchEntry, last: SearchEntry, sorted_entries: bool) -> Iterator[SearchEntry]:
-        """Yield at least the entries from `first` to `last`."""
+        """Yield the entries from `first` to `last`, possibly along with others outside that range."""
         if not self._ref.blkno or last < self._first or first > self._last:
             return
         self.check()
@@ -131,7 +135,7 @@ class SearchFile:
             raise DamagedBlock(f"{self._blocks.name(self._ref, 'srch block')}: {text}")
 
     def refs(self, level: int, start: int = 0) -> Iterator[Ref]:
-        """Yield references to the blocks of level `level` - 1, from number `start` on; never the root."""
+        """Yield references to the blocks at level `level` - 1, starting at index `start`.  The root is excluded."""
         if level < self._height:
             count = -(-self._count // PARENT_REFS ** (level - 1))
             for number in range(start, count):
@@ -139,7 +143,8 @@ class SearchFile:
 
     def _first_block(self, first: SearchEntry) -> int:
         """Return the first block of a sorted file whose last entry is not before `first`."""
-        low, high = 0, self._count
+        low = 0
+        high = self._count
         while low < high:
             middle = (low + high) // 2
             _, data = self.block(middle)
@@ -156,7 +161,7 @@ class SearchFile:
         return ref, self._blocks.read(ref, Magic.SRCH_BLOCK, "srch block")
 
     def _ref_of(self, number: int, lowest: int) -> Ref:
-        """Return the reference to the ancestor on level `lowest` of an entry block; level 0 is the block itself."""
+        """Return a reference to an entry block's ancestor at level `lowest`.  Level 0 is the block itself."""
         ref = self._ref
         for level in range(self._height - 1, lowest, -1):
             index = number // PARENT_REFS ** (level - 1) % PARENT_REFS

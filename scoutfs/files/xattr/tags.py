@@ -74,7 +74,7 @@ def indx_name(name: bytes) -> tuple[int, int]:
 def parse_number(text: bytes) -> int:
     """Parse a number of up to 64 bits: decimal, hexadecimal with 0x, or octal with 0.  Raises BadTag.
 
-    As in the original, the text ends at a null byte, which may follow one newline.
+    As in the kernel module, the text ends at a null byte, which may be preceded by one newline.
     """
     bad = BadTag(f"{text!r} is not a 64-bit number")
     if not 1 <= len(text) <= TOTL_MAX_NUMBERS or text.endswith(b"\n"):
@@ -83,11 +83,15 @@ def parse_number(text: bytes) -> int:
     if null:
         digits = digits.removesuffix(b"\n")
     if digits[:2].lower() == b"0x":
-        base, digits, allowed = 16, digits[2:], b"0123456789abcdefABCDEF"
+        base = 16
+        digits = digits[2:]
+        allowed = b"0123456789abcdefABCDEF"
     elif digits[:1] == b"0":
-        base, allowed = 8, b"01234567"
+        base = 8
+        allowed = b"01234567"
     else:
-        base, allowed = 10, b"0123456789"
+        base = 10
+        allowed = b"0123456789"
     if not digits or digits.strip(allowed):
         raise bad
     number = int(digits, base)

@@ -49,8 +49,8 @@ def set_xattr(
     create: True if the attribute must not exist
     replace: True if the attribute must exist
 
-    Raises Unsupported, BadTag, NoSpace, AttributeNameTooLong, ValueTooLarge, Refused, NotPermitted, NoAttribute,
-    Exists, in the order of spec 06 §4.5; QuotaExceeded, and as `WriteBatch` does.
+    Raises Unsupported, BadTag, NoSpace, AttributeNameTooLong, ValueTooLarge, Refused, NotPermitted, NoAttribute and
+    Exists, checked in the order of spec 06 §4.5; also QuotaExceeded and the errors of `WriteBatch`.
     """
     tags, inode = _opened(batch, ino, name)
     if tags.totl and tags.indx:
@@ -74,7 +74,7 @@ def set_xattr(
         try:
             check_user_xattr(batch, inode, name, len(value))
         except QuotaExceeded:
-            # an administrator is exempt, so that a restore loses no attributes
+            # Administrators are exempt, so that a restore does not lose xattrs.
             if Capability.SYS_ADMIN not in caller.capabilities:
                 raise
     total = parse_number(value) if tags.totl else 0
@@ -91,7 +91,7 @@ def set_xattr(
 
 
 def remove_xattr(batch: WriteBatch, ino: int, name: bytes, caller: Caller) -> None:
-    """Remove an attribute that is not an access control list.  Raises NoAttribute, and as `set_xattr` does."""
+    """Remove an attribute that is not an access control list.  Raises NoAttribute, and the errors of `set_xattr`."""
     tags, inode = _opened(batch, ino, name)
     _check_name(name)
     _check_rights(batch, inode, name, tags, caller)
@@ -101,7 +101,7 @@ def remove_xattr(batch: WriteBatch, ino: int, name: bytes, caller: Caller) -> No
 
 
 def add_xattr(batch: WriteBatch, inode: InodeItem, name: bytes, value: bytes) -> None:
-    """Add an attribute that does not exist, with the next id of the inode."""
+    """Add a new xattr, using the inode's next xattr ID.  The name must not exist yet."""
     for part, piece in enumerate(split_xattr(Xattr(name, value))):
         batch.create(fs_key(inode.ino, FsType.XATTR, xattr_name_hash(name), inode.next_xattr_id, part), piece)
     inode.next_xattr_id = (inode.next_xattr_id + 1) & NUMBER_MAX
@@ -136,7 +136,8 @@ def take_capabilities(batch: WriteBatch, inode: InodeItem) -> bool:
 def delete_parts(batch: WriteBatch, ino: int, limit: int) -> bool:
     """Delete at most `limit` attribute parts of an inode that is being deleted; return True if none are left.
 
-    Indexes and totals are updated with part 0 (spec 06 §4.6).  Raises as `WriteBatch` does, and DamagedItem.
+    Indexes and totals are updated when an xattr's part 0 is deleted (spec 06 §4.6).  Raises DamagedItem and the errors
+    of `WriteBatch`.
     """
     found = list(islice(batch.items(*fs_range(ino, FsType.XATTR)), limit + 1))
     for key, value in found[:limit]:
@@ -149,14 +150,16 @@ def delete_parts(batch: WriteBatch, ino: int, limit: int) -> bool:
 
 def _remove(batch: WriteBatch, inode: InodeItem, name: bytes, tags: Tags) -> bool:
     """Remove an attribute; return False if there is none."""
-    if (found := locate_xattr(batch, inode.ino, name)) is None:
+    found = locate_xattr(batch, inode.ino, name)
+    if found is None:
         return False
     _index(batch, inode.ino, found.id, name, tags, created=False)
     if tags.totl:
         batch.add_total(totl_name(name), -parse_number(stored_value(batch, inode.ino, name, found)), -1)
     delete_xattr(batch, inode.ino, name, found)
     if name == CAPABILITIES:
-        versions.close(inode)  # no overwrite may reach the device while the committed inode has them
+        # Force a commit before the next overwrite, or a crash could leave new data in a file with capabilities.
+        versions.close(inode)
     return True
 
 
@@ -171,7 +174,7 @@ def _remove_from_indexes(batch: WriteBatch, ino: int, id: int, key: bytes, first
             batch.add_total(totl_name(name), -parse_number(first[HEADER_SIZE + len(name) :]), -1)
         _index(batch, ino, id, name, tags, created=False)
     except BadTag:
-        # Such a name was never written as a tagged one: nothing was indexed.
+        # A name with invalid tags was never indexed, so there is nothing to undo.
         return
 
 
