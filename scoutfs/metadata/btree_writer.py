@@ -22,7 +22,7 @@ from scoutfs.format.keys import Key
 from scoutfs.metadata.blocks import DamagedBlock
 from scoutfs.metadata.btree import FIRST_KEY, LAST_KEY, NO_ROOT, Btree, Root, after
 from scoutfs.metadata.item_columns import Columns, fitting, is_ascending, longest, shares
-from scoutfs.metadata.nodes import LeafNode, Node, ParentNode
+from scoutfs.metadata.nodes import BtreeNode, LeafNode, ParentNode
 from scoutfs.metadata.totals import add_deltas
 from scoutfs.metadata.writer import BlockAllocator, BlockWriter
 
@@ -343,7 +343,7 @@ class BtreeWriter(Btree):
             raise DamagedBlock(f"{self.writer.name(self.root.ref)}: {text}")
         return self.root.height
 
-    def _dirty(self, ref: Ref, level: int, parent: ParentNode | None, index: int) -> tuple[Ref, Node]:
+    def _dirty(self, ref: Ref, level: int, parent: ParentNode | None, index: int) -> tuple[Ref, BtreeNode]:
         """Make the block that `parent`, or the root, refers to dirty."""
         node: LeafNode | ParentNode = self.writer.parent(ref, level) if level else self.writer.leaf(ref)
         new = self.writer.replace(ref, node, self.allocator)
@@ -364,7 +364,7 @@ class BtreeWriter(Btree):
             raise DamagedBlock(f"{self.writer.name(ref)}: no child for keys from {Key.from_sort_bytes(key)} on")
         return index
 
-    def _split(self, ref: Ref, node: Node, parent: ParentNode | None, index: int) -> None:
+    def _split(self, ref: Ref, node: BtreeNode, parent: ParentNode | None, index: int) -> None:
         """Move the first half of a block to a new one on its left.  To split a root, add a new root above it."""
         blknos = self.allocator.exchange(1 if parent is not None else 2)
         left: LeafNode | ParentNode
@@ -376,7 +376,7 @@ class BtreeWriter(Btree):
             self.root = Root(top, height + 1)
         parent.insert(index, [left.keys[-1]], [self.writer.add(blknos.pop(), left)])
 
-    def _join(self, ref: Ref, node: Node, parent: ParentNode, index: int) -> None:
+    def _join(self, ref: Ref, node: BtreeNode, parent: ParentNode, index: int) -> None:
         """Fill an underfull block from its left neighbour, or from the right one if it is the first.
 
         A neighbour that becomes empty is freed.

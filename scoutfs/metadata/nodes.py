@@ -20,7 +20,7 @@ ITEM_BYTES = tuple(map(item_bytes, range(MAX_VALUE_SIZE + 1))).__getitem__
 """Return the size in bytes of an item in a leaf, given the length of its value; faster than `item_bytes`."""
 
 
-class Node:
+class BtreeNode:
     """Modifiable block with sorted items in columns.
 
     `total` is the size of the items in bytes.  It may exceed `space`, the capacity of a block, until the caller has
@@ -61,7 +61,7 @@ class Node:
         target.total += moved
 
 
-class LeafNode(Node):
+class LeafNode(BtreeNode):
     """Modifiable copy of a leaf."""
 
     __slots__ = ("block", "flags", "items", "seqs", "values")
@@ -142,7 +142,7 @@ class LeafNode(Node):
         return Leaf(self.keys, self.seqs, self.flags, self.values, total=self.total)
 
 
-class ParentNode(Node):
+class ParentNode(BtreeNode):
     """Modifiable copy of a parent block."""
 
     __slots__ = ("block", "level", "refs")

@@ -18,7 +18,7 @@ from scoutfs.format.block import Ref
 from scoutfs.format.keys import Key
 from scoutfs.metadata.btree import FIRST_KEY, LAST_KEY, NO_ROOT, Root, TreeItem
 from scoutfs.metadata.btree_writer import BtreeWriter, ItemExists, NoItem
-from scoutfs.metadata.nodes import LeafNode, Node, ParentNode
+from scoutfs.metadata.nodes import BtreeNode, LeafNode, ParentNode
 from scoutfs.metadata.writer import NoBlocks
 from tests.budget import examples
 from tests.metadata.writing import Checked, Device, Pool, check_tree, columns
@@ -249,7 +249,7 @@ def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Limit blocks to about 10 items in a leaf and 8 in a parent, so that small trees are high."""
     monkeypatch.setattr(LeafNode, "space", 600)
     monkeypatch.setattr(ParentNode, "space", 8 * 72)
-    monkeypatch.setattr(Node, "low_water_mark", 150)
+    monkeypatch.setattr(BtreeNode, "low_water_mark", 150)
 
 
 @pytest.fixture

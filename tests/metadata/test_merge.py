@@ -14,7 +14,7 @@ from scoutfs.metadata.blocks import DamagedBlock
 from scoutfs.metadata.btree import FIRST_KEY, LAST_KEY, Btree, after
 from scoutfs.metadata.btree_writer import BtreeWriter
 from scoutfs.metadata.merge import merge
-from scoutfs.metadata.nodes import Node, ParentNode
+from scoutfs.metadata.nodes import BtreeNode, ParentNode
 from scoutfs.metadata.totals import TreeKind, sum_deltas
 from tests.budget import examples
 from tests.metadata.test_btree_writer import FS_ROOT, Tree, key, small_blocks
@@ -141,7 +141,7 @@ def test_single_items_never_split_the_root_of_a_subtree(monkeypatch: pytest.Monk
 def test_the_root_of_a_subtree_is_never_split_or_joined(monkeypatch: pytest.MonkeyPatch, deletion: int) -> None:
     small_blocks(monkeypatch)
     monkeypatch.setattr(ParentNode, "low_water_mark", 3 * 72)
-    monkeypatch.setattr(Node, "low_water_mark", 150)
+    monkeypatch.setattr(BtreeNode, "low_water_mark", 150)
     t = Tree()
     t.tree.insert_list(columns((key(10 * n), 1, 0, b"") for n in range(300)))
     assert t.tree.root.height > 2
