@@ -41,10 +41,10 @@ class DirtyData:
     Thread-safe, except for `read` and the coroutines.  Blocks stay in memory until the device is flushed, not only
     written: after a failed flush, Linux reports no error again, though some of them may never have reached the device.
 
-    A commit calls `flush` and `write_rest`, and then either `settle`, or `settled` or `unsettled` if the server has
+    A commit calls `write_dirty` and `write_rest`, and then either `flush_device`, or `mark_durable` or `redirty` if the server has
     flushed the device.
 
-    Between commits, `write_back` and `settle_early` do the same work in advance, and may run concurrently.
+    Between commits, `write_back` and `flush_early` do the same work in advance, and may run concurrently.
     `make_stable` does both for fdatasync(2).
     """
 
@@ -70,7 +70,7 @@ class DirtyData:
         return self._dirty.count
 
     @property
-    def unsettled_count(self) -> int:
+    def unflushed_count(self) -> int:
         """Blocks that the device has received, and that may not be on stable storage yet."""
         return self._taken.count + self._settling.count
 
@@ -78,7 +78,7 @@ class DirtyData:
     def is_stable(self) -> bool:
         """True if all written blocks are on stable storage."""
         with self._changing:
-            return not (self.count or self.unsettled_count)
+            return not (self.count or self.unflushed_count)
 
     def write(self, blkno: int, data: Buffer) -> None:
         """Keep whole blocks; `data` must not change any more."""
@@ -133,7 +133,7 @@ class DirtyData:
         _copy(newer, buffer)
         return True
 
-    async def flush(self) -> None:
+    async def write_dirty(self) -> None:
         """Begin a commit: write all dirty blocks, or leave one range of them to `write_rest`.
 
         Raises DeviceError; the next call writes the remaining blocks.
@@ -147,7 +147,7 @@ class DirtyData:
                 await self._write_all(transfers)
 
     def write_rest(self) -> None:
-        """Write what `flush` has left, in the thread of the commit: another wake-up would slow fsync by a tenth.
+        """Write what `write_dirty` has left, in the thread of the commit: another wake-up would slow fsync by a tenth.
 
         Raises DeviceError.
         """
@@ -157,21 +157,21 @@ class DirtyData:
         finally:
             self._has_rest = False
 
-    def settle(self) -> None:
-        """Flush the device after `flush`, so that all blocks that it has received are on stable storage.
+    def flush_device(self) -> None:
+        """Flush the device after `write_dirty`, so that all blocks that it has received are on stable storage.
 
         Blocks.  Raises DeviceError; these blocks are dirty again then.
         """
         self._settle()
         self._is_committing = False
 
-    def settled(self) -> None:
-        """Record that the device was flushed after the last `flush`.  No block may have been written since."""
+    def mark_durable(self) -> None:
+        """Record that the device was flushed after the last `write_dirty`.  No block may have been written since."""
         with self._changing:
             self._taken, self._settling, self._failures = BlockRuns(), BlockRuns(), None
         self._is_committing = False
 
-    def unsettled(self) -> None:
+    def redirty(self) -> None:
         """Make all blocks dirty again that the device has received since its last flush: they may be lost."""
         with self._changing:
             for received in (self._taken, self._settling):
@@ -180,14 +180,14 @@ class DirtyData:
             self._taken, self._settling, self._failures = BlockRuns(), BlockRuns(), None
 
     async def write_back(self) -> None:
-        """Write all blocks that are dirty now, unless `write_rest` does that.  Raises DeviceError as `flush` does."""
+        """Write all blocks that are dirty now, unless `write_rest` does that.  Raises DeviceError as `write_dirty` does."""
         async with self._writing:
             # a second write of these blocks could land after the commit, when another mount has overwritten them
             if not self._has_rest:
                 await self._write_all(self._dirty_transfers())
 
-    async def settle_early(self) -> None:
-        """Do as `settle` to free memory.  Does nothing during a commit, which has to get the errors of the device."""
+    async def flush_early(self) -> None:
+        """Do as `flush_device` to free memory.  Does nothing during a commit, which has to get the errors of the device."""
         async with self._flushing:
             if not self._is_committing:
                 await run_in_thread(self._settle)
@@ -260,7 +260,7 @@ class DirtyData:
         try:
             self._device.flush(since=failures)
         except DeviceError:
-            self.unsettled()
+            self.redirty()
             raise
         with self._changing:
             self._settling = BlockRuns()

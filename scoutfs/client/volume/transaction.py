@@ -173,7 +173,7 @@ class MountTransaction:
             self._payload = self._prepared(cache)
 
     def write(self) -> None:
-        """Write all dirty blocks and file data to stable storage, after `DirtyData.flush`.  Reads may run meanwhile.
+        """Write all dirty blocks and file data to stable storage, after `DirtyData.write_dirty`.  Reads may run meanwhile.
 
         Raises DeviceError; call both again then.
         """
@@ -181,7 +181,7 @@ class MountTransaction:
         failures = meta.health.failed_flushes
         self._data.write_rest()
         self._writer.write_out()
-        self._data.settle()
+        self._data.flush_device()
         if not self._volume.single_device:
             meta.flush()
         meta.check_flushes(since=failures)
@@ -194,16 +194,16 @@ class MountTransaction:
         self._data.write_rest()
         self._writer.write_out()
         if not (self._volume.single_device or self._data.is_stable):
-            self._data.settle()
+            self._data.flush_device()
 
     def flushed(self) -> None:
         """Record that the server has flushed the device and committed the transaction."""
-        self._data.settled()
+        self._data.mark_durable()
         self._writer.settle()
 
     def unflushed(self) -> None:
         """Record that blocks may be lost, so that `write` writes all of them again."""
-        self._data.unsettled()
+        self._data.redirty()
 
     def is_recorded(self) -> bool:
         """Return True if the volume has the transaction as committed.

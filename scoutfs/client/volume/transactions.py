@@ -334,7 +334,7 @@ class Transactions:
         if await self._is_committed_by_own_server(transaction):
             return
         # without the mutex: reads continue, however slow the devices are
-        await self.data.flush()
+        await self.data.write_dirty()
         await self._mutex.in_thread(transaction.write)
         async with self._mutex.lock():
             payload = transaction.written()
@@ -364,7 +364,7 @@ class Transactions:
         if is_first and own is not None and own.has_own_server:
             if self._cache.dirty_count <= FEW_ITEMS and self.data.count <= FEW_BLOCKS:
                 own.announce(transaction.payload)  # the server waits for the blocks, so they must be few
-            await self.data.flush()
+            await self.data.write_dirty()
             await self._mutex.in_thread(transaction.write_unflushed)
             await self._wait_for_server(transaction)
             transaction.is_unclear = True

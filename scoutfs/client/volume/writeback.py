@@ -91,10 +91,10 @@ class Writeback:
                 await self._wanted.wait()
                 self._wanted = trio.Event()
                 await self._attempt(self._data.write_back)
-                if self._data.unsettled_count >= UNSETTLED_BEGIN and self._flushed.is_set():
+                if self._data.unflushed_count >= UNSETTLED_BEGIN and self._flushed.is_set():
                     self._flushed = trio.Event()
                     nursery.start_soon(self._flush)
-                if self._data.unsettled_count >= UNSETTLED_LIMIT:
+                if self._data.unflushed_count >= UNSETTLED_LIMIT:
                     await self._flushed.wait()
 
     async def _serve_syncs(self) -> None:
@@ -110,7 +110,7 @@ class Writeback:
             self._report_progress()
 
     async def _flush(self) -> None:
-        await self._attempt(self._data.settle_early)
+        await self._attempt(self._data.flush_early)
         self._flushed.set()
 
     async def _attempt(self, step: Callable[[], Awaitable[None]]) -> None:

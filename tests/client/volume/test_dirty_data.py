@@ -46,7 +46,7 @@ def device(size: int = BLOCKS) -> tuple[Device, Broken]:
 
 
 async def flush(data: DirtyData) -> None:
-    await data.flush()
+    await data.write_dirty()
     data.write_rest()
 
 
@@ -91,7 +91,7 @@ async def test_write_back_in_several_transfers(count: int, step: int, length: in
         expected[start * BLOCK : (start + length) * BLOCK] = contents = os.urandom(length * BLOCK)
         data.write(start, contents)
     await data.write_back()
-    assert (data.count, data.unsettled_count) == (0, count * length)
+    assert (data.count, data.unflushed_count) == (0, count * length)
     assert disk.read(0, len(expected)) == expected
 
 
@@ -142,9 +142,9 @@ async def test_data_lost_by_a_failed_flush_is_written_again() -> None:
     data.forget(3, 1)
     io.fails = True
     with pytest.raises(DeviceError, match="flushing"):
-        data.settle()
+        data.flush_device()
     await flush(data)
-    data.settle()
+    data.flush_device()
     abcd = b"abcd" * (BLOCK // 4)
     assert io.stable.read(BLOCK, 4 * BLOCK) == abcd + b"B" * BLOCK + bytes(BLOCK) + abcd
 
@@ -154,18 +154,18 @@ async def test_blocks_are_flushed_early_except_during_a_commit() -> None:
     data = DirtyData(Device.open("data", writable=True, io=io))
     data.write(1, b"a" * BLOCK)
     await data.write_back()
-    assert data.unsettled_count == 1
-    await data.settle_early()
-    assert (data.unsettled_count, io.stable.read(BLOCK, BLOCK)) == (0, b"a" * BLOCK)
+    assert data.unflushed_count == 1
+    await data.flush_early()
+    assert (data.unflushed_count, io.stable.read(BLOCK, BLOCK)) == (0, b"a" * BLOCK)
     data.write(2, b"b" * BLOCK)
     await flush(data)
     io.fails = True
-    await data.settle_early()
-    assert data.unsettled_count == 1
+    await data.flush_early()
+    assert data.unflushed_count == 1
     with pytest.raises(DeviceError):
-        data.settle()  # the commit gets the error
+        data.flush_device()  # the commit gets the error
     await flush(data)
-    data.settle()
+    data.flush_device()
     assert io.stable.read(BLOCK, 2 * BLOCK) == b"a" * BLOCK + b"b" * BLOCK
 
 
@@ -173,7 +173,7 @@ async def test_the_background_does_not_write_what_a_commit_is_about_to_write() -
     disk, io = device()
     data = DirtyData(disk)
     data.write(1, b"a" * BLOCK)
-    await data.flush()
+    await data.write_dirty()
     await data.write_back()
     assert disk.read(BLOCK, BLOCK) == bytes(BLOCK)
     io.broken = True
