@@ -1,1 +1,1 @@
-"""The client that every mount has: finding the server, greeting, requests, farewell."""
+"""Client side of a node: its connection to the server, its locks and transactions, and its background work."""

@@ -1,1 +1,1 @@
-"""Connection of a mount to the server: discovery, greeting, requests, farewell."""
+"""A node's connection to the server: discovery, greeting, requests and farewell."""

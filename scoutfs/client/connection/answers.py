@@ -1,6 +1,6 @@
-"""Responses to server requests from a mount without locks or transactions (spec 03 §4).  Pure.
+"""Responses that a node without locks or transactions gives to the server's requests (spec 03 §4).  Pure.
 
-Such a mount holds no locks, has no log trees and no open inodes, so every response is empty.
+Such a node has no locks, log trees or open inodes, so every response is empty.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from scoutfs.network.session import PeerRequest, SessionError
 def answer(request: PeerRequest) -> bytes:
     """Return the payload of the response to a request from the server.
 
-    Raises SessionError if the command is not a request to a client, or if the payload is invalid.
+    Raises SessionError if servers never send this command to clients, or if the payload is invalid.
     """
     handler = _HANDLERS.get(request.command)
     if handler is None:

@@ -1,7 +1,7 @@
-"""Proof that a node and its devices belong to the running cluster (spec 07 §2.8).
+"""Checks that a node and its devices belong to the running cluster (spec 07 §2.8).
 
-A snapshot has the right UUID, and a server may accept a node that it has reclaimed.  So the node looks itself, on its
-own devices, for what the server has written to the real ones.
+Neither the UUID nor the server's acceptance proves this: a snapshot has the same UUID, and a server may accept a node
+that it has already reclaimed.  The node therefore checks that its own devices show what the server has written.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ from scoutfs.storage.volume import Volume, VolumeError, outdated_text, read_supe
 
 
 class NotRecorded(ScoutfsError):
-    """The metadata device has no record of a node that a server has accepted: it was fenced, or this is a copy."""
+    """Error for an accepted node that the metadata device has no record of: it was fenced, or the device is a copy."""
 
 
 class OutdatedDevice(ScoutfsError):
-    """One device of the node is an earlier copy, such as a snapshot."""
+    """Error for a device that is an older copy of the real one, such as a snapshot."""
 
 
 class Belonging:
-    """Checks of the node `rid`.  They raise ScoutfsError if a device cannot be read.
+    """Checks that the node `rid` belongs to the cluster.  They raise ScoutfsError if a device cannot be read.
 
     offload: runs a blocking function in a thread
-    is_proved: True once a connection has passed all checks
+    is_proved: True once any connection has passed all checks
     """
 
     def __init__(self, volume: Volume, rid: int, offload: Callable[..., Awaitable[Any]]) -> None:
@@ -45,20 +45,21 @@ class Belonging:
         """True if the data device has passed its check during this connection."""
 
     async def prove(self, slot: int, term: int, *, needs_step: bool) -> int:
-        """Check a connection that the server of `term` in `slot` has accepted, and return the rid of that leader.
+        """Verify a connection that the server in `slot` has accepted in `term`, and return that leader's rid.
 
-        Raises NotRecorded, at the first connection also OutdatedDevice, and ScoutfsError if the server writes to
-        another metadata device, or if there is no proof yet.
+        Raises NotRecorded if the node has no record, and on the first connection OutdatedDevice if a device is an old
+        copy.  Raises ScoutfsError if the server uses a different metadata device, or if nothing can be proved yet.
 
-        needs_step: True if the node will write, and the server is of a kind that advances the generation
+        needs_step: True if the node will write and the server is expected to advance the generation
         """
         await self.check_record()
         leader = await self._offload(_check_server, self._volume, slot, term)
-        # Later connections leave the data device to `check_data`: if it hangs, the node still has to report its locks.
+        # On a reconnect, leave the data device to `check_data`.  Even if it hangs, the node must report its locks.
         self._is_data_checked = False
         if not self.is_proved:
             generation = await self._offload(_check_data_device, self._volume)
-            # a snapshot has every generation from before it was opened; our own server has our devices
+            # A snapshot also has any generation that was written before we opened the device, so only a newer one is
+            # proof.  None is needed if the server is our own, because it uses our devices.
             if needs_step and leader != self._rid and generation == self._volume.super.generation:
                 text = "the leader cannot write to its data device, so this node cannot verify that it has the same one"
                 raise ScoutfsError(f"{text}: check the storage of the leader's host", errno.EIO)
@@ -66,14 +67,14 @@ class Belonging:
         return int(leader)
 
     async def check_record(self) -> None:
-        """Raise NotRecorded if the metadata device does not record the node."""
+        """Raise NotRecorded if the metadata device has no record of this node."""
         await self._offload(check_recorded, self._volume, self._rid)
 
     async def check_data(self) -> None:
-        """Raise OutdatedDevice if the data device has become an earlier copy; call this before each lease.
+        """Raise OutdatedDevice if the data device has been rolled back.  Call this before each lease renewal.
 
-        A device that cannot be read is checked again at the next call.  It does not cost the node its lease, because
-        programs would then hang instead of getting the error.
+        If the device cannot be read, the next call tries again.  The node keeps its lease in that case, because
+        programs would otherwise hang instead of getting the I/O error.
         """
         if not self._is_data_checked:
             with suppress(DeviceError, VolumeError):
@@ -82,9 +83,10 @@ class Belonging:
 
 
 def check_recorded(volume: Volume, rid: int) -> None:
-    """Raise NotRecorded unless the metadata device records a node, and ScoutfsError if that cannot be read.  Blocks.
+    """Raise NotRecorded if the metadata device has no record of a node, or ScoutfsError if it cannot be read.
 
-    A node has a record from before its first greeting is accepted until it is reclaimed (spec 03 §3.2, §11 I6).
+    The record exists from just before the node's first greeting is accepted until the node is reclaimed (spec 03 §3.2,
+    §11 I6).  Blocks on the device.
     """
     try:
         records = tree_of(volume, volume.read_super().raw.mounted_clients)
@@ -98,9 +100,9 @@ def check_recorded(volume: Volume, rid: int) -> None:
 
 
 def _check_server(volume: Volume, slot: int, term: int) -> int:
-    """Return the rid of the leader in a slot, whose server has answered with `term`.
+    """Return the rid of the leader in `slot`, whose server claims to have been elected in `term`.
 
-    Raises ScoutfsError if the metadata device does not show that election: then the server writes to another one.
+    Raises ScoutfsError if our metadata device does not show that election, which means that the server uses another.
     """
     block = volume.read_quorum_blocks([slot])[slot]
     if not isinstance(block, QuorumBlock):
@@ -113,10 +115,12 @@ def _check_server(volume: Volume, slot: int, term: int) -> int:
 
 
 def _check_data_device(volume: Volume) -> Generation:
-    """Return the generation.  Raises OutdatedDevice unless both devices match, ScoutfsError if one cannot be read."""
-    # in this order: a server writes each generation to the data device first
+    """Return the volume's generation.  Raises OutdatedDevice if the devices disagree, ScoutfsError on a read error."""
+    # The order matters.  A server writes each generation to the data device first, so a data device that is read
+    # second can only lag behind if it is an old copy.
     meta_super = volume.read_super()
     data_super = read_super_block(volume.data)
-    if text := outdated_text(volume.meta, meta_super, volume.data, data_super):
+    text = outdated_text(volume.meta, meta_super, volume.data, data_super)
+    if text:
         raise OutdatedDevice(text, errno.ESTALE)
     return meta_super.generation

@@ -1,7 +1,7 @@
-"""Connection of a mount to the server: discovery, greeting, requests, farewell (spec 02 §8, spec 03 §3.2, §3.6).
+"""A node's connection to the server: discovery, greeting, requests and farewell (spec 02 §8, spec 03 §3.2, §3.6).
 
-The client reconnects, to any number of servers, until a farewell or a forced unmount ends it.  All code here runs in
-one trio loop; the volume is read in worker threads.
+The client keeps reconnecting, across any number of failovers, until the node leaves, is fenced or is forcibly
+unmounted.  All code here runs in one trio event loop, except for device reads, which run in worker threads.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ import contextlib
 import errno
 import logging
 import os
-import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TypeVar
@@ -36,6 +35,7 @@ from scoutfs.client.connection.proofs import Proofs
 from scoutfs.client.connection.renewals import MountEnded, Renewals
 from scoutfs.client.connection.requests import PendingRequests, request_error
 from scoutfs.client.connection.search import search_server
+from scoutfs.client.connection.server_wait import SERVER_TIMEOUT, ServerWait
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.leases import LENGTH
@@ -58,19 +58,16 @@ from scoutfs.storage.lease import Clock, Lease, boot_time
 from scoutfs.storage.volume import Volume
 
 RETRY_DELAY = 0.1
-"""Seconds between two attempts to connect to a server."""
-
-SERVER_TIMEOUT = 1.0
-"""Seconds without a server or a response before the client logs it, or looks for a later leader."""
+"""Seconds between attempts to connect to a server."""
 
 WATCH_INTERVAL = 1.0
-"""Seconds between two checks for a server that has stopped responding."""
+"""Seconds between checks for a server that has stopped responding."""
 PAUSED_WATCH_INTERVAL = 0.2
-"""The same while the mount has no lease."""
+"""Seconds between checks for an unresponsive server while the node has no lease."""
 CONFIRMATION_INTERVAL = 2.0
-"""Seconds between two checks for a confirmation of the death of this mount."""
+"""Seconds between checks of whether this node has been confirmed dead."""
 EXPLAIN_INTERVAL = 2.0
-"""Seconds between two checks of the reason for which a farewell is pending."""
+"""Seconds between checks of why a farewell is still pending."""
 
 FENCED = "this node was fenced"
 _DIVERGED = (
@@ -84,27 +81,27 @@ Dial = Callable[[SlotAddress, int], Awaitable[Connected]]
 
 
 class Client:
-    """Client of the mount `rid`.  Create it and use it in one trio loop.
+    """Connection of the node `rid` to the current server.  Must be created and used in a single trio event loop.
 
-    member: True if the mount has a quorum slot
-    keepalive_ms: TCP keepalive time of the next connection; may be changed at any time
+    member: True if the node has a quorum slot
+    keepalive_ms: TCP keepalive time for the next connection; may be changed at any time
     dial: function that connects to a server
-    proofs: dead mounts of this host, which each server is told about
-    clock: clock of the lease
+    proofs: dead nodes on this host, which are reported to each server
+    clock: clock that the lease uses
 
-    The client itself reads `volume` without the lease: it has to find a server to get one.
+    The client's own reads of `volume` do not require the lease, because it has to find a server before it can get one.
     """
 
     unchanging = False
-    """False: other mounts may write to the volume."""
+    """False, because other nodes may write to the volume."""
     is_confirmed_dead: Callable[[], bool] | None = None
-    """Blocking check for a confirmation of the death of this mount (spec 07 §2.4); set it before `run`."""
+    """Blocking function that checks whether this node was confirmed dead (spec 07 §2.4).  Set it before `run`."""
     on_end: Callable[[str], str] = staticmethod(lambda reason: f"{reason}: all requests fail")
-    """Function that gets the reason for `end` before any request fails, and returns the line for the log."""
+    """Callback that `end` calls with its reason before any request fails.  Returns the message to log."""
     writes = False
-    """True for a node that may write to the data device; set it before `run`."""
+    """True if the node may write to the data device.  Set it before `run`."""
     file_locks: FileLocks | None = None
-    """File locks of the mount, after `share_file_locks`."""
+    """The node's file locks; None unless `share_file_locks` has been called."""
 
     def __init__(
         self,
@@ -120,45 +117,48 @@ class Client:
         clock: Clock = boot_time,
     ) -> None:
         self.lease = Lease(clock)
-        """Lease for all other I/O of the mount."""
+        """The node's lease, which guards all device I/O except the client's own."""
         self.renewals = Renewals(self.lease, log)
         self.ended = trio.Event()
-        """Set by `end`."""
+        """Event that is set when `end` stops the node, for example after a fence."""
         self._end_text = ""
         self.refused = trio.Event()
-        """Set if the first connection has shown that a device is a copy.  The caller has to `farewell`, then `end`."""
+        """Event that is set if the first connection shows a device to be a copy.  Call `farewell`, then `end`."""
         self.refusal = ""
-        """Message for `refused`."""
+        """Error message that explains why `refused` was set."""
         self.keepalive_ms = keepalive_ms
-        self._volume, self._rid, self._member = volume, rid, member
-        self._log, self.counters = log, counters
-        self._dial, self._proofs = dial, proofs
+        self._volume = volume
+        self._rid = rid
+        self._member = member
+        self._log = log
+        self.counters = counters
+        self._dial = dial
+        self._proofs = proofs
         self._peers = PeerCheck(volume.metadata_path)
         self._leader_check = LeaderCheck(volume, lambda: volume.quorum_config.slots)
         self._belonging = Belonging(volume, rid, offload)
         self._session = ClientSession()
         self._connection: Connection | None = None
         self._server_rid: int | None = None
-        """Mount that the connected server belongs to."""
+        """Rid of the node that runs the connected server."""
         self.conversation: Conversation = NoConversation()
         self.failing_for: Callable[[], float] = lambda: 0.0
-        """Returns the seconds for which changes have been failing in this mount, not in the server."""
+        """Function that returns how many seconds changes have been failing because of a fault on this node."""
         self._requests = PendingRequests(self._session, self._wake, self._aborted)
         self._usable = trio.Event()
         self.tried = trio.Event()
-        """Set when the first attempt to reach a server has succeeded or failed."""
-        self._waiting_since: float | None = trio.current_time()
-        self._waiting_for = "the first lookup is pending"
-        self._logged_waiting = False
+        """Event that is set when the first attempt to reach a server has succeeded or failed."""
+        self._waiting = ServerWait(log)
         self._unreached_since: float | None = None
         self.is_deserted = False
-        """True while no server is to be expected; never for a member."""
+        """True while no server is likely to appear.  Always False for a member."""
         self._has_greeted = False
-        """True once a greeting is on its way: a server may record the mount even if its answer never arrives."""
+        """True once a greeting has been sent.  A server may then record the node even if its answer is lost."""
         self._stays_recorded = False
         self._leaving = False
         self._left = trio.Event()
-        self._life = trio.CancelScope()
+        """Event that is set when `farewell` no longer needs to wait."""
+        self._run_scope = trio.CancelScope()
 
     @property
     def fsid(self) -> int:
@@ -167,7 +167,7 @@ class Client:
 
     @property
     def rid(self) -> int:
-        """ID of this mount."""
+        """ID of this node."""
         return self._rid
 
     @property
@@ -177,68 +177,67 @@ class Client:
 
     @property
     def server(self) -> tuple[SlotAddress, int] | None:
-        """Address and term of the connected server, None while disconnected."""
+        """(Address, term) of the connected server, or None while disconnected."""
         connection = self._connection
         return (connection.peer, self._session.server_term) if connection is not None and self.connected else None
 
     def shares(self, extension: GreetingFlag) -> bool:
-        """Return True while connected to a server that has an extension.  Its requests must not be sent again."""
+        """Return True if the connected server supports an extension.  Never resend its requests to another server."""
         return self.connected and extension in self._session.extensions
 
     @property
     def waiting_since(self) -> float | None:
-        """Start of the current time without a server, in seconds of `time.monotonic`; None while connected."""
-        since = self._waiting_since
-        return None if since is None else time.monotonic() - (trio.current_time() - since)
+        """Value of `time.monotonic` since which the node has been without a server; None while connected."""
+        return self._waiting.monotonic_since
 
     @property
     def waiting_for(self) -> str:
-        """Reason for having no server, as far as known; empty while connected."""
-        return self._waiting_for
+        """Reason why the node has no server, as far as it is known; empty while connected."""
+        return self._waiting.reason
 
     @property
     def lease_text(self) -> str:
-        """Reason why requests fail, or wait in spite of a connection; empty if they do not."""
+        """Reason why requests are failing, or are blocked despite a connection; empty if they are not."""
         if self.ended.is_set():
             return self._end_text
         if self.server is None or not self.renewals.is_paused:
             return ""
         overdue = self.lease.now() - self.lease.until
-        lost = self.has_own_server and lost_address_text(self.server[0])
-        reason = lost or f"the server at {self.server[0]} is not renewing the lease"
+        reason = lost_address_text(self.server[0]) if self.has_own_server else ""
+        if not reason:
+            reason = f"the server at {self.server[0]} is not renewing the lease"
         return f"waiting for a server for {overdue:.1f} s: {reason}"
 
     @property
     def stall(self) -> Stall:
-        """Times for which the I/O of this mount has been hanging and failing."""
-        return Stall(
-            max(self._volume.meta.health.blocked_for, self._volume.data.health.blocked_for), self.failing_for()
-        )
+        """Durations for which this node's I/O has been hanging and for which it has been failing."""
+        blocked_for = max(self._volume.meta.health.blocked_for, self._volume.data.health.blocked_for)
+        return Stall(blocked_for, self.failing_for())
 
     @property
     def unreached_since(self) -> float | None:
-        """Start of the time in which the leader is unreachable, in seconds of trio's clock, or None."""
+        """Trio time since which a known leader has been unreachable; None if it is reachable or there is none."""
         return self._unreached_since
 
     @property
     def stays_recorded(self) -> bool:
-        """True if `farewell` has returned without an answer; a server may have to reclaim the mount."""
+        """True if the node left without a response to its farewell, so that a server may have to reclaim it."""
         return self._stays_recorded
 
     def set_member(self, member: bool) -> None:
-        """Change whether the mount has a quorum slot; the server learns that from a new greeting."""
+        """Change whether the node has a quorum slot, and reconnect so that the server sees a new greeting."""
         if member != self._member:
             self._member = member
             if self._connection is not None:
                 self._connection.close("this node has taken a quorum slot" if member else "this node is a client now")
 
     def share_file_locks(self) -> FileLocks:
-        """Offer the extension FILE_LOCKS to all servers; call it before `run`."""
+        """Enable cluster-wide file locks (the FILE_LOCKS extension) and return them.  Call this before `run`."""
         self.file_locks = FileLocks(self._rid, self._requests, self.renewals, self._log)
         return self.file_locks
 
     def leased(self, volume: Volume) -> Volume:
-        """Return a volume with its I/O under the lease of this mount."""
+        """Return a view of `volume` whose I/O is only allowed while this node's lease is valid."""
         return volume.under(self.lease)
 
     async def statfs(self) -> Statfs:
@@ -246,12 +245,12 @@ class Client:
         return await self._ask(Command.STATFS, Statfs.parse)
 
     async def roots(self) -> Roots:
-        """Request the roots of the trees.  Blocks until a server responds and the lease is valid.
+        """Request the current B-tree roots.  Blocks until a server responds and the lease is valid.
 
         Raises ScoutfsError.
         """
         roots = await self._ask(Command.GET_ROOTS, parse_roots)
-        await self.renewals.wait_valid()  # a read-only mount answers from its caches for as long as it gets roots
+        await self.renewals.wait_valid()  # a read-only node trusts its caches for as long as it gets roots
         return roots
 
     async def wait_usable(self) -> None:
@@ -262,26 +261,26 @@ class Client:
             await self._usable.wait()
 
     async def farewell(self, report_delay: Callable[[str], None]) -> None:
-        """Send a farewell and wait, without a time limit, until the server releases the mount or none is expected.
+        """Leave the cluster: send a farewell, and wait until the server accepts it or no server is likely to appear.
 
-        report_delay: called with the reason for a delay and what to do about it, again whenever the reason changes
+        report_delay: callback that receives the reason for a delay, with advice, whenever that reason changes
         """
         if self._requests.is_abandoned or not self._has_greeted:
-            self._life.cancel()
+            self._run_scope.cancel()
             return
         self._leaving = True
-        self.renewals.end("the node is leaving")  # the server reclaims it without waiting for its lease
+        self.renewals.end("the node is leaving")  # the server will reclaim it without waiting for the lease to expire
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._say_farewell)
             nursery.start_soon(self._explain, report_delay)
             await self._left.wait()
             nursery.cancel_scope.cancel()
-        self._life.cancel()
+        self._run_scope.cancel()
 
     async def confirm_end(self) -> None:
-        """Confirm the end of a mount that `stays_recorded`, so that no server fences its host.
+        """Write a confirmation of this node's death if it `stays_recorded`, so that no server fences its host.
 
-        A server takes that for a fence, so the member of the mount must have ended.
+        Servers treat the confirmation as a completed fence, so the node's member process must already have exited.
         """
         if self._stays_recorded:
             try:
@@ -291,13 +290,13 @@ class Client:
 
     @property
     def abandoned(self) -> bool:
-        """True after a forced unmount, or after `end`."""
+        """True once the node was forcibly unmounted or stopped by `end`."""
         return self._requests.is_abandoned
 
     def end(self, reason: str) -> None:
-        """End this life of the mount: no more I/O or messages, and all its requests fail with EIO.
+        """Stop this node permanently: it does no more I/O, sends no more messages, and fails all requests with EIO.
 
-        reason: start of the line in the log, such as "this mount was fenced"
+        reason: start of the log message, such as "this node was fenced"
         """
         if not self._requests.is_abandoned:
             self.renewals.end(reason)
@@ -307,10 +306,10 @@ class Client:
             self.abandon()
 
     def abandon(self) -> None:
-        """Disconnect for a forced unmount: pending requests fail with ECONNABORTED."""
+        """Disconnect for a forced unmount.  Pending requests fail with ECONNABORTED."""
         self._requests.abandon()
         self.renewals.end("the mount was forcibly unmounted")
-        self._life.cancel()
+        self._run_scope.cancel()
         self._usable.set()
         self.conversation.abandoned()
         self._left.set()
@@ -318,46 +317,43 @@ class Client:
     async def ask(self, command: Command, payload: bytes = b"") -> bytes:
         """Send a request and return the payload of the response.  Blocks until a server responds.
 
-        Raises ScoutfsError with the error in the response, or with ENOLINK or ECONNABORTED after a forced unmount.
+        Raises ScoutfsError with the server's error code, or with ENOLINK or ECONNABORTED after a forced unmount.
         """
         return await self._requests.ask(command, payload)
 
     @property
     def has_own_server(self) -> bool:
-        """True while connected to the server of this mount, in its member process."""
+        """True while this node is the leader and is connected to the server in its own member process."""
         return self._server_rid == self._rid and self.connected
 
     def announce(self, payload: bytes) -> None:
-        """Tell the server of this mount which COMMIT_LOG_TREES follows as soon as its blocks are written.
-
-        The server prepares its part of the commit meanwhile.
-        """
+        """Send this node's own server the payload of an upcoming COMMIT_LOG_TREES, so that it can prepare its part."""
         if self.has_own_server:
             self._requests.notify(Command.SYNC_LOG_TREES, payload)
 
     async def ask_own_server(self, command: Command, payload: bytes = b"") -> bytes:
-        """Send a request as `ask` does, but only to the server of this mount.
+        """Send a request to this node's own server, and return the payload of the response.
 
-        Raises ScoutfsError (ECONNABORTED) if the connection ends before the response: the server may have executed the
-        request.  It is not sent again.
+        Raises ScoutfsError (ECONNABORTED) if the connection closes first.  The request is never resent, and the server
+        may or may not have executed it.
         """
         if not self.has_own_server:
             raise request_error(errno.ECONNABORTED, command)
         return (await self._requests.request(command, payload, resent=False)).payload
 
     async def ask_if_shared(self, extension: GreetingFlag, command: Command, payload: bytes = b"") -> bytes | None:
-        """Send a request of an extension once, as `ask_own_server` does; None without a server that has it."""
-        return (
-            (await self._requests.request(command, payload, resent=False)).payload if self.shares(extension) else None
-        )
+        """Send a request without ever resending it; return the response, or None if the server lacks `extension`."""
+        if not self.shares(extension):
+            return None
+        return (await self._requests.request(command, payload, resent=False)).payload
 
     def send(self, command: Command, payload: bytes) -> None:
-        """Send a request whose response `conversation` handles.  Does nothing after a forced unmount."""
+        """Send a request whose response is passed to `conversation`.  Does nothing once the node is abandoned."""
         if not self._requests.is_abandoned:
             self._requests.send(command, payload)
 
     def answer(self, request: PeerRequest, payload: bytes) -> None:
-        """Respond to a request that `conversation` received, unless another server has accepted the client since."""
+        """Respond to a request from the server.  The response is dropped if there has been a failover since."""
         if not self._requests.is_abandoned:
             self._session.respond(request, payload)
             self._wake()
@@ -370,7 +366,7 @@ class Client:
             raise ScoutfsError(str(error), errno.EMSGSIZE) from error
 
     def _aborted(self, error: ScoutfsError) -> ScoutfsError:
-        """Return the error for a request without a response: `error`, unless the mount has ended for good."""
+        """Return the exception for an aborted request: MountEnded if `end` was called, otherwise `error`."""
         return MountEnded(self.lease.ended) if self.ended.is_set() else error
 
     def _wake(self) -> None:
@@ -395,18 +391,18 @@ class Client:
             quorum = await self._read_quorum()
             text = str(quorum)
             if isinstance(quorum, Quorum):
-                text = held_back_text(quorum, self._rid, self._member, self._waiting_for)
+                text = held_back_text(quorum, self._rid, self._member, self._waiting.reason)
             if text != last_text:
                 last_text = text
                 report_delay(text)
             await trio.sleep(EXPLAIN_INTERVAL)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Connect to one server after the other until the farewell is acknowledged or the mount is abandoned."""
+        """Stay connected to the current server until the farewell is acknowledged or the node is abandoned."""
         self.lease.on_conflict = partial(self._conflict, trio.lowlevel.current_trio_token())
         task_status.started()
         try:
-            with self._life:
+            with self._run_scope:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self.renewals.watch, self._check_fenced)
                     if self.file_locks is not None:
@@ -424,27 +420,28 @@ class Client:
         delay = 0.0
         while True:
             await trio.sleep(delay)
-            if self._leaving and not self._session.server_term:  # a missing record may still be written
-                self._leave_unheard("no server has answered the greeting")
+            # If no server has answered yet, a missing record proves nothing: it may still be about to be written.
+            if self._leaving and not self._session.server_term:
+                self._leave_unacknowledged("no server has answered the greeting")
                 return
             if self._leaving and await offload(has_left, self._volume, self._rid):
                 self._left.set()
                 return
-            # a server of the kernel module would accept a reclaimed node, and later fence its host again
+            # Check before connecting: the kernel module would accept a reclaimed node, and later fence its host again.
             await self._check_fenced()
             delay = 0.0 if await self._connect_and_serve() else RETRY_DELAY
             self.tried.set()
             if self._leaving and self.is_deserted and not await offload(has_left, self._volume, self._rid):
-                self._leave_unheard("there is no leader")
+                self._leave_unacknowledged("there is no leader")
                 return
 
-    def _leave_unheard(self, reason: str) -> None:
+    def _leave_unacknowledged(self, reason: str) -> None:
         self._log(logging.WARNING, f"{reason}: leaving without notifying a server; all changes are committed")
         self._stays_recorded = True
         self._left.set()
 
     async def _renew(self) -> None:
-        """Renew the lease for the time of one connection."""
+        """Keep renewing the lease for as long as the current connection lasts."""
         await self._usable.wait()
         await self.renewals.renew(self._ask_for_lease)
 
@@ -461,35 +458,35 @@ class Client:
             response = await self._requests.request(Command.RENEW, report, resent=False)
             is_valid = len(response.payload) == NetLease.sizeof()
             return int(NetLease.parse(response.payload).milliseconds) / 1000 if is_valid else 0.0
-        # This server may answer after it was deposed, or after it has reclaimed this node, so the node checks for both.
+        # A server without leases may still respond after it was deposed or has reclaimed this node, so check for both.
         await self._requests.request(Command.GET_ROOTS, resent=False)
         await offload(self._leader_check, self._session.server_term)
         await self._belonging.check_record()
         return LENGTH
 
     async def _check_fenced(self) -> None:
-        """End the mount if the volume has recorded it, and does not any more."""
+        """Stop the node if its record has disappeared from the volume, which means that it was fenced."""
         if self._belonging.is_proved and await offload(has_left, self._volume, self._rid) and not self._leaving:
             self.end(FENCED)
 
     async def _obey_confirmation(self, is_confirmed_dead: Callable[[], bool]) -> None:
-        """End the mount if it is confirmed dead by mistake: no server would fence it at a later fault."""
+        """Stop the node if it is wrongly confirmed dead, because no server would fence it after a later fault."""
         while not await offload(is_confirmed_dead):
             await trio.sleep(CONFIRMATION_INTERVAL)
         self.end("this node was confirmed dead")
 
     def _conflict(self, token: trio.lowlevel.TrioToken, text: str) -> None:
-        """End the mount after a reservation conflict; called in the thread of the I/O."""
+        """Stop the node after a reservation conflict.  Called in the thread whose I/O failed."""
         reason = f"{FENCED} ({text})"
         self.lease.end(reason)
         with contextlib.suppress(trio.RunFinishedError):
             token.run_sync_soon(self.end, reason)
 
     async def _reach_leader(self, quorum: Quorum | ScoutfsError) -> tuple[FoundServer, Connected] | None:
-        """Connect to the server that the quorum blocks show; None if that fails."""
+        """Connect to the server that the quorum blocks show; return None if that fails."""
         if isinstance(quorum, ScoutfsError) or (server := find(quorum)) is None:
             self._unreached_since = None
-            self._wait_for(no_leader_text(quorum))
+            self._waiting.note(no_leader_text(quorum))
             return None
         if self._proofs is not None:
             await self._proofs.confirm_dead_leaders(quorum)
@@ -498,17 +495,19 @@ class Client:
         try:
             return server, await self._dial(server.address, self.keepalive_ms)
         except ConnectionRefusedError:
-            self._wait_for(refused_text(quorum, server))
+            self._waiting.note(refused_text(quorum, server))
         except OSError as error:
             reason = os.strerror(error.errno) if error.errno else str(error)
             text = f"the server of slot {server.leader.slot} at {server.address} is not responding: {reason}"
-            self._wait_for((server.leader.rid == self._rid and lost_address_text(server.address)) or text)
+            lost_address = lost_address_text(server.address) if server.leader.rid == self._rid else ""
+            self._waiting.note(lost_address or text)
         return None
 
     async def _connect_and_serve(self) -> bool:
-        """Run one connection from discovery to its end; return True to reconnect without a delay."""
+        """Run one connection, from discovery until it closes; return True to reconnect without a delay."""
         quorum = await self._read_quorum()
-        self.is_deserted = not self._member and is_deserted(quorum, trio.current_time() - (self._waiting_since or 0.0))
+        waited = trio.current_time() - (self._waiting.since or 0.0)
+        self.is_deserted = not self._member and is_deserted(quorum, waited)
         reached = await self._reach_leader(quorum)
         if reached is None and isinstance(quorum, Quorum) and not self.tried.is_set():
             reached = await search_server(quorum, lambda address: self._dial(address, self.keepalive_ms))
@@ -518,7 +517,7 @@ class Client:
         refusal = self._peers.refusal_of_server(dialled.peer, dialled.local)
         if refusal:
             await trio.aclose_forcefully(dialled.stream)
-            self._wait_for(f"no server of this volume is listening at {server.address}: {refusal}")
+            self._waiting.note(f"no server of this volume is listening at {server.address}: {refusal}")
             return False
         self._unreached_since = None
         connection = Connection(dialled.stream, Side.CLIENT, self.counters, dialled.local, dialled.peer)
@@ -539,18 +538,19 @@ class Client:
                 nursery.cancel_scope.cancel()
         finally:
             accepted = self.connected
-            self._connection, self._server_rid = None, None
+            self._connection = None
+            self._server_rid = None
             self._session.detach()
             self._requests.fail_unsendable()
             self._ended(connection, accepted)
         return accepted and trio.current_time() - started > RETRY_DELAY
 
     async def _offer_proofs(self, proofs: Proofs) -> None:
-        async def tell(rid: int) -> None:
+        async def report(rid: int) -> None:
             await self.ask_if_shared(GreetingFlag.PROOFS, Command.PROVE_DEAD, NetRid.build({"rid": rid}))
 
         await self._usable.wait()
-        await proofs.offer(tell)
+        await proofs.offer(report)
 
     def _flags(self) -> GreetingFlag:
         flags = EXTENSIONS | GreetingFlag.QUORUM if self._member else EXTENSIONS
@@ -559,11 +559,11 @@ class Client:
         return flags | GreetingFlag.FAREWELL if self._leaving else flags
 
     async def _accepted(self, connection: Connection, server: FoundServer, greeting: Greeting, frame: Frame) -> None:
-        """Handle the response to the greeting.  Nothing else is sent or received before the node has proved itself."""
+        """Handle the response to the greeting.  No other message is exchanged until the devices are verified."""
         answer = self._session.answer_in(frame, greeting)
         needs_step = self.writes and bool(answer.flags & EXTENSIONS)
         try:
-            if not self._leaving:  # otherwise it gets no further lease, and its record may be gone
+            if not self._leaving:  # a leaving node gets no new lease, and its record may already be gone
                 self._server_rid = await self._belonging.prove(
                     server.leader.slot, answer.server_term, needs_step=needs_step
                 )
@@ -571,7 +571,7 @@ class Client:
             if self._belonging.is_proved:
                 self.end(FENCED)
                 return
-            # It stays connected for its farewell: otherwise the server would fence this host.
+            # Stay connected in order to send a farewell.  Otherwise the server would fence this host.
             self.refusal = str(error)
             self.renewals.end(self.refusal)
             self.refused.set()
@@ -584,7 +584,9 @@ class Client:
                 self.file_locks.server_changed(is_served=GreetingFlag.FILE_LOCKS in self._session.extensions)
         connection.attach(self._session)
         self._log(logging.INFO, f"client connected {connection}")
-        self._found()
+        self._waiting.end()
+        self.tried.set()
+        self._usable.set()
 
     def _received(
         self, connection: Connection, server: FoundServer, greeting: Greeting, frame: Frame
@@ -609,44 +611,28 @@ class Client:
         return None
 
     def _stall(self) -> bytes:
-        """Return the response to PROGRESS."""
+        """Return the response to PROGRESS: how long this node's I/O has been hanging or failing."""
         return NetStall.build({"milliseconds": int(max(self.stall) * 1000)})
 
     def _ended(self, connection: Connection, accepted: bool) -> None:
         reason = connection.reason or "closed"
         if accepted:
             self._usable = trio.Event()
-            why = "" if self._life.cancel_called or reason == "closed by the peer" else f": {reason}"
+            why = "" if self._run_scope.cancel_called or reason == "closed by the peer" else f": {reason}"
             self._log(logging.INFO, f"client disconnected {connection}{why}")
-            self._wait_for(f"the connection to {connection.peer} was lost: {reason}")
+            self._waiting.note(f"the connection to {connection.peer} was lost: {reason}")
         else:
             if reason == "closed by the peer":
                 reason = "it closed the connection without a response, which may mean that this node was fenced"
-            self._wait_for(f"the server at {connection.peer} rejected the greeting: {reason}")
-
-    def _wait_for(self, reason: str) -> None:
-        """Note the reason for having no server; log it once if that lasts."""
-        now = trio.current_time()
-        if self._waiting_since is None:
-            self._waiting_since = now
-        self._waiting_for = reason
-        if not self._logged_waiting and now - self._waiting_since >= SERVER_TIMEOUT:
-            self._logged_waiting = True
-            self._log(logging.INFO, f"waiting for a server: {reason}")
-
-    def _found(self) -> None:
-        if self._logged_waiting and self._waiting_since is not None:
-            self._log(logging.INFO, f"found a server after {trio.current_time() - self._waiting_since:.1f} s")
-        self._waiting_since, self._waiting_for, self._logged_waiting = None, "", False
-        self.tried.set()
-        self._usable.set()
+            self._waiting.note(f"the server at {connection.peer} rejected the greeting: {reason}")
 
     async def _watch(self, connection: Connection, server: FoundServer) -> None:
-        """Close a connection without responses once the quorum blocks show a later leader: the server may be frozen.
+        """Close the connection if the server stops responding and the quorum blocks show a newer leader.
 
-        Without a lease nothing is lost by that, so the mount looks more often, and leaves at once.
+        A node without a lease has nothing to lose by switching, so it checks more often and switches immediately.
         """
-        connected, later_since = trio.current_time(), None
+        connected = trio.current_time()
+        newer_leader_since: float | None = None
         while True:
             if connection.session is None:
                 await trio.sleep(WATCH_INTERVAL)
@@ -657,22 +643,23 @@ class Client:
             now = trio.current_time()
             if connection.session is None:
                 oldest: float | None = connected
-                self._wait_for(f"the server at {connection.peer} has not answered the greeting yet")
+                self._waiting.note(f"the server at {connection.peer} has not answered the greeting yet")
                 if self._leaving and not self._session.server_term:
                     connection.close("this node is leaving")
             else:
                 oldest = self._requests.oldest(connected)
             if oldest is None or now - oldest < SERVER_TIMEOUT:
-                later_since = None
+                newer_leader_since = None
                 continue
             quorum = await self._read_quorum()
             found = find(quorum) if isinstance(quorum, Quorum) else None
             term = server.leader.term if connection.session is None else self._session.server_term
             if found is None or found.leader.term <= term:
-                later_since = None
+                newer_leader_since = None
                 continue
-            later_since = now if later_since is None else later_since
-            if self.renewals.is_paused or now - later_since >= SERVER_TIMEOUT:
+            if newer_leader_since is None:
+                newer_leader_since = now
+            if self.renewals.is_paused or now - newer_leader_since >= SERVER_TIMEOUT:
                 connection.close(f"slot {found.leader.slot} has a newer leader, in term {found.leader.term}")
                 return
 

@@ -1,4 +1,4 @@
-"""Interface between the connection of a mount and its locks and transactions."""
+"""Interface through which a node's connection passes messages to its locks and transactions."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ class Conversation(Protocol):
     """Handler of asynchronous messages; its methods are called in the order in which the messages arrive."""
 
     def server_changed(self) -> None:
-        """Handle a new server.  Requests without a response are sent to it again."""
+        """Handle a failover.  Unanswered requests are resent to the new server automatically."""
 
     def asked(self, request: PeerRequest) -> bytes | None:
         """Return the payload of the response to a request, or None to respond later.
@@ -27,11 +27,11 @@ class Conversation(Protocol):
         """
 
     def abandoned(self) -> None:
-        """Handle a forced unmount: no message is sent or received any more."""
+        """Handle a fence or a forced unmount, after which no more messages are sent or received."""
 
 
 class NoConversation:
-    """Handler for a mount without locks and transactions: sends no requests and responds to all immediately."""
+    """Handler for a node without locks or transactions, which sends no requests and gives empty responses."""
 
     def server_changed(self) -> None:
         pass

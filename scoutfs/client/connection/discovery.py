@@ -1,6 +1,6 @@
-"""Server discovery and unmount detection from the metadata device (spec 02 §5, §8).  Blocks.
+"""Discovery of the server, and of which nodes are mounted, from the metadata device (spec 02 §5, §8).
 
-Blocks are read without a lock.  A stale or partly written block counts as no information.
+Functions that take a volume block on the device.  They read without locking, and ignore stale or torn blocks.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from scoutfs.quorum.roster import Roster, marked_as_fenced
 from scoutfs.storage.volume import Volume
 
 ELECTION_TIMEOUT = 2.0
-"""Seconds without a leader after which a mount that leaves does not expect the members to elect one."""
+"""Seconds without a leader after which a leaving node stops expecting the members to elect one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,9 +36,9 @@ class Quorum:
         return [slot for slot, block in self.blocks.items() if block is None]
 
     def mounted_slots(self, but_rid: int) -> list[int]:
-        """Return slots that a mount other than `but_rid` may be using, including slots with unreadable blocks.
+        """Return the slots that a node other than `but_rid` may be using, including slots with unreadable blocks.
 
-        The block of a fenced mount looks in use until the slot is used again; such slots are left out.
+        Slots of fenced nodes are excluded, although their blocks appear to be in use until the slot is reused.
         """
         gone = {but_rid, *fenced_rids(self.blocks), *marked_as_fenced(self.blocks)}
         return [
@@ -57,7 +57,7 @@ class FoundServer:
 
 
 def read_quorum(volume: Volume) -> Quorum:
-    """Read the slots and their blocks from the device.  Raises ScoutfsError if the super block cannot be read."""
+    """Read the quorum slots and their blocks.  Raises ScoutfsError if the superblock cannot be read."""
     super_block = volume.read_super()
     config = super_block.quorum_config
     blocks = volume.read_quorum_blocks(config.slots)
@@ -66,7 +66,7 @@ def read_quorum(volume: Volume) -> Quorum:
 
 
 def find(quorum: Quorum) -> FoundServer | None:
-    """Return the latest leader whose server may be running (spec 02 §5.4), None if there is none.
+    """Return the most recent leader whose server may still be running, or None if there is none (spec 02 §5.4).
 
     Unreadable blocks are ignored (W11).
     """
@@ -75,30 +75,36 @@ def find(quorum: Quorum) -> FoundServer | None:
 
 
 def is_deserted(quorum: Quorum | ScoutfsError, waited: float) -> bool:
-    """Return True if no server is to be expected: no member is mounted, or ours elect none, for they may be dead.
+    """Return True if no server is likely to appear, so that a leaving node should stop waiting for one.
 
-    Never if the next leader may be of the kernel module: it would fence a mount that has left without a farewell.
+    That is the case if no member is mounted, or if the members run this implementation and have failed to elect a
+    leader, which suggests that they are dead.  It is never the case if the next leader may run the kernel module,
+    because that would fence a node that left without a farewell.
 
-    waited: seconds for which the mount has had no server
+    waited: seconds that the node has been without a server
     """
     if isinstance(quorum, ScoutfsError) or quorum.has_kernel_hosts or find(quorum) is not None:
         return False
-    return not quorum.mounted_slots(but_rid=0) or (waited >= ELECTION_TIMEOUT and Roster.of(quorum.blocks).hands_over)
+    if not quorum.mounted_slots(but_rid=0):
+        return True
+    return waited >= ELECTION_TIMEOUT and Roster.of(quorum.blocks).hands_over
 
 
 def no_leader_text(quorum: Quorum | ScoutfsError) -> str:
-    """Return the reason why `find` has no result."""
+    """Return a message that explains why no leader was found."""
     if isinstance(quorum, ScoutfsError):
         return str(quorum)
     reasons = [f"the block of slot {slot} cannot be read" for slot in quorum.unreadable]
-    if lacking := lacking_members_text(quorum):
+    lacking = lacking_members_text(quorum)
+    if lacking:
         reasons.append(lacking)
     return "; ".join(["no quorum slot has a leader", *reasons])
 
 
 def lacking_members_text(quorum: Quorum) -> str:
-    """Return how many members an election lacks, empty if enough may be running."""
-    config, mounted = quorum.config, len(quorum.mounted_slots(but_rid=0))
+    """Return a message about how many more members an election needs, or "" if enough of them may be running."""
+    config = quorum.config
+    mounted = len(quorum.mounted_slots(but_rid=0))
     lacking = config.votes_needed - mounted
     if lacking <= 0:
         return ""
@@ -109,16 +115,18 @@ def lacking_members_text(quorum: Quorum) -> str:
 
 
 def refused_text(quorum: Quorum, server: FoundServer) -> str:
-    """Return the reason for a refused connection.
+    """Return a message that explains why the leader's server refused the connection.
 
-    A server listens only after all earlier leaders are fenced (spec 02 §5.5).  That normally succeeds, and the earlier
-    leader may well be alive, so a confirmation is mentioned only after a later leader has given up.
+    A server only starts listening once all earlier leaders are fenced (spec 02 §5.5).  Fencing normally succeeds, and
+    the earlier leader may well be alive, so the message suggests `confirm-dead` only after an attempt has failed.
     """
     leader = server.leader
     name = f"the server of slot {leader.slot} at {server.address}"
     block = quorum.blocks[leader.slot]
-    # ELECT names an earlier leader of the slot until that one is fenced; the server is that of the slot's last mount
-    earlier = previous_leaders(quorum.blocks, block.event(Event.BEGIN).rid if block else leader.rid, leader.term)
+    # The ELECT event keeps naming an earlier leader in the same slot until that leader is fenced.  The server belongs
+    # to the node that last started in the slot, which the BEGIN event names.
+    server_rid = block.event(Event.BEGIN).rid if block else leader.rid
+    earlier = previous_leaders(quorum.blocks, server_rid, leader.term)
     if not earlier:
         return f"{name} is not responding: {os.strerror(errno.ECONNREFUSED)}"
     hosts = {lost: quorum.config.slots[lost.slot].address for lost in earlier}
@@ -130,19 +138,17 @@ def refused_text(quorum: Quorum, server: FoundServer) -> str:
 
 
 def lost_address_text(address: SlotAddress) -> str:
-    """Return the reason why a mount cannot reach its own server, empty if this host still has the address."""
+    """Return a message saying that this host has lost the address of its quorum slot, or "" if it still has it."""
+    if is_local(address.address):
+        return ""
     remedy = "add it to an interface again, or run 'scoutfs member replace SLOT ADDRESS'"
-    return (
-        ""
-        if is_local(address.address)
-        else f"this host no longer has {address.address}, the address of its slot: {remedy}"
-    )
+    return f"this host no longer has {address.address}, the address of its slot: {remedy}"
 
 
 def has_left(volume: Volume, rid: int) -> bool:
-    """Return True if a mount has left the volume although no server acknowledged its farewell.
+    """Return True if the metadata device no longer has a record of a node, because it has left or was reclaimed.
 
-    A missing record means that the mount has left, see `check_recorded`.  Returns False if the record cannot be read.
+    This works even if no server acknowledged the node's farewell.  Returns False if the records cannot be read.
     """
     try:
         check_recorded(volume, rid)
@@ -152,18 +158,18 @@ def has_left(volume: Volume, rid: int) -> bool:
 
 
 def is_shut_down(volume: Volume, but_rid: int) -> bool:
-    """Return True if all mounts other than `but_rid` have left, so that tools may change the volume.
+    """Return True if all nodes other than `but_rid` have left, so that offline tools may change the volume.
 
-    Raises ScoutfsError if the super block cannot be read.
+    Raises ScoutfsError if the superblock cannot be read.
     """
     return not volume.read_super().raw.mounted_clients.ref.blkno and not read_quorum(volume).mounted_slots(but_rid)
 
 
 def held_back_text(quorum: Quorum, rid: int, member: bool, waiting_for: str) -> str:
-    """Return the reason for a pending farewell, as far as the volume shows it, and what to do (spec 02 §8.3).
+    """Return a message that explains why a node's farewell is still pending and what to do about it (spec 02 §8.3).
 
-    member: True if the mount has a quorum slot
-    waiting_for: reason for having no server, empty while connected
+    member: True if the node has a quorum slot
+    waiting_for: the reason why the node has no server; empty while it is connected
     """
     if waiting_for:
         advice = forced_unmount_advice("no server will return")

@@ -1,4 +1,4 @@
-"""File locks of a mount for the tasks of its event loop: thin shell around `MountLocks` (spec 07 §8)."""
+"""Async interface to a node's flock and fcntl locks: a thin I/O shell around `MountLocks` (spec 07 §8)."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from scoutfs.format.net import Command
 from scoutfs.log import Log
 
 LIST_TIMEOUT = 3.0
-"""Seconds after which a listing does without the mounts that have not answered."""
+"""Seconds after which a lock listing stops waiting for nodes that have not answered."""
 
 _UNSERVED = (
     "the server runs the kernel module or an older version, so flock and fcntl locks fail with ENOLCK until a member"
@@ -43,12 +43,16 @@ _UNSERVED = (
 
 @dataclass(slots=True)
 class _Call:
+    """Lock request that a task is waiting on."""
+
     answer: FileLockMessage | None = None
     done: trio.Event = field(default_factory=trio.Event)
 
 
 @dataclass(slots=True)
 class _Listing:
+    """Cluster-wide lock listing that is being collected.  `hosts` and `missing` identify nodes by rid."""
+
     id: int
     hosts: dict[int, str] = field(default_factory=dict)
     missing: set[int] = field(default_factory=set)
@@ -57,40 +61,51 @@ class _Listing:
 
 
 class FileLocks:
-    """File locks of the mount `rid`.  Use it in one trio loop.
+    """File locks of the node `rid`.  Must be used from a single trio event loop.
 
-    wait_for_releases: returns when the locks are released that programs have ended so far on an inode
+    wait_for_releases: waits until all locks on an inode that programs have given up so far are actually released
     """
 
     def __init__(self, rid: int, requests: PendingRequests, renewals: Renewals, log: Log) -> None:
-        self.rid, self._requests, self._renewals, self._log = rid, requests, renewals, log
+        self.rid = rid
+        self._requests = requests
+        self._renewals = renewals
+        self._log = log
         self.wait_for_releases: Callable[[int], Awaitable[None]] = lambda ino: trio.lowlevel.checkpoint()
         self.state = MountLocks(rid)
         self._stream = Stream(partial(requests.send, Command.FILE_LOCKS))
         self._calls: dict[int, _Call] = {}
+        """Requests that are waiting for an answer, by request ID."""
         self._pings: list[FileLockMessage] = []
-        self._pinged, self._room = trio.Event(), trio.lowlevel.ParkingLot()
-        self._listing, self._listing_turn = _Listing(0), trio.Lock()
+        """PING messages that `run` has not picked up yet."""
+        self._pinged = trio.Event()
+        self._room = trio.lowlevel.ParkingLot()
+        """Unlock requests that are waiting for room in the stream to the server."""
+        self._listing = _Listing(0)
+        self._listing_turn = trio.Lock()
         self._has_complained = False
+        """True once the log says that the current server does not support file locks."""
 
     async def request(self, op: Op, lock: Lock, interruptible: trio.CancelScope | None = None) -> Lock:
-        """Execute TRY, WAIT or TEST, and return the lock of the answer.  Raises OSError or MountEnded.
+        """Execute a TRY, WAIT or TEST request, and return the lock in the answer.  Raises OSError or MountEnded.
 
-        interruptible: its cancellation ends the wait for another holder with EINTR, unless the lock was granted before
+        interruptible: cancelling this scope ends the wait with EINTR, unless the lock has already been granted
 
-        A call that is cancelled itself does not wait for its answer, and is undone.
+        If the calling task itself is cancelled, the request is undone without waiting for its answer.
         """
         needs_lease = lock.mode != UNLOCKED or op is Op.TEST
         if needs_lease:
             await self._renewals.wait_valid()
         while not needs_lease and self._stream.is_full:
-            # An unlock does not wait for its answer, so a program could send any number ahead of the lease's renewals.
+            # Unlocks do not wait for an answer.  Without this limit, a program could queue any number of them ahead of
+            # the lease renewals.
             await self._room.park()
         request = self.state.request(op, lock)
         answer = next((each for each in self.state.answers if each.id == request.id), None)
         try:
             self._flush()
-            answer = answer or await self._answer(request, interruptible or trio.CancelScope())
+            if answer is None:
+                answer = await self._answer(request, interruptible or trio.CancelScope())
         finally:
             self.state.end(request, answer.result if answer else None)
             self._flush()
@@ -103,15 +118,17 @@ class FileLocks:
         raise OSError(number, os.strerror(number))
 
     def release(self, ino: int, owner: Owner) -> None:
-        """Release the locks of an owner on a file."""
-        if self.state.involves(lock := Lock(ino, owner)):
+        """Release all locks that an owner holds on a file."""
+        lock = Lock(ino, owner)
+        if self.state.involves(lock):
             self.state.request(Op.TRY, lock)
             self._flush()
 
     async def listing(self) -> dict[str, Any]:
-        """Return the locks and waiters of all mounts, and the mounts that have not answered in time."""
+        """Return the held and awaited locks of all nodes ("locks"), and the nodes that did not answer ("missing")."""
         async with self._listing_turn:
-            listing = self._listing = _Listing(self._listing.id + 1, missing={self.rid})
+            listing = _Listing(self._listing.id + 1, missing={self.rid})
+            self._listing = listing
             if self.state.is_served:
                 self.state.outgoing.append(FileLockMessage(Op.LIST, Lock(0, Owner(self.rid)), listing.id))
                 self._flush()
@@ -119,16 +136,16 @@ class FileLocks:
                     await listing.done.wait()
             self._listing = _Listing(listing.id)
 
-        def mount(rid: int) -> dict[str, Any]:
+        def node(rid: int) -> dict[str, Any]:
             return {"rid": f"{rid:016x}", "host": listing.hosts.get(rid)}
 
         return {
-            "locks": [_described(each) | mount(each.lock.owner.rid) for each in listing.locks],
-            "missing": [mount(rid) for rid in sorted(listing.missing)],
+            "locks": [_described(each) | node(each.lock.owner.rid) for each in listing.locks],
+            "missing": [node(rid) for rid in sorted(listing.missing)],
         }
 
     async def run(self) -> None:
-        """Answer each PING after the releases that precede it, until cancelled."""
+        """Answer each PING once the lock releases that preceded it have been processed.  Runs until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
                 await self._pinged.wait()
@@ -142,10 +159,13 @@ class FileLocks:
             self.state.outgoing.append(ping._replace(op=Op.PONG))
             self._flush()
 
-    # -- events of the connection ------------------------------------------------------------------------------------
+    # -- events from the connection ----------------------------------------------------------------------------------
 
     def server_changed(self, *, is_served: bool) -> None:
-        """Handle a new server, before anything is sent to it; or the end of the client, which is not served."""
+        """Handle a new server before anything is sent to it.
+
+        is_served: False if the server does not support file locks, or if the client is shutting down
+        """
         self._requests.forget(self._stream.in_flight)
         self._stream = Stream(partial(self._requests.send, Command.FILE_LOCKS))
         self._pings.clear()
@@ -155,7 +175,7 @@ class FileLocks:
         self._flush()
 
     def received(self, payload: bytes) -> None:
-        """Handle a FILE_LOCKS request.  Raises FormatError."""
+        """Handle a FILE_LOCKS request from the server.  Raises FormatError if it is malformed."""
         for message in parse_messages(payload):
             if message.op is Op.PING:
                 self._pings.append(message)
@@ -172,8 +192,9 @@ class FileLocks:
         self._room.unpark_all()
 
     async def _answer(self, request: FileLockMessage, interruptible: trio.CancelScope) -> FileLockMessage:
-        """Wait for an answer.  A grant counts only with a lease: without one, the mount may have been fenced."""
-        call = self._calls[request.id] = _Call()
+        """Wait for the answer to a request.  A grant also waits for a valid lease, in case the node was fenced."""
+        call = _Call()
+        self._calls[request.id] = call
         try:
             try:
                 with interruptible:
@@ -190,18 +211,21 @@ class FileLocks:
         return call.answer
 
     def _flush(self) -> None:
+        """Send the state machine's outgoing messages, and deliver its answers to the waiting tasks."""
         state = self.state
         if state.outgoing:
             self._stream.send(state.outgoing)
             state.outgoing.clear()
         for answer in state.answers:
-            if (call := self._calls.get(answer.id)) is not None:
+            call = self._calls.get(answer.id)
+            if call is not None:
                 call.answer = answer
                 call.done.set()
         state.answers.clear()
 
     def _listed(self, message: FileLockMessage) -> None:
-        listing, rid = self._listing, message.lock.owner.rid
+        listing = self._listing
+        rid = message.lock.owner.rid
         if message.op is Op.HOST:
             address = ipaddress.IPv6Address(message.lock.start << 64 | message.lock.end)
             listing.hosts[rid] = str(address.ipv4_mapped or address)

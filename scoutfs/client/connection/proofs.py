@@ -1,4 +1,4 @@
-"""Proofs that earlier mounts of this host are dead, on their way to the server (docs/design.md#proof-of-death)."""
+"""Reporting to the server that earlier nodes on this host are provably dead (docs/design.md#proof-of-death)."""
 
 from __future__ import annotations
 
@@ -18,43 +18,47 @@ from scoutfs.storage.confirmations import confirm
 from scoutfs.storage.volume import Volume
 
 LOOK_INTERVAL = 1.0
-"""Seconds between two looks at the records of this host."""
+"""Seconds between scans of this host's records for dead nodes."""
 
 FORGET_INTERVAL = 5.0
-"""Seconds between two checks whether the volume still needs the records of dead mounts."""
+"""Seconds between checks of whether the records of dead nodes are still needed."""
 
 
 class Proofs:
-    """Records of the dead mounts of a volume on this host."""
+    """Reporter of the dead nodes of one volume that this host has records of."""
 
     def __init__(self, fencer: LocalFencer, volume: Volume) -> None:
-        self._fencer, self._volume = fencer, volume
+        self._fencer = fencer
+        self._volume = volume
         self._confirm_at = -math.inf
+        """Earliest time at which `confirm_dead_leaders` checks again."""
 
     async def offer(self, tell: Callable[[int], Awaitable[None]]) -> None:
-        """Pass the rid of each dead mount to `tell` once, until cancelled.  Call this for each connection.
+        """Report each dead node to the server once, until cancelled.  Call this for every new connection.
 
-        tell: returns when the server knows, or cannot be told; raises ScoutfsError
+        tell: sends a dead node's rid to the server, if the server supports that; raises ScoutfsError
         """
-        told: set[int] = set()
+        reported: set[int] = set()
         forget_at = -math.inf
         while True:
             with contextlib.suppress(ScoutfsError):  # the next round tries again
                 dead = await offload(self._fencer.dead_mounts)
-                for rid in sorted(dead - told):
+                for rid in sorted(dead - reported):
                     await tell(rid)
-                    told.add(rid)
-                # only now: until the server knows, it may still record a mount for its last greeting
+                    reported.add(rid)
+                # Forget nodes only after reporting them.  Until then, the server may still process a dead node's last
+                # greeting and record the node, and we would have thrown away the proof.
                 if dead and trio.current_time() >= forget_at:
                     forget_at = trio.current_time() + FORGET_INTERVAL
                     await offload(self._forget_unneeded, dead)
             await trio.sleep(LOOK_INTERVAL)
 
     async def confirm_dead_leaders(self, quorum: Quorum) -> None:
-        """Confirm the death of leaders of this host on the device, since no server listens before they are fenced.
+        """Write confirmations to the metadata device for earlier leaders that ran on this host and are dead.
 
-        Call this often while there is no server.  It is for a leader whose slot is not mounted again, and for servers
-        on other hosts.
+        They cannot be reported over the network, because no server listens until they are fenced.  This matters if
+        the dead leader's slot is not mounted again and the new server runs on another host.  Call this repeatedly
+        while there is no server.
         """
         if trio.current_time() >= self._confirm_at:
             self._confirm_at = trio.current_time() + LOOK_INTERVAL
@@ -65,7 +69,8 @@ class Proofs:
         if all(is_local(slot.address) for slot in quorum.config.slots.values()):
             return
         leaders = previous_leaders(quorum.blocks, 0, greatest_term(quorum.blocks))
-        if dead := [leader.rid for leader in leaders if self._fencer.look(leader.rid).dead]:
+        dead = [leader.rid for leader in leaders if self._fencer.look(leader.rid).dead]
+        if dead:
             confirm(self._volume.meta, self._volume.fsid, quorum.config, dead)
 
     def _forget_unneeded(self, dead: Iterable[int]) -> None:

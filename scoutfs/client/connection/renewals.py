@@ -1,4 +1,4 @@
-"""Renewal of the lease of a mount (docs/design.md#leases)."""
+"""Renewal of a node's lease (docs/design.md#leases)."""
 
 from __future__ import annotations
 
@@ -15,61 +15,62 @@ from scoutfs.log import Log
 from scoutfs.storage.lease import Lease
 
 INTERVAL = 1.0
-"""Seconds between two renewals, and between two checks for the fencing of a mount without a lease."""
+"""Seconds between lease renewals, and between checks of whether a node without a lease has been fenced."""
 
 RETRY_DELAY = 0.1
-"""Seconds after a request that has brought no time."""
+"""Minimum seconds between renewal requests, which applies when a request fails to extend the lease."""
 
 
 class MountEnded(ScoutfsError):
-    """Failure of a request because the mount has ended for good (EIO); the reason is logged already."""
+    """Error for a request on a node that has permanently stopped (EIO).  The reason has already been logged."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason, errno.EIO)
 
 
 class Renewals:
-    """Lease of a mount as the tasks of its event loop see it."""
+    """Async interface to a node's lease, which renews it and lets tasks wait for it."""
 
     def __init__(self, lease: Lease, log: Log) -> None:
-        self._lease, self._log = lease, log
+        self._lease = lease
+        self._log = log
         self._changed = trio.Event()
 
     @property
     def is_paused(self) -> bool:
-        """True if the mount has had a lease, and it has run out."""
+        """True if the node once had a lease that has since expired."""
         return self._lease.until > -math.inf and not self._lease.is_valid()
 
     async def wait_valid(self) -> None:
-        """Wait until the lease is valid; no checkpoint if it is.  Raises MountEnded."""
+        """Wait until the lease is valid, without yielding if it already is.  Raises MountEnded."""
         while not self._lease.is_valid():
             if self._lease.ended:
                 raise MountEnded(self._lease.ended)
             await self._changed.wait()
 
     async def wait_expired(self) -> None:
-        """Wait until the lease is not valid."""
+        """Wait until the lease has expired."""
         while (left := self._lease.until - self._lease.now()) > 0:
-            # the timer stands still while the host is suspended
+            # Sleep in short steps, because trio's clock stops while the host is suspended and the lease's does not.
             with trio.move_on_after(min(left, INTERVAL)):
                 await self._changed.wait()
 
     def granted(self, sent: float, seconds: float) -> None:
-        """Extend the lease by the response to a request; `sent` is a time of the lease's clock before the request."""
+        """Extend the lease by `seconds`, counted from `sent`: the lease clock's time before the request was sent."""
         was_valid = self._lease.is_valid()
         self._lease.extend(lease_end(sent, seconds))
         if not was_valid:
             self._wake()
 
     def end(self, reason: str) -> None:
-        """End the lease for good."""
+        """End the lease permanently, and wake all tasks that are waiting for it."""
         self._lease.end(reason)
         self._wake()
 
     async def renew(self, ask: Callable[[], Awaitable[float]]) -> None:
         """Renew the lease until cancelled.
 
-        ask: sends a request to the server, and returns the seconds that it grants; raises ScoutfsError
+        ask: sends a renewal request, and returns the number of seconds granted; raises ScoutfsError
         """
         while True:
             sent = self._lease.now()
@@ -79,10 +80,11 @@ class Renewals:
                 seconds = 0.0
             self.granted(sent, seconds)
             left = self._lease.until - self._lease.now()
-            await trio.sleep(max(RETRY_DELAY, min(INTERVAL, left * INTERVAL / (LENGTH - INTERVAL))))
+            delay = min(INTERVAL, left * INTERVAL / (LENGTH - INTERVAL))  # renew a short lease sooner
+            await trio.sleep(max(RETRY_DELAY, delay))
 
     async def watch(self, check_fenced: Callable[[], Awaitable[None]]) -> None:
-        """Log each pause, and call `check_fenced` again and again during it; until cancelled or the lease has ended."""
+        """Log each expiry and renewal, and poll `check_fenced` while there is no lease.  Runs until the lease ends."""
         try:
             await self._check_until_valid(check_fenced)
             while True:

@@ -1,4 +1,4 @@
-"""Requests of a mount to the server that have no response yet (spec 03 §3.2)."""
+"""Tracking of a node's unanswered requests to the server (spec 03 §3.2)."""
 
 from __future__ import annotations
 
@@ -13,57 +13,62 @@ from scoutfs.format.net import Command
 from scoutfs.network.session import ClientSession, Response
 
 _SHARED = frozenset({Command.STATFS, Command.GET_ROOTS, Command.GET_LAST_SEQ})
-"""Requests that read the state of the volume: one response answers all callers that came before its request.
+"""Read-only requests that are coalesced: one response serves all callers that arrived before its request was sent.
 
-Any user can cause them at any rate, but a server closes the connection of a mount with too many unanswered requests.
+Any user can trigger these requests at any rate, and a server disconnects a node that has too many unanswered ones.
 """
 
 
 class _SharedResponse:
-    """Payload of the latest response to one of these requests.
+    """Latest response to one kind of coalesced request.
 
-    started: number of requests so far
-    answered: number of the request that `payload` belongs to
+    started: number of requests sent so far
+    answered: sequence number of the request that `payload` answers
     """
 
     def __init__(self) -> None:
         self.turn = trio.Lock()
-        self.started = self.answered = 0
+        self.started = 0
+        self.answered = 0
         self.payload = b""
 
 
 class _Waiter:
-    """Request without a response.
+    """State of a request that has not been answered yet.
 
-    resent: the request is sent again on the next connection
-    ignored: no task waits for the response
+    resent: True if the request is to be resent on the next connection
+    ignored: True if no task is waiting for the response
     """
 
     def __init__(self, resent: bool, ignored: bool = False) -> None:
-        self.resent, self.ignored = resent, ignored
+        self.resent = resent
+        self.ignored = ignored
         self.since = trio.current_time()
         self.done = trio.Event()
         self.response: Response | None = None
 
 
 class PendingRequests:
-    """Requests of a session, and the tasks that wait for their responses.  Use it in one trio loop.
+    """Unanswered requests of a session, and the tasks waiting for them.  Must be used from a single trio event loop.
 
-    wake: lets the current connection send, if there is one
-    aborted: returns the error to raise for a request without a response, given the usual one
+    wake: prompts the current connection, if any, to send the queued messages
+    aborted: maps the default error for an aborted request to the error that is actually raised
     """
 
     def __init__(
         self, session: ClientSession, wake: Callable[[], None], aborted: Callable[[ScoutfsError], ScoutfsError]
     ) -> None:
-        self._session, self._wake, self._aborted = session, wake, aborted
+        self._session = session
+        self._wake = wake
+        self._aborted = aborted
         self._waiters: dict[int, _Waiter] = {}
         self._shared = {command: _SharedResponse() for command in _SHARED}
         self._sent: dict[int, float] = {}
+        """Time at which each unanswered request from `send` was queued, by request ID."""
         self.is_abandoned = False
 
     async def ask(self, command: Command, payload: bytes) -> bytes:
-        """Return the payload of the response to a request, which may be that of another caller; see `request`."""
+        """Send a request and return the response's payload.  Concurrent read-only requests may share one response."""
         shared = self._shared.get(command)
         if shared is None or self.is_abandoned:
             return (await self.request(command, payload)).payload
@@ -79,13 +84,14 @@ class PendingRequests:
             return shared.payload
 
     async def request(self, command: Command, payload: bytes = b"", *, resent: bool = True) -> Response:
-        """Send a request and return the response.  Raises ScoutfsError for an error in the response.
+        """Send a request and return the response.  Raises ScoutfsError if the server reports an error.
 
-        resent: send the request again on the next connection, if this one ends
+        resent: True to resend the request after a reconnect, False to fail with ECONNABORTED instead
         """
         if self.is_abandoned:
             raise self._aborted(request_error(errno.ENOLINK, command))
-        id, waiter = self._session.request(command, payload), _Waiter(resent)
+        id = self._session.request(command, payload)
+        waiter = _Waiter(resent)
         self._waiters[id] = waiter
         self._wake()
         try:
@@ -105,20 +111,20 @@ class PendingRequests:
         self._wake()
 
     def send(self, command: Command, payload: bytes) -> int:
-        """Send a request whose response `deliver` leaves to its caller; return its id."""
+        """Send a request without waiting, and return its ID.  The caller of `deliver` has to handle the response."""
         id = self._session.request(command, payload)
         self._sent[id] = trio.current_time()
         self._wake()
         return id
 
     def forget(self, ids: Iterable[int]) -> None:
-        """Drop requests from `send`, so that no later server gets them."""
+        """Drop requests that were made with `send`, so that they are not resent to the next server."""
         for id in ids:
             self._session.forget(id)
             del self._sent[id]
 
     def deliver(self, response: Response) -> bool:
-        """Pass a response to the task that waits for it; return False if its request came from `send`."""
+        """Pass a response to the task that is waiting for it; return False if the request was made with `send`."""
         if self._sent.pop(response.id, None) is not None:
             return False
         waiter = self._waiters[response.id]
@@ -129,12 +135,15 @@ class PendingRequests:
         return True
 
     def oldest(self, connected: float) -> float | None:
-        """Return since when a request waits on the connection made at `connected`, by trio's clock; else None."""
+        """Return the trio time since which the oldest request has been waiting, or None if there is no request.
+
+        connected: time at which the current connection was made; waiting before that does not count
+        """
         start_times = [*(waiter.since for waiter in self._waiters.values()), *self._sent.values()]
         return max(min(start_times), connected) if start_times else None
 
     def fail_unsendable(self) -> None:
-        """Let the requests fail that only the last server was to receive."""
+        """Fail the pending requests that must not be resent, after their connection has closed."""
         for id, waiter in list(self._waiters.items()):
             if not waiter.resent:
                 self._session.forget(id)
@@ -143,7 +152,7 @@ class PendingRequests:
                     del self._waiters[id]
 
     def abandon(self) -> None:
-        """Let all requests fail, also later ones."""
+        """Fail all pending and future requests."""
         self.is_abandoned = True
         self._session.abandon()
         for waiter in self._waiters.values():
@@ -151,5 +160,5 @@ class PendingRequests:
 
 
 def request_error(number: int, command: Command) -> ScoutfsError:
-    """Return the error of a request that failed with an error number."""
+    """Return the exception for a request that failed with the errno `number`."""
     return ScoutfsError(f"{command.name}: {os.strerror(number)}", number)

@@ -1,7 +1,8 @@
-"""Search for a server that the metadata device does not show (spec 07 §2.8).
+"""Search for a running server that the metadata device does not show (spec 07 §2.8).
 
-A snapshot names the leader of its time.  If another member leads now, a node with that snapshot would never meet the
-server that can tell it so.  As a member of two, it would even elect itself, and have the other host fenced.
+A snapshot names the leader from the time when it was taken.  If another member leads now, a node that mounts the
+snapshot by mistake would never reach the server, and so never notice.  In a cluster of two members, it would even
+elect itself and have the other host fenced.
 """
 
 from __future__ import annotations
@@ -16,15 +17,15 @@ from scoutfs.network.connection import Connected
 from scoutfs.quorum.leaders import Leader
 
 TIMEOUT = 0.5
-"""Seconds in which the host of a slot has to accept a connection."""
+"""Seconds to wait for a slot's host to accept a connection."""
 
 
 async def search_server(
     quorum: Quorum, dial: Callable[[SlotAddress], Awaitable[Connected]]
 ) -> tuple[FoundServer, Connected] | None:
-    """Connect to the first slot that has a server although the quorum blocks show none there; None if there is none.
+    """Dial all slots except the recorded leader's in parallel; return the first server that accepts, or None.
 
-    dial: raises OSError
+    dial: connects to an address; raises OSError
     """
     recorded = find(quorum)
     reached: tuple[FoundServer, Connected] | None = None
