@@ -1,4 +1,4 @@
-"""Types of `attempts.py` for Cython."""
+"""Cython type declarations for `attempts.py`."""
 
 cimport cython
 
@@ -21,6 +21,6 @@ cdef class Attempts:
 
     cpdef bint holds(self, request) except -1
 
-    # Cython makes an invalid function pointer of `batch.run` if it knows the type of `batch`.
+    # If `batch` is declared with its real type, Cython compiles `batch.run` into an invalid function pointer.
     @cython.locals(batch=object)
     cdef _run_at_once(self, operation, tuple a, dict k)

@@ -1,8 +1,9 @@
 # cython: annotation_typing=False, auto_pickle=False
-"""The two attempts of a query or an operation, which both call the same function.
+"""Fast path for queries and operations, with a fallback to a slow path that can block.
 
-The first one ends before any other task runs, and so need not take its locks.  If it would have to wait, it has changed
-nothing, and the second one runs as a task that takes locks, reads blocks and commits.
+Both paths call the same function.  The fast path finishes before any other task can run, so it only has to check that
+the node owns the necessary cluster locks; it does not register as their user.  If it would block, it gives up without
+having changed anything.  The slow path then takes locks, reads blocks and commits as needed.
 """
 
 from __future__ import annotations
@@ -31,8 +32,8 @@ P = ParamSpec("P")
 Result = TypeVar("Result")
 
 KERNEL_CLOCK = 5
-"""CLOCK_REALTIME_COARSE of Linux.  The kernel uses this clock for file times.  With a precise clock, a `touch` could
-set an earlier time than a change just before it."""
+"""Linux's CLOCK_REALTIME_COARSE, which the kernel uses for file timestamps.  If we used a precise clock instead, a
+`touch` could set a time that is earlier than that of a change made just before it."""
 
 _RUN_AGAIN = (
     LocksNeeded,
@@ -44,19 +45,21 @@ _RUN_AGAIN = (
     DeviceTooSmall,
     LimitReached,
 )
+"""Exceptions on the fast path after which the operation is retried on the slow path."""
 
 
 class Waiting(Protocol):
-    """Second attempts."""
+    """Slow path for queries and operations, which may wait for locks, devices and commits."""
 
     async def ask_locked(self, request: LockRequest, question: Callable[..., Result], *arguments: Any) -> Result: ...
     async def run_locked(self, operation: Callable[..., Result], *a: Any, **k: Any) -> Result: ...
 
 
 class Attempts:
-    """Queries and operations of a mount.
+    """Entry point for a node's queries and operations: tries the fast path first, then the slow path.
 
-    lease: the locks of the mount count while it is valid
+    lease: the node's lease; its cluster locks may only be relied on while the lease is valid
+    waiting: the slow path
     """
 
     def __init__(
@@ -71,23 +74,25 @@ class Attempts:
         waiting: Waiting,
     ) -> None:
         self.is_leaving = False
-        """True once the mount must not change items any more."""
+        """True once the node has started to leave the cluster and must no longer change items."""
         self._locks, self._cache, self._mutex, self._transactions = locks, cache, mutex, transactions
         self._quotas, self._lease, self._fmt_vers, self._waiting = quotas, lease, fmt_vers, waiting
         self._context: OperationContext | None = None
+        """Context shared by all fast-path operations in the open transaction."""
         self._unchecked_runs = self._check_at = 0
-        """Number of operations, and of dirty items, after which the room in the transaction is checked again."""
+        """Thresholds for the next call of `has_room`: it is due after `_unchecked_runs` more operations, or when the
+        number of dirty items exceeds `_check_at`."""
 
     def generation(self, ino: int) -> int:
-        """Return `LockClient.inode_gen`, or 0 without a lease."""
+        """Return the generation of an inode's lock (see `LockClient.inode_gen`), or 0 if the lease is not valid."""
         return self._locks.inode_gen(ino) if self._lease.is_valid() else 0
 
     def holds(self, request: LockRequest) -> bool:
-        """Return True if a lock can be used now, and the items under it are known; implements `store.Locks`."""
+        """Return True if a lock can be used now and the roots are recent enough for it; implements `store.Locks`."""
         return self._locks.use_briefly(request, self._cache.known_gen)
 
     async def ask(self, request: LockRequest, question: Callable[..., Result], *arguments: Any) -> Result:
-        """Return the result of `question(items, *arguments)` on the items under a lock."""
+        """Run the read-only query `question(items, *arguments)` under the requested lock, and return its result."""
         if self._lease.is_valid() and self.holds(request):
             try:
                 return self._mutex.try_run(question, (self._cache,) + arguments)  # noqa: RUF005 - faster if compiled
@@ -104,7 +109,7 @@ class Attempts:
         return await self._waiting.run_locked(operation, *a, **k)
 
     def try_run(self, operation: Callable[Concatenate[WriteBatch, P], Result], *a: P.args, **k: P.kwargs) -> Result:
-        """Make only the first attempt of `run`.  Raises WouldBlock if that is not enough."""
+        """Run an operation on the fast path only.  Raises WouldBlock, with nothing changed, if it would block."""
         return self._run_at_once(operation, a, k)
 
     def _run_at_once(self, operation: Callable[..., Result], a: tuple[Any, ...], k: dict[str, Any]) -> Result:
@@ -126,11 +131,14 @@ class Attempts:
             raise trio.WouldBlock from error
 
     def has_room(self, transaction: MountTransaction) -> bool:
-        """Return False if the open transaction is full; start a commit if it is large, and set the next check."""
+        """Return True if the open transaction has room for another operation.
+
+        Also requests a commit if the transaction has grown large, and decides when the next check is due.
+        """
         dirty_count, blocks_left = self._cache.dirty_count, transaction.blocks_left(self._cache)
         if dirty_count > MANY_ITEMS:
             self._transactions.want_commit()
-        # an item needs at most two blocks, and an operation at most RESERVE more
+        # An item needs at most two blocks, and an operation needs at most RESERVE blocks on top of its items.
         self._check_at = min(dirty_count + blocks_left // 8, max(dirty_count, MANY_ITEMS))
         self._unchecked_runs = blocks_left // (4 * RESERVE)
         return blocks_left >= 0

@@ -1,4 +1,4 @@
-"""Map from block numbers to contents, which stores consecutive blocks together."""
+"""Map from block numbers to block contents, stored as runs of consecutive blocks."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from scoutfs.files.inode import BLOCK_SIZE
 
 
 class Contents(NamedTuple):
-    """Contents of one write: whole blocks from block number `first` on."""
+    """Buffer of a single write: whole blocks, starting at block number `first`."""
 
     first: int
     data: memoryview
 
 
 class Run(NamedTuple):
-    """Consecutive blocks from number `start` to before `end`, all from one write."""
+    """Consecutive blocks from `start` (inclusive) to `end` (exclusive) that all come from the same write."""
 
     start: int
     end: int
@@ -30,26 +30,27 @@ class Run(NamedTuple):
         return data[(self.start - first) * BLOCK_SIZE : (self.end - first) * BLOCK_SIZE]
 
     def part(self, start: int, end: int) -> Run:
-        """Return the blocks that are also in the range from `start` to before `end`, which must overlap the run."""
+        """Return the intersection of this run with the block range [start, end), which must overlap it."""
         if start <= self.start and self.end <= end:
             return self
         return Run(max(start, self.start), min(end, self.end), self.contents)
 
 
 class BlockRuns:
-    """Sorted runs that do not overlap.  Not thread-safe."""
+    """Sorted collection of non-overlapping runs.  Not thread-safe."""
 
     def __init__(self) -> None:
         self.count = 0
-        """Number of blocks."""
+        """Total number of blocks in all runs."""
         self._starts: list[int] = []
+        """First block number of each run in `_runs`, for binary search."""
         self._runs: list[Run] = []
 
     def __iter__(self) -> Iterator[Run]:
         return iter(self._runs)
 
     def put(self, run: Run) -> None:
-        """Set the contents of blocks."""
+        """Insert a run, replacing any blocks that it overlaps."""
         self.cut(run.start, run.end)
         index = bisect_left(self._starts, run.start)
         self._starts.insert(index, run.start)
@@ -57,14 +58,14 @@ class BlockRuns:
         self.count += run.end - run.start
 
     def put_missing(self, run: Run) -> None:
-        """Set the contents of those blocks that have none."""
+        """Insert only those blocks of a run that are not in the map yet."""
         present = self.cut(run.start, run.end)
         self.put(run)
         for other in present:
             self.put(other)
 
     def cut(self, start: int, end: int) -> list[Run]:
-        """Remove the blocks from number `start` to before `end`, and return them."""
+        """Remove the blocks in the range [start, end), and return them."""
         index, stop = self._span(start, end)
         if index == stop:
             return []
@@ -79,12 +80,12 @@ class BlockRuns:
         return removed
 
     def find(self, start: int, end: int) -> list[Run]:
-        """Return the blocks from number `start` to before `end` that have contents."""
+        """Return the stored blocks in the range [start, end)."""
         index, stop = self._span(start, end)
         return [run.part(start, end) for run in self._runs[index:stop]]
 
     def _span(self, start: int, end: int) -> tuple[int, int]:
-        """Return the first index of the runs that overlap a range, and the index behind them."""
+        """Return the start and stop indexes of the runs that overlap the block range [start, end)."""
         index = bisect_right(self._starts, start)
         if index and self._runs[index - 1].end > start:
             index -= 1

@@ -1,4 +1,4 @@
-"""Data blocks that a mount may allocate in a transaction, and the blocks that it has freed (spec 04 §6.5)."""
+"""Allocation and freeing of data blocks within one transaction (spec 04 §6.5)."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from scoutfs.metadata.blocks import NotCached
 from scoutfs.metadata.free_extents import AllocatorRoot, FreeExtents
 
 CACHED_BLOCKS = 2048
-"""Blocks taken from the tree in one step for small requests; larger requests allocate from the tree directly."""
+"""Number of blocks that are taken from the tree in advance to serve small allocations.  Larger ones use the tree."""
 
 LOW = 1
-"""Flag of the server: it has no more free blocks, but other mounts may have some."""
+"""Allocator flag that the server sets when it has no more free blocks to give out.  Other nodes may still have some."""
 
 
 class MountSpace:
-    """Free space of the data device in one transaction; implements `scoutfs.files.store.DataSpace`.
+    """Data block allocator of one transaction; implements `scoutfs.files.store.DataSpace`.
 
-    data: receives written blocks and writes them back later
-    total_blocks: size of the data device in blocks of 4 KiB; the volume may grow beyond that
-    avail, freed: trees of free extents that only this mount changes
+    data: buffer that receives written blocks and writes them back later
+    total_blocks: size of the data device in 4 KiB blocks; the volume may be enlarged later
+    avail, freed: this node's private trees of allocatable extents and of freed extents
 
-    `read` blocks on the device; while `may_block` is False it raises NotCached instead.
+    `read` may block on the device.  While `may_block` is False, it raises NotCached instead.
     """
 
     may_block = True
@@ -35,19 +35,25 @@ class MountSpace:
     def __init__(self, data: DirtyData, total_blocks: int, avail: FreeExtents, freed: FreeExtents) -> None:
         self.total_blocks = total_blocks
         self._data = data
-        self._avail, self._freed = avail, freed
+        self._avail = avail
+        self._freed = freed
         self._cached: list[Extent] = []
+        """Free extents that were taken out of `avail` but are not allocated yet."""
         self._pending_frees: list[Extent] = []
+        """Freed extents that `finish` will insert into `freed`."""
         self._moved: list[Extent] = []
+        """Extents that were passed to `move`."""
         self._taken: list[Extent] = []
+        """All extents that this transaction has taken out of `avail`."""
         self._total_at_start = self._total
         self._is_full = bool(avail.flags & LOW) and not avail.total_len
+        """True if neither this node nor the server had any free blocks when the transaction was opened."""
         self.wants_commit = False
-        """True if free space is low and the next transaction can bring more."""
+        """True if free space is low and the server can supply more with the next transaction."""
 
     @property
     def available(self) -> int:
-        """Number of free blocks."""
+        """Number of blocks that this transaction can still allocate."""
         available = self._avail.total_len
         for extent in self._cached:
             available += extent.length
@@ -55,17 +61,17 @@ class MountSpace:
 
     @property
     def freed_blocks(self) -> int:
-        """Number of blocks that the transaction has freed, less those that it has allocated."""
+        """Net number of blocks freed by this transaction; negative if it has allocated more than it has freed."""
         return self._total - self._total_at_start
 
     @property
     def writable_blocks(self) -> int | None:
-        """Number of blocks that can still be written, None if the server may give this mount more."""
+        """Number of blocks that can still be written on a full volume; None if the server may supply more."""
         return self._total if self._is_full else None
 
     @property
     def _total(self) -> int:
-        """Number of blocks that are free for this mount, now or after the next commit."""
+        """Number of free blocks that this node owns, including those that become usable with the next commit."""
         return self.available + self._freed.total_len + sum(extent.length for extent in self._pending_frees)
 
     @property
@@ -74,17 +80,22 @@ class MountSpace:
         return len(self._pending_frees)
 
     def lent(self) -> list[Extent]:
-        """Return the extents that the server has put into the `freed` tree, ascending; only valid before `finish`."""
+        """Return the extents that the server lent for a trim, in ascending order.  Only valid before `finish`."""
         return list(self._freed.extents())
 
     def allocate(self, count: int) -> tuple[int, int]:
-        """Return the first of at most `count` consecutive free blocks, and their number."""
+        """Allocate up to `count` consecutive blocks, and return (first block number, number of blocks).
+
+        Raises CommitNeeded if the next transaction may have free blocks, and NoDataSpace if it will not.
+        """
         found = self._take(count) if count >= CACHED_BLOCKS else None
         if found is None:
-            if not self._cached and (more := self._take(CACHED_BLOCKS)) is not None:
-                self._cached.append(more)
             if not self._cached:
-                # the next transaction can use the blocks that this one has freed
+                refill = self._take(CACHED_BLOCKS)
+                if refill is not None:
+                    self._cached.append(refill)
+            if not self._cached:
+                # Pending frees are worth a commit, because the next transaction can allocate those blocks.
                 if self._avail.flags & LOW and not self._pending_frees:
                     raise NoDataSpace("no free data block is left")
                 raise CommitNeeded
@@ -96,10 +107,10 @@ class MountSpace:
         return found.start, found.length
 
     def _take(self, count: int) -> Extent | None:
-        """Take up to `count` blocks out of the tree; None if it is empty.
+        """Take up to `count` consecutive blocks out of the `avail` tree; return None if it is empty.
 
-        Blocks that the volume does not have are reported and left out: writing there would fail again and again.
-        Raises DeviceTooSmall for blocks that only this host does not see.
+        Blocks past the end of the volume are reported as corruption and dropped, because every write to them would
+        fail.  Raises DeviceTooSmall if the volume has the blocks but this host still sees a smaller device.
         """
         avail = self._avail
         while avail.total_len:
@@ -110,7 +121,8 @@ class MountSpace:
                 self.total_blocks = max(self.total_blocks, avail.tree.writer.reader.read_data_blocks())
             total = self.total_blocks
             if found.end <= total:
-                if (taken := avail.allocate(count)) is not None:
+                taken = avail.allocate(count)
+                if taken is not None:
                     self._taken.append(taken)
                 return taken
             start = max(found.start, total)
@@ -119,18 +131,18 @@ class MountSpace:
         return None
 
     def give_back(self, blkno: int, count: int) -> None:
-        """Return blocks to the free space that were just allocated and not used."""
+        """Release blocks that were just allocated but not used, so that this transaction can allocate them again."""
         if self._cached and self._cached[-1].start == blkno + count:
             count += self._cached.pop().length
         self._cached.append(Extent(blkno, count))
 
     def free(self, blkno: int, count: int) -> None:
-        """Free blocks; they enter the `freed` tree when the transaction ends."""
+        """Free blocks.  They are inserted into the `freed` tree when the transaction is committed."""
         self._data.forget(blkno, count)
         self._pending_frees.append(Extent(blkno, count))
 
     def move(self, blkno: int, count: int) -> None:
-        """Record that blocks now belong to another file, or count as unwritten."""
+        """Record that blocks were moved to another file or marked as unwritten."""
         self._data.moved(blkno, count)
         self._moved.append(Extent(blkno, count))
 
@@ -142,10 +154,11 @@ class MountSpace:
     def is_new(self, blkno: int, count: int) -> bool:
         """Return True if all these blocks were free at the start of this transaction."""
         last = blkno + count - 1
-        return sum(max(min(last, each.last) - max(blkno, each.start) + 1, 0) for each in self._taken) == count
+        overlaps = (min(last, extent.last) - max(blkno, extent.start) + 1 for extent in self._taken)
+        return sum(overlap for overlap in overlaps if overlap > 0) == count
 
     def read(self, blkno: int, count: int) -> bytes:
-        """Return the contents of blocks.  Raises DeviceError."""
+        """Return the current contents of `count` blocks, starting at `blkno`.  Raises DeviceError."""
         contents = bytearray(count * BLOCK_SIZE)
         pieces = (Piece(blkno, count),)
         if not self._data.read_from_memory(pieces, memoryview(contents)):
@@ -159,9 +172,9 @@ class MountSpace:
         self._data.write(blkno, data)
 
     def finish(self) -> tuple[AllocatorRoot, AllocatorRoot]:
-        """Put all extents into the trees; return the roots of the `avail` and the `freed` tree.
+        """Insert all pending extents into the trees, and return the new roots of `avail` and `freed`.
 
-        Raises the errors of `FreeExtents.insert`.  Call it again then: it continues with the remaining extents.
+        Raises the same errors as `FreeExtents.insert`.  After an error, another call resumes where this one stopped.
         """
         _add_all(self._avail, self._cached)
         self._pending_frees = _joined(self._pending_frees)
@@ -170,7 +183,7 @@ class MountSpace:
 
 
 def _add_all(tree: FreeExtents, extents: list[Extent], *others: FreeExtents) -> None:
-    """Move extents to a tree, from the last one on; blocks that are free already, in `others` too, are left out."""
+    """Move the extents from the list into `tree`, last one first.  Skip blocks already in `tree` or `others`."""
     while extents:
         start, length = extents[-1]
         done = tree.add(Extent(start, length), *others)
@@ -181,7 +194,7 @@ def _add_all(tree: FreeExtents, extents: list[Extent], *others: FreeExtents) -> 
 
 
 def _joined(extents: list[Extent]) -> list[Extent]:
-    """Return the same blocks in as few extents as possible, in descending order."""
+    """Merge adjacent extents, and return the result in descending order."""
     joined: list[Extent] = []
     for extent in sorted(extents, reverse=True):
         if joined and extent.last + 1 == joined[-1].start:

@@ -1,4 +1,4 @@
-"""Dirty data blocks: written by files, written back before the transaction that refers to them is committed."""
+"""Buffer for dirty file data, which must reach the device before the transaction that refers to it is committed."""
 
 from __future__ import annotations
 
@@ -23,56 +23,67 @@ WRITE_MAX = 1024
 """Maximum number of blocks in one transfer to the device: 4 MiB."""
 
 EXTENTS_MAX = 32
-"""Maximum number of ranges of consecutive blocks in one transfer."""
+"""Maximum number of extents (ranges of consecutive blocks) in one transfer."""
 
 WRITERS = 2
-"""Number of concurrent transfers to the device while there is more than one to do."""
+"""Maximum number of transfers to the device that are in flight at the same time."""
 
 FREED_MAX = 4096
-"""Number of freed block ranges that are remembered, the latest ones."""
+"""Number of recently freed block ranges that are remembered in order to validate concurrent reads."""
 
 _Extents = list[list[Run]]
-"""Blocks of one transfer, as ranges of consecutive ones."""
+"""Blocks of one transfer: a list of extents, each made up of adjacent runs."""
 
 
 class DirtyData:
-    """Blocks of 4 KiB that are newer in memory than on `device`; all reads of file data pass through this class.
+    """Write-back buffer for the 4 KiB blocks of the data device.  All reads of file data go through this class.
 
-    Thread-safe, except for `read` and the coroutines.  Blocks stay in memory until the device is flushed, not only
-    written: after a failed flush, Linux reports no error again, though some of them may never have reached the device.
+    A block is first *dirty*, then *written* but still in the device's cache, and finally *durable* after a flush.
+    Blocks stay in memory until they are durable.  A failed flush may lose written blocks, and Linux reports the error
+    only once, so the only safe response is to write them all again.
 
-    A commit calls `write_dirty` and `write_rest`, and then either `flush_device`, or `mark_durable` or `redirty` if the server has
-    flushed the device.
+    A commit calls `write_dirty`, `write_rest` and `flush_device`.  If the server flushes the device on the node's
+    behalf, the last call is replaced by `mark_durable` on success, or by `redirty` on failure.
 
-    Between commits, `write_back` and `flush_early` do the same work in advance, and may run concurrently.
-    `make_stable` does both for fdatasync(2).
+    Between commits, `write_back` and `flush_early` do the same work ahead of time, and may run concurrently.
+    `make_stable` both writes and flushes, for fdatasync(2).
+
+    Thread-safe, except for `read` and the coroutines.
     """
 
     def __init__(self, device: Device) -> None:
-        self._device, self._transfers = device, Transfers(device)
+        self._device = device
+        self._transfers = Transfers(device)
         self._dirty = BlockRuns()
-        self._taken = BlockRuns()
-        """Blocks that the device has received since its last flush began."""
-        self._settling = BlockRuns()
-        """Blocks that the device has received before the flush that is in progress."""
+        """Blocks that have not been written to the device yet."""
+        self._unflushed = BlockRuns()
+        """Blocks that were written to the device since the last flush began."""
+        self._in_flush = BlockRuns()
+        """Written blocks that are covered by the flush in progress."""
         self._failures: int | None = None
-        """`Health.failed_flushes` before the device has received the first block of `_taken`."""
+        """Value of `Health.failed_flushes` before the first block in `_unflushed` was written; None if none was."""
         self._freed = deque[Piece](maxlen=FREED_MAX)
+        """Block ranges that were most recently freed or moved."""
         self.times_freed = 0
-        """Number of calls of `forget` and `moved`."""
-        self._is_committing = self._has_rest = False
+        """Number of calls to `forget` and `moved` so far."""
+        self._is_committing = False
+        """True from `write_dirty` until the commit has flushed the device."""
+        self._has_rest = False
+        """True while `write_dirty` has left an extent for `write_rest` to write."""
         self._changing = threading.Lock()
-        self._writing, self._flushing = Promptly(trio.Lock()), Promptly(trio.Lock())
+        """Mutex for the three sets of blocks and for `_freed`."""
+        self._writing = Promptly(trio.Lock())
+        self._flushing = Promptly(trio.Lock())
 
     @property
     def count(self) -> int:
-        """Blocks that are not on the device yet."""
+        """Number of blocks that have not been written to the device yet."""
         return self._dirty.count
 
     @property
     def unflushed_count(self) -> int:
-        """Blocks that the device has received, and that may not be on stable storage yet."""
-        return self._taken.count + self._settling.count
+        """Number of blocks that were written to the device but may not be on stable storage yet."""
+        return self._unflushed.count + self._in_flush.count
 
     @property
     def is_stable(self) -> bool:
@@ -81,7 +92,7 @@ class DirtyData:
             return not (self.count or self.unflushed_count)
 
     def write(self, blkno: int, data: Buffer) -> None:
-        """Keep whole blocks; `data` must not change any more."""
+        """Buffer whole blocks, starting at `blkno`.  `data` is not copied, so the caller must not modify it later."""
         run = Run(blkno, blkno + len(data) // BLOCK_SIZE, Contents(blkno, memoryview(data)))
         with self._changing:
             self._dirty.put(run)
@@ -91,42 +102,47 @@ class DirtyData:
         with self._changing:
             self._freed.append(Piece(blkno, count))
             self.times_freed += 1
-            for runs in (self._dirty, self._taken, self._settling):
+            for runs in (self._dirty, self._unflushed, self._in_flush):
                 runs.cut(blkno, blkno + count)
 
     def moved(self, blkno: int, count: int) -> None:
-        """Record that blocks belong to another file now.  For pending reads of the old file, they count as freed."""
+        """Record that blocks were moved to another file, so that in-flight reads of the old file are retried."""
         with self._changing:
             self._freed.append(Piece(blkno, count))
             self.times_freed += 1
 
     def may_be_freed(self, pieces: Sequence[Piece], since: int) -> bool:
-        """Return True if some of these blocks may have been freed or moved since `times_freed` was `since`."""
+        """Return True if any of these blocks may have been freed or moved.
+
+        since: an earlier value of `times_freed`; only later changes count
+        """
         if self.times_freed == since:
             return False
         with self._changing:
             times = self.times_freed - since
-            return times > len(self._freed) or any(
-                blkno and blkno < gone.blkno + gone.length and gone.blkno < blkno + length
-                for gone in islice(reversed(self._freed), times)
+            if times > len(self._freed):
+                return True  # the history does not reach back that far
+            return any(
+                blkno and blkno < freed.blkno + freed.length and freed.blkno < blkno + length
+                for freed in islice(reversed(self._freed), times)
                 for blkno, length in pieces
             )
 
     def read(self, pieces: Sequence[Piece], buffer: memoryview) -> Transfer:
-        """Start to fill `buffer` with consecutive pieces of a file, which must have the same total size."""
+        """Start an asynchronous read of consecutive pieces of a file into `buffer`, which must fit them exactly."""
         newer, size = self._newer(pieces)
         spans = spans_of(pieces, buffer) if size < len(buffer) else []
         return self._transfers.read(spans, partial(_copy, newer, buffer) if newer else None)
 
     def read_into(self, pieces: Sequence[Piece], buffer: memoryview) -> None:
-        """Read as `read` does, for an operation that runs in a thread.  Raises DeviceError."""
+        """Read pieces of a file into `buffer`, blocking the calling thread.  Raises DeviceError."""
         newer, _ = self._newer(pieces)
         for offset, part in spans_of(pieces, buffer):
             self._device.read_into(offset, part)
         _copy(newer, buffer)
 
     def read_from_memory(self, pieces: Sequence[Piece], buffer: memoryview) -> bool:
-        """Read as `read_into` does if all blocks are in memory; return False, with `buffer` unchanged, if not."""
+        """Copy pieces of a file into `buffer` if all their blocks are dirty; otherwise do nothing and return False."""
         newer, size = self._newer(pieces)
         if size < len(buffer):
             return False
@@ -134,9 +150,9 @@ class DirtyData:
         return True
 
     async def write_dirty(self) -> None:
-        """Begin a commit: write all dirty blocks, or leave one range of them to `write_rest`.
+        """Begin a commit by writing all dirty blocks.  If they form a single extent, leave it to `write_rest`.
 
-        Raises DeviceError; the next call writes the remaining blocks.
+        Raises DeviceError; the next call then writes the remaining blocks.
         """
         async with self._flushing:
             self._is_committing = True
@@ -147,9 +163,9 @@ class DirtyData:
                 await self._write_all(transfers)
 
     def write_rest(self) -> None:
-        """Write what `write_dirty` has left, in the thread of the commit: another wake-up would slow fsync by a tenth.
+        """Write the blocks that `write_dirty` left over.  Blocks the calling thread.  Raises DeviceError.
 
-        Raises DeviceError.
+        This runs in the commit's own thread, because waking up another one would slow fsync down by 10%.
         """
         try:
             for extents in self._dirty_transfers():
@@ -158,61 +174,72 @@ class DirtyData:
             self._has_rest = False
 
     def flush_device(self) -> None:
-        """Flush the device after `write_dirty`, so that all blocks that it has received are on stable storage.
+        """Flush the device at the end of a commit, so that all written blocks are on stable storage.
 
-        Blocks.  Raises DeviceError; these blocks are dirty again then.
+        Blocks the calling thread.  If the flush fails, marks the blocks dirty again and raises DeviceError.
         """
-        self._settle()
+        self._flush()
         self._is_committing = False
 
     def mark_durable(self) -> None:
-        """Record that the device was flushed after the last `write_dirty`.  No block may have been written since."""
+        """Record that the server flushed the device after `write_dirty`.  No block may have been written since."""
         with self._changing:
-            self._taken, self._settling, self._failures = BlockRuns(), BlockRuns(), None
+            self._forget_written()
         self._is_committing = False
 
     def redirty(self) -> None:
-        """Make all blocks dirty again that the device has received since its last flush: they may be lost."""
+        """Mark all blocks written since the last successful flush as dirty again, because they may have been lost."""
         with self._changing:
-            for received in (self._taken, self._settling):
-                for run in received:
+            for written in (self._unflushed, self._in_flush):
+                for run in written:
                     self._dirty.put_missing(run)
-            self._taken, self._settling, self._failures = BlockRuns(), BlockRuns(), None
+            self._forget_written()
 
     async def write_back(self) -> None:
-        """Write all blocks that are dirty now, unless `write_rest` does that.  Raises DeviceError as `write_dirty` does."""
+        """Write all currently dirty blocks, unless a commit is about to write them.  Raises DeviceError."""
         async with self._writing:
-            # a second write of these blocks could land after the commit, when another mount has overwritten them
+            # If both this task and `write_rest` wrote the same blocks, our write could be delayed until after the
+            # commit.  By then another node may have taken the lock and overwritten them, and we would undo that.
             if not self._has_rest:
                 await self._write_all(self._dirty_transfers())
 
     async def flush_early(self) -> None:
-        """Do as `flush_device` to free memory.  Does nothing during a commit, which has to get the errors of the device."""
+        """Flush the device between commits, so that written blocks can be dropped from memory.
+
+        Does nothing during a commit, because the commit itself must see any error from the device.
+        """
         async with self._flushing:
             if not self._is_committing:
-                await run_in_thread(self._settle)
+                await run_in_thread(self._flush)
 
     async def make_stable(self) -> bool:
-        """Put all blocks that are dirty now on stable storage; return False, with nothing done, during a commit.
+        """Write all currently dirty blocks and flush the device.  Raises DeviceError.
 
-        Raises DeviceError.
+        Returns False, without doing anything, if a commit is in progress.
         """
-        # no other flush may fail between the write and this one, which would then succeed without the blocks
+        # Hold the flush lock during the write too.  Otherwise another flush could fail after our write and mark our
+        # blocks dirty again, and our own flush would then report success without them.
         async with self._flushing:
             if self._is_committing:
                 return False
             async with self._writing:
                 transfers = self._dirty_transfers()
-                if sum(map(len, transfers)) == 1:  # one wake-up instead of two
-                    await run_in_thread(self._write_and_settle, transfers[0])
+                if sum(map(len, transfers)) == 1:  # a single extent: use one thread wake-up instead of two
+                    await run_in_thread(self._write_and_flush, transfers[0])
                     return True
                 await self._write_all(transfers)
-            await run_in_thread(self._settle)
+            await run_in_thread(self._flush)
         return True
 
-    def _write_and_settle(self, extents: _Extents) -> None:
+    def _forget_written(self) -> None:
+        """Drop all written blocks from memory.  The caller holds `_changing`."""
+        self._unflushed = BlockRuns()
+        self._in_flush = BlockRuns()
+        self._failures = None
+
+    def _write_and_flush(self, extents: _Extents) -> None:
         self._write_blocking(extents)
-        self._settle()
+        self._flush()
 
     def _write_blocking(self, extents: _Extents) -> None:
         failures = self._device.health.failed_flushes
@@ -230,7 +257,8 @@ class DirtyData:
         async def write() -> None:
             try:
                 while transfers and not errors:
-                    extents, failures = transfers.popleft(), self._device.health.failed_flushes
+                    extents = transfers.popleft()
+                    failures = self._device.health.failed_flushes
                     await self._transfers.write(_parts(extents))
                     self._written(extents, failures)
             except DeviceError as error:
@@ -243,48 +271,56 @@ class DirtyData:
             raise errors[0]
 
     def _written(self, extents: _Extents, failures: int) -> None:
-        """Record that the device has received blocks; `failures` is `Health.failed_flushes` before that."""
+        """Record that blocks were written to the device.
+
+        failures: value of `Health.failed_flushes` before the write
+        """
         with self._changing:
             self._failures = failures if self._failures is None else min(failures, self._failures)
             for run in chain.from_iterable(extents):
-                # blocks may have been written again or freed meanwhile
-                for now in self._dirty.find(run.start, run.end):
-                    if now.contents is run.contents:
-                        self._dirty.cut(now.start, now.end)
-                        self._taken.put(now)
+                # Blocks that were overwritten while the write was in flight stay dirty; freed ones are already gone.
+                for current in self._dirty.find(run.start, run.end):
+                    if current.contents is run.contents:
+                        self._dirty.cut(current.start, current.end)
+                        self._unflushed.put(current)
 
-    def _settle(self) -> None:
+    def _flush(self) -> None:
         with self._changing:
-            self._taken, self._settling = BlockRuns(), self._taken
-            failures, self._failures = self._failures, None
+            self._in_flush = self._unflushed
+            self._unflushed = BlockRuns()
+            failures = self._failures
+            self._failures = None
         try:
             self._device.flush(since=failures)
         except DeviceError:
             self.redirty()
             raise
         with self._changing:
-            self._settling = BlockRuns()
+            self._in_flush = BlockRuns()
 
     def _newer(self, pieces: Sequence[Piece]) -> tuple[list[tuple[int, memoryview]], int]:
-        """Return offset and contents of those blocks of the pieces that are in memory, and their size in bytes.
+        """Find the dirty blocks among the pieces; return their (byte offset, contents) pairs and total size in bytes.
 
-        Call this before the device is read: afterwards a block may have left the memory for the device.
+        Call this before reading the device.  Otherwise a block could be written back between the read and this call,
+        and the reader would be left with the old contents.
         """
         found: list[tuple[int, memoryview]] = []
         if not self.count:
             return found, 0
-        at = size = 0
+        blocks_before = 0
+        size = 0
         with self._changing:
             for blkno, length in pieces:
-                for run in self._dirty.find(blkno, blkno + length) if blkno else ():
-                    found.append(((at + run.start - blkno) * BLOCK_SIZE, run.data))
-                    size += (run.end - run.start) * BLOCK_SIZE
-                at += length
+                if blkno:  # 0 stands for a hole
+                    for run in self._dirty.find(blkno, blkno + length):
+                        found.append(((blocks_before + run.start - blkno) * BLOCK_SIZE, run.data))
+                        size += (run.end - run.start) * BLOCK_SIZE
+                blocks_before += length
         return found, size
 
 
 def _transfers(runs: Sequence[Run]) -> Iterator[_Extents]:
-    """Yield the blocks of each transfer."""
+    """Group sorted runs into transfers of at most WRITE_MAX blocks and EXTENTS_MAX extents."""
     extents: _Extents = []
     room = WRITE_MAX
     for run in runs:
@@ -293,12 +329,15 @@ def _transfers(runs: Sequence[Run]) -> Iterator[_Extents]:
             continues = bool(extents) and extents[-1][-1].end == start
             if not room or (len(extents) == EXTENTS_MAX and not continues):
                 yield extents
-                extents, room, continues = [], WRITE_MAX, False
+                extents = []
+                room = WRITE_MAX
+                continues = False
             if not continues:
                 extents.append([])
             end = min(run.end, start + room)
             extents[-1].append(run.part(start, end))
-            start, room = end, room - (end - start)
+            room -= end - start
+            start = end
     if extents:
         yield extents
 
@@ -313,13 +352,13 @@ def _copy(newer: Sequence[tuple[int, memoryview]], buffer: memoryview) -> None:
 
 
 class InflightReads:
-    """Pending reads of the data device."""
+    """Reads from the data device that are currently in flight."""
 
     def __init__(self) -> None:
         self._ends: set[trio.Event] = set()
 
     async def wait(self, read: Transfer) -> None:
-        """Wait for a read, which counts as pending meanwhile.  Raises DeviceError."""
+        """Wait for a read to complete, and track it as in flight until then.  Raises DeviceError."""
         end = trio.Event()
         self._ends.add(end)
         try:
@@ -329,6 +368,6 @@ class InflightReads:
             end.set()
 
     async def ended(self) -> None:
-        """Wait until all reads that are pending now have ended."""
+        """Wait until all reads that are currently in flight have completed."""
         for end in list(self._ends):
             await end.wait()

@@ -1,4 +1,4 @@
-"""Announcements of extended files, to and from the other mounts (spec 07 §3.5)."""
+"""Exchange of GROWTH messages, which notify other nodes that a file has been extended (spec 07 §3.5)."""
 
 from __future__ import annotations
 
@@ -19,51 +19,57 @@ from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.network.session import PeerRequest
 
 WINDOW = 8
-"""Unanswered requests of a mount.  A peer closes a connection with too many, and each mount gets those of all."""
+"""Maximum number of GROWTH requests that a node has in flight.  Every node receives the requests of all the others, and
+a peer closes a connection that has too many unanswered requests."""
 SIZES_MAX = 100
-"""Files in one request, which has at most 1,100 bytes."""
+"""Maximum number of files in one request, whose payload is limited to 1,100 bytes."""
 
 
 class Growth:
-    """Both sides of GROWTH in a mount that serves."""
+    """Sender and receiver of a node's GROWTH messages."""
 
     def __init__(self, client: Client, locking: Locking) -> None:
-        self._client, self._locking = client, locking
+        self._client = client
+        self._locking = locking
         self._window = trio.Semaphore(WINDOW)
 
     async def announce(self, sizes: Mapping[int, int]) -> set[int]:
-        """Send the sizes by lock group; return the inodes that no response has shown to be closed."""
+        """Send new file sizes, {inode number: bytes}, to the other nodes; return the inodes that may be open there."""
         assert self._locking.background is not None
-        opened, ends = set(sizes), []
+        maybe_open = set(sizes)
+        completions: list[trio.Event] = []
         for group, inos in groupby(sorted(sizes), lambda ino: ino // LOCK_GROUP):
-            while some := list(islice(inos, SIZES_MAX)):
-                grown = InoMap(group, 0, _bits(some), tuple(sizes[ino] for ino in some))
+            while batch := list(islice(inos, SIZES_MAX)):
+                grown = InoMap(group, 0, _bits(batch), tuple(sizes[ino] for ino in batch))
                 await self._window.acquire()
-                ends.append(trio.Event())
-                # the server keeps the request of a caller that is cancelled, so it must keep its place in the window
-                self._locking.background.start_soon(self._ask, grown, opened, ends[-1])
-        for end in ends:
-            await end.wait()
+                completions.append(trio.Event())
+                # Send from a background task: if the caller is cancelled, the request is still pending on the server,
+                # so it must keep its place in the window.
+                self._locking.background.start_soon(self._ask, grown, maybe_open, completions[-1])
+        for completion in completions:
+            await completion.wait()
         self._locking.check_alive()
-        return opened
+        return maybe_open
 
     def asked(self, request: PeerRequest) -> None:
-        """Respond to a request of the server in the background.  Raises FormatError."""
+        """Handle a GROWTH request from the server in the background.  Raises FormatError if it is malformed."""
         assert self._locking.background is not None
         self._locking.background.start_soon(self._answer, request, InoMap.parse_growth(request.payload))
 
-    async def _ask(self, grown: InoMap, opened: set[int], end: trio.Event) -> None:
-        """Remove the files that are open on no other mount from `opened`; none without a valid response."""
+    async def _ask(self, grown: InoMap, maybe_open: set[int], completion: trio.Event) -> None:
+        """Send one request, and remove from `maybe_open` the files that the response shows no other node has open."""
         try:
             with suppress(ScoutfsError, FormatError):
-                if (response := await self._response(grown.build())) is not None:
-                    opened -= set(_inos(grown.group, grown.bits & ~InoMap.parse(response, Command.GROWTH).bits))
+                response = await self._response(grown.build())
+                if response is not None:
+                    open_bits = InoMap.parse(response, Command.GROWTH).bits
+                    maybe_open -= set(_inos(grown.group, grown.bits & ~open_bits))
         finally:
             self._window.release()
-            end.set()
+            completion.set()
 
     async def _response(self, request: bytes) -> bytes | None:
-        """Ask one server after the other; None if one lacks the extension.  Raises ScoutfsError."""
+        """Send a request, retrying after a failover; return None if the server does not support GROWTH."""
         while True:
             await self._client.wait_usable()
             try:
@@ -73,8 +79,9 @@ class Growth:
                     raise
 
     async def _answer(self, request: PeerRequest, grown: InoMap) -> None:
-        inos = await self._locking.kernel.files_grown(dict(zip(_inos(grown.group, grown.bits), grown.sizes)))
-        self._client.answer(request, InoMap(grown.group, grown.req_id, _bits(inos)).build())
+        sizes = dict(zip(_inos(grown.group, grown.bits), grown.sizes))
+        open_inos = await self._locking.kernel.files_grown(sizes)
+        self._client.answer(request, InoMap(grown.group, grown.req_id, _bits(open_inos)).build())
 
 
 def _bits(inos: list[int]) -> int:

@@ -1,4 +1,4 @@
-"""Held and revoked locks, as readers and writers of items use them (spec 05 §4)."""
+"""Handles through which queries and operations use a held or revoked cluster lock (spec 05 §4)."""
 
 from __future__ import annotations
 
@@ -19,120 +19,124 @@ Result = TypeVar("Result")
 
 
 class ItemAccess(Protocol):
-    """Access to items and data that a lock needs from its client."""
+    """Subset of `VolumeClient` that the lock handles need in order to access items and file data."""
 
     dirty_data: DirtyData
     reads: InflightReads
 
     @property
     def take(self) -> Callable[[Holder, LockRequest], Awaitable[None]]:
-        """`Locking.take`."""
+        """Function that takes a cluster lock for a task; see `Locking.take`."""
 
     @property
     def release(self) -> Callable[[Holder], None]:
-        """`Locking.release`."""
+        """Function that releases all of a task's cluster locks; see `Locking.release`."""
 
     async def read(self, starts: Sequence[bytes], question: Callable[[ItemCache], Result]) -> Result:
-        """Return the result of `question(items)` under locks that are held."""
+        """Return the result of `question(items)`.  The caller holds the locks named in `starts`."""
 
     async def run_under(
         self, holder: Holder, revoked: RevokedLock | None, operation: Callable[[WriteBatch], Result]
     ) -> Result:
-        """Run an operation under the locks of `holder`, a revoked lock, and further locks that it needs."""
+        """Run an operation under the locks of `holder` and the revoked lock, taking any others that it needs."""
 
 
 class KernelSide(Protocol):
     """Kernel caches that must be invalidated before a lock is released (`scoutfs.mount.kernel_cache`)."""
 
     async def give_up(self, lock: RevokedLock) -> None:
-        """Write back dirty pages and invalidate all cached inodes under a revoked lock."""
+        """Write back dirty pages and invalidate all cached inodes that a revoked lock covers."""
 
     def has_names(self, start: bytes) -> bool:
-        """Return True if the kernel may have dentries under the lock with the name `start`."""
+        """Return True if the kernel may have cached dentries that the lock named `start` covers."""
 
     async def forget_names(self, start: bytes) -> None:
-        """Expire these dentries; called while the lock still serves requests."""
+        """Expire the dentries that the lock named `start` covers.  Called while requests can still use the lock."""
 
     def contended(self, start: bytes) -> None:
-        """Record that another mount has used the lock with the name `start` until now."""
+        """Record that the lock named `start` is contended: another node was using it until just now."""
 
     def items_changed(self, changes: Collection[ItemChange]) -> None:
-        """Process changes of items by this mount; called under the metadata mutex, possibly in another thread."""
+        """Handle items that this node has changed.  Called under the metadata mutex, possibly in another thread."""
 
     async def deletion_wanted(self, group: int) -> None:
-        """Make the kernel drop unused inodes of a lock group, in which a mount has to delete some; wait for that."""
+        """Make the kernel drop the unused inodes of a lock group, so that a node can delete the unlinked ones."""
 
     async def files_grown(self, sizes: Mapping[int, int]) -> list[int]:
-        """Give the kernel the sizes of files that another mount has extended, by inode; return the open ones."""
+        """Update the kernel's sizes of files that another node has extended; return the inodes that are open here."""
 
     async def prune_unlinked(self) -> None:
-        """Make the kernel drop the unused inodes that are known to have no links; wait for that."""
+        """Make the kernel drop all unused inodes that are known to be unlinked, and wait until it has done so."""
 
 
 class NoKernel:
-    """Kernel side of a client that is not mounted: nothing is cached."""
+    """No-op `KernelSide` for a client that has no FUSE mount, and therefore no kernel caches."""
 
     async def give_up(self, lock: RevokedLock) -> None:
-        """Return immediately."""
+        """Do nothing: there are no pages or inodes to invalidate."""
 
     def has_names(self, start: bytes) -> bool:
-        """Return False."""
+        """Return False: there are no dentries."""
         return False
 
     async def forget_names(self, start: bytes) -> None:
-        """Return immediately."""
+        """Do nothing: there are no dentries to expire."""
 
     def contended(self, start: bytes) -> None:
-        """Return immediately."""
+        """Ignore the contention."""
 
     def items_changed(self, changes: Collection[ItemChange]) -> None:
         """Ignore the changes."""
 
     async def deletion_wanted(self, group: int) -> None:
-        """Return immediately."""
+        """Do nothing: there are no inodes to drop."""
 
     async def files_grown(self, sizes: Mapping[int, int]) -> list[int]:
-        """Return no inode."""
+        """Return an empty list: no file is open."""
         return []
 
     async def prune_unlinked(self) -> None:
-        """Return immediately."""
+        """Do nothing: there are no inodes to drop."""
 
 
 class HeldLock:
-    """Items under a lock that is held."""
+    """Read access to the items and file data that a held cluster lock covers."""
 
     def __init__(self, client: ItemAccess, start: bytes) -> None:
-        self._client, self._start = client, start
+        self._client = client
+        self._start = start
         self._times_freed = 0
+        """Value of `DirtyData.times_freed` at the last `ask`, which is when the caller looked up its extents."""
 
     async def ask(self, question: Callable[..., Result], *arguments: Any) -> Result:
-        """Return the result of `question(items, *arguments)` on the items under the lock.
+        """Run the query `question(items, *arguments)` on the items that the lock covers, and return its result.
 
-        `question` may be called more than once; its errors are passed on.
+        `question` may be called more than once.  Its exceptions propagate to the caller.
         """
         self._times_freed = self._client.dirty_data.times_freed
         return await self._client.read((self._start,), lambda items: question(items, *arguments))
 
     async def read_blocks(self, pieces: Sequence[Piece], buffer: memoryview) -> bool:
-        """Fill `buffer` with the latest contents of consecutive pieces of a file, which must have the same total size.
+        """Read the latest contents of consecutive pieces of a file into `buffer`, which must fit them exactly.
 
-        Returns False unless the pieces `are_current`: their contents may be lost, and the caller must look up the
-        extents again.  After a cancellation the device may still write into `buffer`.
+        Returns False if the blocks may have been freed or moved in the meantime.  The data is then invalid, and the
+        caller must look up the extents again.  After a cancellation, the device may still write into `buffer`.
         """
         await self._client.reads.wait(self._client.dirty_data.read(pieces, buffer))
         return self.are_current(pieces)
 
     def are_current(self, pieces: Sequence[Piece]) -> bool:
-        """Return False if some of these blocks may have been freed, or moved to another file, since the last `ask`."""
+        """Return True if none of these blocks can have been freed or moved to another file since the last `ask`."""
         return not self._client.dirty_data.may_be_freed(pieces, self._times_freed)
 
 
 class Holding:
-    """Context that holds a lock."""
+    """Async context manager that takes a cluster lock on entry and releases it on exit."""
 
     def __init__(self, client: ItemAccess, request: LockRequest) -> None:
-        self._client, self._request, self._holder = client, request, Holder()
+        self._client = client
+        self._request = request
+        self._holder = Holder()
 
     async def __aenter__(self) -> HeldLock:
         try:
@@ -147,9 +151,9 @@ class Holding:
 
 
 class RevokedLock:
-    """Lock that is being downgraded; the old mode stays valid until the server receives the response.
+    """Cluster lock that is being downgraded.  The old mode stays valid until the server receives our response.
 
-    `start` and `end` are the sort forms of the first and the last key under the lock.
+    `start` and `end` are the first and last keys that the lock covers, in sort form.
     """
 
     def __init__(self, client: ItemAccess, downgrade: Downgrade) -> None:
@@ -161,19 +165,20 @@ class RevokedLock:
         return request.start == self.start and serves(self.old_mode, request.mode)
 
     async def run(self, operation: Callable[Concatenate[WriteBatch, P], Result], *a: P.args, **k: P.kwargs) -> Result:
-        """Run an operation under the old mode, as `VolumeClient.run` does; it commits before the release."""
+        """Run an operation under the lock's old mode.  Its changes are committed before the lock is released."""
         return await self._client.run_under(Holder(), self, lambda batch: operation(batch, *a, **k))
 
 
 class OperationLocks:
-    """Locks of an operation: those of its task, and at most one revoked lock."""
+    """Locks that an operation may use: the locks that its task holds, plus at most one revoked lock."""
 
     def __init__(self, holder: Holder, revoked: RevokedLock | None) -> None:
-        self._holder, self._revoked = holder, revoked
+        self._holder = holder
+        self._revoked = revoked
 
     @property
     def starts(self) -> list[bytes]:
-        """Names of the locks."""
+        """Names (first keys) of all these locks."""
         starts = [request.start for request in self._holder.held]
         return starts if self._revoked is None else [*starts, self._revoked.start]
 

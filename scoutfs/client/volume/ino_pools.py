@@ -1,11 +1,11 @@
-"""Choice of inode numbers, and so of the inodes that share a cluster lock (spec 06 §2.4).
+"""Allocation of inode numbers, which determines which inodes share a cluster lock (spec 06 §2.4).
 
-Directories near the root are usually unrelated, as the Orlov allocator of ext4 also assumes.  So each of them begins a
-*tree* in a lock group of its own.  Everything below comes from the two pools of its tree, one for directories and one
-for other files.
+Like ext4's Orlov allocator, we assume that directories near the root are unrelated.  Each of them therefore starts a
+*tree* in a lock group of its own.  All inodes below it come from that tree's two pools: one for directories and one for
+other files.
 
-A new group costs a request to the server, and later a lock for every reader.  So a node begins only so many in a short
-time, and a program that makes thousands of top directories gets shared groups for most of them.
+Each new group costs a request to the server, and later an extra lock for every reader.  The rate at which a node starts
+groups is therefore limited.  If a program creates thousands of top-level directories, most of them share groups.
 """
 
 from __future__ import annotations
@@ -17,26 +17,28 @@ import trio
 from scoutfs.locks.ranges import LOCK_GROUP
 
 BATCH = 10 * LOCK_GROUP
-"""Inode numbers that one request to the server allocates."""
+"""Number of inode numbers that are requested from the server at a time."""
 INO_MAX = 2**63 - 1
-"""Greatest inode number that a node can show: the numbers above are for its control files."""
+"""Largest inode number that a file can have.  Higher numbers are reserved for the node's control files."""
 COMMON = 0
-"""Tree of the root directory, and of everything that has no other."""
+"""Default tree, used for the root directory and for all inodes that belong to no other tree."""
 DEEP = 0
-"""Level of an inode that begins no tree; the directories in the root have level 1, and theirs level 2."""
+"""Level of an inode that does not start a tree.  Top-level directories have level 1, their subdirectories level 2."""
 BURSTS = (2048, 1024, 256)
-"""Number of groups that a node begins at once, by level.  That of `DEEP` is for new pools: a project needs two."""
+"""Number of groups that a node may start in a burst, indexed by level.  The entry for `DEEP` limits new pools, of which
+each project needs two."""
 RATE = 2.0
-"""Number of groups per second that a node begins after a burst."""
+"""Number of groups per second that a node may start once it has used up a burst."""
 POOLS_MAX = 8192
-"""Number of pools and groups that a node remembers."""
+"""Maximum number of pools, and of directory groups, that a node keeps track of."""
 
 
 class _Allowance:
-    """Token bucket for new groups."""
+    """Token bucket that limits how fast new lock groups are started."""
 
     def __init__(self, burst: int, now: Callable[[], float]) -> None:
-        self._burst, self._now = burst, now
+        self._burst = burst
+        self._now = now
         self._tokens = float(burst)
         self._filled_at = now()
 
@@ -51,42 +53,43 @@ class _Allowance:
 
 
 class InoPools:
-    """Free inode numbers of a node.
+    """Pools of the unused inode numbers that the server has given to this node.
 
-    allocate: returns the first and the number of a new batch
-    now: returns seconds of a monotonic clock
+    allocate: requests a new batch from the server, and returns (first inode number, count)
+    now: returns the monotonic time in seconds
     """
 
     def __init__(self, allocate: Callable[[], Awaitable[tuple[int, int]]], now: Callable[[], float]) -> None:
-        self._allocate, self._now = allocate, now
+        self._allocate = allocate
+        self._now = now
         self._allocating = trio.Lock()
         self._spare = range(0)
-        """Numbers in groups that no pool has begun."""
+        """Inode numbers in lock groups that are not assigned to a pool yet."""
         self.reset(LOCK_GROUP)
 
     def reset(self, per_lock: int) -> None:
-        """Begin new groups, and from now on use `per_lock` numbers of each group of 1024.
+        """Discard all pools, and from now on use only `per_lock` of the 1024 inode numbers in each lock group.
 
-        Fewer than 1024 spread files over more locks; all inodes then share one pool.
+        A value below 1024 spreads files over more locks.  All inodes then come from a single pool.
         """
         self._per_lock = per_lock
         self._pools: dict[tuple[int, bool], range] = {}
-        """Free numbers of one group, by tree and by whether they are for directories."""
+        """Unused numbers in each pool's current group, keyed by (tree, is for directories)."""
         self._trees: dict[int, int] = {}
-        """Tree of each group that a pool of directories has begun."""
+        """Map from each lock group that was assigned to a directory pool to that pool's tree."""
         self._allowances = [_Allowance(burst, self._now) for burst in BURSTS]
-        """Allowances by level; that of `DEEP` is for new pools."""
+        """Rate limiter for each level.  The one for `DEEP` limits new pools."""
 
     def tree_of(self, dir_ino: int, project: int = 0) -> int:
-        """Return the tree of the inodes in a directory.  A group that is not known here counts as a tree.
+        """Return the tree that new inodes in a directory belong to.  An unknown lock group is a tree of its own.
 
-        project: that of the directory, if it has a limit
+        project: the directory's project ID if that project has a quota limit, otherwise 0
         """
         group = dir_ino // LOCK_GROUP
         return -project if project else self._trees.get(group, group)
 
     async def new(self, directory: bool, tree: int = COMMON, level: int = DEEP) -> int:
-        """Return an inode number that was never in use.  Raises as `allocate` does."""
+        """Return a new inode number, requesting more from the server if necessary.  Raises errors from `allocate`."""
         while (ino := self.take(directory, tree, level)) is None:
             async with self._allocating:
                 if not self._spare:
@@ -94,14 +97,17 @@ class InoPools:
         return ino
 
     def take(self, directory: bool, tree: int = COMMON, level: int = DEEP) -> int | None:
-        """Return a number; None if the caller must first `add` a batch."""
+        """Return a new inode number without blocking, or None if the caller must `add` another batch first."""
         if self._per_lock < LOCK_GROUP:
-            directory, tree, level = False, COMMON, DEEP
+            directory = False
+            tree = COMMON
+            level = DEEP
         if level != DEEP and self._allowances[level].is_left():
             return self._begin_tree(level)
         is_new = tree != COMMON and (tree, directory) not in self._pools
         if is_new and not self._allowances[DEEP].is_left():
-            tree, is_new = COMMON, False
+            tree = COMMON
+            is_new = False
         pool = self._pools.get((tree, directory))
         if not pool:
             pool = self._begin_group()
@@ -127,10 +133,11 @@ class InoPools:
         return pool.start
 
     def _begin_group(self) -> range:
-        """Return the numbers to use in the next spare group; none if there is no such group."""
+        """Take the next spare lock group and return its usable numbers, or an empty range if no group is left."""
         for known in (self._pools, self._trees):
             if len(known) >= POOLS_MAX:
                 known.clear()
         size = LOCK_GROUP - self._spare.start % LOCK_GROUP
-        group, self._spare = self._spare[:size], self._spare[size:]
+        group = self._spare[:size]
+        self._spare = self._spare[size:]
         return group[: self._per_lock]

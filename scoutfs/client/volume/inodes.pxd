@@ -1,4 +1,4 @@
-"""Types of `inodes.py` for Cython."""
+"""Cython type declarations for `inodes.py`."""
 
 import cython
 

@@ -1,7 +1,7 @@
 # cython: annotation_typing=False, auto_pickle=False
-"""Inodes in use, and unlinked inodes to delete (spec 05 §6).
+"""Tracking of the inodes that this node uses, and of the unlinked inodes that it has to delete (spec 05 §6).
 
-Cython compiles this module with the types in `inodes.pxd`: requests call it for each inode.
+This module is on the hot path of most requests, so Cython compiles it with the types in `inodes.pxd`.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from scoutfs.locks.ranges import LOCK_GROUP
 
 _GROUP = LOCK_GROUP  # a C variable if compiled
 _UNUSED = bytes(LOCK_GROUP // 8)
-"""Bitmap of a group without an inode in use."""
+"""Bitmap of a lock group in which no inode is in use."""
 
 
 class OpenInodes:
-    """Bitmap of the inodes in use, by lock group."""
+    """Set of the inodes that this node uses, stored as one bitmap per lock group."""
 
     def __init__(self) -> None:
         self._groups: dict[int, bytearray] = {}
@@ -28,7 +28,7 @@ class OpenInodes:
         return bool(self._groups.get(ino // _GROUP, _UNUSED)[ino % _GROUP // 8] >> ino % 8 & 1)
 
     def add(self, ino: int) -> None:
-        """Mark an inode as in use, so that no mount deletes it; the caller holds its lock."""
+        """Mark an inode as in use, so that no node deletes it.  The caller must hold the inode's cluster lock."""
         if self.dropped.inos:
             self.dropped.inos.discard(ino)
         bits = self._groups.get(ino // _GROUP)
@@ -37,7 +37,7 @@ class OpenInodes:
         bits[ino % _GROUP // 8] |= 1 << ino % 8
 
     def discard(self, ino: int, unlinked: bool = False) -> None:
-        """Mark an inode as unused; if it had no links when it was last read, it is deleted in the background."""
+        """Mark an inode as unused.  If `unlinked` is True, also queue it for deletion in the background."""
         if unlinked:
             self.dropped.add(ino)
         bits = self._groups.get(ino // _GROUP)
@@ -52,27 +52,27 @@ class OpenInodes:
 
 
 def open_elsewhere(payload: bytes) -> int:
-    """Return the inodes of a group that other mounts use, from a response of the server; bit n is inode n."""
+    """Parse the server's OPEN_INO_MAP response into a bitmap of the group's inodes that other nodes use."""
     return InoMap.parse(payload, Command.OPEN_INO_MAP).bits
 
 
 GATHERING = 0.02
-"""Seconds for which dropped inodes are collected into one batch."""
+"""Seconds to wait for more dropped inodes, so that they can be deleted in one batch."""
 
 
 class DroppedInodes:
-    """Queue of unlinked inodes that the kernel has dropped, for the background task that deletes them."""
+    """Queue of unlinked inodes that the kernel has dropped and that a background task will delete."""
 
     def __init__(self) -> None:
         self.inos: set[int] = set()
         self._some = trio.Event()
 
     def __len__(self) -> int:
-        """Return the number of inodes that wait for their deletion."""
+        """Return the number of inodes that are waiting to be deleted."""
         return len(self.inos)
 
     def add(self, ino: int) -> None:
-        """Queue an inode."""
+        """Queue an inode for deletion."""
         if not self.inos:
             self._some.set()
         self.inos.add(ino)
@@ -83,7 +83,7 @@ class DroppedInodes:
         return found
 
     async def wait(self) -> None:
-        """Wait for a batch of inodes."""
+        """Wait until the queue is not empty, and then a little longer so that a batch can build up."""
         while not self.inos:
             self._some = trio.Event()
             await self._some.wait()

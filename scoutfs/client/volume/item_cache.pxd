@@ -1,4 +1,4 @@
-"""Types of `item_cache.py` for Cython."""
+"""Cython type declarations for `item_cache.py`."""
 
 cimport cython
 from libc.stdint cimport uint8_t, uint64_t

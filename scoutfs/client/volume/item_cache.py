@@ -1,10 +1,10 @@
 # cython: annotation_typing=False, auto_pickle=False
-"""Write-back cache of changed items, merged with the items in the trees of the volume (spec 04 §8).
+"""Write-back cache of changed items, overlaid on the items in the volume's B-trees (spec 04 §8).
 
-While a mount holds a lock, no other mount changes the items under it.  So the trees stay valid after the grant, and
-only the mount's own changes are cached: those of the open transaction, and those of earlier transactions until newer
-roots include them.  All other items are read from the trees, whose blocks are cached.  This module never waits for a
-server: `RootsRefresher` fetches roots and calls `install`.
+While a node holds a cluster lock, no other node can change the items that it covers.  Roots fetched after the grant
+therefore stay valid, and only the node's own changes need to be cached: those of the open transaction, and those of
+earlier transactions until newer roots include them.  All other items are read from the B-trees, through the block
+cache.  This module never waits for the server; `RootsRefresher` fetches the roots and calls `install`.
 """
 
 from __future__ import annotations
@@ -34,17 +34,17 @@ _CREATE, _DELETE, _DELTA = ChangeKind.CREATE, ChangeKind.DELETE, ChangeKind.DELT
 _CREATE_FORCE, _DELETE_FORCE = ChangeKind.CREATE_FORCE, ChangeKind.DELETE_FORCE
 _FS, _INODE_INDEX, _INODE = Zone.FS, Zone.INODE_INDEX, FsType.INODE
 _TYPE_AT = 9
-"""Offset of the type in a key of zone FS, behind the inode number."""
+"""Offset of the type field in a key of zone FS, right after the inode number."""
 _NO_GAP = (b"", b"")
 _SINGLY = 4
-"""Number of items that a range query reads one by one: most callers want only one or two."""
+"""Number of items that a range query reads one by one before it switches to batches.  Most callers need one or two."""
 _FEW = 16
-"""Number of changed items in the first merged batch of a range query."""
+"""Number of changed items that are merged into the first batch of a range query."""
 _NOTHING = Batch((), (), ())
 
 
 class RootsNeeded(ScoutfsError):
-    """The cache has no current roots: fetch and install them, then retry (EAGAIN)."""
+    """Request to the caller to fetch and install current roots, and then to retry (EAGAIN)."""
 
     def __init__(self) -> None:
         super().__init__("the roots of the trees are not known", errno.EAGAIN)
@@ -56,36 +56,36 @@ class DirtyItems(NamedTuple):
     changed: Leaf
     """Items to insert into the log tree, including deletion items."""
     erased: Leaf
-    """Deletions of items that only the log tree holds: the commit removes them without a deletion item."""
+    """Deleted items that exist only in this node's log tree.  The commit removes them without adding deletion items."""
 
 
 class ItemCache:
-    """Items under the locks of a mount; implements `scoutfs.files.store.ItemStore`.
+    """A node's view of the items that its cluster locks cover; implements `scoutfs.files.store.ItemStore`.
 
-    blocks: reader of the metadata device
-    write_seq: returns the number of the grant of a lock, given its name
+    blocks: block reader for the metadata device
+    write_seq: returns the sequence number of a lock's current grant, given the lock's name
 
-    Before a read, the caller checks that `known_gen` is at least the generation of the lock, see
-    `LockClient.refresh_gen`.  Reads raise RootsNeeded, StaleBlockError if newer roots must be installed, and the errors
-    of `Snapshot`.  Not thread-safe.
+    Before reading, the caller must check that `known_gen` is at least the lock's generation (see
+    `LockClient.refresh_gen`).  Reads raise RootsNeeded or StaleBlockError if newer roots must be installed, and pass on
+    errors from `Snapshot`.  Not thread-safe.
     """
 
     def __init__(self, blocks: BlockReader, write_seq: Callable[[bytes], int]) -> None:
         self.blocks = blocks
         self.transaction_seq = 0
-        """Seq of the open transaction: lower limit for the seq of its items."""
+        """Seq of the open transaction, which is a lower bound for the seqs of its items."""
         self.barrier = 0
-        """Number of committed transactions; sampled before roots are fetched."""
+        """Number of commits so far.  It is sampled before fetching roots, to detect a commit during the fetch."""
         self.known_gen = -1
-        """Generation of the last lock grant before the roots were fetched."""
+        """Generation of the last lock grant that preceded the fetch of the installed roots; -1 without roots."""
         self.report_changes: Callable[[list[ItemChange]], None] = lambda changes: None
-        """Called with all changes after they were applied."""
+        """Callback that receives each list of changes after it has been applied."""
         self._write_seq = write_seq
         self._snapshot: Snapshot | None = None
         self._points: PointReader | None = None
         self._items = ChangedItems()
         self._deleted: dict[bytes, tuple[bytes, bytes]] = {}
-        """Half-open key range with many deletion items and no other item, by lock."""
+        """For each lock, a half-open key range that contains only deletion items, which range queries can skip."""
 
     # -- roots -------------------------------------------------------------------------------------------------------
 
@@ -96,14 +96,14 @@ class ItemCache:
 
     @property
     def roots(self) -> Roots | None:
-        """Installed roots."""
+        """Roots that reads currently use, or None if none are installed."""
         return None if self._snapshot is None else self._snapshot.roots
 
     def install(self, roots: Roots, gen: int, barrier: int) -> None:
-        """Read from new roots from now on.
+        """Switch all further reads to new roots.
 
         roots: roots that were fetched after all locks up to generation `gen` were granted
-        barrier: value of `barrier` before the fetch; if it is unchanged, the roots include all committed items
+        barrier: value of `self.barrier` before the fetch; if it has not changed, the roots include all committed items
         """
         if self._snapshot is None or self._snapshot.roots != roots:
             self._snapshot = Snapshot(self.blocks, roots)
@@ -114,21 +114,21 @@ class ItemCache:
             self._deleted.clear()
 
     def outdated(self) -> None:
-        """Drop roots that are too old: reads raise RootsNeeded until new roots are installed."""
+        """Drop the installed roots because they are stale.  Reads raise RootsNeeded until new ones are installed."""
         self._snapshot = self._points = None
         self.known_gen = -1
 
     # -- reading -----------------------------------------------------------------------------------------------------
 
     def lookup(self, key: bytes) -> bytes | None:
-        """Return the value of the item with `key`, None if there is none."""
+        """Return the value of the item with `key`, or None if it does not exist."""
         item = self._items.get(key)
         if item is None:
             return self._stored_value(key)
         return None if item.is_deletion else item.value
 
     def next(self, key: bytes, last: bytes = LAST_KEY) -> tuple[bytes, bytes] | None:
-        """Return key and value of the first item from `key` to `last`, None if there is none."""
+        """Return (key, value) of the first item from `key` to `last` inclusive, or None if there is none."""
         if _is_one_inode(key, last):
             for _ in range(_FEW):
                 changed = self._items.first(key, last)
@@ -144,7 +144,7 @@ class ItemCache:
         return None if batch is None else (batch.keys[0], batch.values[0])
 
     def items(self, first: bytes = FIRST_KEY, last: bytes = LAST_KEY) -> Iterator[tuple[bytes, bytes]]:
-        """Yield (key, value) of the items from `first` to `last`, all under one lock, ascending."""
+        """Yield (key, value) for the items from `first` to `last`, in key order.  One lock must cover the range."""
         for _ in range(_SINGLY):
             found = self.next(first, last)
             if found is None:
@@ -157,7 +157,7 @@ class ItemCache:
             yield from zip(batch.keys, batch.values)
 
     def batches(self, first: bytes = FIRST_KEY, last: bytes = LAST_KEY) -> Iterator[Batch]:
-        """Yield the items from `first` to `last`, all under one lock, in batches, none of them empty, ascending."""
+        """Yield the items from `first` to `last` in sorted, non-empty batches.  One lock must cover the range."""
         begin, gap = first, self._deleted.get(_range_of(first), _NO_GAP) if self._deleted else _NO_GAP
         if gap[0] <= first <= gap[1]:
             begin, first = gap
@@ -166,7 +166,8 @@ class ItemCache:
         changed = self._items.between(first, last, _FEW + 1)
         batches = self._batches(first, last, changed)
         found = next(batches, None)
-        # a caller that deletes many items one by one queries the rest of the range each time
+        # A caller that deletes many items one by one queries the rest of the range each time.  Remember the leading
+        # run of deletion items, so that it is not scanned again and again.
         if begin < first or len(changed) > _FEW:
             end = after(last) if found is None else found.keys[0]
             if begin < first or end > changed[_FEW]:
@@ -176,9 +177,9 @@ class ItemCache:
             yield from batches
 
     def _batches(self, first: bytes, last: bytes, changed: Sequence[bytes]) -> Iterator[Batch]:
-        """Yield the items from `first` to `last`: stored items merged with the changed ones.
+        """Yield the items from `first` to `last`, merging the changed items into the stored ones.
 
-        changed: keys of the first `_FEW` + 1 changed items, or of all if there are fewer
+        changed: keys of the first `_FEW` + 1 changed items in the range, or of all of them if there are fewer
         """
         size = _FEW + 1
         has_more = len(changed) == size
@@ -192,7 +193,7 @@ class ItemCache:
                 merged = self._merged(Batch(keys[:cut], seqs[:cut], values[:cut]), used)
                 rest = Batch(keys[cut:], seqs[cut:], values[cut:])
                 if has_more and not changed:
-                    # small batches first: a caller that wants one item must not merge thousands
+                    # Start with small batches, so that a caller that needs one item does not merge thousands.
                     size *= 4
                     changed = self._items.between(after(used[-1]), last, size)
                     has_more = len(changed) == size
@@ -208,7 +209,7 @@ class ItemCache:
         return self._snapshot
 
     def _stored_first(self, first: bytes, last: bytes) -> tuple[bytes, bytes] | None:
-        """Return key and value of the first item in the trees from `first` to `last`, keys of one inode."""
+        """Return (key, value) of the first item in the B-trees from `first` to `last`, both keys of the same inode."""
         if self._items.is_complete(first):
             return None
         if self._points is None:
@@ -247,10 +248,10 @@ class ItemCache:
     # -- changing ----------------------------------------------------------------------------------------------------
 
     def apply(self, changes: list[ItemChange], write: Callable[[], None] | None = None) -> None:
-        """Apply all changes or none.  Raises ItemConflict.
+        """Apply a list of changes atomically.  Raises ItemConflict if any of them is impossible.
 
-        changes: changes with different keys
-        write: called after all checks and before the first change; if it raises, nothing is changed
+        changes: changes to distinct keys
+        write: callback that runs after all checks and before the first change; if it raises, nothing is changed
         """
         persistent = []
         for change in changes:
@@ -262,11 +263,11 @@ class ItemCache:
         self.report_changes(changes)
 
     def _check(self, change: ItemChange) -> bool:
-        """Return True if a tree may hold an item with the key.  Raises ItemConflict if the change is impossible."""
+        """Validate a change, and return True if a B-tree may contain its key.  Raises ItemConflict if it is invalid."""
         kind, key = change.kind, change.key
         known = self._items.get(key)
         if kind is _CREATE_FORCE and known is None and key[0] == _INODE_INDEX:
-            # a seq is used for one transaction: no tree has index items with the seq of the open one
+            # Each transaction has its own seq, so no B-tree has index items with the seq of the open transaction yet.
             return _second_of(key) != self.transaction_seq
         if kind is _CREATE_FORCE or kind is _DELETE_FORCE:
             return known is None or known.persistent
@@ -298,7 +299,7 @@ class ItemCache:
             self._shorten_deleted(change.lock, key)
 
     def _add(self, change: ItemChange, seq: int) -> None:
-        """Add a delta to the uncommitted delta item of the same total."""
+        """Accumulate a delta into the uncommitted delta item with the same key, dropping it if the sum is zero."""
         known = self._items.get(change.key)
         value = change.value
         if known is not None and known.is_delta:
@@ -311,7 +312,7 @@ class ItemCache:
             self._items.drop(change.key)
 
     def _shorten_deleted(self, lock: bytes, key: bytes) -> None:
-        """Exclude the key of a new item from the range of deletions under its lock."""
+        """Shrink a lock's range in `_deleted` so that it excludes the key of a newly created item."""
         first, end = self._deleted.get(lock, _NO_GAP)
         if first <= key < end:
             self._deleted[lock] = after(key), end
@@ -325,41 +326,41 @@ class ItemCache:
 
     @property
     def dirty_bytes(self) -> int:
-        """Estimated size of the uncommitted items in a tree."""
+        """Estimated number of bytes that the uncommitted items will take up in a B-tree."""
         return self._items.dirty_bytes
 
     def is_inode_dirty(self, ino: int) -> bool:
-        """Return True if an inode has uncommitted changes: of its attributes, data, entries, or names."""
+        """Return True if an inode has uncommitted changes to its attributes, data, directory entries or links."""
         return self._items.is_inode_dirty(key_of(Zone.FS, ino, 0, 0, 0, 0))
 
     def is_only_inode_item_dirty(self, ino: int) -> bool:
-        """Return True if the inode item has uncommitted changes, and no other item of the inode has any."""
+        """Return True if the inode item is the only item of an inode that has uncommitted changes."""
         return self.is_inode_dirty(ino) and not self._items.is_inode_dirty(key_of(Zone.FS, ino, _INODE + 1, 0, 0, 0))
 
     def is_dirty(self, start: bytes) -> bool:
-        """Return True if uncommitted items exist under the lock with the name `start`."""
+        """Return True if the lock named `start` covers any uncommitted items."""
         return self._items.is_dirty(start)
 
     def dirty_locks(self) -> list[bytes]:
-        """Return the names of the locks with uncommitted items, sorted."""
+        """Return the sorted names of all locks that cover uncommitted items."""
         return self._items.dirty_locks()
 
     def dirty_items(self, log: int) -> DirtyItems:
-        """Return the uncommitted items for a commit to the mount's log tree with the number `log`."""
+        """Return the uncommitted items, prepared for a commit to the log tree with `OwnLog.number` equal to `log`."""
         changed, erased = self._items.dirty_items(log)
         return DirtyItems(Leaf(*changed), Leaf(*erased))
 
     def committed(self, log: int, revived: Container[bytes]) -> None:
-        """Mark all items as committed; none may have changed since `dirty_items`.
+        """Mark all items as committed.  No item may have changed since the call to `dirty_items`.
 
-        log: number of the mount's log tree that has the items
-        revived: keys of items that replaced deletion items in the log tree: older trees may have items with these keys
+        log: `OwnLog.number` of the log tree that received the items
+        revived: keys of items that replaced deletion items in the log tree; older trees may still contain these keys
         """
         self.barrier += 1
         self._items.mark_committed(log, revived)
 
     def forget(self, start: bytes) -> None:
-        """Drop the cached items under a revoked lock; all must be committed."""
+        """Drop the cached items that a revoked lock covers.  Raises ScoutfsError (EIO) if any are uncommitted."""
         if self._items.is_dirty(start):
             raise ScoutfsError("items under a revoked lock are not committed", errno.EIO)
         self._deleted.pop(start, None)
@@ -367,7 +368,7 @@ class ItemCache:
 
 
 def _is_one_inode(first: bytes, last: bytes) -> bool:
-    """Return True for a range of keys that belongs to one inode."""
+    """Return True if all keys from `first` to `last` belong to the same inode."""
     return first[0] == _FS and first[:_TYPE_AT] == last[:_TYPE_AT]
 
 

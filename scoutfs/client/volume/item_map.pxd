@@ -17,7 +17,7 @@ cdef enum Flag:
 
 
 cdef struct Slot:
-    # item in the map, which owns references to both byte strings
+    # An item in the map.  The slot owns a reference to `lock` and one to `value`.
     Key key
     PyObject* lock
     PyObject* value
@@ -27,7 +27,7 @@ cdef struct Slot:
 
 
 cdef struct Chunk:
-    # consecutive items, at least one
+    # A non-empty array of consecutive items.
     Key last
     Slot* slots
     int count

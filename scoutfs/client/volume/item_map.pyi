@@ -1,6 +1,6 @@
-"""Ordered map of the items that a mount has changed (spec 04 §8).
+"""Ordered map of the items that a node has changed (spec 04 §8).
 
-Keys are sort forms of 27 bytes.  A lock is named by the first key of its range, and the ranges do not overlap.
+Keys are in their 27-byte sort form.  A lock is named after the first key in its range, and lock ranges do not overlap.
 """
 
 from collections.abc import Container
@@ -13,10 +13,10 @@ class Item:
     lock: name of the lock that covers the key
     value: current value, empty for a deletion
     seq: version of the item
-    persistent: a tree may hold an item with the key, so that removing it takes a deletion item
-    only_in: number of the mount's log tree that alone may hold the item, which can be removed there; 0 for any tree
-    dirty: the item is not committed
-    is_complete: the item is an inode, and the map has all items of this inode
+    persistent: True if a B-tree may contain the key, in which case removing the item requires a deletion item
+    only_in: number of this node's log tree if no other tree can contain the item, otherwise 0
+    dirty: True if the item is not committed yet
+    is_complete: True if this is an inode item and the map contains all items of that inode
     """
 
     key: bytes
@@ -31,9 +31,10 @@ class Item:
     is_complete: bool
 
 class ChangedItems:
-    """Changed items by key: dirty ones, and committed ones until they are dropped.
+    """Sorted map of changed items: dirty items, and committed items that have not been dropped yet.
 
-    dirty_count, dirty_bytes: number of dirty items, and their estimated size in a tree
+    dirty_count: number of dirty items
+    dirty_bytes: estimated number of bytes that they will take up in a B-tree
     """
 
     dirty_count: int
@@ -43,10 +44,10 @@ class ChangedItems:
     def get(self, key: bytes) -> Item | None: ...
     def first(self, first: bytes, last: bytes) -> Item | None: ...
     def between(self, first: bytes, last: bytes, limit: int) -> list[bytes]:
-        """Return the first `limit` keys from `first` to `last`, both included."""
+        """Return up to `limit` keys from `first` to `last` inclusive, in ascending order."""
 
     def is_complete(self, key: bytes) -> bool:
-        """Return True if the map has all items of the inode that a key belongs to, so that no tree need be read."""
+        """Return True if the map has all items of the inode that `key` belongs to, so no B-tree has to be read."""
 
     def put(
         self,
@@ -59,20 +60,21 @@ class ChangedItems:
         is_deletion: bool = False,
         is_delta: bool = False,
     ) -> None:
-        """Add or replace an item, which is dirty then."""
+        """Add or replace an item, and mark it dirty."""
 
     def drop(self, key: bytes) -> None:
-        """Drop an item without a deletion item.  Raises KeyError if there is none."""
+        """Remove an item from the map without leaving a deletion item.  Raises KeyError if it does not exist."""
 
     def is_dirty(self, lock: bytes) -> bool: ...
     def is_inode_dirty(self, key: bytes) -> bool:
-        """Return True if the inode of `key` has a dirty item from that key on."""
+        """Return True if the inode that `key` belongs to has a dirty item at or after `key`."""
 
     def dirty_locks(self) -> list[bytes]: ...
     def dirty_items(self, log: int) -> tuple[Columns, Columns]:
-        """Return the dirty items, sorted, for a commit to the mount's log tree with the number `log`.
+        """Return the sorted dirty items in two groups, for a commit to the log tree with the number `log`.
 
-        First those to insert, including deletions, then the deletions of items that only this log tree holds.
+        The first group has the items to insert, including deletion items.  The second has the deleted items that exist
+        only in this log tree, and can simply be removed from it.
         """
 
     def mark_committed(self, log: int, revived: Container[bytes]) -> None:

@@ -1,10 +1,10 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, initializedcheck=False, cdivision=True, auto_pickle=False
 """Compiled map of changed items.  `item_map.pyi` documents the interface.
 
-Items are C structures in sorted chunks.  Those of one inode are adjacent in memory, and a commit reads all of them in
-order.  With hash tables of objects, most of the time passed in cache misses.
+Items are C structs stored in sorted chunks, so the items of an inode are adjacent in memory and a commit can read all
+items in order.  Hash tables of Python objects would spend most of their time in CPU cache misses.
 
-A pointer to a `Slot`, and a `Position`, are valid until the next change.  No method lets another thread run while the
+A `Position` or a pointer to a `Slot` is only valid until the next change.  No method lets another thread run while the
 map is inconsistent.
 """
 
@@ -19,7 +19,7 @@ from scoutfs.format.layout cimport compare, key_of, parse_key, sort_form
 from scoutfs.format.keys import FsType
 
 cdef enum:
-    SLOTS = 64  # in a chunk
+    SLOTS = 64  # capacity of a chunk
     OVERHEAD = 88  # bytes that spec 04 §9.1 counts for each item in addition to its value
 
 cdef int INODE = FsType.INODE
@@ -33,7 +33,7 @@ cdef class Item:
 
 @cython.final
 cdef class ChangedItems:
-    """Changed items by key.  Methods raise ValueError for keys of a wrong length."""
+    """Sorted map of changed items.  Methods raise ValueError if a key has the wrong length."""
 
     def __dealloc__(self):
         while self._chunk_count:
@@ -208,7 +208,7 @@ cdef class ChangedItems:
     # -- positions -----------------------------------------------------------------------------------------------------
 
     cdef Slot* seek(self, const Key* key, Position* at) noexcept:
-        """Return the first item that is not below a key, NULL if there is none; set `at` to its position."""
+        """Return the first item at or after `key`, or NULL if there is none, and store its position in `at`."""
         cdef Py_ssize_t low = 0, high = self._chunk_count, middle
         while low < high:
             middle = (low + high) >> 1
@@ -231,14 +231,14 @@ cdef class ChangedItems:
         return &slots[low]
 
     cdef Slot* step(self, Position* at) noexcept:
-        """Advance from the item at a position, and return the next one; NULL if there is none."""
+        """Advance `at` by one item and return that item, or NULL at the end of the map."""
         at.index += 1
         if at.index == self._chunks[at.chunk].count:
             at.chunk, at.index = at.chunk + 1, 0
         return &self._chunks[at.chunk].slots[at.index] if at.chunk < self._chunk_count else NULL
 
     cdef Slot* find(self, const Key* key) noexcept:
-        """Return the item with a key, NULL if there is none."""
+        """Return the item with exactly this key, or NULL if there is none."""
         cdef Position at
         cdef Slot* slot = self.seek(key, &at)
         return slot if slot is not NULL and compare(&slot.key, key) == 0 else NULL
@@ -246,7 +246,7 @@ cdef class ChangedItems:
     # -- chunks --------------------------------------------------------------------------------------------------------
 
     cdef Slot* _insert(self, Position* at, const Key* key) except NULL:
-        """Return a new item without lock and value, at the position that `seek` has found; update the position."""
+        """Insert and return an empty item at the position found by `seek`.  Updates `at` if the chunk is split."""
         cdef Chunk* chunk
         if not self._chunk_count:
             self._add_chunk(0)
@@ -285,7 +285,7 @@ cdef class ChangedItems:
         return 0
 
     cdef void _remove(self, Py_ssize_t at, int start, int stop) noexcept:
-        """Remove the items of a chunk from index `start` up to `stop`, not included; and the chunk if that is all."""
+        """Remove the items at indexes [start, stop) from a chunk, and free the chunk if it becomes empty."""
         cdef Chunk* chunk = &self._chunks[at]
         cdef int index
         for index in range(start, stop):
@@ -316,7 +316,7 @@ cdef Item _item(const Slot* slot, bytes key):
 
 
 cdef Slot* _first_dirty(ChangedItems items, const Key* key) noexcept:
-    """Return the first dirty item that is not below a key, NULL if there is none."""
+    """Return the first dirty item at or after `key`, or NULL if there is none."""
     cdef Position at
     items.seek(key, &at)
     at.index -= 1
@@ -324,7 +324,7 @@ cdef Slot* _first_dirty(ChangedItems items, const Key* key) noexcept:
 
 
 cdef Slot* _next_dirty(ChangedItems items, Position* at) noexcept:
-    """Advance to the next dirty item behind a position, and return it; NULL if there is none."""
+    """Advance `at` to the next dirty item and return that item, or NULL if there is none."""
     cdef Chunk* chunk
     while at.chunk < items._chunk_count:
         chunk = &items._chunks[at.chunk]
@@ -337,7 +337,7 @@ cdef Slot* _next_dirty(ChangedItems items, Position* at) noexcept:
 
 
 cdef void _split(Chunk* full, Chunk* empty) noexcept:
-    """Move the second half of a chunk to another one."""
+    """Move the upper half of a full chunk into an empty chunk."""
     cdef int index, half = SLOTS // 2
     memcpy(empty.slots, &full.slots[half], half * sizeof(Slot))
     for index in range(half):

@@ -1,4 +1,4 @@
-"""Last commit of a mount that leaves (spec 02 §8.3)."""
+"""Final commit of a node that is leaving the cluster (spec 02 §8.3)."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from scoutfs.client.volume.transactions import Transactions
 from scoutfs.format.net import GreetingFlag
 
 LEAVE_INTERVAL = 0.25
-"""Seconds between two checks whether a mount that leaves still has to wait for its transaction."""
+"""Seconds between checks of whether a leaving node still needs to wait for its transaction."""
 
 EXPLAIN_INTERVAL = 2.0
-"""Seconds between two checks of the reason that delays an unmount."""
+"""Seconds between checks of why an unmount is delayed."""
 
 
 async def commit_for_the_last_time(
     transactions: Transactions, client: Client, report_delay: Callable[[str], None]
 ) -> None:
-    """Return when all changes are committed, and the transactions have ended.  Raises as `Transactions.end` does.
+    """Commit all remaining changes and shut down the transactions.  Raises the same errors as `Transactions.end`.
 
-    report_delay: called with the reason for a delay, again whenever the reason changes
+    report_delay: callback that receives the reason for a delay, and is called again whenever the reason changes
     """
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_explain, client, report_delay)
@@ -32,11 +32,15 @@ async def commit_for_the_last_time(
 
 
 async def _skip_needless_wait(transactions: Transactions, client: Client, waiting: trio.CancelScope) -> None:
-    """Stop waiting for a transaction that would stay empty: a server opens none while it recovers locks, or closes."""
+    """Cancel `waiting` once the node is only waiting for a transaction that would stay empty.
+
+    That wait could be long, because a server opens no transactions while it is recovering locks or shutting down.
+    """
     while not waiting.cancel_called:
         await trio.sleep(LEAVE_INTERVAL)
-        # Only our servers refuse a request that the farewell has overtaken.  A server may wait for the rest of a commit
-        # that has begun, so an empty one is given up only without a server.
+        # Leaving now may let the farewell overtake a pending request.  That is safe only with our own servers, which
+        # reject such a request.  Once a commit has begun, the server may be waiting for the rest of it, so even an
+        # empty commit is abandoned only if there is no server.
         may_overtake = transactions.only_waits and client.shares(GreetingFlag.HAND_OVER)
         if may_overtake or (transactions.has_nothing_to_lose and client.is_deserted):
             await transactions.stop()

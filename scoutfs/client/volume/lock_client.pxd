@@ -1,4 +1,4 @@
-"""Types of `lock_client.py` for Cython."""
+"""Cython type declarations for `lock_client.py`."""
 
 cimport cython
 from libc.stdint cimport uint64_t

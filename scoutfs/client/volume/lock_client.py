@@ -1,10 +1,10 @@
 # cython: annotation_typing=False, auto_pickle=False
-"""State machine for the cluster locks of a mount: holders, waiters, grants and invalidations (spec 05 §2).  Pure.
+"""State machine for a node's cluster locks: holders, waiters, grants and invalidations (spec 05 §2).  Pure.
 
-A task takes locks one by one in lock order, as a `Holder`.  Waiters become users immediately when a grant arrives, so
-that an invalidation right behind the grant finds the lock in use.  After an invalidation arrives, the lock admits no
-new users in a mode that is being revoked.  Otherwise a stream of short uses would block the server forever.  So a task
-must never take a lock that it already holds: it would wait for itself.
+Each task is represented by a `Holder`, and takes its locks one at a time, in lock order.  Waiters become users as soon
+as a grant arrives, so an invalidation that immediately follows the grant finds the lock in use.  Once an invalidation
+has arrived, the lock admits no new users in the mode that is being revoked; otherwise a stream of short uses could
+block the server forever.  A task must therefore never take a lock that it already holds, or it could wait for itself.
 """
 
 from __future__ import annotations
@@ -23,36 +23,36 @@ from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.network.session import PeerRequest, SessionError
 
 IDLE_COUNT_DEFAULT = 10_000
-"""Number of locks above which a mount releases unused ones."""
+"""Default number of cached locks above which a node returns unused locks to the server."""
 
 _GROUP = LOCK_GROUP  # a C variable if compiled
 _READ, _WRITE = LockMode.READ, LockMode.WRITE
 
 RELEASES_MAX = 256
-"""Maximum number of pending releases: servers limit the unanswered requests of a mount."""
+"""Maximum number of lock releases in flight.  Servers limit how many unanswered requests a node may have."""
 
 WRITTEN_NEXT_MAX = 1024
-"""Maximum number of locks that are requested for writing although the first operation only reads."""
+"""Maximum number of locks for which the node remembers that a read tends to be followed by a write."""
 
 
 class Ask(NamedTuple):
-    """Send a request; pass the response to `LockClient.granted`."""
+    """Action: send a lock request to the server, and pass the response to `LockClient.granted`."""
 
     lock: LockMessage
 
 
 class Answer(NamedTuple):
-    """Answer a request of the server, unless another server has taken over."""
+    """Action: respond to an invalidation, unless another server has taken over since it was sent."""
 
     request: PeerRequest
     lock: LockMessage
 
 
 class Downgrade(NamedTuple):
-    """Downgrade a lock, then call `LockClient.downgraded` (spec 05 §4.1).
+    """Action: prepare to downgrade a lock, and then call `LockClient.downgraded` (spec 05 §4.1).
 
-    If the old mode allows writes, commit the changes under the lock.  If the new mode does not allow reads, drop all
-    cached items from key `start` to key `end`.
+    If the old mode allows writes, the changes that the lock covers must be committed.  If the new mode does not allow
+    reads, all cached items from key `start` to key `end` must be dropped.
     """
 
     start: bytes
@@ -62,7 +62,7 @@ class Downgrade(NamedTuple):
 
 
 class Ready(NamedTuple):
-    """Wake a holder: it has the lock that it waited for."""
+    """Action: wake up a task, because it now holds the lock that it was waiting for."""
 
     holder: Holder
 
@@ -71,7 +71,7 @@ Action = Ask | Answer | Downgrade | Ready
 
 
 class LockInfo(NamedTuple):
-    """Lock as shown in status files.  The counts are for the modes READ, WRITE and WRITE_ONLY."""
+    """State of a lock as shown in status files.  `waiters` and `users` are counts for READ, WRITE and WRITE_ONLY."""
 
     start: bytes
     end: bytes
@@ -81,7 +81,7 @@ class LockInfo(NamedTuple):
     users: tuple[int, int, int]
 
     def __str__(self) -> str:
-        """Return the line of the original's file `client_locks` (spec 05 §3.4)."""
+        """Format the lock as a line of the kernel module's `client_locks` file (spec 05 §3.4)."""
         start, end = Key.from_sort_bytes(self.start), Key.from_sort_bytes(self.end)
         waiters, users = ("rd {} wr {} wo {}".format(*counts) for counts in (self.waiters, self.users))
         place = f"start {start} end {end} refresh_gen {self.refresh_gen} mode {int(self.mode)}"
@@ -89,19 +89,19 @@ class LockInfo(NamedTuple):
 
 
 class Deadlock(ScoutfsError):
-    """A task requested locks out of order, which could cause a deadlock (EDEADLK)."""
+    """Error for a task that requests locks out of order, which could cause a deadlock (EDEADLK)."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text, errno.EDEADLK)
 
 
 class Holder:
-    """Locks of one task.
+    """Cluster locks that one task holds or is waiting for.
 
-    held: locks in the order in which they were taken
-    waiting: request that the task is blocked on
-    in_transaction: True if the task holds the transaction.  It must not take locks then: a commit waits for the task,
-        and a lock may wait for the commit.
+    held: the held locks, in the order in which they were taken
+    waiting: the request that the task is blocked on, if any
+    in_transaction: True while the task holds the transaction open.  It must not take locks then, because the lock may
+        be waiting for a commit, and the commit is waiting for the task.
     """
 
     def __init__(self) -> None:
@@ -129,6 +129,19 @@ class _Invalidation(NamedTuple):
 
 
 class _Lock:
+    """Local state of one cluster lock, which covers the keys from `start` to `end`.
+
+    mode: the mode that the server has granted; during a downgrade, the new mode
+    invalidating_mode: the old mode during a downgrade, otherwise NULL
+    request_pending: True while a request to the server is unanswered; there is at most one at a time
+    users: number of tasks that hold the lock, by mode
+    waiters: tasks that are waiting for the lock, in order of arrival
+    invalidations: unanswered invalidations, oldest first; a downgrade in progress belongs to the first one
+    refresh_gen: generation of the grant that last made the lock readable
+    write_seq: sequence number that the server assigned to the current grant
+    uses: number of times that the lock has been used
+    """
+
     def __init__(self, start: bytes, end: bytes) -> None:
         self.start, self.end = start, end
         self.mode = self.invalidating_mode = LockMode.NULL
@@ -140,7 +153,7 @@ class _Lock:
         self.is_written = False
         """True if the lock was used for writing since its last grant."""
         self.late_grant: LockMessage | None = None
-        """Grant of a new server that arrived during a downgrade for the old server."""
+        """Grant from a new server that arrived while a downgrade for the previous server was still in progress."""
 
     @property
     def is_idle(self) -> bool:
@@ -148,7 +161,7 @@ class _Lock:
 
     @property
     def is_downgrading(self) -> bool:
-        """True if a downgrade is in progress; `mode` is the new mode already."""
+        """True while a downgrade is in progress, during which `mode` is already the new mode."""
         return self.invalidating_mode != LockMode.NULL
 
     @property
@@ -159,27 +172,33 @@ class _Lock:
         return self.invalidating_mode if self.is_downgrading else self.mode
 
     def admits(self, wanted: LockMode) -> bool:
+        """Return True if a new user may take the lock in mode `wanted`, given its mode and pending invalidations."""
         if self.mode is not wanted and not serves(self.mode, wanted):
             return False
         return not self.invalidations or serves(self.invalidations[0].lock.new_mode, wanted)
 
 
 class LockClient:
-    """All locks of a mount.  The methods return the actions that the caller must perform, in order.
+    """State of all of a node's cluster locks.  Methods return the actions that the caller must perform, in order.
 
-    idle_count: number of locks above which unused ones are released; may be changed at any time
+    idle_count: number of locks above which unused locks are returned to the server; may be changed at any time
     """
 
     def __init__(self, idle_count: int = IDLE_COUNT_DEFAULT) -> None:
         self.idle_count = idle_count
         self._locks: dict[bytes, _Lock] = {}
+        """All known locks, by name.  A lock's name is the first key that it covers."""
         self._idle: OrderedDict[bytes, None] = OrderedDict()
+        """Names of the granted locks that are not in use, least recently used first."""
         self._releasing: set[bytes] = set()
+        """Names of the idle locks that are being returned to the server."""
         self._unreported: deque[bytes] = deque()
+        """Sorted names of the locks that have yet to be reported to a recovering server."""
         self._unreported_from: bytes | None = None
+        """Key at which the server's next recovery request is expected to start."""
         self._last_gen = 0
         self._written_next: OrderedDict[bytes, None] = OrderedDict()
-        """Locks that were written under soon after they were read: they are requested for writing at once."""
+        """Locks that had to be upgraded from READ to WRITE.  The next reader requests WRITE right away."""
 
     def __len__(self) -> int:
         return len(self._locks)
@@ -187,7 +206,10 @@ class LockClient:
     # -- tasks ---------------------------------------------------------------------------------------------------
 
     def take(self, holder: Holder, request: LockRequest) -> list[Action]:
-        """Take a lock for a task; if `holder.waiting` is set afterwards, wait for `Ready`.  Raises Deadlock."""
+        """Take a lock for a task.  Raises Deadlock if the request violates the lock order.
+
+        If `holder.waiting` is set afterwards, the task must wait for a `Ready` action.
+        """
         holder.check_order(request)
         lock = self._locks.get(request.start)
         if lock is None:
@@ -206,7 +228,7 @@ class LockClient:
         return actions + self._serve(lock)
 
     def try_take(self, holder: Holder, request: LockRequest) -> bool:
-        """Take a lock if it is available; never waits and never contacts the server."""
+        """Take a lock and return True if that is possible without waiting or contacting the server."""
         lock = self._locks.get(request.start)
         if lock is None or lock.waiters or not lock.admits(request.mode):
             return False
@@ -248,7 +270,7 @@ class LockClient:
         return actions
 
     def uses(self, start: bytes) -> int:
-        """Return the use count of a lock."""
+        """Return how many times the lock named `start` has been used, or 0 if it is unknown."""
         lock = self._locks.get(start)
         return 0 if lock is None else lock.uses
 
@@ -258,17 +280,20 @@ class LockClient:
         return lock is not None and bool(lock.users)
 
     def is_wanted(self, start: bytes) -> bool:
-        """Return True if a task waits for the lock."""
+        """Return True if a task is waiting for the lock."""
         lock = self._locks.get(start)
         return lock is not None and bool(lock.waiters)
 
     def write_seq(self, start: bytes) -> int:
-        """Return the number of the grant of a lock that is held for writing."""
+        """Return the sequence number of the current grant of a lock that is held for writing."""
         lock = self._locks[start]
         return lock.write_seq
 
     def refresh_gen(self, start: bytes) -> int:
-        """Return the generation of grants since which the items under a lock are valid; 0 if it cannot be read."""
+        """Return the generation of the grant that made a lock readable, or 0 if it is not readable now.
+
+        Items that were cached under the same generation are still valid.
+        """
         lock = self._locks.get(start)
         return lock.refresh_gen if lock is not None and may_read(lock.mode) else 0
 
@@ -279,7 +304,7 @@ class LockClient:
 
     @property
     def last_gen(self) -> int:
-        """Generation of the latest read grant."""
+        """Generation of the most recent grant that made a lock readable.  Each such grant increments it."""
         return self._last_gen
 
     def is_free(self, request: LockRequest) -> bool:
@@ -288,9 +313,9 @@ class LockClient:
         return lock is not None and not lock.waiters and lock.admits(request.mode)
 
     def inode_gen(self, ino: int) -> int:
-        """Return the generation of grants since which everything known of an inode is valid.
+        """Return the generation of an inode's lock.  Cached data about the inode is valid while this stays the same.
 
-        0 if nothing is, or the server has requested the lock back.
+        Returns 0 if the lock is not readable, or if the server has started to revoke it.
         """
         lock = self._locks.get(inode_request(ino // _GROUP).start)
         if lock is None or lock.invalidations or lock.mode not in (_READ, _WRITE):
@@ -298,9 +323,9 @@ class LockClient:
         return lock.refresh_gen
 
     def use_briefly(self, request: LockRequest, known_gen: int) -> bool:
-        """Record a use of a lock that ends before any other task runs; return False if it would have to wait.
+        """Record a use of a lock that will end before any other task runs; return False if the caller has to wait.
 
-        known_gen: generation of grants up to which the items under locks are known
+        known_gen: the newest lock generation for which the item cache has current roots
         """
         lock, mode = self._locks.get(request.start), request.mode
         if lock is None or lock.waiters or not lock.admits(mode):
@@ -313,7 +338,7 @@ class LockClient:
         return lock.refresh_gen <= known_gen
 
     def infos(self) -> Iterator[LockInfo]:
-        """Yield all locks in the order of their names."""
+        """Yield the state of each lock, sorted by name."""
         for start in sorted(self._locks):
             lock = self._locks[start]
             wanted = [holder.waiting.mode for holder in lock.waiters if holder.waiting is not None]
@@ -325,7 +350,7 @@ class LockClient:
     # -- the server ----------------------------------------------------------------------------------------------
 
     def granted(self, message: LockMessage) -> list[Action]:
-        """Process a grant of the server.  Raises SessionError."""
+        """Process a grant from the server.  Raises SessionError if it was not requested."""
         lock = self._locks.get(message.key)
         if lock is None or not lock.request_pending:
             raise SessionError(f"a grant of lock {message.key.hex()} that was not requested")
@@ -340,7 +365,7 @@ class LockClient:
         return actions
 
     def invalidate(self, request: PeerRequest, message: LockMessage) -> list[Action]:
-        """Process an invalidation: the server requests a downgrade or the release of a lock."""
+        """Process an invalidation, in which the server asks this node to downgrade or release a lock."""
         lock = self._locks.get(message.key)
         if lock is None:
             return [Answer(request, message)]
@@ -349,7 +374,7 @@ class LockClient:
         return self._next_invalidation(lock)
 
     def downgraded(self, start: bytes) -> list[Action]:
-        """Complete a downgrade after the work for the action `Downgrade` is done."""
+        """Complete a downgrade once the caller has carried out the `Downgrade` action."""
         lock = self._locks[start]
         lock.invalidating_mode = LockMode.NULL
         request, message = lock.invalidations.popleft()
@@ -363,7 +388,7 @@ class LockClient:
         return actions
 
     def server_changed(self) -> list[Action]:
-        """Drop the invalidations of the previous server, except downgrades in progress."""
+        """Discard the previous server's invalidations after a failover.  Downgrades in progress continue."""
         actions: list[Action] = []
         for lock in list(self._locks.values()):
             if lock.invalidations:
@@ -376,9 +401,9 @@ class LockClient:
         return actions
 
     def held_from(self, key: bytes) -> list[LockMessage]:
-        """Return up to 22 locks from the name `key` on for the recovery of a new server, including revoked locks.
+        """Return up to 22 locks, starting at `key`, to report to a recovering server.  Includes locks being revoked.
 
-        A server grants nothing during recovery, so the names are sorted once and reused for the next batch.
+        A server grants nothing during recovery, so the names are sorted only once and reused for later batches.
         """
         if key != self._unreported_from:
             self._unreported = deque(sorted(start for start in self._locks if start >= key))
@@ -406,7 +431,7 @@ class LockClient:
         holder.held.append(request)
 
     def _serve(self, lock: _Lock) -> list[Action]:
-        """Admit waiters that the current mode serves, and request the mode that the next waiter needs."""
+        """Admit the waiters that the current mode satisfies, and request the mode that the next waiter needs."""
         actions: list[Action] = []
         for holder in list(lock.waiters):
             wanted = holder.waiting
@@ -425,7 +450,7 @@ class LockClient:
         return actions
 
     def _mode_to_request(self, lock: _Lock, wanted: LockMode) -> LockMode:
-        """Return the mode to request for a task: WRITE if it will probably be needed soon after READ."""
+        """Return the mode to request from the server: `wanted`, or WRITE if a write is likely to follow a read."""
         if wanted == LockMode.WRITE and lock.mode == LockMode.READ:
             self._written_next[lock.start] = None
             self._written_next.move_to_end(lock.start)
@@ -436,7 +461,7 @@ class LockClient:
         return wanted
 
     def _next_invalidation(self, lock: _Lock) -> list[Action]:
-        """Start the oldest invalidation if no conflicting user remains."""
+        """Start processing the oldest invalidation, unless a task still holds the lock in a conflicting mode."""
         if not lock.invalidations or lock.is_downgrading:
             return []
         request, message = lock.invalidations[0]
@@ -444,7 +469,7 @@ class LockClient:
         if any(not serves(left, used) for used in lock.users):
             return []
         if lock.mode == left:
-            # the server assumes a higher mode than the lock has, for example after a failover
+            # Nothing to downgrade: the server assumed a higher mode than we have, for example after a failover.
             lock.invalidations.popleft()
             actions: list[Action] = [Answer(request, message)]
             return actions + self._next_invalidation(lock) + self._serve(lock)
@@ -454,7 +479,7 @@ class LockClient:
         return [Downgrade(lock.start, lock.end, lock.invalidating_mode, left)]
 
     def _park(self, lock: _Lock) -> None:
-        """Move an idle lock to the end of the LRU list, or drop it if it has no mode."""
+        """Move an idle lock to the end of the LRU list, or forget it if its mode is NULL."""
         if not lock.is_idle:
             return
         if lock.mode == LockMode.NULL:

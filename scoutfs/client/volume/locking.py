@@ -1,4 +1,4 @@
-"""Locking of a mount: tasks that take cluster locks, and the messages that this takes (spec 05 §2, §4.1)."""
+"""I/O shell for cluster locks: blocks waiting tasks and exchanges lock messages with the server (spec 05 §2, §4.1)."""
 
 from __future__ import annotations
 
@@ -24,34 +24,40 @@ from scoutfs.log import Log
 from scoutfs.network.session import PeerRequest
 
 SLOW_GRANT = 0.04
-"""Seconds for a lock grant above which another mount had probably to commit changes first."""
+"""Seconds after which a grant counts as slow, which suggests that another node had to commit its changes first."""
 
 
 class Locking:
-    """Shell around `LockClient`: performs its actions, and lets tasks wait for their locks.
+    """Shell around `LockClient` that performs its actions and makes tasks wait for their locks.
 
     client: connection to the server
-    prepare_downgrade: makes the mount ready to lose a lock or a mode of it; raises ScoutfsError once abandoned
+    prepare_downgrade: commits and invalidates caches before a downgrade; raises ScoutfsError if the node is abandoned
     """
 
     def __init__(self, client: Client, prepare_downgrade: Callable[[Downgrade], Awaitable[None]], log: Log) -> None:
         self.locks = LockClient()
         self.kernel: KernelSide = NoKernel()
         self.background: trio.Nursery | None = None
-        """Nursery for downgrades; None until the mount serves."""
-        self.grants = self.revocations = 0
-        """Numbers of grants and invalidations that the server has sent."""
-        self._client, self._prepare_downgrade, self._log = client, prepare_downgrade, log
+        """Nursery in which downgrades run; None until the node starts serving."""
+        self.grants = 0
+        """Number of grants received from servers."""
+        self.revocations = 0
+        """Number of invalidations received from servers."""
+        self._client = client
+        self._prepare_downgrade = prepare_downgrade
+        self._log = log
         self._count = client.counters.add
         self._waits: dict[Holder, trio.Event] = {}
+        """Event that wakes each task that is waiting for a lock, oldest first."""
         self._tenures = Tenures()
         self._asked: dict[bytes, float] = {}
-        """Monotonic times of the pending lock requests, by the names of the locks."""
+        """Monotonic time at which each pending lock request was sent, by lock name."""
         self._server_changes = 0
+        """Number of failovers so far, used to recognize invalidations from a previous server."""
 
     @property
     def waiting_for(self) -> str:
-        """The lock that a task has waited for longest; empty if none does."""
+        """Status text that names the lock that a task has been waiting for the longest; empty if no task is waiting."""
         holder = next(iter(self._waits), None)
         if holder is None or holder.waiting is None:
             return ""
@@ -59,20 +65,21 @@ class Locking:
 
     @property
     def waited_for(self) -> float:
-        """Seconds since the oldest request for a lock that the server has not granted yet."""
+        """Age in seconds of the oldest lock request that the server has not granted yet."""
         now = trio.current_time()
         return now - min(self._asked.values(), default=now)
 
     # -- tasks -----------------------------------------------------------------------------------------------------
 
     async def take(self, holder: Holder, request: LockRequest) -> None:
-        """Take a further lock for a task, as soon as the lease is valid.  Raises Deadlock or MountEnded."""
+        """Wait for a valid lease, and then take one more lock for a task.  Raises Deadlock or MountEnded."""
         await self._client.renewals.wait_valid()
         self._act(self.locks.take(holder, request))
         if holder.waiting is None:
             return
         self._count("lock_wait")
-        granted = self._waits[holder] = trio.Event()
+        granted = trio.Event()
+        self._waits[holder] = granted
         try:
             await granted.wait()
             self.check_alive()
@@ -80,7 +87,7 @@ class Locking:
             del self._waits[holder]
 
     def check_alive(self) -> None:
-        """Raise MountEnded if the mount is abandoned."""
+        """Raise MountEnded if the node was fenced or forcibly unmounted."""
         if self._client.abandoned:
             raise MountEnded(self._client.lease.ended)
 
@@ -106,11 +113,11 @@ class Locking:
             self._tenures.used(request.start, now)
 
     def abandon(self) -> None:
-        """Wake all tasks that wait for locks: they get an error."""
+        """Wake all tasks that are waiting for locks, so that they fail with MountEnded."""
         for granted in self._waits.values():
             granted.set()
 
-    # -- messages of the server ------------------------------------------------------------------------------------
+    # -- messages from the server ----------------------------------------------------------------------------------
 
     def granted(self, message: LockMessage) -> None:
         """Process a lock grant."""
@@ -118,15 +125,17 @@ class Locking:
         self._count("lock_grant_response")
         now = trio.current_time()
         self._tenures.granted(message.key, now)
-        if now - self._asked.pop(message.key, now) > SLOW_GRANT and may_read(message.new_mode):
+        waited = now - self._asked.pop(message.key, now)
+        if waited > SLOW_GRANT and may_read(message.new_mode):
             self.kernel.contended(message.key)
         self._act(self.locks.granted(message))
 
     def invalidate(self, request: PeerRequest, message: LockMessage) -> None:
-        """Process an invalidation: now, or in the background if the lock is in use or the kernel has dentries."""
+        """Process an invalidation.  It is deferred while the lock's tenure lasts or the kernel has dentries for it."""
         self.revocations += 1
         self._count("lock_invalidate_request")
-        start, now = message.key, trio.current_time()
+        start = message.key
+        now = trio.current_time()
         is_kept = now < self._tenures.end(start)
         if is_kept and not self.locks.in_use(start) and self._tenures.has_stopped(start):
             self._tenures.paused(start, now)
@@ -138,7 +147,7 @@ class Locking:
             self._act(self.locks.invalidate(request, message))
 
     def server_changed(self) -> None:
-        """Process a failover: another server has accepted this mount."""
+        """Handle a failover, after a new server has accepted this node."""
         self._server_changes += 1
         self._act(self.locks.server_changed())
 
@@ -147,7 +156,8 @@ class Locking:
     def _act(self, actions: Sequence[lock_client.Action]) -> None:
         for action in actions:
             if isinstance(action, lock_client.Ask):
-                now = self._asked[action.lock.key] = trio.current_time()
+                now = trio.current_time()
+                self._asked[action.lock.key] = now
                 self._tenures.requested(action.lock.key, now)
                 self._count("lock_shrink_attempted" if action.lock.new_mode == LockMode.NULL else "lock_grant_request")
                 self._client.send(Command.LOCK, action.lock.build())
@@ -156,20 +166,20 @@ class Locking:
                 self._client.answer(action.request, action.lock.build())
             elif isinstance(action, Downgrade):
                 assert self.background is not None
-                # the nursery is closed when the mount ends without a farewell: the lock needs no downgrade then
+                # The nursery is closed if the node has shut down without a farewell.  No downgrade is needed then.
                 with suppress(RuntimeError):
                     self.background.start_soon(self._downgrade, action)
             elif action.holder in self._waits:
                 self._waits[action.holder].set()
 
     async def _invalidate_later(self, request: PeerRequest, message: LockMessage, server: int, is_kept: bool) -> None:
-        """Process an invalidation when the dentries have expired.
+        """Expire the kernel's dentries for a lock, and then process its invalidation.
 
-        server: value of `_server_changes` at the request; after a failover the request is void
-        is_kept: also wait until the lock is unused or its tenure ends
+        server: value of `_server_changes` when the request arrived; a failover since then voids the request
+        is_kept: True to also wait until the lock goes idle or its tenure ends
         """
         if not may_read(message.new_mode):
-            # first, because it may take longer than the tenure; the kernel caches no further ones
+            # Do this first, because it may take longer than the tenure.  The kernel caches no new dentries meanwhile.
             await self.kernel.forget_names(message.key)
         if is_kept:
             await self._keep(message.key)
@@ -177,13 +187,17 @@ class Locking:
             self._act(self.locks.invalidate(request, message))
 
     async def _keep(self, start: bytes) -> None:
-        """Wait until a lock was not used for a pause, or its tenure ends."""
-        used = (True, 0)
+        """Wait until a lock has been idle for the length of its pause, or until its tenure ends."""
+        was_in_use = True
+        previous_uses = 0
         while (left := self._tenures.end(start) - trio.current_time()) > 0:
-            before, used = used, (self.locks.in_use(start), self.locks.uses(start))
-            if used == before and not used[0]:
+            is_in_use = self.locks.in_use(start)
+            uses = self.locks.uses(start)
+            if not was_in_use and not is_in_use and uses == previous_uses:
                 self._tenures.paused(start, trio.current_time())
                 break
+            was_in_use = is_in_use
+            previous_uses = uses
             await trio.sleep(min(self._tenures.pause(start), left))
 
     async def _downgrade(self, downgrade: Downgrade) -> None:
@@ -191,7 +205,7 @@ class Locking:
         try:
             await self._prepare_downgrade(downgrade)
         except ScoutfsError as error:
-            # the mount will be fenced; then the server releases the lock
+            # Do not respond.  The node will be fenced, and the server will then release the lock itself.
             if not self._client.abandoned:
                 self._log(logging.ERROR, f"lock {Key.from_sort_bytes(downgrade.start)} cannot be released: {error}")
             return

@@ -1,4 +1,4 @@
-"""Types of `mutex.py` for Cython."""
+"""Cython type declarations for `mutex.py`."""
 
 cdef class _Guard:
     cdef readonly bint held

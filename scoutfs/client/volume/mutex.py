@@ -18,10 +18,10 @@ Result = TypeVar("Result")
 
 
 class MetadataMutex:
-    """Mutex for the metadata of a mount.
+    """Mutex that serializes access to a node's metadata.
 
-    Functions that find all blocks in memory run in the event loop, others in a thread.  `space` is the data space of
-    the open transaction.
+    A function runs directly in the event loop if all the blocks that it needs are in memory, and in a thread otherwise.
+    `space` is the data block allocator of the open transaction.
     """
 
     def __init__(self, reader: BlockReader) -> None:
@@ -32,14 +32,14 @@ class MetadataMutex:
         reader.read_soon = self._read_soon
 
     def lock(self) -> _Guard:
-        """Return the context manager that holds the mutex; no checkpoint if it is free, and none at the end."""
+        """Return an async context manager for the mutex.  It only yields to other tasks if the mutex is taken."""
         return self._guard
 
     async def run(self, function: Callable[[], Result]) -> Result:
-        """Run a function while the caller holds the mutex; return its result.
+        """Run a function and return its result.  The caller must hold the mutex.
 
-        The function must have changed nothing when it raises NotCached: it is then run again in a thread.  There it
-        runs to its end even if the caller is cancelled.
+        If the function raises NotCached, it must not have changed anything, because it is then run again in a thread.
+        In the thread it runs to completion, even if the caller is cancelled.
         """
         try:
             return self._in_memory(function, ())
@@ -47,10 +47,10 @@ class MetadataMutex:
             return await self.in_thread(function)
 
     def try_run(self, function: Callable[..., Result], a: tuple[Any, ...]) -> Result:
-        """Run a function with its arguments under the mutex without blocking; return its result.
+        """Run `function(*a)` under the mutex without blocking, and return its result.
 
-        Raises WouldBlock if the mutex is held or a device has to be read.  The function must have changed nothing when
-        it raises NotCached.
+        Raises WouldBlock if the mutex is taken or if the function raises NotCached.  In that case the function must not
+        have changed anything.
         """
         if self._guard.held:
             raise trio.WouldBlock
@@ -60,9 +60,9 @@ class MetadataMutex:
             raise trio.WouldBlock from error
 
     def _in_memory(self, function: Callable[..., Result], a: tuple[Any, ...]) -> Result:
-        """Run a function that raises NotCached where it would read from a device."""
+        """Run a function with blocking reads disabled, so that a cache miss raises NotCached."""
         reader, space = self._reader, self.space
-        # attributes, since context managers would take longer than many a function
+        # Set the flags directly: a context manager would take longer than many of the functions that run here.
         reader.may_read, self._is_trying, self._has_read = False, True, False
         if space is not None:
             space.may_block = False
@@ -80,12 +80,12 @@ class MetadataMutex:
         return self._quick_reads.run(read, is_first=is_first)
 
     async def in_thread(self, function: Callable[..., Result], *arguments: object) -> Result:
-        """Run a blocking function in a thread, to its end even if the caller is cancelled; return its result."""
+        """Run a blocking function in a thread and return its result.  Cancelling the caller does not interrupt it."""
         return await run_in_thread(function, *arguments)
 
 
 class _Guard:
-    """Holder of the mutex for the time of an `async with`."""
+    """Async context manager that acquires and releases the mutex."""
 
     def __init__(self) -> None:
         self.held = False
@@ -102,5 +102,5 @@ class _Guard:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._lock.release()
-        # released to the next waiter, if there is one
+        # If a task was waiting, trio has already handed the lock over to it.
         self.held = self._lock.locked()

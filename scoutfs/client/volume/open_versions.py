@@ -1,4 +1,4 @@
-"""Data versions that this mount has opened, under which it overwrites blocks (docs/design.md#data-versions)."""
+"""Data versions that this node has opened in order to overwrite blocks in place (docs/design.md#data-versions)."""
 
 from __future__ import annotations
 
@@ -15,36 +15,46 @@ from scoutfs.files.store import CommitNeeded, VersionNotOpen, inode_request
 from scoutfs.locks.ranges import LOCK_GROUP
 
 _DURABLE = attrgetter("size", "mode", "uid", "gid", "flags")
-"""Fields whose change makes fdatasync commit: they decide which bytes can be read, and by whom."""
+"""Inode fields that determine which bytes can be read, and by whom.  If one changes, fdatasync has to commit."""
 
 
 @dataclass
 class _Opened:
+    """State of a data version that this node has opened."""
+
     grant: int
-    """Number of the lock's grant.  A kernel mount that has had the lock since may know the version."""
+    """Sequence number of the lock grant under which the version was opened.  After a later grant the version must not
+    be used, because a node that runs the kernel module may have seen it in the meantime."""
     seq: int
-    """Transaction that has opened the version."""
+    """Seq of the transaction that opened the version."""
     used_in: int = 0
-    """Last transaction with an overwrite."""
+    """Seq of the last transaction that overwrote blocks, or 0 if none has."""
     committed: tuple[int, ...] | None = None
-    """`_DURABLE` fields of the file at the start of that transaction, None if they are not known."""
+    """Values of the file's `_DURABLE` fields at the start of transaction `used_in`, or None if they are unknown."""
     is_idle: bool = False
+    """True if no block has been overwritten since the last call to `OpenVersions.idle`."""
     spared_in: set[int] = field(default_factory=set)
+    """Seqs of the transactions that tried to close the version before its first overwrite."""
 
 
 class OpenVersions:
-    """Open versions by inode number.  Methods with a `batch` are operations.
+    """Table of open data versions, by inode number.  Methods that take a `batch` must be run as operations.
 
-    write_seq: returns the number of the grant of a lock, given its name
+    write_seq: returns the sequence number of a lock's current grant, given the lock's name
     """
 
     def __init__(self, cache: ItemCache, write_seq: Callable[[bytes], int]) -> None:
-        self._cache, self._write_seq = cache, write_seq
+        self._cache = cache
+        self._write_seq = write_seq
         self._opened: dict[int, _Opened] = {}
 
     def may_overwrite(self, inode: InodeItem) -> bool:
-        """Implement `scoutfs.files.store.Transaction.may_overwrite`."""
-        opened, seq = self._opened.get(inode.ino), self._cache.transaction_seq
+        """Return True if a file's blocks may be overwritten in place, because this node has opened its version.
+
+        Raises CommitNeeded if the opening is not committed yet.  Implements `files.store.Transaction.may_overwrite`.
+        """
+        opened = self._opened.get(inode.ino)
+        seq = self._cache.transaction_seq
         if opened is None or opened.grant != self._grant(inode.ino) or not versions.is_open(inode):
             return False
         if opened.seq == seq:
@@ -56,10 +66,11 @@ class OpenVersions:
         return True
 
     def open(self, batch: WriteBatch, needed: VersionNotOpen) -> int:
-        """Open a new version, without the privileges that the writer removes; return the argument for `opened`."""
+        """Open a new data version, and clear the privileges that a write clears; return the seq to pass to `opened`."""
         inode = batch.open(needed.ino)
-        if (earlier := self._opened.get(needed.ino)) is not None:
-            earlier.grant = -1
+        earlier = self._opened.get(needed.ino)
+        if earlier is not None:
+            earlier.grant = -1  # matches no grant, so the earlier version can no longer be used
         if needed.caller is not None:
             written_by(batch, inode, needed.caller)
         versions.begin_open(inode)
@@ -68,40 +79,43 @@ class OpenVersions:
         return batch.seq
 
     def opened(self, ino: int, seq: int) -> None:
-        """Record that `open` has succeeded; its lock must still be held."""
+        """Record that `open` has succeeded.  The caller must still hold the inode's lock."""
         self._opened[ino] = _Opened(self._grant(ino), seq)
 
     def close(self, batch: WriteBatch, ino: int) -> InodeItem:
-        """Close the version of a file if it is open; return the inode."""
+        """Close a file's data version if it is open, and return the inode."""
         inode = batch.open(ino)
         if versions.is_open(inode):
-            # The writer that has opened it gets the next transaction, or readers of the version could starve it.
-            if (opened := self._opened.get(ino)) is not None and not opened.used_in:
+            # A writer opens a version, waits for the commit, and only then overwrites.  If readers kept closing the
+            # version in between, the writer would starve.  So let it have the next transaction.
+            opened = self._opened.get(ino)
+            if opened is not None and not opened.used_in:
                 opened.spared_in.add(batch.seq)
                 if len(opened.spared_in) <= 2:
                     raise CommitNeeded
             versions.close(inode)
-            inode.data_seq = batch.seq  # a crash may have lost the one of the last overwrite
+            inode.data_seq = batch.seq  # a crash may have lost the `data_seq` of the last overwrite
             batch.set(inode)
         return inode
 
     def is_only_overwritten(self, ino: int, fmt_vers: int) -> bool:
-        """Return True if the data of a file with uncommitted changes can be read after a crash without them."""
-        opened, cache = self._opened.get(ino), self._cache
+        """Return True if a file's only uncommitted changes are in-place overwrites, so fdatasync needs no commit."""
+        opened = self._opened.get(ino)
+        cache = self._cache
         if opened is None or opened.used_in != cache.transaction_seq or not cache.is_only_inode_item_dirty(ino):
             return False
         inode = read_inode_item(cache, ino, fmt_vers)
         return inode is not None and _DURABLE(inode) == opened.committed
 
     def idle(self, *, every: bool = False) -> list[int]:
-        """Return the files that were not overwritten since the last call, or `every` file."""
+        """Return the inodes with an open version that were not overwritten since the last call, or all if `every`."""
         found = [ino for ino, opened in self._opened.items() if every or opened.is_idle]
         for opened in self._opened.values():
             opened.is_idle = True
         return found
 
     def forget(self, ino: int) -> None:
-        """Drop the record of a version that was just closed, or of a deleted file."""
+        """Stop tracking a file, after its version was closed or the file was deleted."""
         self._opened.pop(ino, None)
 
     def _grant(self, ino: int) -> int:

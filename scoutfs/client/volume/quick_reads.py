@@ -1,7 +1,7 @@
-"""Reads of metadata blocks for which the event loop waits, but only for a few milliseconds.
+"""Metadata block reads that the event loop waits for synchronously, but only for a few milliseconds.
 
-A request that misses a block takes 3 ms if it has to run again in a thread.  A fast device reads the block in a
-tenth of that time.  The read itself is in a thread, so a device that hangs cannot stop the event loop.
+Rerunning a request in a thread after a cache miss takes 3 ms, whereas a fast device reads the block in a tenth of that
+time.  The read itself still runs in a thread, so a hung device cannot stall the event loop.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from scoutfs.host.workers import start_job
 from scoutfs.metadata.blocks import NotCached
 
 READ_TIMEOUT = 0.003
-"""Seconds for which the event loop waits for a block.  An operation that has waited this long reads no more."""
+"""Seconds that the event loop waits for a block.  An operation that has waited this long in total starts no more."""
 BACKOFF = 0.1
-"""Seconds without another attempt after a timeout: on a slow device, each attempt is wasted."""
+"""Seconds for which quick reads are disabled after a timeout, because on a slow device every attempt is wasted."""
 
 
 class QuickReads:
-    """Reads in a thread, one at a time.
+    """Runner that performs one read at a time in a thread, and waits for it with a short timeout.
 
     clock: returns the monotonic time in seconds
     """
@@ -31,17 +31,22 @@ class QuickReads:
         self._waited = 0.0
         """Seconds for which the current operation has waited."""
         self._in_flight = threading.Lock()
-        """Held during a read, also after the wait for it has timed out."""
+        """Lock that is held while a read is in flight, even after the wait for it has timed out."""
         self._outcome: Any = None
         self._resume_at = float("-inf")
+        """Time at which the backoff after a timeout ends."""
 
     def run(self, read: Callable[[], bytes], *, is_first: bool) -> bytes:
-        """Return the result of `read`, or raise its error; raise NotCached if that takes too long.
+        """Call `read` in a thread and return its result or raise its error.  Raises NotCached if it takes too long.
 
-        is_first: it is the first read of an operation
+        is_first: True for the first read of an operation
         """
-        begun, self._waited = self._clock(), 0.0 if is_first else self._waited
-        if begun < self._resume_at or self._waited >= READ_TIMEOUT or not self._in_flight.acquire(blocking=False):
+        begun = self._clock()
+        if is_first:
+            self._waited = 0.0
+        if begun < self._resume_at or self._waited >= READ_TIMEOUT:
+            raise NotCached
+        if not self._in_flight.acquire(blocking=False):
             raise NotCached
         start_job(read, self._deliver)
         if not self._in_flight.acquire(timeout=READ_TIMEOUT):

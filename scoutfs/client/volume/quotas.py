@@ -1,4 +1,4 @@
-"""Quota cache of a mount: rules, valid under the quota lock, and totals that are a few seconds old (spec 06 §9)."""
+"""Cache of quota rules, which the quota lock protects, and of totals, which may be a few seconds old (spec 06 §9)."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ TOTALS_AGE = 5.0
 
 
 class TotalsNeeded(ScoutfsError):
-    """A total is not cached: `install` a new snapshot and retry (EAGAIN)."""
+    """Request to the caller to `install` a fresh snapshot for reading totals, and then to retry (EAGAIN)."""
 
     def __init__(self) -> None:
         super().__init__("the cached totals are stale", errno.EAGAIN)
 
 
 class RecountNeeded(TotalsNeeded):
-    """The usage of `account` is stale: recount it and retry (EAGAIN)."""
+    """Request to the caller to recount the stale usage of `account`, and then to retry (EAGAIN)."""
 
     def __init__(self, account: Account) -> None:
         super().__init__()
@@ -32,23 +32,24 @@ class RecountNeeded(TotalsNeeded):
 
 
 class MountQuotas:
-    """Quota cache; implements `scoutfs.files.store.Quotas`.
+    """A node's cache of quota rules and totals; implements `scoutfs.files.store.Quotas`.
 
-    now: returns seconds of a monotonic clock
+    now: returns the monotonic time in seconds
     """
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
         self.no_rules = False
+        """True if the volume is known to have no quota rules."""
         self.ledger = Ledger()
         self._rules: tuple[Rule, ...] | None = None
         self._snapshot: Snapshot | None = None
         self._read_at = 0.0
         self._totals: dict[tuple[int, int, int], Total | None] = {}
-        """Totals by name: each write needs the same ones, and a lookup in the snapshot reads hundreds of items."""
+        """Cached totals by name.  Every write needs the same ones, and a snapshot lookup reads hundreds of items."""
 
     def rules(self) -> Sequence[Rule] | None:
-        """Return the rules that are not in the ledger, None if they are not cached."""
+        """Return the quota rules that the ledger does not enforce, or None if the rules are not cached."""
         return self._rules
 
     def remember(self, rules: Sequence[Rule]) -> None:
@@ -57,11 +58,12 @@ class MountQuotas:
         self.no_rules = not rules
 
     def forget(self) -> None:
-        """Drop the cached rules: the quota lock is revoked, or this mount changes the rules."""
-        self._rules, self.no_rules = None, False
+        """Drop the cached rules, because the quota lock was revoked or this node is changing them."""
+        self._rules = None
+        self.no_rules = False
 
     def total(self, name: tuple[int, int, int]) -> Total | None:
-        """Return a committed total, None if there is none.  Raises TotalsNeeded, and the errors of reading items."""
+        """Return a committed total, or None if it does not exist.  Raises TotalsNeeded if the snapshot is stale."""
         if self._snapshot is None or self._now() - self._read_at > TOTALS_AGE:
             raise TotalsNeeded
         if name not in self._totals:
@@ -74,12 +76,13 @@ class MountQuotas:
         return self._totals[name]
 
     def used(self, account: Account) -> Usage:
-        """Return the usage of an account.  Raises RecountNeeded."""
+        """Return the usage of a quota account.  Raises RecountNeeded if it was counted too long ago."""
         if self._now() - account.counted_at > TOTALS_AGE:
             raise RecountNeeded(account)
         return account.used
 
     def install(self, snapshot: Snapshot | None) -> None:
-        """Use `snapshot` for lookups of totals until it is stale."""
-        self._snapshot, self._read_at = snapshot, self._now()
+        """Look up totals in `snapshot` from now on, until it becomes stale."""
+        self._snapshot = snapshot
+        self._read_at = self._now()
         self._totals.clear()

@@ -1,4 +1,4 @@
-"""Recounts of the usage under a limit, from the committed trees and without cluster locks (spec 08 §5)."""
+"""Recounting of quota usage from the committed trees, without taking cluster locks (spec 08 §5)."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from scoutfs.metadata.snapshot import Snapshot
 from scoutfs.storage.volume import Volume
 
 SPANS_MAX = 128
-"""Number of spans that a routine recount reads.  The others may count twice until it is their turn."""
+"""Maximum number of spans that a routine recount reads.  Usage in the rest may be counted twice until they are read."""
 CACHE_BYTES = 4 << 20
-"""Size of the cache for the metadata blocks of one recount."""
+"""Size in bytes of the metadata block cache that one recount uses."""
 
 
 class Recounts:
-    """Recounts of one node.  The methods raise ScoutfsError.
+    """Service that recounts the usage of a node's quota accounts.  All methods may raise ScoutfsError.
 
     finish_deletions: deletes the unlinked files that no node uses
     """
@@ -45,24 +45,27 @@ class Recounts:
         self._mutex = mutex
         self._finish_deletions = finish_deletions
         self._turns = defaultdict[QuotaOwner, trio.Lock](trio.Lock)
-        """Lock for each owner, so that no owner waits for the files of another."""
+        """One lock per owner, so that recounting one owner's files never delays another owner."""
         self._settled_at = WeakKeyDictionary[Account, float]()
-        """Monotonic time at which the last full recount began; tasks that have waited for it share its result."""
+        """Monotonic start time of each account's last full recount.  Tasks that committed earlier share its result."""
 
     async def commit(self, account: Account) -> None:
         """Commit everything that this node has added to an account or freed, so that a recount sees it."""
         await self._finish_deletions()
-        await (self._transactions.commit() if account.has_changes else self._transactions.sync())
+        if account.has_changes:
+            await self._transactions.commit()
+        else:
+            await self._transactions.sync()
 
     async def refresh(self, account: Account) -> None:
-        """Make a routine recount of an account, unless another task is faster."""
+        """Do a routine (partial) recount of an account, unless another task does one first."""
         stale_at = account.counted_at
         async with self._turns[account.owner]:
             if account.counted_at == stale_at:
                 await self._recount(account, SPANS_MAX)
 
     async def settle(self, account: Account) -> None:
-        """Commit, and recount all of an account: it then has the exact usage."""
+        """Commit, and then recount an account in full, so that its usage is exact."""
         await self.commit(account)
         committed_at = time.monotonic()
         async with self._turns[account.owner]:
@@ -73,7 +76,7 @@ class Recounts:
 
     async def _recount(self, account: Account, spans_max: int | None) -> None:
         open_seq = (await self._transactions.wait_open()).seq
-        # an operation may be running in a thread
+        # Take the mutex, because an operation in another thread may be changing the account.
         async with self._mutex.lock():
             spans = account.spans(open_seq)[:spans_max]
         total, backlogs = await offload(_count, self._volume, account.owner, spans)
@@ -82,7 +85,7 @@ class Recounts:
 
 
 def _count(volume: Volume, owner: QuotaOwner, spans: Sequence[int]) -> tuple[Usage, dict[int, Usage | None]]:
-    """Return the total of an owner, and the backlog of as many spans as can be read from the same snapshot.  Blocks."""
+    """Return an owner's total, and the backlogs of as many spans as one snapshot yields.  Blocks on the device."""
 
     def count(snapshot: Snapshot) -> tuple[Usage, dict[int, Usage | None]]:
         total = read_total(snapshot, owner)
@@ -91,11 +94,11 @@ def _count(volume: Volume, owner: QuotaOwner, spans: Sequence[int]) -> tuple[Usa
             for span in spans:
                 if is_cancelled():
                     break
-                # a damaged neighbour must not stop the owner's writes
+                # A corrupt inode that happens to be in the same span must not block this owner's writes.
                 with suppress(DamagedItem):
                     backlogs[span] = read_backlog(snapshot, owner, span)
         except StaleBlockError:
-            # on a busy volume, a long recount that started again each time might never end
+            # Keep a large partial result: on a busy volume, a long recount that always restarted might never finish.
             if len(backlogs) < SPANS_MAX:
                 raise
         return total, backlogs

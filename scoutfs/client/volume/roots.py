@@ -1,4 +1,4 @@
-"""Refresh of the tree roots after lock grants (spec 04 §7.6, 05 §4.2)."""
+"""Refreshing of the B-tree roots after lock grants (spec 04 §7.6, 05 §4.2)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from scoutfs.metadata.snapshot import Roots
 
 
 class RootsRefresher:
-    """Installs new roots in the item cache after a lock is granted.
+    """Helper that fetches new roots after a lock is granted, and installs them in the item cache.
 
     fetch: requests the current roots from the server
     """
@@ -21,33 +21,43 @@ class RootsRefresher:
     def __init__(
         self, cache: ItemCache, locks: LockClient, mutex: MetadataMutex, fetch: Callable[[], Awaitable[Roots]]
     ) -> None:
-        self._cache, self._locks, self._mutex, self._fetch = cache, locks, mutex, fetch
+        self._cache = cache
+        self._locks = locks
+        self._mutex = mutex
+        self._fetch = fetch
         self._stale: Roots | None = None
-        self._asked = self._installed = 0
+        """Roots under which a stale block was most recently found."""
+        self._asked = 0
+        """Number of fetches started so far."""
+        self._installed = 0
+        """Number of the fetch whose roots were installed last."""
 
     def check(self, starts: Sequence[bytes]) -> None:
-        """Raise RootsNeeded unless roots were fetched since all of the locks were granted."""
+        """Raise RootsNeeded unless the installed roots were fetched after all the locks in `starts` were granted."""
         known = self._cache.known_gen
         if self._cache.roots is None or any(self._locks.granted_gen(start) > known for start in starts):
             raise RootsNeeded
 
     async def renew(self, error: ScoutfsError) -> None:
-        """Fetch new roots after a RootsNeeded or StaleBlockError.
+        """Fetch and install new roots after a RootsNeeded or StaleBlockError.
 
-        Raises DamagedBlock if blocks are stale below the newest roots of the server, and the errors of `fetch`.
+        Raises DamagedBlock if even the server's latest roots lead to a stale block, and passes on errors from `fetch`.
         """
         failed = self._cache.roots if isinstance(error, StaleBlockError) else None
-        gen, barrier = self._locks.last_gen, self._cache.barrier
+        gen = self._locks.last_gen
+        barrier = self._cache.barrier
         self._asked += 1
         asked = self._asked
         roots = await self._fetch()
         if failed is not None and failed == self._stale == roots:
             raise DamagedBlock(str(error)) from error
-        self._stale = failed or self._stale
+        if failed is not None:
+            self._stale = failed
         async with self._mutex.lock():
             if failed is not None and failed == self._cache.roots:
                 self._cache.outdated()
-            # a later request may have finished first; older roots would lack items that the cache has dropped since
+            # A later fetch may have finished first, and the cache may have dropped committed items because those roots
+            # include them.  Installing our older roots would make those items disappear.
             if asked > self._installed:
                 self._installed = asked
                 self._cache.install(roots, gen, barrier)

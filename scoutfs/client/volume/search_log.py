@@ -1,4 +1,4 @@
-"""Srch log of a mount: an append-only file of entries for the search of attributes by name (spec 06 §8.1)."""
+"""A node's srch log: an append-only file of entries used to search for extended attributes by name (spec 06 §8.1)."""
 
 from __future__ import annotations
 
@@ -11,30 +11,32 @@ from scoutfs.metadata.blocks import DamagedBlock
 from scoutfs.metadata.writer import BlockAllocator, BlockWriter, RawBlock
 
 _SPAN = struct.Struct("<9QII")
-"""First, last and tail entry of a block, number of entries, and their size in bytes."""
+"""Header of a srch block: its smallest, largest and most recent entry, the entry count, and the entries' byte size."""
 _SPAN_OFFSET = 32
 _REF = struct.Struct("<QQ")
 _REFS_OFFSET = 32
 
 
 class SearchLog:
-    """Appends entries to a srch file.
+    """Writer that appends entries to a srch file.
 
     writer: receives the changed blocks
     allocator: provides block numbers
-    parsed: `scoutfs.format.srch.SrchFile` of the file; `fields` returns its new state
+    parsed: the file's `scoutfs.format.srch.SrchFile` structure; `fields` returns the updated values
     """
 
     def __init__(self, writer: BlockWriter, allocator: BlockAllocator, parsed: Any) -> None:
-        self._writer, self._allocator = writer, allocator
-        self._first, self._last = (
-            SearchEntry(entry.hash, entry.ino, entry.id) for entry in (parsed.first, parsed.last)
-        )
+        self._writer = writer
+        self._allocator = allocator
+        self._first = SearchEntry(parsed.first.hash, parsed.first.ino, parsed.first.id)
+        self._last = SearchEntry(parsed.last.hash, parsed.last.ino, parsed.last.id)
         self._ref = Ref(parsed.ref.blkno, parsed.ref.seq)
-        self._blocks, self._entries, self._height = parsed.blocks, parsed.entries, parsed.height
+        self._blocks = parsed.blocks
+        self._entries = parsed.entries
+        self._height = parsed.height
 
     def fields(self) -> dict[str, Any]:
-        """Return the fields of the `scoutfs.format.srch.SrchFile`."""
+        """Return the current state of the file as the fields of a `scoutfs.format.srch.SrchFile`."""
         return {
             "first": self._first._asdict(),
             "last": self._last._asdict(),
@@ -45,11 +47,12 @@ class SearchLog:
         }
 
     def append(self, entry: SearchEntry) -> None:
-        """Append an entry.  Raises the errors of the writer and the allocator; the entry is not added then."""
+        """Append an entry.  If the block writer or the allocator raises an error, the entry is not added."""
         number = max(self._blocks - 1, 0)
         block = self._block(number)
         span = _SPAN.unpack_from(block.data, _SPAN_OFFSET)
-        if span[10] > BLOCK_SAFE_SIZE:
+        used_bytes = span[10]
+        if used_bytes > BLOCK_SAFE_SIZE:
             number += 1
             block = self._block(number)
             span = _SPAN.unpack_from(block.data, _SPAN_OFFSET)
@@ -58,17 +61,22 @@ class SearchLog:
         coded = encode_entry(entry, tail)
         start = ENTRIES_OFFSET + size
         block.data[start : start + len(coded)] = coded
-        first, last = (min(first, entry), max(last, entry)) if count else (entry, entry)
+        if count:
+            first = min(first, entry)
+            last = max(last, entry)
+        else:
+            first = last = entry
         _SPAN.pack_into(block.data, _SPAN_OFFSET, *first, *last, *entry, count + 1, size + len(coded))
         if self._entries:
-            self._first, self._last = min(self._first, entry), max(self._last, entry)
+            self._first = min(self._first, entry)
+            self._last = max(self._last, entry)
         else:
             self._first = self._last = entry
         self._entries += 1
         self._blocks = max(self._blocks, number + 1)
 
     def _block(self, number: int) -> RawBlock:
-        """Return a block of the file, or a new one at its end; the block and its parents become dirty."""
+        """Return block `number` of the file, appending it if necessary, and make it and its parent blocks dirty."""
         while self._height < _height_for(number):
             if not self._height:
                 self._ref, _ = self._dirty(NO_REF, Magic.SRCH_BLOCK)
@@ -80,7 +88,9 @@ class SearchLog:
         level = self._height - 1
         self._ref, block = self._dirty(self._ref, _magic(level))
         while level:
-            place = _REFS_OFFSET + number // PARENT_REFS ** (level - 1) % PARENT_REFS * _REF.size
+            blocks_per_child = PARENT_REFS ** (level - 1)
+            child_index = number // blocks_per_child % PARENT_REFS
+            place = _REFS_OFFSET + child_index * _REF.size
             level -= 1
             ref, child_block = self._dirty(Ref(*_REF.unpack_from(block.data, place)), _magic(level))
             _REF.pack_into(block.data, place, *ref)
@@ -88,7 +98,7 @@ class SearchLog:
         return block
 
     def _dirty(self, ref: Ref, magic: Magic) -> tuple[Ref, RawBlock]:
-        """Return a dirty copy of a block, or a new block for an empty reference, with the new reference."""
+        """Return (new reference, dirty copy) for a block.  An empty reference gets a new block."""
         known = self._writer.find(ref, RawBlock, "srch block") if ref.blkno else None
         if known is not None:
             if known.magic != magic:
@@ -99,9 +109,12 @@ class SearchLog:
 
 
 def _height_for(number: int) -> int:
-    height, reach = 1, 1
-    while number >= reach:
-        height, reach = height + 1, reach * PARENT_REFS
+    """Return the height that a srch file needs in order to contain block `number`."""
+    height = 1
+    capacity = 1
+    while number >= capacity:
+        height += 1
+        capacity *= PARENT_REFS
     return height
 
 

@@ -1,36 +1,39 @@
-"""Tenures: how long a mount keeps a lock that other mounts request (spec 05 §2.4).  Pure.
+"""Tenures, which limit how long a node keeps a lock that other nodes want (spec 05 §2.4).  Pure.
 
-To move a lock, a mount commits its changes, and the next one fetches roots and reads the changed blocks.  All
-limits are multiples of what that takes, so that mounts that use the same files spend most of their time working.
+Moving a lock is expensive: the old holder commits its changes, and the new holder fetches roots and reads the changed
+blocks.  A tenure is a multiple of that cost, so nodes that share files spend most of their time on useful work.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
 
-SHORTEST, LONGEST = 0.05, 0.15
-"""Limits for a tenure in seconds."""
+SHORTEST = 0.05
+"""Minimum length of a tenure in seconds."""
+
+LONGEST = 0.15
+"""Maximum length of a tenure in seconds."""
 
 COSTS = 8.0
 """Length of a tenure, as a multiple of the cost of a lock move."""
 
 PAUSE = 0.003
-"""Seconds without a use after which a lock that was in use at the request is released before its tenure ends."""
+"""Seconds of inactivity after which a lock that was in use when it was revoked is released before its tenure ends."""
 
 LONGEST_PAUSE = 0.03
-"""Upper limit for this time, in seconds, if the lock was needed again right after such a release."""
+"""Upper limit in seconds for the longer pause that applies if the last early release of a lock proved premature."""
 
 TENURES_MAX = 1024
 """Maximum number of locks whose last tenure is remembered."""
 
 
 class _Tenure:
-    """Tenure of a lock.
+    """Timing of a node's current or most recent tenure of one lock.
 
-    granted: time of the grant, None once an operation has used the lock since
-    end: end of the tenure
-    paused_at: time of a release before the end, None if there was none
-    is_busy: the lock was needed again right after such a release
+    granted: time of the grant, or None once an operation has finished using the lock
+    end: time at which the tenure ends
+    paused_at: time at which the lock was released early, or None if it was not
+    is_busy: True if the node needed the lock again right after the last early release
     """
 
     __slots__ = ("end", "granted", "is_busy", "paused_at")
@@ -43,30 +46,33 @@ class _Tenure:
 
 
 class Tenures:
-    """Tenures of the locks of a mount.  All times are seconds of the caller's clock.
+    """Tenures of all of a node's locks.  All times are in seconds on the caller's clock.
 
-    A tenure begins when the first operation under a new grant has ended.  That operation is slow, since it reads what
-    other mounts have changed.
+    A tenure starts only when the first operation under a new grant has finished.  That operation is slow, because it
+    has to read what other nodes have changed.
     """
 
     def __init__(self) -> None:
         self._tenures: OrderedDict[bytes, _Tenure] = OrderedDict()
-        self._first_use = self._release = 0.0
+        self._first_use = 0.0
+        """Estimated seconds from a grant to the end of the first operation under it."""
+        self._release = 0.0
+        """Estimated seconds needed to release a write lock."""
 
     @property
     def cost(self) -> float:
-        """Duration of a lock move: of a release, and of the first use after a grant."""
+        """Estimated cost of moving a lock, in seconds: one release plus the first use after a grant."""
         return self._first_use + self._release
 
     def requested(self, start: bytes, now: float) -> None:
-        """Record a request for the lock with the name `start`."""
+        """Record that this node has requested the lock named `start` from the server."""
         known = self._tenures.get(start)
         if known is not None and known.paused_at is not None:
             known.is_busy = now - known.paused_at < self.cost / 2
             known.paused_at = None
 
     def granted(self, start: bytes, now: float) -> None:
-        """Record a grant."""
+        """Record that the lock named `start` was granted."""
         tenure = self._tenures.get(start)
         if tenure is None:
             tenure = self._tenures[start] = _Tenure()
@@ -74,39 +80,44 @@ class Tenures:
                 self._tenures.popitem(last=False)
         else:
             self._tenures.move_to_end(start)
-        tenure.granted, tenure.end = now, now + LONGEST
+        tenure.granted = now
+        tenure.end = now + LONGEST
 
     def used(self, start: bytes, now: float) -> None:
-        """Record the end of a use; only the first one after a grant counts."""
+        """Record that an operation has finished using a lock.  The first use after a grant starts the tenure."""
         tenure = self._tenures.get(start)
         if tenure is not None and tenure.granted is not None:
             self._first_use = max(now - tenure.granted, self._first_use / 2)
-            tenure.granted, tenure.end = None, now + min(max(COSTS * self.cost, SHORTEST), LONGEST)
+            length = min(max(COSTS * self.cost, SHORTEST), LONGEST)
+            tenure.granted = None
+            tenure.end = now + length
 
     def released(self, took: float) -> None:
-        """Record how long it took to release a lock for writing.
+        """Record how many seconds it took to release a write lock.
 
-        A release without a commit takes no time, and says little about the next one.
+        The estimate only decays gradually, because a release that needed no commit says little about the next one.
         """
         self._release = max(took, self._release / 2)
 
     def end(self, start: bytes) -> float:
-        """Return the end of the tenure of a lock, 0 if it is not known."""
+        """Return the time at which a lock's tenure ends, or 0 if it is unknown."""
         tenure = self._tenures.get(start)
         return 0.0 if tenure is None else tenure.end
 
     def has_stopped(self, start: bytes) -> bool:
-        """Return True if a lock that is unused when it is requested back is released without a pause.
+        """Return True if a lock that is idle when it is revoked can be released immediately.
 
-        It is, unless the first use is still to come, or the last release before the end of a tenure was too early.
+        That is the case unless the lock has not been used since its grant, or its last early release was premature.
         """
         tenure = self._tenures.get(start)
         return tenure is None or (tenure.granted is None and not tenure.is_busy)
 
     def pause(self, start: bytes) -> float:
-        """Return the time in seconds without a use after which a lock is released before its tenure ends."""
+        """Return how many seconds a revoked lock must be idle before it is released ahead of the end of its tenure."""
         tenure = self._tenures.get(start)
-        return PAUSE if tenure is None or not tenure.is_busy else min(max(self.cost, PAUSE), LONGEST_PAUSE)
+        if tenure is None or not tenure.is_busy:
+            return PAUSE
+        return min(max(self.cost, PAUSE), LONGEST_PAUSE)
 
     def paused(self, start: bytes, now: float) -> None:
         """Record that a lock is released before its tenure ends."""

@@ -1,7 +1,7 @@
-"""Transaction of a mount, written into blocks that the server has allocated to the mount (spec 04 §9.3).
+"""A single transaction, which is written into blocks that the server has allocated to this node (spec 04 §9.3).
 
-A transaction takes effect when the server records the payload that `written` returns.  Until then, no block that the
-server knows refers to the blocks of the transaction.  The functions read the metadata device, so they may block.
+A transaction takes effect when the server records the payload that `written` returns.  Until then, none of its blocks
+can be reached from the superblock.  Most methods read the metadata device, so they may block.
 """
 
 from __future__ import annotations
@@ -36,46 +36,48 @@ RESERVE = 16
 """Maximum number of blocks that one operation needs in addition to those for its items."""
 
 FANOUT = 910
-"""Maximum number of children of a tree block."""
+"""Maximum number of children of a B-tree block."""
 
 
 class OwnLog:
-    """State of the mount's log tree that is kept from one transaction to the next.
+    """State of this node's log tree that is carried over from one transaction to the next.
 
-    `number` is unique for each log tree.  The server's number `nr` may repeat after a failover.
+    `number` identifies each log tree uniquely within the node.  The server's `nr` does not, because it may repeat after
+    a failover.
     """
 
     def __init__(self) -> None:
         self.number = 0
         self._nr = 0
         self._bloomed: set[bytes] = set()
+        """Names of the locks whose bits are known to be set in the log tree's bloom filter."""
 
     def opened(self, nr: int, *, has_filter: bool) -> None:
-        """Record the log tree of a new transaction; a log tree without a bloom filter is empty."""
+        """Record which log tree a new transaction uses.  A log tree without a bloom filter is new and empty."""
         if nr != self._nr or not has_filter:
             self.number += 1
             self._nr = nr
             self._bloomed.clear()
 
     def without_bits(self, starts: list[bytes]) -> list[bytes]:
-        """Return the locks whose bits are missing in the bloom filter."""
+        """Return the locks in `starts` that have not been added to the log tree's bloom filter yet."""
         return [start for start in starts if start not in self._bloomed]
 
     def add_bits(self, starts: list[bytes]) -> None:
-        """Record that the bits of these locks are set."""
+        """Record that these locks have been added to the log tree's bloom filter."""
         self._bloomed.update(starts)
 
 
 class MountTransaction:
-    """Open transaction; implements `scoutfs.files.store.Transaction`.
+    """A node's open transaction; implements `scoutfs.files.store.Transaction`.
 
-    data: receives the written file data
-    writer: block writer without dirty blocks
-    opened: response to GET_LOG_TREES, the 472 bytes of a `scoutfs.format.logs.LogTrees`
-    own_log: state of the mount's log tree
+    data: buffer that receives the file data
+    writer: block writer, which must not have any dirty blocks yet
+    opened: the server's response to GET_LOG_TREES, a 472-byte `scoutfs.format.logs.LogTrees`
+    own_log: state of this node's log tree
     may_overwrite: see `OpenVersions.may_overwrite`
 
-    The attribute `space` is the `DataSpace` of the transaction.
+    The attribute `space` is the transaction's data block allocator.
     """
 
     def __init__(
@@ -89,43 +91,52 @@ class MountTransaction:
     ) -> None:
         parsed = LogTrees.parse(opened)
         own_log.opened(parsed.nr, has_filter=bool(parsed.bloom_ref.blkno))
-        self._parsed, self._own_log, self._writer = parsed, own_log, writer
-        self._volume, self._data = volume, data
-        avail_head, freed_head = ListHead.of(parsed.meta_avail), ListHead.of(parsed.meta_freed)
+        self._parsed = parsed
+        self._own_log = own_log
+        self._writer = writer
+        self._volume = volume
+        self._data = data
+        avail_head = ListHead.of(parsed.meta_avail)
+        freed_head = ListHead.of(parsed.meta_freed)
         self.allocator = ListAllocator(writer, avail_head, freed_head, volume.total_meta_blocks)
         self._tree = BtreeWriter(writer, self.allocator, Root.of(parsed.item_root))
-        avail, freed = (
-            FreeExtents(writer, self.allocator, AllocatorRoot.of(parsed[name])) for name in ("data_avail", "data_freed")
-        )
+        avail = FreeExtents(writer, self.allocator, AllocatorRoot.of(parsed.data_avail))
+        freed = FreeExtents(writer, self.allocator, AllocatorRoot.of(parsed.data_freed))
         self.space = MountSpace(data, volume.data.size // BLOCK_SIZE, avail, freed)
         self.seq: int = parsed.get_trans_seq
         self.log = own_log.number
-        """`OwnLog.number` of the log tree."""
+        """Number that identifies this transaction's log tree; see `OwnLog`."""
         self.revived: set[bytes] = set()
         """Keys of items that replaced deletion items in the log tree."""
         self.low = bool(parsed.meta_avail.flags & LOW)
+        """True if the volume is running out of metadata blocks."""
         self.inodes = 0
+        """Number of inodes that this transaction has created, minus the number that it has deleted."""
         self.may_overwrite = may_overwrite
         self._search = SearchLog(writer, self.allocator, parsed.srch_file)
         self._entries: list[SearchEntry] = []
+        """Search entries that have not been appended to the srch log yet."""
         self._tree_leaves: int | None = None
+        """Cached value of `_leaves`."""
         self._payload = b""
+        """Payload of COMMIT_LOG_TREES; empty until `prepare` has succeeded."""
         self._deltas_done = 0
+        """Number of delta items already added to the log tree, which a retry of `prepare` must skip."""
         self.was_tried = False
         """True after the first attempt to commit."""
         self.is_unclear = False
-        """True if a server may have committed the transaction, but has not responded."""
+        """True if the response to the commit request was lost, so that it is unknown whether the commit happened."""
 
     # -- while it is open --------------------------------------------------------------------------------------------
 
     def add_search_entry(self, entry: SearchEntry) -> None:
-        """Log an entry for the search of attributes by name."""
+        """Queue an entry for the srch log, which indexes extended attributes by name."""
         self._entries.append(entry)
 
     def blocks_left(self, cache: ItemCache) -> int:
-        """Return the number of metadata blocks left for further operations; negative if a commit is due first.
+        """Return the number of metadata blocks left for further operations; negative if a commit must come first.
 
-        An empty transaction is never full: the next one would have no more room.
+        An empty transaction never counts as full, because the next one would not have any more room.
         """
         if self.space.wants_commit:
             return -1
@@ -137,9 +148,9 @@ class MountTransaction:
         return bool(cache.dirty_count or self._entries or self.space.pending_frees or self._writer.dirty_bytes)
 
     def blocks_needed(self, cache: ItemCache) -> int:
-        """Return an upper estimate of the blocks that the commit will allocate."""
+        """Return an upper estimate of the number of metadata blocks that the commit will allocate."""
         new_leaves = 2 * cache.dirty_bytes // LEAF_SPACE + 1
-        # a deletion may merge a leaf with its neighbour
+        # Each item may dirty two leaves, because a deletion can merge a leaf with its neighbour.
         leaves = min(2 * cache.dirty_count, self._leaves) + new_leaves
         parents = leaves // 100 + self._tree.root.height + 1
         search = 2 + len(self._entries) * ENTRY_MAX_SIZE // LEAF_SPACE
@@ -148,7 +159,7 @@ class MountTransaction:
 
     @property
     def _leaves(self) -> int:
-        """Upper limit for the number of leaves of the log tree."""
+        """Upper bound on the number of leaves in the log tree."""
         root = self._tree.root
         if self._tree_leaves is None:
             if root.height < 2:
@@ -158,24 +169,24 @@ class MountTransaction:
         return self._tree_leaves
 
     def _children(self, root: Root) -> int:
-        """Return an upper limit for the number of children of the root, without the device or the mutex."""
+        """Return an upper bound on the number of the root's children, without reading the device or locking."""
         block = self._writer.reader.peek(root.ref)
         return len(block.refs) if isinstance(block, Parent) else FANOUT
 
-    # -- its end -----------------------------------------------------------------------------------------------------
+    # -- committing --------------------------------------------------------------------------------------------------
 
     def prepare(self, cache: ItemCache) -> None:
-        """Insert all changes into the trees; afterwards the transaction accepts no changes.
+        """Insert all changes into the B-trees in memory.  The transaction accepts no more changes afterwards.
 
-        Raises DeviceError, DamagedBlock, NoSpace, NotCached.  The next call continues where this one failed.
+        Raises DeviceError, DamagedBlock, NoSpace or NotCached.  Another call then resumes where this one failed.
         """
         if not self._payload:
             self._payload = self._prepared(cache)
 
     def write(self) -> None:
-        """Write all dirty blocks and file data to stable storage, after `DirtyData.write_dirty`.  Reads may run meanwhile.
+        """Write all metadata blocks and file data to stable storage.  Reads may run concurrently.
 
-        Raises DeviceError; call both again then.
+        Call `DirtyData.write_dirty` first.  After a DeviceError, repeat both calls.
         """
         meta = self._volume.meta
         failures = meta.health.failed_flushes
@@ -187,9 +198,9 @@ class MountTransaction:
         meta.check_flushes(since=failures)
 
     def write_unflushed(self) -> None:
-        """Write everything as `write` does, but leave it to the server to flush the metadata device.
+        """Write all metadata blocks and file data, but leave the flush of the metadata device to the server.
 
-        Call `flushed` when the server has committed, `unflushed` if that failed.
+        Call `flushed` once the server has committed the transaction, or `unflushed` if it has not.
         """
         self._data.write_rest()
         self._writer.write_out()
@@ -202,32 +213,33 @@ class MountTransaction:
         self._writer.settle()
 
     def unflushed(self) -> None:
-        """Record that blocks may be lost, so that `write` writes all of them again."""
+        """Record that the written blocks may have been lost, so that `write` writes all of them again."""
         self._data.redirty()
 
     def is_recorded(self) -> bool:
-        """Return True if the volume has the transaction as committed.
+        """Read the metadata device and return True if it shows this transaction as committed.
 
-        Blocks on the device.  Raises ScoutfsError if the log tree is gone: the mount must not write to its blocks then.
+        Raises ScoutfsError if the log tree no longer exists, in which case the node must not write to its blocks.
         """
         root = self._volume.read_super().raw.logs_root
-        item = tree_of(self._volume, root).lookup(Key(Zone.LOG_TREES, self._parsed.rid, 0, self._parsed.nr).sort_bytes)
+        key = Key(Zone.LOG_TREES, self._parsed.rid, 0, self._parsed.nr)
+        item = tree_of(self._volume, root).lookup(key.sort_bytes)
         if item is None:
             raise ScoutfsError(f"log tree {self._parsed.nr} of this node is not on the volume any more", errno.EIO)
         return bool(LogTrees.parse(item.value).commit_trans_seq == self.seq)
 
     @property
     def payload(self) -> bytes:
-        """Payload of COMMIT_LOG_TREES, after `prepare`."""
+        """Payload of the COMMIT_LOG_TREES request; available after `prepare`."""
         return self._payload
 
     def written(self) -> bytes:
-        """Return the payload of COMMIT_LOG_TREES; `write` must have succeeded."""
+        """Mark the metadata blocks as clean after a successful `write`, and return the COMMIT_LOG_TREES payload."""
         self._writer.settle()
         return self._payload
 
     def _prepared(self, cache: ItemCache) -> bytes:
-        """Update all trees and lists.  Each step is idempotent or recorded, so that a retry is safe."""
+        """Update all trees and lists, and return the payload.  Steps are idempotent or tracked, so a retry is safe."""
         parsed = self._parsed
         items = cache.dirty_items(self.log)
         if items.changed.keys:
@@ -248,7 +260,7 @@ class MountTransaction:
                 "data_freed": freed.fields(),
             }
         )
-        # a damaged count may be at its limit: it wraps, as in the original
+        # A corrupt count may be at its limit.  Wrap around like a signed 64-bit integer, as the kernel module does.
         parsed.inode_count_delta = (parsed.inode_count_delta + self.inodes + 2**63) % 2**64 - 2**63
         parsed.max_item_seq = max([parsed.max_item_seq, *set(items.changed.seqs)])
         return LogTrees.build(parsed)
@@ -269,7 +281,7 @@ class MountTransaction:
         self._own_log.add_bits(missing)
 
     def _insert(self, items: DirtyItems) -> None:
-        """Insert items into the log tree.  Deltas are counted: a retry must not add them twice."""
+        """Insert items into the log tree.  Deltas are inserted one by one, so that a retry never adds one twice."""
         self._tree.merge_list(items.erased)
         changed = items.changed
         start, stop = changed.span(DELTA_FIRST, DELTA_LAST)
@@ -280,7 +292,7 @@ class MountTransaction:
             self._tree.insert_list(_part(changed, index, index + 1))
             self._deltas_done += 1
         if items.erased.keys and not self._tree.root.height:
-            # kernel mounts cannot read a log tree with a bloom filter and no items (spec 04 §16.24)
+            # The kernel module cannot read a log tree that has a bloom filter but no items (spec 04 §16.24).
             self._tree.insert_list(_part(items.erased, 0, 1))
 
 

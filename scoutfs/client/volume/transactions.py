@@ -1,4 +1,4 @@
-"""Sequence of transactions of a mount: open, group commit, retry (spec 04 §9)."""
+"""Life cycle of a node's transactions: opening, group commit and retries (spec 04 §9)."""
 
 from __future__ import annotations
 
@@ -27,50 +27,50 @@ from scoutfs.metadata.writer import BlockWriter
 from scoutfs.storage.volume import Volume
 
 COMMIT_INTERVAL = 10.0
-"""Seconds between two commits if no task requests an earlier one."""
+"""Seconds between commits, unless a task requests one earlier."""
 
 RETRY_PAUSE = 2.0
 """Seconds between a failed request and its retry."""
 
 MANY_ITEMS = 32_768
-"""Number of dirty items at which a commit begins early: writers block during a commit, so it must stay short."""
+"""Number of dirty items that triggers an early commit.  Writers block during a commit, so it has to stay short."""
 
 FEW_ITEMS = 100
 """Maximum number of dirty items that are inserted into the log tree in the event loop instead of a thread."""
 
 FEW_BLOCKS = 64
-"""Maximum number of dirty data blocks of a commit that the server prepares while the mount writes."""
+"""Maximum number of dirty data blocks with which a commit is announced in advance to the node's own server."""
 
 NO_ROOM = (
     "the volume has too little free metadata for another read-write node: unmount it elsewhere, delete files, enlarge"
     " the metadata device ('scoutfs resize-devices'), or mount with -o ro"
 )
-"""Reason for ENOSPC in the response to the first request for a transaction."""
+"""Error message for when the server refuses a node's first transaction with ENOSPC."""
 
 Ask = Callable[[Command, bytes], Awaitable[bytes]]
 
 
 class OwnServer(Protocol):
-    """Connection to the server of this mount; see `scoutfs.client.connection.client.Client`."""
+    """Connection to a server that runs on this same node; see `scoutfs.client.connection.client.Client`."""
 
     @property
     def has_own_server(self) -> bool:
-        """True while connected to the server of this mount."""
+        """True while this node is the leader and is connected to its own server."""
 
     def announce(self, payload: bytes) -> None:
-        """Announce a commit."""
+        """Send the server the payload of an upcoming commit, so that it can prepare its part in advance."""
 
     async def ask_own_server(self, command: Command, payload: bytes = b"") -> bytes:
-        """Send a request only to the server of this mount, and return the payload of the response."""
+        """Send a request to this node's own server, never to a successor, and return the response's payload."""
 
 
 class ServerLink:
-    """Connection to the server, as far as transactions need it.
+    """Subset of the connection to the server that transactions need.
 
     ask: sends a request and returns the payload of the response
-    wait_usable: returns when the mount has a server
-    is_abandoned: returns True once the mount is abandoned
-    own: the server, if it may be that of this mount
+    wait_usable: waits until the node is connected to a server
+    is_abandoned: returns True once the node has been fenced or forcibly unmounted
+    own: access to the node's own server, if it can have one
     """
 
     def __init__(
@@ -80,13 +80,17 @@ class ServerLink:
         is_abandoned: Callable[[], bool],
         own: OwnServer | None = None,
     ) -> None:
-        self.ask, self.wait_usable, self.is_abandoned, self.own = ask, wait_usable, is_abandoned, own
+        self.ask = ask
+        self.wait_usable = wait_usable
+        self.is_abandoned = is_abandoned
+        self.own = own
 
 
 class Transactions:
-    """Opens transactions and commits them.
+    """Task that opens and commits a node's transactions, one after another.
 
-    `current` is the open transaction.  Changes require the mutex, and `is_open` must be True.
+    `current` is the latest transaction.  It may only be changed under the mutex, and only while `is_open` is True.
+    At any time, the task is in one of three phases: opening a transaction, open (`is_open`), or committing.
     """
 
     def __init__(
@@ -105,85 +109,106 @@ class Transactions:
         self.commits = 0
         """Number of committed transactions."""
         self.commit_secs = 0.0
-        """Sum of the durations of these commits in seconds."""
+        """Total duration of all commits, in seconds."""
         self.committed_at = trio.current_time()
-        """Time of the last commit, or of the start of the mount."""
+        """Time of the last commit, or of the node's start if it has not committed yet."""
         self.committed_data_blocks = 0
-        """Number of data blocks that committed transactions have freed, less those that they have allocated."""
+        """Net number of data blocks freed by committed transactions; negative if they allocated more."""
         self.received_data_blocks = 0
-        """Number of free data blocks that servers have given to this mount."""
+        """Total number of free data blocks that servers have given to this node."""
         self.is_refused = False
-        """True while the server has no room for the first transaction of this mount."""
+        """True while the server refuses this node's first transaction for lack of metadata space."""
         self._open_space: MountSpace | None = None
+        """Data block allocator of the uncommitted transaction; None while the next one is being opened."""
         self.failing = ""
-        """Error message of the step that is being retried; empty if no step fails."""
+        """Error message of the step that is being retried; empty if nothing is failing."""
         self.data = DirtyData(volume.data)
-        """Dirty file data; it is on the device before the transaction is committed."""
+        """Dirty file data, which is written to the device before the transaction is committed."""
         self.reads = InflightReads()
-        """Pending reads of file data: a commit waits for them, since it gives freed blocks to other mounts."""
-        self._volume, self._writer, self._cache, self._versions = volume, writer, cache, versions
-        self._mutex, self._server, self._log, self._counters = mutex, server, log, counters
+        """File data reads in flight.  A commit waits for them, because it lets other nodes reuse freed blocks."""
+        self._volume = volume
+        self._writer = writer
+        self._cache = cache
+        self._versions = versions
+        self._mutex = mutex
+        self._server = server
+        self._log = log
+        self._counters = counters
         self._own_log = OwnLog()
         self._scope = trio.CancelScope()
-        self._committing = self._is_writing = False
-        self._is_empty_commit = self._is_empty_commit_waiting = False
+        self._committing = False
+        """True from the moment that a transaction is closed until its commit has succeeded."""
+        self._is_writing = False
+        """True while the commit is preparing or writing blocks, as opposed to waiting for the server."""
+        self._is_empty_commit = False
+        """True if the current or most recent commit has no changes."""
+        self._is_empty_commit_waiting = False
+        """True while a commit without changes is waiting for a server and has not sent anything yet."""
         self._ending = False
-        """True after the last commit."""
+        """True once the final commit has completed."""
         self._open_failed = False
-        """True if no transaction could be opened after the last commit; this is not retried."""
+        """True if opening a transaction failed after the final commit.  `end` does not wait for a retry."""
         self._next = b""
-        """Next transaction, if the server has opened it with the last commit."""
+        """`LogTrees` of the next transaction, if the server opened it as part of the last commit."""
         self._trim: Trim | None = None
-        """Running trim, which gets a loan with each transaction."""
+        """Trim in progress, which borrows free extents from the server with each new transaction."""
         self._trimming = trio.Lock()
         self._opened = trio.Event()
+        """Event that is set when a transaction has been opened, or when opening one has failed."""
         self._wanted = trio.Event()
+        """Event that tasks set to request a commit."""
         self._done = trio.Event()
+        """Event that is set when the current or next commit completes."""
         self._stopped = trio.Event()
+        """Event that is set when `run` has returned."""
         self._failure: ScoutfsError | None = None
+        """Error that permanently stopped all commits; see `fail`."""
         self._step = ""
+        """Description of the current step, for status output; empty while a transaction is open."""
         self._step_since = 0.0
         self._unwritten_since: float | None = None
-        """Time at which the blocks of the running commit could not be prepared or written for the first time."""
+        """Time at which the current commit first failed to prepare or write its blocks; None if it has not."""
 
     @property
     def waiting_for(self) -> str:
-        """Current step of the commit and its duration; empty if no commit is running."""
-        return self._step and f"{self._step} for {self.waited_for:.0f} s"
+        """Status text with the current step of the commit and its duration; empty while a transaction is open."""
+        if not self._step:
+            return ""
+        return f"{self._step} for {self.waited_for:.0f} s"
 
     @property
     def waited_for(self) -> float:
-        """Seconds since the start of that step, 0 without one."""
+        """Seconds spent in the current step of the commit; 0 while a transaction is open."""
         return trio.current_time() - self._step_since if self._step else 0.0
 
     @property
     def freed_data_blocks(self) -> int:
-        """`committed_data_blocks` with the changes of the transaction that is not committed yet."""
+        """Net number of data blocks freed by all of this node's transactions, including the uncommitted one."""
         return self.committed_data_blocks + (0 if self._open_space is None else self._open_space.freed_blocks)
 
     @property
     def writable_data_blocks(self) -> int | None:
-        """Number of data blocks that can still be written, None if the server can give this mount more."""
+        """Number of data blocks that can still be written on a full volume; None if the server may supply more."""
         if self.current is None:
             return None
         return 0 if self.current.low else self.current.space.writable_blocks
 
     @property
     def only_waits(self) -> bool:
-        """True while all changes are committed, and the next step needs a server."""
+        """True while all changes are committed and the task is only waiting for a server."""
         return self._is_empty_commit_waiting or not (self.is_open or self._committing)
 
     @property
     def has_nothing_to_lose(self) -> bool:
-        """True while all changes are committed, and none can be made before a server responds."""
+        """True while all changes are committed and no new ones can be made until a server responds."""
         return not self.is_open and (self._is_empty_commit or not self._committing)
 
     def failing_for(self) -> float:
-        """Return the seconds for which this mount has failed to write its commit; 0 if it only waits, or is slow."""
+        """Return how many seconds this node has been failing to write its commit; 0 if it is merely waiting or slow."""
         return 0.0 if self._unwritten_since is None else trio.current_time() - self._unwritten_since
 
     async def wait_open(self) -> MountTransaction:
-        """Wait for an open transaction and return it.  Raises ScoutfsError if the mount is abandoned or refused."""
+        """Wait for an open transaction and return it.  Raises ScoutfsError if the node is abandoned or refused."""
         while not self.is_open:
             self._check()
             if self.is_refused:
@@ -198,9 +223,9 @@ class Transactions:
         self._wanted.set()
 
     async def commit(self) -> None:
-        """Commit all changes made so far.  Raises ScoutfsError if the mount is abandoned.
+        """Commit all changes made so far.  Raises ScoutfsError if the node is abandoned.
 
-        A commit in progress includes them: no changes are possible after it begins.
+        If a commit is already in progress, waiting for it is enough, because nothing can change once it has begun.
         """
         self._check()
         if not (self.is_open or self._committing):
@@ -212,13 +237,13 @@ class Transactions:
         self._check()
 
     async def sync(self) -> None:
-        """Commit as `commit` does, but return immediately if there are no changes."""
+        """Commit all changes made so far, but skip the commit if there are none."""
         self._check()
         if not (self.only_waits or (self.is_open and self._is_unchanged())):
             await self.commit()
 
     async def trim(self, trim: Trim) -> None:
-        """Commit, and run a trim to its end, after earlier ones.  Raises its error, and as `commit` does."""
+        """Run a trim to completion, after any earlier trims.  Raises ScoutfsError if the trim or a commit fails."""
         async with self._trimming:
             self._trim = trim
             try:
@@ -233,10 +258,10 @@ class Transactions:
             raise trim.error
 
     async def end(self) -> None:
-        """Commit for the last time; an empty transaction stays open.  Raises as `commit` does.
+        """Make the final commit and stop.  Raises ScoutfsError if the node is abandoned.
 
-        A failure to open that transaction is ignored.  Nothing is sent to the server afterwards: when the mount has
-        left, the server reclaims its resources.
+        An empty transaction is left open, and a failure to open it is ignored.  Nothing more is sent to the server,
+        which reclaims the node's resources after it has left.
         """
         await self.commit()
         self._ending = True
@@ -247,19 +272,20 @@ class Transactions:
         await self.stop()
 
     async def stop(self) -> None:
-        """End `run`, and wait for the end of its I/O; call this only if all changes are committed."""
+        """Cancel `run` and wait for its I/O to finish.  Call this only when all changes are committed."""
         self._scope.cancel()
         await self._stopped.wait()
 
     async def run(self) -> None:
-        """Open and commit transactions until cancelled, ended or abandoned."""
+        """Open and commit transactions until the task is cancelled or stopped, or the node is abandoned."""
         try:
             with self._scope:
                 await self._open()
                 while True:
                     with trio.move_on_after(COMMIT_INTERVAL) as timer:
                         if self._trim is not None:
-                            # here, so that no commit returns blocks to the server while their discard is in flight
+                            # Discard in this task, so that no commit can return the lent blocks to the server while a
+                            # discard is in flight.  The discard could otherwise wipe data that another node writes.
                             await self._trim.discard(self._lent, self._wanted)
                             self._wanted.set()
                         await self._wanted.wait()
@@ -271,8 +297,10 @@ class Transactions:
             self._stopped.set()
 
     def fail(self, error: ScoutfsError) -> None:
-        """Reject all further changes and commits; wake the tasks that wait for a commit or a transaction."""
-        self._failure, self.failing = self._failure or error, ""
+        """Reject all further changes and commits, and wake all waiting tasks so that they fail."""
+        if self._failure is None:
+            self._failure = error
+        self.failing = ""
         self._wake_committers()
         self._opened.set()
 
@@ -284,21 +312,25 @@ class Transactions:
         return self.current is not None and self.data.is_stable and not self.current.has_changes(self._cache)
 
     def _wake_committers(self) -> None:
-        done, self._done = self._done, trio.Event()
-        done.set()
+        self._done.set()
+        self._done = trio.Event()
 
     async def _commit(self) -> None:
+        assert self.is_open
+        assert not self._committing
         transaction = self.current
         assert transaction is not None
         begun = trio.current_time()
-        # queue behind the operations that waited for this transaction, so that they share the commit
+        # Queue for the mutex behind the operations that were waiting for this transaction, so they share the commit.
         async with self._mutex.lock():
-            self.is_open, self._committing = False, True
+            self.is_open = False
+            self._committing = True
             self._opened = trio.Event()
-            self._wanted = trio.Event()  # this commit serves all requests up to now
+            self._wanted = trio.Event()  # this commit satisfies all requests made so far
             self._count_shortage(transaction)
         self._begin_step(f"commit of transaction {transaction.seq} is waiting for a server")
-        self._is_empty_commit = self._is_empty_commit_waiting = self._is_unchanged()
+        self._is_empty_commit = self._is_unchanged()
+        self._is_empty_commit_waiting = self._is_empty_commit
         await self._server.wait_usable()
         self._is_empty_commit_waiting = False
         await self._retry("commit", partial(self._commit_once, transaction))
@@ -308,10 +340,12 @@ class Transactions:
             self._counters.add("trans_commit_written", not self._is_empty_commit)
             self.committed_at = trio.current_time()
             self.commit_secs += self.committed_at - begun
-            self.committed_data_blocks, self._open_space = self.freed_data_blocks, None
+            self.committed_data_blocks = self.freed_data_blocks
+            self._open_space = None
         self._committing = False
         self._wake_committers()
-        await trio.lowlevel.checkpoint()  # fsync replies first: its caller runs while the next transaction is opened
+        # Let fsync reply first, so that the calling program runs while the next transaction is being opened.
+        await trio.lowlevel.checkpoint()
         await self._open()
 
     def _count_shortage(self, transaction: MountTransaction) -> None:
@@ -333,7 +367,7 @@ class Transactions:
                 await self._mutex.run(prepare)
         if await self._is_committed_by_own_server(transaction):
             return
-        # without the mutex: reads continue, however slow the devices are
+        # Write without holding the mutex, so that reads continue however slow the devices are.
         await self.data.write_dirty()
         await self._mutex.in_thread(transaction.write)
         async with self._mutex.lock():
@@ -346,24 +380,29 @@ class Transactions:
                 raise
 
     async def _wait_for_server(self, transaction: MountTransaction) -> None:
-        """Enter the last step of a commit whose blocks are written."""
-        self._unwritten_since, self._is_writing = None, False
+        """Begin the last step of a commit, once its blocks are written: wait for the reads that are in flight."""
+        self._unwritten_since = None
+        self._is_writing = False
         await self.reads.ended()
         self._begin_step(f"commit of transaction {transaction.seq} is waiting for the server")
 
     async def _is_committed_by_own_server(self, transaction: MountTransaction) -> bool:
-        """Commit without a flush of the metadata device by this mount; return True if the transaction is committed.
+        """Try to commit through this node's own server, which saves a flush; return True if that succeeded.
 
-        The server of this mount flushes the same device before it writes the super block.  A server on another host
-        might use another path to it.  So the request is never sent again to the next server.  If the response is lost,
-        the volume shows if the transaction is committed.  If not, all blocks count as lost, and the caller writes them
-        again.  Blocks of a committed transaction must not be written again: they may belong to another mount by then.
+        The server flushes the metadata device anyway before it writes the superblock, and on the same host that flush
+        also covers our blocks.  A server on another host might use a different path to the device, so the request is
+        never resent after a failover.
+
+        If the response is lost, we read the volume to see whether the transaction was committed.  If it was not, all
+        blocks are assumed lost and the caller writes them again.  If it was, they must not be written again, because
+        they may already belong to another node.
         """
-        own, is_first = self._server.own, not transaction.was_tried
+        own = self._server.own
+        is_first = not transaction.was_tried
         transaction.was_tried = True
         if is_first and own is not None and own.has_own_server:
             if self._cache.dirty_count <= FEW_ITEMS and self.data.count <= FEW_BLOCKS:
-                own.announce(transaction.payload)  # the server waits for the blocks, so they must be few
+                own.announce(transaction.payload)  # the server then waits for our blocks, so there must be few
             await self.data.write_dirty()
             await self._mutex.in_thread(transaction.write_unflushed)
             await self._wait_for_server(transaction)
@@ -384,7 +423,8 @@ class Transactions:
         return is_committed
 
     async def _end_unflushed(self, transaction: MountTransaction, *, is_committed: bool) -> None:
-        transaction.is_unclear, self._is_writing = False, not is_committed
+        transaction.is_unclear = False
+        self._is_writing = not is_committed
         async with self._mutex.lock():
             if is_committed:
                 transaction.flushed()
@@ -392,36 +432,42 @@ class Transactions:
                 transaction.unflushed()
 
     async def _is_recorded(self, payload: bytes) -> bool:
-        """Return True if a commit that the server refused is on the volume.
+        """Return True if a commit that the server rejected had in fact already succeeded.
 
-        Our server opens the next transaction in the commit that ends one.  If it crashes before it responds, the commit
-        is sent again, and a server of the original refuses it.  The seq of the open transaction shows what happened.
+        Our server opens the next transaction as part of committing the previous one.  If it crashes before responding,
+        the request is resent to the next server, and a server that runs the kernel module rejects it as a duplicate.
+        The seq of the last commit in the log tree shows whether this has happened.
         """
         committed = LogTrees.parse(payload)
         found = LogTrees.parse(await self._server.ask(Command.GET_LOG_TREES, b""))
         return bool(found.nr == committed.nr and found.commit_trans_seq == committed.get_trans_seq)
 
     async def _open(self) -> None:
+        assert not self.is_open
+        assert not self._committing
         self._begin_step("waiting for the server to open a transaction")
         await self._retry("opening a transaction", self._open_once)
         self._begin_step("")
-        self.is_open, self.is_refused = True, False
+        self.is_open = True
+        self.is_refused = False
         self._opened.set()
 
     async def _open_once(self) -> None:
-        opened, self._next = self._next, b""
+        opened = self._next
+        self._next = b""
         if not opened:
             opened = await self._ask_for_transaction()
         if self._trim is not None:
             opened = await self._trim.borrow(opened)
         async with self._mutex.lock():
-            had = 0 if self.current is None else self.current.space.available
+            available_before = 0 if self.current is None else self.current.space.available
             self.current = MountTransaction(
                 self._volume, self.data, self._writer, opened, self._own_log, self._versions.may_overwrite
             )
-            self._mutex.space = self._open_space = self.current.space
+            self._open_space = self.current.space
+            self._mutex.space = self.current.space
             self._cache.transaction_seq = self.current.seq
-            self.received_data_blocks += max(self.current.space.available - had, 0)
+            self.received_data_blocks += max(self.current.space.available - available_before, 0)
 
     async def _lent(self) -> list[Extent]:
         assert self.current is not None
@@ -435,17 +481,18 @@ class Transactions:
             if error.errno != errno.ENOSPC or self.current is not None:
                 raise
             self.is_refused = True
-            waiting, self._opened = self._opened, trio.Event()
-            waiting.set()
+            self._opened.set()
+            self._opened = trio.Event()
             raise ScoutfsError(NO_ROOM, errno.ENOSPC) from error
 
     async def _retry(self, what: str, function: Callable[[], Awaitable[None]]) -> None:
-        """Call a function until it succeeds; raises ScoutfsError only if the mount is abandoned."""
+        """Call a function repeatedly until it succeeds.  Raises ScoutfsError only if the node is abandoned."""
         failures = RepeatFilter(self._log)
         while True:
             try:
                 await function()
-                self.failing, self._unwritten_since = "", None
+                self.failing = ""
+                self._unwritten_since = None
                 return
             except ScoutfsError as error:
                 if self._server.is_abandoned():
@@ -455,9 +502,11 @@ class Transactions:
                 self.failing = f"{what} failed, retrying every {RETRY_PAUSE:.0f} s: {error}"
                 failures.changed(what, logging.ERROR, self.failing)
                 if self._ending:
-                    self.failing, self._open_failed = "", True
+                    self.failing = ""
+                    self._open_failed = True
                     self._opened.set()
             await trio.sleep(RETRY_PAUSE)
 
     def _begin_step(self, step: str) -> None:
-        self._step, self._step_since = step, trio.current_time()
+        self._step = step
+        self._step_since = trio.current_time()

@@ -1,7 +1,8 @@
-"""Trim of a mounted volume: discard of free data blocks that the server lends to a transaction (spec 07 §3.7).
+"""Online trim, which discards free data blocks that the server lends to this node's transactions (spec 07 §3.7).
 
-The lent blocks are in the `data_freed` tree of the open transaction.  Nothing allocates from that, and the server takes
-them back only after the commit or a fence.  So `Transactions` runs the discards in the task that commits.
+The server puts the lent blocks into the `data_freed` tree of the open transaction.  Nothing allocates from that tree,
+and the server takes the blocks back only after a commit or a fence.  `Transactions` runs the discards in the same task
+as the commits, so no discard can still be in flight when the blocks are returned.
 """
 
 from __future__ import annotations
@@ -25,10 +26,10 @@ from scoutfs.host.workers import is_cancelled, run_in_thread
 from scoutfs.storage.device import Device
 
 DISCARD_MAX = 32_768
-"""Blocks of 4 KiB in one discard, for which a commit may have to wait: 128 MiB."""
+"""Maximum number of 4 KiB blocks in one discard (128 MiB).  A commit may have to wait for one discard to finish."""
 
 TURN = 0.01
-"""Seconds in which discards begin although a commit is wanted: frequent commits must not starve the trim."""
+"""Seconds for which discards continue even if a commit is waiting, so that frequent commits cannot starve the trim."""
 
 NO_EXTENSION = (
     "the leader runs the kernel module or an older version, which cannot trim a mounted volume: let another member"
@@ -37,38 +38,44 @@ NO_EXTENSION = (
 
 
 class Trim:
-    """Trim of the blocks of 4 KiB from `first` to before `end`, in free extents of at least `least` blocks.
+    """Trim of the 4 KiB blocks in the range [first, end), limited to free extents of at least `least` blocks.
 
-    device: the data device, under the lease
+    device: the data device, with its I/O guarded by the lease
 
-    blocks: number of discarded blocks
-    error: the failure that has ended it
+    blocks: number of blocks discarded so far
+    error: the error that ended the trim, if any
     """
 
     def __init__(self, client: Client, device: Device, first: int, end: int, least: int) -> None:
-        self._client, self._device, self._least = client, device, least
-        self._next, self._end = max(first, DATA_START_BLKNO), min(end, device.size // BLOCK_SIZE)
+        self._client = client
+        self._device = device
+        self._least = least
+        self._next = max(first, DATA_START_BLKNO)
+        """First block that has not been trimmed yet."""
+        self._end = min(end, device.size // BLOCK_SIZE)
         self._lent_end = 0
-        """Block up to which the open transaction has all the extents to discard, 0 without a loan."""
+        """End of the block range that the current loan covers, or 0 if there is no loan."""
         self._extents = LENT_EXTENTS_MAX
-        self._scope, self._is_cancelled = trio.CancelScope(), False
+        """Number of extents to ask for in the next loan."""
+        self._scope = trio.CancelScope()
+        self._is_cancelled = False
         self.blocks = 0
         self.error: ScoutfsError | None = None
 
     @property
     def is_over(self) -> bool:
-        """True if it is complete, has failed, or is cancelled."""
+        """True once the trim has completed, failed or been cancelled."""
         return self._next >= self._end or self.error is not None or self._is_cancelled
 
     def cancel(self) -> None:
-        """Begin no further discard."""
+        """Cancel the trim.  A discard that is already in flight still completes."""
         self._is_cancelled = True
         self._scope.cancel()
 
     async def borrow(self, opened: bytes) -> bytes:
-        """Return the `LogTrees` of an unused transaction with lent blocks, if the server gives any.
+        """Ask the server to lend free extents to a newly opened transaction, and return its updated `LogTrees`.
 
-        Raises as `Client.ask` does; the caller has to request the transaction again then.
+        Raises the same errors as `Client.ask`, after which the caller must request the transaction again.
         """
         self._lent_end = 0
         if self.is_over or not self._client.connected:
@@ -91,13 +98,13 @@ class Trim:
         else:
             self._lent_end = loan.end
             return bytes(loan.trees)
-        # The server may have changed the trees, and a commit of the old roots would lose their blocks.
+        # The server may have changed the trees despite the error.  Committing the old roots would leak blocks.
         return await self._client.ask(Command.GET_LOG_TREES, b"")
 
     async def discard(self, lent: Callable[[], Awaitable[Sequence[Extent]]], commit_wanted: trio.Event) -> None:
-        """Discard the lent extents until a commit is wanted, but for a `TURN` at least.
+        """Discard the lent extents.  Stop early if a commit is wanted, but not before `TURN` seconds have passed.
 
-        Returns only when no discard is in flight, even if it is cancelled.
+        Never returns while a discard is in flight, even if the task is cancelled.
         """
         if self._lent_end and not self.is_over:
             with trio.CancelScope() as self._scope:
@@ -107,22 +114,26 @@ class Trim:
                     self.error = error
 
     def _discard(self, extents: Sequence[Extent], must_stop: Callable[[], bool]) -> None:
-        count, end, turn_end = 0, self._lent_end, time.monotonic() + TURN
+        count = 0
+        end = self._lent_end
+        turn_end = time.monotonic() + TURN
         for start, length in _pieces(extents, self._next, end):
             if is_cancelled() or (count and must_stop() and time.monotonic() > turn_end):
                 end = start
                 break
             self._device.discard(start * BLOCK_SIZE, length * BLOCK_SIZE)
-            self.blocks, count = self.blocks + length, count + 1
+            self.blocks += length
+            count += 1
         if count:
             self._device.flush()  # the next writer of these blocks may use another path to the device
-        # to move extents that a commit takes back unused only slows the commits down
-        self._extents = min(2 * (self._extents if end == self._lent_end else max(count, 1)), LENT_EXTENTS_MAX)
+        # Size the next loan by how much of this one was used.  Extents that go back unused only slow down the commits.
+        used_extents = self._extents if end == self._lent_end else max(count, 1)
+        self._extents = min(2 * used_extents, LENT_EXTENTS_MAX)
         self._next = end
 
 
 def _pieces(extents: Sequence[Extent], first: int, end: int) -> Iterator[Extent]:
-    """Yield the blocks of ascending extents from `first` to before `end`, in pieces for one discard each."""
+    """Clip sorted extents to the block range [first, end), and split them into pieces of at most DISCARD_MAX blocks."""
     for extent in extents:
         stop = min(extent.start + extent.length, end)
         for start in range(max(extent.start, first), stop, DISCARD_MAX):

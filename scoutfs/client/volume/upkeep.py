@@ -1,4 +1,7 @@
-"""Uncommitted changes that programs cannot see, such as a recall.  If a fence discards them, fsync reports no loss."""
+"""Tracking of *upkeep*: uncommitted changes that programs cannot observe, such as recalling an archived file.
+
+If a fence discards only such changes, no program has lost anything, so fsync must not report an error.
+"""
 
 from __future__ import annotations
 
@@ -13,23 +16,31 @@ from scoutfs.files.inode_item import read_inode_item
 Result = TypeVar("Result")
 
 _STATE = attrgetter("version", "data_version", "ctime", "nlink")
-"""Fields of which every change by a program alters at least one."""
+"""Inode fields of which at least one changes whenever a program modifies the file."""
 
 
 class Upkeep:
-    """Inodes that had no other changes in the open transaction, with their state after the last upkeep."""
+    """Record of the inodes whose only changes in the open transaction are upkeep."""
 
     def __init__(self, cache: ItemCache, fmt_vers: int) -> None:
-        self._cache, self._fmt_vers, self._seq = cache, fmt_vers, 0
+        self._cache = cache
+        self._fmt_vers = fmt_vers
+        self._seq = 0
+        """Seq of the transaction that `_states` belongs to."""
         self._states: dict[int, tuple[int, ...]] = {}
+        """`_STATE` fields of each inode after its last upkeep.  A later difference reveals a change by a program."""
 
     def run(self, batch: WriteBatch, operation: Callable[..., Result], ino: int, *arguments: Any) -> Result:
-        """Run `operation(batch, ino, *arguments)` as upkeep; this is itself an operation."""
+        """Run `operation(batch, ino, *arguments)` and record its changes as upkeep.  Must be run as an operation."""
         if self._seq != batch.seq:
-            self._seq, self._states = batch.seq, {}
-        was_changed, result = self.has_other_changes(ino), operation(batch, ino, *arguments)
+            self._seq = batch.seq
+            self._states = {}
+        was_changed = self.has_other_changes(ino)
+        result = operation(batch, ino, *arguments)
         if not was_changed:
-            batch.set(inode := batch.open(ino))  # so its item is in memory, and can be read after a fence
+            # Dirty the inode item, so that it stays in memory and can still be read after a fence.
+            inode = batch.open(ino)
+            batch.set(inode)
             self._states[ino] = _STATE(inode)
         return result
 

@@ -1,7 +1,7 @@
-"""Client side of a mounted volume: runs operations on items under cluster locks (spec 05 §4, 04 §8, §9).
+"""Client side of a read-write volume, which runs operations on items under cluster locks (spec 05 §4, 04 §8, §9).
 
-Everything runs in one trio event loop; blocking functions run in threads, one at a time.  To release a lock, the mount
-invalidates the kernel's caches, commits its changes, drops its cached items, and then answers the server.
+Everything runs in one trio event loop, except for blocking functions, which run in threads one at a time.  Before it
+releases a lock, the node invalidates the kernel's caches, commits its changes and drops its cached items.
 """
 
 from __future__ import annotations
@@ -83,65 +83,72 @@ P = ParamSpec("P")
 Result = TypeVar("Result")
 
 RESCAN_INTERVAL = 1.0
-"""Seconds between two attempts of an operation that needs blocks beyond the end of a device."""
+"""Seconds between retries of an operation that needs blocks past the end of the device, as this host sees it."""
 
 LIKELY_LOCKS_MAX = 64
-"""Number of operation types whose last locks are remembered."""
+"""Maximum number of operation types for which the most recently needed locks are remembered."""
 
 DELETION_TIMEOUT = 2.0
-"""Seconds for which an operation that needs space waits for deletions of unlinked files that make no progress."""
+"""Seconds that an operation that is short of space waits for stalled deletions of unlinked files."""
 
 SYNC_DELETION_TIMEOUT = 5.0
-"""The same for a sync: a deletion needs an answer from every mount, and a paused one must not prevent the commit."""
+"""Seconds that a sync waits for stalled deletions.  Deleting needs an answer from every node, and a frozen node must
+not hold up the commit."""
 
 PRUNE_TIMEOUT = 0.5
-"""Seconds for which the pruning of inodes may delay the answer to a mount that has to delete them."""
+"""Maximum seconds spent pruning unused inodes before answering a node that wants to delete some of them."""
 
 COMMITTED_MAX = 4096
-"""Number of cached committed items at which newer roots are fetched: these items slow down range queries."""
+"""Number of committed items in the cache above which newer roots are fetched, because they slow down range queries."""
 
 CACHE_BYTES = 24 << 20
-"""Size of the cache for metadata blocks."""
+"""Default size of the metadata block cache, in bytes."""
 
 
 class BackgroundWorker(Protocol):
-    """Background worker of a mount."""
+    """Interface to a node's background tasks; see `scoutfs.client.background.worker`."""
 
     async def stop(self) -> None:
-        """Stop all tasks and wait until they have ended."""
+        """Stop all background tasks and wait for them to finish."""
 
     async def finish_deletions(self, timeout: float) -> None:
-        """Delete the unlinked inodes that no mount uses; give up after `timeout` seconds without progress."""
+        """Delete the unlinked inodes that no node uses; give up after `timeout` seconds without progress."""
 
 
 class VolumeClient:
-    """Volume of one mount.
+    """A node's read-write access to a volume, combining its cluster locks, item cache and transactions.
 
-    volume: devices of the volume
-    client: connection of the mount to the servers
+    volume: the volume's devices
+    client: the node's connection to the server
     log: receives messages for the system log
-    cache_bytes: size of the cache for metadata blocks
+    cache_bytes: size of the metadata block cache
 
-    Waits can be cancelled; a cancelled operation has changed nothing.  There is no checkpoint between the end of an
-    operation and the return of its result, and none in the release of a lock.
+    Any wait can be cancelled, and a cancelled operation has changed nothing.  There is no trio checkpoint between the
+    end of an operation and the return of its result, or while a lock is being released.
     """
 
     def __init__(self, volume: Volume, client: Client, log: Log, *, cache_bytes: int = CACHE_BYTES) -> None:
         volume = client.leased(volume)
-        self.volume, self.client = volume, client
+        self.volume = volume
+        self.client = client
         self.is_leased = client.lease.is_valid
-        """Returns True while the locks of the mount count; nothing is answered from a cache without that."""
+        """Function that returns True while the lease is valid.  Without a lease, no lock or cache can be trusted."""
         self.fmt_vers = volume.fmt_vers
         self._locking = Locking(client, self._prepare_downgrade, log)
         self._growth = Growth(client, self._locking)
         self.locks = self._locking.locks
-        self.take, self.release = self._locking.take, self._locking.release
-        self.open_inodes, self.ino_pools = OpenInodes(), InoPools(self._allocate_inos, time.monotonic)
-        self.dropped_inodes, self.new_ino = self.open_inodes.dropped, self.ino_pools.new
-        self.keep_inode, self.drop_inode = self.open_inodes.add, self.open_inodes.discard
-        self._log, self._repeats = log, RepeatFilter(log)
+        self.take = self._locking.take
+        self.release = self._locking.release
+        self.open_inodes = OpenInodes()
+        self.dropped_inodes = self.open_inodes.dropped
+        self.keep_inode = self.open_inodes.add
+        self.drop_inode = self.open_inodes.discard
+        self.ino_pools = InoPools(self._allocate_inos, time.monotonic)
+        self.new_ino = self.ino_pools.new
+        self._log = log
+        self._repeats = RepeatFilter(log)
         self._too_small: dict[Holder, tuple[float, str]] = {}
-        """Start and reason of the wait of each operation that needs a rescan, the oldest first."""
+        """(Start time, reason) for each operation that is waiting for this host to rescan a device, oldest first."""
         reader = BlockReader(volume.meta, volume.fsid, cache_bytes=cache_bytes)
         reader.report_damage = DamageLog(log)
         writer = BlockWriter(reader, new_seq)
@@ -155,20 +162,24 @@ class VolumeClient:
         self.transactions = Transactions(
             volume, writer, self._cache, self._versions, self._mutex, server, log, client.counters
         )
-        self.dirty_data, self.reads = self.transactions.data, self.transactions.reads
+        self.dirty_data = self.transactions.data
+        self.reads = self.transactions.reads
         self._writeback = Writeback(self.dirty_data, log)
         self.quotas = MountQuotas(time.monotonic)
         self.recounts = Recounts(
             volume, self.transactions, self._mutex, partial(self.finish_deletions, DELETION_TIMEOUT)
         )
         self._likely_locks: dict[Callable[..., Any] | None, tuple[LockRequest, ...]] = {}
-        self._attempts = attempts = Attempts(
+        """Locks that each type of operation needed last time."""
+        self._attempts = Attempts(
             self.locks, self._cache, self._mutex, self.transactions, self.quotas, client.lease, self.fmt_vers, self
         )
-        self.ask, self.run, self.try_run = attempts.ask, attempts.run, attempts.try_run
-        self.generation = attempts.generation
+        self.ask = self._attempts.ask
+        self.run = self._attempts.run
+        self.try_run = self._attempts.try_run
+        self.generation = self._attempts.generation
         self.worker: BackgroundWorker | None = None
-        """Background worker; stopped before the mount leaves."""
+        """Background tasks, which are stopped before the node leaves."""
         client.conversation = self
         client.failing_for = self._failing_for
 
@@ -186,19 +197,25 @@ class VolumeClient:
 
     @property
     def waiting_for(self) -> str:
-        """Reasons why requests are blocked, as far as they are known; empty if there are none."""
-        waiting = [self.client.lease_text or self.client.waiting_for, self.transactions.waiting_for]
-        waiting += [*[text for _, text in self._too_small.values()][:1], self._locking.waiting_for]
-        return "; ".join(text for text in waiting if text)
+        """Status text with the known reasons why requests are blocked; empty if there are none."""
+        oldest_rescan = next((text for _, text in self._too_small.values()), "")
+        reasons = [
+            self.client.lease_text or self.client.waiting_for,
+            self.transactions.waiting_for,
+            oldest_rescan,
+            self._locking.waiting_for,
+        ]
+        return "; ".join(reason for reason in reasons if reason)
 
     @property
     def has_leader(self) -> bool:
-        """True if the node is connected to a leader, and its lease has not run out."""
+        """True if the node is connected to a leader and its lease has not expired."""
         return self.client.connected and not self.client.renewals.is_paused
 
     def metrics(self) -> dict[str, dict[str, int]]:
-        """Return the numbers of locks, the present waits and the sizes of the caches for `.scoutfs/metrics`."""
-        locking, items = self._locking, self._cache
+        """Return lock counts, current wait times and cache sizes for `.scoutfs/metrics`."""
+        locking = self._locking
+        items = self._cache
         return {
             "locks": {"held": len(self.locks), "grants": locking.grants, "revocations": locking.revocations},
             "waits": {"lock_secs": int(locking.waited_for), "transaction_secs": int(self.transactions.waited_for)},
@@ -215,22 +232,22 @@ class VolumeClient:
         return self.is_leased() and self.locks.is_free(request)
 
     def is_wanted(self, start: bytes) -> bool:
-        """Return True if a task waits for the lock with the name `start`."""
+        """Return True if a task is waiting for the lock named `start`."""
         return self.locks.is_wanted(start)
 
     # -- operations ------------------------------------------------------------------------------------------------
 
     def locked(self, request: LockRequest) -> Holding:
-        """Hold a lock for the time of an `async with`; the task must hold no other lock."""
+        """Return an async context manager that holds a cluster lock.  The task must not hold any other lock."""
         return Holding(self, request)
 
     async def ask_locked(self, request: LockRequest, question: Callable[..., Result], *arguments: Any) -> Result:
-        """Make the second attempt of `ask`."""
+        """Take a lock and run a query under it, waiting as needed.  This is the slow path of `ask`."""
         async with self.locked(request) as held:
             return await held.ask(question, *arguments)
 
     async def read(self, starts: Sequence[bytes], question: Callable[[ItemCache], Result]) -> Result:
-        """Return the result of `question(items)` under locks that are held; `question` may be called more than once."""
+        """Return the result of `question(items)`, which may be retried.  The caller holds the locks in `starts`."""
         if self.is_leased():
             try:
                 self._roots.check(starts)
@@ -249,7 +266,7 @@ class VolumeClient:
                 await self._roots.renew(error)
 
     async def run_locked(self, operation: Callable[..., Result], *a: Any, **k: Any) -> Result:
-        """Make the second attempt of `run`: retry with further locks, after reads, and after commits."""
+        """Run an operation, waiting for locks, block reads and commits as needed.  This is the slow path of `run`."""
         return await self.run_under(Holder(), None, lambda batch: operation(batch, *a, **k), operation)
 
     async def run_under(
@@ -259,18 +276,20 @@ class VolumeClient:
         operation: Callable[[WriteBatch], Result],
         kind: Callable[..., Any] | None = None,
     ) -> Result:
-        """Run an operation, and take the locks that it needs.
+        """Run an operation, taking any additional locks that it needs and releasing them afterwards.
 
-        holder: its locks are used and stay held
-        revoked: lock in the middle of a downgrade that the operation may use too
-        kind: identifies the type of the operation.  The locks of the last operation of this type are taken in advance,
-            as far as they are available.
+        holder: locks that the task already holds; the operation may use them, and they remain held
+        revoked: a lock in the middle of a downgrade, which the operation may also use
+        kind: identifies the type of operation.  The locks that the last operation of this type needed are taken in
+            advance if they are available without waiting.
         """
-        kept, wanted = len(holder.held), tuple[LockRequest, ...]()
-        locks, settled = OperationLocks(holder, revoked), None
+        kept = len(holder.held)
+        wanted: tuple[LockRequest, ...] = ()
+        locks = OperationLocks(holder, revoked)
+        settled = None  # the quota account that was last recounted in full for this operation
         try:
             for request in self._likely_locks.get(kind, ()):
-                # with an inode lock held, the inode locks of the last operation are of no use
+                # If the caller already holds an inode lock, the previous operation's inode locks are irrelevant.
                 if kept and request.kind <= holder.held[kept - 1].kind:
                     continue
                 if not self.locks.try_take(holder, request):
@@ -293,7 +312,8 @@ class VolumeClient:
                 except LimitReached as reached:
                     if reached.is_certain and reached.account is settled:
                         raise
-                    # a deletion may need one of these locks, and would wait behind another node that waits for it
+                    # The recount waits for deletions, which may need one of our locks.  If another node has asked for
+                    # that lock, the deletion would queue behind that node, which in turn is waiting for us.
                     self._locking.release_to(holder, kept)
                     settled = reached.account
                     await self.recounts.settle(settled)
@@ -307,14 +327,14 @@ class VolumeClient:
             self._locking.release_to(holder, kept)
 
     def _failing_for(self) -> float:
-        """Return the seconds for which a commit has failed here, or an operation has waited for a rescan."""
+        """Return how many seconds a commit has been failing, or an operation has been waiting for a device rescan."""
         waits = (trio.current_time() - since for since, _ in self._too_small.values())
         return max([self.transactions.failing_for(), *waits])
 
     async def rename(
         self, names: Names, flags: int, whiteout: Whiteout | None = None, checked_uid: int | None = None
     ) -> InodeItem | None:
-        """Take the locks for `scoutfs.files.namespace.rename.rename` and run it."""
+        """Run `scoutfs.files.namespace.rename.rename`.  A move between directories takes the rename lock first."""
         if names.old_dir == names.new_dir:
             return await self.run(rename, names, flags, None, checked_uid, whiteout)
         holder = Holder()
@@ -329,6 +349,7 @@ class VolumeClient:
             self.release(holder)
 
     async def _kinship(self, holder: Holder, names: Names) -> Kinship:
+        """Find out whether one of a rename's directories is an ancestor of the other, locking one parent at a time."""
         walk = find_kinship(names.old_dir, names.new_dir)
         try:
             ino = next(walk)
@@ -342,7 +363,7 @@ class VolumeClient:
             return end.value
 
     async def _allocate_inos(self) -> tuple[int, int]:
-        """Return the first and the number of new inode numbers.  Raises ScoutfsError (ENOSPC) if none is left."""
+        """Get new inode numbers from the server, as (first, count).  Raises ScoutfsError (ENOSPC) if none are left."""
         payload = await self.client.ask(Command.ALLOC_INODES, NetCount.build({"count": BATCH}))
         found = parse_payload(NetInodeAlloc, payload, "ALLOC_INODES")
         if not found.nr or found.ino + found.nr > INO_MAX:
@@ -354,36 +375,40 @@ class VolumeClient:
         return self._writeback.has_room()
 
     async def wait_for_room(self) -> None:
-        """Wait until there is room for more dirty file data.  Raises ScoutfsError if the mount is abandoned."""
+        """Wait until there is room for more dirty file data.  Raises ScoutfsError if the node is abandoned."""
         if not self._writeback.has_room():
             await self._writeback.wait_for_room()
 
     async def sync(self, ino: int | None = None) -> None:
-        """Commit all changes made before, if there are any.
+        """Commit all changes made so far, if there are any.
 
-        With `ino` nothing is done unless this inode has uncommitted changes.  Changes by other mounts were committed
-        before this mount got the lock of the inode.
+        If `ino` is given, commit only if that inode has uncommitted changes.  Other nodes' changes need no attention,
+        because they were committed before this node was granted the inode's lock.
         """
         self._locking.check_alive()
         if ino is None or self._cache.is_inode_dirty(ino):
             await self.transactions.sync()
 
     async def sync_data(self, ino: int) -> None:
-        """Make the data of a file durable, as fdatasync(2) does: without a commit if it was only overwritten."""
+        """Make a file's data durable, like fdatasync(2).  No commit is needed if it was only overwritten in place."""
         self._locking.check_alive()
-        is_enough = self.transactions.is_open and self._versions.is_only_overwritten(ino, self.fmt_vers)
-        if not (is_enough and (self.dirty_data.is_stable or await self._writeback.sync())):
-            await self.sync(ino)
+        flush_is_enough = self.transactions.is_open and self._versions.is_only_overwritten(ino, self.fmt_vers)
+        if flush_is_enough:
+            if self.dirty_data.is_stable:
+                return
+            if await self._writeback.sync():
+                return
+        await self.sync(ino)
 
     async def with_lasting_version(self, inode: InodeItem) -> InodeItem:
-        """Return a file that was just read, with a version that is closed and committed.  Raises NotFound."""
+        """Close and commit the data version of a file that was just read, and return its inode.  Raises NotFound."""
         if is_open(inode):
             inode = await self.run(self.upkeep.run, self._versions.close, inode.ino)
         await self.sync(inode.ino)
         return inode
 
     async def close_idle_versions(self, *, every: bool = False) -> None:
-        """Close the versions under which this mount has not overwritten data since the last call, or `every` one."""
+        """Close the open data versions of files that were not overwritten since the last call, or all if `every`."""
         for ino in self._versions.idle(every=every):
             with suppress(NotFound):
                 await self.run(self.upkeep.run, self._versions.close, ino)
@@ -391,52 +416,52 @@ class VolumeClient:
             await trio.lowlevel.checkpoint()
 
     async def finish_deletions(self, timeout: float = SYNC_DELETION_TIMEOUT) -> None:
-        """Delete the inodes that were unlinked so far, unless a mount uses them.  Nothing is committed.
+        """Delete all inodes that have been unlinked so far and that no node uses.  Does not commit.
 
-        timeout: seconds without progress after which the rest is left to the background
+        timeout: seconds without progress after which the remaining inodes are left to the background task
         """
         if self.worker is not None:
             await self.worker.finish_deletions(timeout)
 
     def unsynced_inodes(self) -> set[int]:
-        """Return the inodes with uncommitted changes, other than upkeep."""
+        """Return the inodes that have uncommitted changes made by programs, as opposed to mere upkeep."""
         firsts = (key_fields(start)[1] for start in self._cache.dirty_locks() if start[0] == Zone.FS)
         inos = (ino for first in firsts for ino in range(first, first + LOCK_GROUP))
         return set(filter(self.upkeep.has_other_changes, inos))
 
     def unsynced_links(self) -> list[Link]:
-        """Return the directory entries that have been made and are not committed."""
+        """Return the directory entries that were created but are not committed yet."""
         changed = self._cache.dirty_items(0)[0]
         return list(links_among(zip(changed.keys, changed.values)))
 
     def has_unsynced_quota_rules(self) -> bool:
-        """Return True if a change of the quota rules is not committed; it belongs to no inode."""
+        """Return True if the quota rules have uncommitted changes, which `unsynced_inodes` does not cover."""
         return self._cache.is_dirty(QUOTA_LOCK.start)
 
     async def commit(self) -> None:
-        """Sync, and always begin a new transaction: an old open one delays the index listings of all mounts."""
+        """Commit even if nothing has changed.  An old open transaction holds back the index listings of all nodes."""
         await self.transactions.commit()
 
     async def trim(self, first: int, end: int, least: int) -> int:
-        """Discard free data blocks as `Trim` describes, those of unlinked files too; return their number.
+        """Finish pending deletions, discard free data blocks, and return the number of blocks discarded.
 
-        Raises Unsupported if the server lacks the extension, DeviceError, and ScoutfsError.
+        See `Trim` for the arguments.  Raises Unsupported if the server cannot trim, DeviceError, or ScoutfsError.
         """
         await self.finish_deletions()
         trim = Trim(self.client, self.volume.data, first, end, least)
         try:
             await self.transactions.trim(trim)
         except Unsupported as error:
-            self._log(logging.WARNING, f"fstrim: {error}")  # it shows only the error number
+            self._log(logging.WARNING, f"fstrim: {error}")  # fstrim(8) itself only shows the errno
             raise
         return trim.blocks
 
     async def _attempt(self, locks: OperationLocks, operation: Callable[[WriteBatch], Result]) -> Result:
-        """Run an operation until it succeeds or needs other locks.
+        """Retry an operation until it succeeds or needs different locks.
 
-        The locks stay held while the operation waits; otherwise other mounts could starve it.
+        The locks remain held while the operation waits, because other nodes could otherwise starve it.
         """
-        received = None
+        received = None  # value of `received_data_blocks` when the operation last ran out of space
         while True:
             await self.transactions.wait_open()
             if self._attempts.is_leaving:
@@ -465,7 +490,7 @@ class VolumeClient:
             except CommitNeeded:
                 await self.transactions.commit()
             except NoSpace:
-                # other operations may have used the blocks that the last commit has brought
+                # Give up only if the last commit brought no new blocks.  If it did, other operations got them first.
                 if received == self.transactions.received_data_blocks:
                     raise
                 received = self.transactions.received_data_blocks
@@ -486,51 +511,53 @@ class VolumeClient:
 
     @property
     def kernel(self) -> KernelSide:
-        """Caches of the kernel."""
+        """Interface to the kernel's caches, which are invalidated when a lock is revoked."""
         return self._locking.kernel
 
     def serve_kernel(self, kernel: KernelSide) -> None:
-        """Invalidate the caches of `kernel` when locks are revoked, and pass changes of items on to it."""
+        """Register the kernel's caches, so that they are notified of revoked locks and changed items."""
         self._locking.kernel = kernel
         self._cache.report_changes = kernel.items_changed
 
     async def announce_growth(self, sizes: Mapping[int, int]) -> set[int]:
-        """Wait until the other mounts have run `files_grown` for these files; return those that are open there.
+        """Send new file sizes to the other nodes, wait until they are applied, and return the inodes open there.
 
-        Under a server without the extension all files count as open.  Raises
-        MountEnded.
+        If the server does not support GROWTH, all the files are assumed to be open.  Raises MountEnded.
         """
         return await self._growth.announce(sizes)
 
     # -- start and end ---------------------------------------------------------------------------------------------
 
     async def serve(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run locks and transactions until cancelled; `Client.run` must run concurrently."""
+        """Run the lock, transaction and write-back tasks until cancelled.  `Client.run` must run concurrently."""
         async with trio.open_nursery() as nursery:
             self._locking.background = nursery
             nursery.start_soon(self.transactions.run)
             nursery.start_soon(self._writeback.run)
             task_status.started()
-            await trio.sleep_forever()  # a mount whose farewell is held back still releases its locks
+            await trio.sleep_forever()  # a node whose farewell is delayed must still be able to release locks
 
     async def leave(self, report_delay: Callable[[str], None]) -> None:
-        """Commit the last changes and send the farewell, see `Client.farewell`.  No changes are possible afterwards."""
+        """Commit the remaining changes and leave the cluster (see `Client.farewell`).  Later changes are rejected."""
         if self.worker is not None:
             await self.worker.stop()
         self._attempts.is_leaving = True
-        # the kernel is detached by now, and its caches are gone
+        # The FUSE connection is closed by now, so the kernel has no caches left to invalidate.
         self._locking.kernel = NoKernel()
         if self.client.server is not None or self.transactions.current is not None:
             await commit_for_the_last_time(self.transactions, self.client, report_delay)
         else:
-            await self.transactions.stop()  # the farewell must not overtake the request for the first one
+            await self.transactions.stop()  # the farewell must not overtake the request for the first transaction
         self._writeback.stop(MountEnded("the node is leaving"))
         await self.client.farewell(report_delay)
 
     # -- helpers ---------------------------------------------------------------------------------------------------
 
     async def _prepare_downgrade(self, downgrade: Downgrade) -> None:
-        """Invalidate the kernel's caches, commit, and drop cached items.  Raises ScoutfsError once abandoned."""
+        """Invalidate the kernel's caches, commit, and drop cached items before a lock is downgraded.
+
+        Raises ScoutfsError if the node is abandoned.
+        """
         start = downgrade.start
         if start[0] == Zone.FS:
             await self._locking.kernel.give_up(RevokedLock(self, downgrade))
@@ -547,7 +574,7 @@ class VolumeClient:
     async def forget_committed(self) -> None:
         """Fetch newer roots if many committed items are cached, so that the cache can drop them.
 
-        Lock grants have the same effect, but a mount without competition needs no new locks.  Raises ScoutfsError.
+        New lock grants have the same effect, but a node without contention never needs any.  Raises ScoutfsError.
         """
         if self._cache.committed_count > COMMITTED_MAX:
             await self._roots.renew(RootsNeeded())
@@ -556,14 +583,14 @@ class VolumeClient:
         roots = await run_in_thread(super_roots, self.volume)
         self.quotas.install(Snapshot(self._reader, roots))
 
-    # -- messages of the server ------------------------------------------------------------------------------------
+    # -- messages from the server ----------------------------------------------------------------------------------
 
     def server_changed(self) -> None:
-        """Process a failover: another server has accepted this mount."""
+        """Handle a failover, after a new server has accepted this node."""
         self._locking.server_changed()
 
     def asked(self, request: PeerRequest) -> bytes | None:
-        """Return the response to a request of the server, None if it follows later.  Raises FormatError."""
+        """Handle a request from the server; return the response, or None if it is sent later.  Raises FormatError."""
         if request.command is Command.LOCK:
             self._locking.invalidate(request, LockMessage.parse(request.payload))
             return None
@@ -586,27 +613,27 @@ class VolumeClient:
         raise SessionError(f"{request.command.name} is not a request for clients")
 
     async def _answer_open_inodes(self, request: PeerRequest, group: int, req_id: int) -> None:
-        """Respond with the inodes of a group that are in use, without those that the kernel only caches."""
+        """Respond with the group's inodes that are in use here, after pruning those that the kernel merely caches."""
         with trio.move_on_after(PRUNE_TIMEOUT):
             await self.kernel.deletion_wanted(group)
         self.client.answer(request, self.open_inodes.answer(group, req_id))
 
     def abandoned(self) -> None:
-        """Abandon the mount: tasks that wait for locks or commits get an error."""
+        """Handle a fence or a forced unmount by failing all tasks that are waiting for locks or commits."""
         error = MountEnded(self.client.lease.ended)
         self.transactions.fail(error)
         self._writeback.stop(error)
         self._locking.abandon()
 
     def answered(self, response: Response) -> None:
-        """Process a lock grant of the server.  Raises FormatError."""
+        """Process the server's response to a lock request.  Raises FormatError if it is invalid."""
         if response.error:
             raise SessionError(f"LOCK was answered with {response.error.name}")
         self._locking.granted(LockMessage.parse(response.payload))
 
 
 def _in_order(held: LockRequest, wanted: LockRequest) -> bool:
-    """Return True if a lock may be taken after one that is held."""
+    """Return True if the lock order allows taking `wanted` while holding `held`."""
     return (held.kind, held.start) < (wanted.kind, wanted.start)
 
 

@@ -1,4 +1,4 @@
-"""Write-back of dirty data in the background, so that commits are short and memory use is limited."""
+"""Background write-back of dirty file data, which keeps commits short and limits memory use."""
 
 from __future__ import annotations
 
@@ -14,49 +14,54 @@ from scoutfs.log import RepeatFilter
 from scoutfs.storage.device import DeviceError
 
 BEGIN = 256
-"""Number of dirty blocks of 4 KiB at which write-back begins."""
+"""Number of dirty 4 KiB blocks at which write-back begins."""
 LIMIT = 4096
 """Number of dirty blocks at which writers block."""
-UNSETTLED_BEGIN = 4096
-"""Number of blocks received by the device at which it is flushed."""
-UNSETTLED_LIMIT = 8192
-"""Number of blocks received by the device at which write-back waits for the flush: they stay in memory until then."""
+UNFLUSHED_BEGIN = 4096
+"""Number of written but unflushed blocks at which the device is flushed."""
+UNFLUSHED_LIMIT = 8192
+"""Number of unflushed blocks at which write-back waits for the flush, because they stay in memory until then."""
 RETRY_PAUSE = 2.0
 """Seconds between a failed write or flush and its retry."""
 
 
 class _Sync:
-    """Write and flush that serves all callers of `Writeback.sync` since the start of the last one."""
+    """One write-and-flush cycle, shared by all tasks that called `Writeback.sync` since the previous one started."""
 
     def __init__(self) -> None:
-        self.wanted, self.ended, self.has_succeeded = trio.Event(), trio.Event(), False
+        self.wanted = trio.Event()
+        self.ended = trio.Event()
+        self.has_succeeded = False
 
 
 class Writeback:
-    """Background tasks that write dirty data to the device, and flush the device meanwhile."""
+    """Background tasks that write dirty data to the device and flush it concurrently."""
 
     def __init__(self, data: DirtyData, log: Callable[[int, str], None]) -> None:
         self._data = data
         self._scope = trio.CancelScope()
-        self._wanted, self._progress = trio.Event(), trio.Event()
+        self._wanted = trio.Event()
+        """Event that starts another round of write-back."""
+        self._progress = trio.Event()
+        """Event that wakes blocked writers after each successful write or flush."""
         self._flushed = trio.Event()
-        """Set while no flush of the device is in progress."""
+        """Event that is set whenever no background flush is in progress."""
         self._flushed.set()
         self._next_sync = _Sync()
         self._stopped: ScoutfsError | None = None
         self._failures = RepeatFilter(log)
 
     def has_room(self) -> bool:
-        """Return True if writers may add data without blocking; start write-back if there is much dirty data."""
+        """Return True if writers may add data without blocking.  Also starts write-back if enough data is dirty."""
         count = self._data.count
         if count >= BEGIN:
             self._wanted.set()
         return count < LIMIT
 
     async def wait_for_room(self) -> None:
-        """Wait until there is room for more dirty data; no checkpoint if there is room now.
+        """Wait until there is room for more dirty data.  Does not yield to other tasks if there already is.
 
-        Raises the error of `stop`.  A device that fails only delays this.
+        After `stop`, raises the error that was passed to it.  Device errors only prolong the wait.
         """
         while not self.has_room():
             if self._stopped is not None:
@@ -64,7 +69,7 @@ class Writeback:
             await self._progress.wait()
 
     async def sync(self) -> bool:
-        """Put all dirty data on stable storage; return False if that takes a commit, which also retries failures."""
+        """Put all dirty data on stable storage.  Returns False if the caller has to fall back to a full commit."""
         if self._stopped is not None:
             return False
         sync = self._next_sync
@@ -73,7 +78,7 @@ class Writeback:
         return sync.has_succeeded
 
     def stop(self, error: ScoutfsError) -> None:
-        """Write nothing more; writers that wait for room get `error`."""
+        """Stop write-back permanently.  Writers that are waiting for room fail with `error`."""
         self._scope.cancel()
         self._stopped = error
         self._next_sync.ended.set()
@@ -91,17 +96,18 @@ class Writeback:
                 await self._wanted.wait()
                 self._wanted = trio.Event()
                 await self._attempt(self._data.write_back)
-                if self._data.unflushed_count >= UNSETTLED_BEGIN and self._flushed.is_set():
+                if self._data.unflushed_count >= UNFLUSHED_BEGIN and self._flushed.is_set():
                     self._flushed = trio.Event()
                     nursery.start_soon(self._flush)
-                if self._data.unflushed_count >= UNSETTLED_LIMIT:
+                if self._data.unflushed_count >= UNFLUSHED_LIMIT:
                     await self._flushed.wait()
 
     async def _serve_syncs(self) -> None:
-        """Sync in a task of its own: a write cannot be cancelled, but the wait of a caller can."""
+        """Serve `sync` calls.  This is a separate task so that callers can be cancelled, which a write cannot."""
         while True:
             await self._next_sync.wanted.wait()
-            sync, self._next_sync = self._next_sync, _Sync()
+            sync = self._next_sync
+            self._next_sync = _Sync()
             try:
                 with suppress(DeviceError):
                     sync.has_succeeded = await self._data.make_stable()
@@ -114,11 +120,11 @@ class Writeback:
         self._flushed.set()
 
     async def _attempt(self, step: Callable[[], Awaitable[None]]) -> None:
-        """Run a step.  After a failure, log it, and pause before the next attempt."""
+        """Run a write or a flush.  If it fails, log the error and schedule a retry after a pause."""
         try:
             await step()
         except DeviceError as error:
-            await trio.lowlevel.checkpoint_if_cancelled()  # the end of the lease is no news
+            await trio.lowlevel.checkpoint_if_cancelled()  # after `stop`, I/O is expected to fail: do not log it
             text = f"writing data failed, retrying every {RETRY_PAUSE:.0f} s: {error}"
             self._failures.once(step, logging.ERROR, text)
             await trio.sleep(RETRY_PAUSE)
