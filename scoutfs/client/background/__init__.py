@@ -1,1 +1,1 @@
-"""Background work of a mount: log merges, compactions, deletion of unlinked inodes."""
+"""A node's background work: merging log trees, compacting search files and deleting unlinked inodes."""

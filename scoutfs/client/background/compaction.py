@@ -1,4 +1,4 @@
-"""Compaction of search files on request of the server: merges them into larger, sorted ones (spec 06 §8.3)."""
+"""Compaction of search files into larger, sorted ones, which nodes do at the server's request (spec 06 §8.3)."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ from scoutfs.metadata.writer import BlockWriter, NoBlocks
 from scoutfs.storage.device import Device
 
 DIRTY_MAX = 32 << 20
-"""Bytes of dirty blocks at which merging sorted files stops; the next request continues."""
+"""Bytes of dirty blocks at which a merge of sorted files stops.  The next request resumes it."""
 
 _BLOCKS_OF_APPEND = 20
-"""Free metadata blocks that must be left to add an entry: more than the entry and the end of a transaction need."""
+"""Minimum number of free metadata blocks for appending an entry, with enough to spare to finish the transaction."""
 
 
 def compact(device: Device, fsid: int, work: bytes, new_seq: Callable[[], int], failed: Callable[[str], None]) -> bytes:
-    """Execute a `SrchCompact` request; return the response in the same format.
+    """Execute a `SrchCompact` request, and return the response, which has the same format.
 
-    Blocks on the metadata device.  All written blocks are on stable storage when this returns.  An error is reported in
-    the response; the blocks written until then are ignored.
+    Blocks on the metadata device.  All written blocks are on stable storage when this returns.  After an error, the
+    response has the ERROR flag set, and the server ignores any blocks that were already written.
 
-    work: the request, 584 bytes
-    failed: called with the text of an error
+    work: the 584-byte request
+    failed: callback that receives the message of an error
     """
     asked = SrchCompact.parse(work)
     try:
@@ -51,11 +51,12 @@ class _Compaction:
         self._reader = BlockReader(device, fsid)
         self._writer = BlockWriter(self._reader, new_seq)
         self._pace = ThreadPacing()
-        avail, freed = ListHead.of(asked.meta_avail), ListHead.of(asked.meta_freed)
+        avail = ListHead.of(asked.meta_avail)
+        freed = ListHead.of(asked.meta_freed)
         self._allocator = ListAllocator(self._writer, avail, freed, device.size // LARGE_BLOCK_SIZE)
 
     def run(self) -> bytes:
-        asked, allocator = self._asked, self._allocator
+        asked = self._asked
         failures = self._reader.device.health.failed_flushes
         if asked.flags & SrchCompactFlag.DELETE:
             done = self._delete()
@@ -63,10 +64,11 @@ class _Compaction:
             done = self._merge_logs()
         else:
             done = self._merge_sorted()
-        avail, freed = allocator.prepare()
+        avail, freed = self._allocator.prepare()
         self._writer.write()
         self._reader.device.flush(since=failures)
-        asked.meta_avail, asked.meta_freed = avail.fields(), freed.fields()
+        asked.meta_avail = avail.fields()
+        asked.meta_freed = freed.fields()
         if done:
             asked.flags |= SrchCompactFlag.DONE
         return SrchCompact.build(asked)
@@ -105,12 +107,12 @@ class _Compaction:
         return done
 
     def _positioned(self, each: Any) -> Iterator[tuple[SearchEntry, Any, int, int]]:
-        """Yield the remaining entries of a file: each entry, the file, and the position behind the entry."""
+        """Yield (entry, input file, next block, next offset) for each remaining entry of an input file."""
         for entry, blk, pos in self._entries(each):
             yield entry, each, blk, pos
 
     def _entries(self, each: Any) -> Iterator[tuple[SearchEntry, int, int]]:
-        """Yield the entries of a file from its current position on, each with the position of the next entry."""
+        """Yield (entry, next block, next offset) for the entries of an input file, from its current position."""
         file = self._file(each)
         start = each.pos
         for number in range(each.blk, each.sfl.blocks):
@@ -124,15 +126,19 @@ class _Compaction:
             offset = 0
             for index, (entry, size) in enumerate(found, 1):
                 offset += size
-                if offset > start:
-                    yield entry, *((number, offset) if index < len(found) else (number + 1, 0))
+                if offset <= start:
+                    continue
+                if index < len(found):
+                    yield entry, number, offset
+                else:
+                    yield entry, number + 1, 0
             start = 0
 
     def _delete(self) -> bool:
-        """Free leaf blocks until the allocator is low, finally all parent blocks in one step; return True when done.
+        """Free the blocks of the input files; return False if the allocator ran low and another request is needed.
 
-        Kernel mounts may have freed some blocks already: on level `pos` - 1 those before number `blk`, and all lower
-        levels.
+        Leaf blocks are freed incrementally, and then all parent blocks in one step.  The kernel module may already have
+        freed some blocks: all levels below `pos` - 1, and on that level the blocks before number `blk`.
         """
         for each in self._inputs:
             each.pos = max(each.pos, 1)
@@ -143,7 +149,8 @@ class _Compaction:
                     self._allocator.exchange(0, [ref.blkno])
                     each.blk += 1
         for each in self._inputs:
-            file, height = self._file(each), each.sfl.height
+            file = self._file(each)
+            height = each.sfl.height
             for level in range(max(each.pos, 2), height):
                 start = each.blk if level == each.pos else 0
                 self._allocator.exchange(0, [ref.blkno for ref in file.refs(level, start)])
@@ -158,7 +165,7 @@ class _Compaction:
 
 
 def _without_pairs(entries: Iterable[SearchEntry]) -> Iterator[SearchEntry]:
-    """Yield sorted entries without pairs of equal ones: such an attribute was created and removed."""
+    """Yield sorted entries, dropping pairs of equal ones, which stand for an attribute that was set and removed."""
     pending: SearchEntry | None = None
     for entry in entries:
         if pending == entry:

@@ -1,4 +1,4 @@
-"""Deletion of unlinked inodes that no mount has open (spec 05 §6.3 to §6.6)."""
+"""Deletion of unlinked inodes that no node has open (spec 05 §6.3 to §6.6)."""
 
 from __future__ import annotations
 
@@ -33,32 +33,37 @@ ORPHANS_MAX = 1024
 INODES_MAX = 32
 """Maximum number of inodes deleted in one operation."""
 ANSWER_TIMEOUT = 1.0
-"""Seconds for which this mount keeps an inode lock while it waits for the open inodes of other mounts."""
+"""Seconds that this node holds an inode lock while it waits for other nodes to report their open inodes."""
 
 
 class Deletions:
-    """Deletion of unlinked inodes by one mount."""
+    """Deleter of unlinked inodes, which first checks that no node in the cluster still uses them."""
 
     def __init__(self, files: VolumeClient) -> None:
-        self._files, self._count = files, files.client.counters.add
+        self._files = files
+        self._count = files.client.counters.add
         self._deleting: set[int] = set()
+        """Inodes that a call to `delete` is currently working on."""
         self.slices = 0
-        """Number of slices of work so far: it grows while deletions make progress."""
+        """Number of time slices of work completed so far, which shows whether deletions are making progress."""
         self._in_use: dict[int, bool] = {}
-        """Unlinked inodes that a mount used at the last attempt, each with True if it is a regular file."""
+        """Unlinked inodes that another node was still using at the last attempt, as {ino: is a regular file}."""
         self._maps: dict[int, tuple[int, int]] = {}
+        """Cache of the inodes that other nodes have open, as {group: (seq of the lock grant, bitmap)}."""
         self._reader = BlockReader(files.volume.meta, files.volume.fsid)
         self._next_orphan = 0
+        """Inode number at which the next orphan scan starts."""
 
     @property
     def awaits_files(self) -> bool:
-        """True if `unused` may find a regular file, whose blocks are missed."""
+        """True if a regular file could not be deleted because it was in use, so that its blocks are still allocated."""
         return any(self._in_use.values())
 
     async def delete(self, *inos: int) -> int:
-        """Delete inodes unless they have links or are open on a mount; return the number of those deleted or linked.
+        """Delete the given inodes, except those that have links or are open on any node.
 
-        Raises ScoutfsError; some of the inodes may be deleted then.
+        Returns how many are no longer orphans, because they were deleted or have links.  Raises ScoutfsError, in which
+        case some of them may already have been deleted.
         """
         gone = 0
         for group, members in groupby(sorted(inos), lambda ino: ino // LOCK_GROUP):
@@ -71,25 +76,27 @@ class Deletions:
                     rest, deleted = await self._delete_slice(group, rest)
                     gone += deleted
                     self.slices += 1
-                    # without the lock: other mounts may want it
+                    # Pause without holding the lock, because other nodes may want it.
                     await pause(trio.current_time() - start, len(inos) + len(self._files.dropped_inodes))
             finally:
                 self._deleting.difference_update(wanted)
         return gone
 
     async def _delete_slice(self, group: int, inos: Sequence[int]) -> tuple[Sequence[int], int]:
-        """Delete some inodes of a group; return those that are left, and the number of those deleted or linked."""
+        """Delete inodes of one group for one time slice; return (remaining inodes, number deleted or found linked)."""
         holder = Holder()
         try:
             in_use = await self._take(holder, group)
             rest = [ino for ino in inos if not in_use >> ino % LOCK_GROUP & 1]
             if len(rest) < len(inos):
                 await self._retry_later(group, set(inos).difference(rest))
-            deleted, end = 0, time.monotonic() + SLICE
+            deleted = 0
+            end = time.monotonic() + SLICE
             while rest:
-                done, ended = await self._files.run_under(holder, None, partial(self._step, rest), delete_some)
-                self._count("inode_deleted", ended)
-                rest, deleted = rest[len(done) :], deleted + len(done) - done.count(None)
+                done, deleted_now = await self._files.run_under(holder, None, partial(self._step, rest), delete_some)
+                self._count("inode_deleted", deleted_now)
+                rest = rest[len(done) :]
+                deleted += len(done) - done.count(None)
                 if len(done) < INODES_MAX or time.monotonic() >= end:
                     break
             return rest, deleted
@@ -97,16 +104,16 @@ class Deletions:
             self._files.release(holder)
 
     async def _retry_later(self, group: int, inos: Collection[int]) -> None:
-        """Keep those inodes for `unused` that have no links.  The caller holds the lock of their group."""
+        """Remember which of these inodes are unlinked, for `unused` to check later.  The caller holds their lock."""
         found = await HeldLock(self._files, inode_request(group).start).ask(read_inodes, inos, self._files.fmt_vers)
         for ino, inode in found.items():
             if isinstance(inode, Inode) and not inode.nlink:
                 self._in_use[ino] = inode.is_regular
 
     async def unused(self) -> list[int]:
-        """Return the inodes that `delete` has skipped, and that no mount uses any more.  Raises ScoutfsError.
+        """Return the inodes that `delete` had to skip and that no node uses any more.  Raises ScoutfsError.
 
-        The mount that used an inode last may not have seen the removal of the last link, and does not delete it then.
+        We have to check, because the last node to close an inode does not delete it if it never saw the unlink.
         """
         found = await self._unused_of(sorted(self._in_use))
         for ino in found:
@@ -114,23 +121,26 @@ class Deletions:
         return found
 
     async def _unused_of(self, inos: Sequence[int]) -> list[int]:
-        """Return those of the sorted inodes that no mount uses, after all kernels have dropped what they only cache."""
-        files, found = self._files, list[int]()
+        """Filter a sorted list down to the inodes that no node uses, after each kernel has pruned its cached inodes."""
+        files = self._files
+        found: list[int] = []
         for group, members in groupby(inos, lambda ino: ino // LOCK_GROUP):
             wanted = list(members)
             if any(ino in files.open_inodes for ino in wanted):
                 await files.kernel.deletion_wanted(group)
-            if wanted := [ino for ino in wanted if ino not in files.open_inodes]:
+            wanted = [ino for ino in wanted if ino not in files.open_inodes]
+            if wanted:
                 in_use = await self._ask(group)
-                # the cached map may list inodes that were closed since the lock was granted
+                # The cached bitmap may still list inodes that were closed after the lock was granted.
                 self._maps.pop(group, None)
                 found += [ino for ino in wanted if not in_use >> ino % LOCK_GROUP & 1]
         return found
 
     def _step(self, inos: Sequence[int], batch: WriteBatch) -> tuple[list[int | None], int]:
-        """Delete as many of the inodes as fit in one slice, in order.
+        """Delete as many of the inodes as fit into one time slice, in order.
 
-        Return those that are done, with None for a reopened inode, and the number of those that this step has deleted.
+        Returns the inodes that need no more work, with None in place of any that were reopened, and the number that
+        this step actually deleted.
         """
         done: list[int | None] = []
         end = time.monotonic() + SLICE
@@ -146,16 +156,17 @@ class Deletions:
         return done, batch.deleted_inodes
 
     async def delete_orphans(self, roots: Roots) -> int:
-        """Delete the orphans listed in the merged tree under `roots`; return the number of those that remain.
+        """Delete a batch of the orphans listed in the main tree of `roots`, and return how many of them remain.
 
-        Short-lived files never appear in the merged tree.
+        Log trees are not scanned, so short-lived files never show up here.
 
-        Raises the first DamagedBlock or DamagedItem after trying all orphans, so that one damaged inode does not block
-        the deletion of others.
+        Raises the first DamagedBlock or DamagedItem only after trying all orphans, so that one corrupt inode does not
+        prevent the others from being deleted.
         """
         snapshot = Snapshot(self._reader, Roots(roots.fs_root))
         found = await run_in_thread(self._next_orphans, snapshot)
-        left, damage = len(found), list[ScoutfsError]()
+        left = len(found)
+        damage: list[ScoutfsError] = []
         cached = sum(ino in self._files.open_inodes for ino in found)
         unused = await self._unused_of(found)
         self._count("orphan_scan_item", len(found))
@@ -173,7 +184,7 @@ class Deletions:
         return left
 
     def _next_orphans(self, snapshot: Snapshot) -> list[int]:
-        """Return the next batch of orphans; start over after the last one."""
+        """Return the next batch of orphans, wrapping around to the beginning after the last one."""
         found = []
         for ino in orphans(snapshot, self._next_orphan):
             found.append(ino)
@@ -183,9 +194,10 @@ class Deletions:
         return found
 
     async def _take(self, holder: Holder, group: int) -> int:
-        """Take the lock of an inode group; return a bitmap of its inodes that other mounts have open.
+        """Take the lock of an inode group, and return a bitmap of its inodes that other nodes have open.
 
-        A suspended mount does not respond.  The lock is released meanwhile, so that other mounts are not blocked.
+        If a node is slow to answer, perhaps because it is suspended, the lock is released during the wait so that it
+        does not block other nodes.
         """
         while True:
             await self._files.take(holder, inode_request(group))
@@ -195,17 +207,18 @@ class Deletions:
             await self._ask(group)
 
     async def _open_elsewhere(self, group: int) -> int:
-        """Return a bitmap of the inodes of a group that other mounts have open.
+        """Return a bitmap of the inodes in a group that other nodes have open.
 
-        The bitmap is cached while the lock of the group is held: no mount can open another inode of the group
-        meanwhile.
+        The bitmap stays cached for as long as this node keeps the group's lock, because no other node can open an inode
+        in the group during that time.
         """
         grant = self._files.locks.write_seq(inode_request(group).start)
         known = self._maps.get(group)
         if known is None or known[0] != grant:
             if len(self._maps) > ORPHANS_MAX:
                 self._maps.clear()
-            known = self._maps[group] = grant, await self._ask(group)
+            known = (grant, await self._ask(group))
+            self._maps[group] = known
         return known[1]
 
     async def _ask(self, group: int) -> int:

@@ -1,4 +1,4 @@
-"""Merging of log trees on request of the server: writes items into a copy of a part of the tree (spec 04 §12.2)."""
+"""Log merging, in which a node merges log tree items into a copy of part of the main tree (spec 04 §12.2)."""
 
 from __future__ import annotations
 
@@ -21,27 +21,28 @@ from scoutfs.metadata.writer import BlockWriter
 from scoutfs.storage.device import Device
 
 DIRTY_MAX = 64 << 20
-"""Bytes of dirty blocks at which merging stops; another request continues."""
+"""Bytes of dirty blocks at which a merge stops.  A later request resumes it."""
 
 CACHE_BYTES = 8 << 20
-"""Size of the cache for blocks: merging reads them in key order."""
+"""Size of the block cache in bytes.  It can be small, because a merge reads blocks in key order."""
 
 _BLOCKS_OF_STEP = 10
+"""Minimum number of free metadata blocks for another step of the merge."""
 
 _BLOCKS_IN_MEMORY = 32
-"""Number of dirty blocks at which leaves are written, see `BlockWriter.write_leaves_early`."""
+"""Number of dirty blocks in memory above which leaves are written early; see `BlockWriter.write_leaves_early`."""
 
 
 def merge_part(
     device: Device, fsid: int, request: bytes, new_seq: Callable[[], int], failed: Callable[[str], None]
 ) -> bytes:
-    """Execute a `LogMergeRequest`; return the `LogMergeComplete` to respond with.
+    """Execute a `LogMergeRequest`, and return the `LogMergeComplete` to send to the server.
 
-    Blocks on the metadata device.  All written blocks are on stable storage when this returns.  An error is reported in
-    the response; the blocks written until then are ignored.
+    Blocks on the metadata device.  All written blocks are on stable storage when this returns.  After an error, the
+    response has the ERROR flag set, and the server ignores any blocks that were already written.
 
-    request: the request, 208 bytes
-    failed: called with the text of an error
+    request: the 208-byte request
+    failed: callback that receives the message of an error
     """
     asked = LogMergeRequest.parse(request)
     answer = {name: asked[name] for name in ("meta_avail", "meta_freed", "root", "start", "end", "rid", "seq")}
@@ -58,7 +59,8 @@ def _merged(device: Device, fsid: int, asked: Any, new_seq: Callable[[], int]) -
     failures = device.health.failed_flushes
     reader = BlockReader(device, fsid, cache_bytes=CACHE_BYTES)
     writer = BlockWriter(reader, new_seq)
-    avail, freed = ListHead.of(asked.meta_avail), ListHead.of(asked.meta_freed)
+    avail = ListHead.of(asked.meta_avail)
+    freed = ListHead.of(asked.meta_freed)
     allocator = ListAllocator(writer, avail, freed, device.size // LARGE_BLOCK_SIZE)
     tree = BtreeWriter(writer, allocator, Root.of(asked.root))
     inputs = [

@@ -1,6 +1,6 @@
-"""Pacing of background work: it runs in slices of a few milliseconds, and requests of programs go first.
+"""Pacing of background work, which runs in slices of a few milliseconds so that programs' requests take priority.
 
-The event loop and all threads of a mount share one interpreter.  So background work delays requests even in a thread.
+The event loop and all of a node's threads share one interpreter, so even work in a thread delays requests.
 """
 
 from __future__ import annotations
@@ -13,24 +13,25 @@ import trio
 SLICE = 0.004
 """Seconds after which background work pauses."""
 IDLE = 0.002
-"""Seconds without any work in the event loop after which it counts as idle."""
+"""Seconds without any activity after which the event loop is considered idle."""
 PAUSE_MAX = 10.0
-"""Longest pause of the event loop's background work, as a multiple of the time that the last slice took."""
+"""Maximum pause between slices of work in the event loop, as a multiple of the duration of the last slice."""
 BACKLOG = 1000
-"""Number of pending pieces of work that halves the longest pause: the backlog must not grow without limit."""
+"""Number of pending jobs at which the maximum pause is halved, so that the backlog cannot grow without bound."""
 
 
 async def pause(spent: float, backlog: int = 0) -> None:
-    """Let other tasks run until the event loop is idle, but not too long.
+    """Yield to other tasks until the event loop is idle, or until a limit proportional to `spent` is reached.
 
     spent: seconds that the last slice took
-    backlog: number of pending pieces of work
+    backlog: number of pending jobs; a larger backlog shortens the limit
     """
-    # not `trio.testing.wait_all_tasks_blocked`: that module imports pytest if it is installed
-    trio.lowlevel.add_instrument(steps := _Steps())
+    # We avoid `trio.testing.wait_all_tasks_blocked`, because that module imports pytest if it is installed.
+    steps = _Steps()
+    trio.lowlevel.add_instrument(steps)
     try:
         with trio.move_on_after(spent * PAUSE_MAX / (1 + backlog / BACKLOG)):
-            while steps.count != 1:  # the only step is that of this task
+            while steps.count != 1:  # a single step means that only this task has run
                 steps.count = 0
                 await trio.sleep(IDLE)
     finally:
@@ -38,12 +39,13 @@ async def pause(spent: float, backlog: int = 0) -> None:
 
 
 class ThreadPacing:
-    """Pauses of a thread that works for long.  Call it often; it sleeps for half of the time."""
+    """Throttle for a long-running thread.  If it is called often, the thread sleeps half of the time."""
 
     def __init__(
         self, clock: Callable[[], float] = time.monotonic, sleep: Callable[[float], None] = time.sleep
     ) -> None:
-        self._clock, self._sleep = clock, sleep
+        self._clock = clock
+        self._sleep = sleep
         self._since = clock()
 
     def __call__(self) -> None:
@@ -55,6 +57,8 @@ class ThreadPacing:
 
 
 class _Steps(trio.abc.Instrument):
+    """Trio instrument that counts how many times any task is scheduled."""
+
     count = 0
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:

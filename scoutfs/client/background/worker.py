@@ -1,4 +1,4 @@
-"""Background tasks of a mount: log merging, srch compaction, deletion of orphans (spec 04 §12.2, 05 §6.6)."""
+"""A node's background tasks: log merging, srch compaction and orphan deletion (spec 04 §12.2, 05 §6.6)."""
 
 from __future__ import annotations
 
@@ -22,39 +22,40 @@ from scoutfs.log import Log, RepeatFilter
 from scoutfs.metadata.blocks import StaleBlockError
 
 MERGE_INTERVAL = 5.0
-"""Seconds between two requests for log merge work."""
+"""Seconds between requests for log merge work."""
 COMPACTION_INTERVAL = 10.0
-"""Seconds between two requests for compaction work."""
+"""Seconds between requests for compaction work."""
 ROOTS_INTERVAL = 5.0
-"""Seconds between two requests for the roots of the trees."""
+"""Seconds between checks of whether newer roots should be fetched to shrink the item cache."""
 RETRY_INTERVAL = 1.0
-"""Seconds between two checks if the mounts still use unlinked regular files; orphan scans check the rest."""
+"""Seconds between checks of whether unlinked regular files are still in use.  Orphan scans check other inodes."""
 RETRY_SHARE = 10
-"""These checks take at most this fraction of the time."""
+"""Minimum ratio of the pause between checks of unlinked files to the duration of the last check."""
 VERSIONS_INTERVAL = 30.0
-"""Seconds without an overwrite after which the data version of a file is closed; it can take twice as long."""
+"""Seconds without an overwrite after which a file's data version is closed.  It may take up to twice as long."""
 LAST_VERSIONS = 2.0
-"""Seconds for which closing the data versions may delay an unmount."""
+"""Maximum seconds by which closing data versions may delay an unmount."""
 LAST_DELETIONS = 5.0
-"""Seconds for which the deletion of unlinked inodes may delay an unmount."""
+"""Maximum seconds by which deleting unlinked inodes may delay an unmount."""
 LAST_DELETIONS_STALL = 2.0
-"""The same without progress: a deletion needs the answer of every mount, also of a lost one."""
+"""Seconds that an unmount waits for stalled deletions, which need an answer even from unreachable nodes."""
 ORPHAN_SCAN_DEFAULT_MS = 10_000
-"""Milliseconds between two orphan scans, randomized by 20 %."""
+"""Default milliseconds between orphan scans, with 20% jitter."""
 
 
 class Background:
-    """Background tasks of a mount, which run until `stop`; errors are logged and the task is retried.
+    """A node's background tasks, which run until `stop` is called.  A task that fails logs the error and retries.
 
-    orphan_scan_delay_ms: milliseconds between two orphan scans; may be changed at any time
-    compact_delay_ms: milliseconds between two requests for compaction work; may be changed at any time
+    orphan_scan_delay_ms: milliseconds between orphan scans; may be changed at any time
+    compact_delay_ms: milliseconds between requests for compaction work; may be changed at any time
     """
 
     def __init__(self, files: VolumeClient, log: Log) -> None:
         self.orphan_scan_delay_ms = ORPHAN_SCAN_DEFAULT_MS
         self.compact_delay_ms = COMPACTION_INTERVAL * 1000
         self.deletions = Deletions(files)
-        self._files, self._log = files, log
+        self._files = files
+        self._log = log
         self._failures = RepeatFilter(log)
         self._scope = trio.CancelScope()
         self._ended: trio.Event | None = None
@@ -63,14 +64,14 @@ class Background:
         files.worker = self
 
     async def stop(self) -> None:
-        """Stop all tasks and wait for their end.
+        """Stop all tasks and wait for them to finish.
 
-        Inodes that were unlinked last are deleted first, up to a time limit; other mounts delete the rest.
+        Recently unlinked inodes are deleted first, up to a time limit.  Other nodes will delete any that remain.
         """
         with trio.move_on_after(LAST_DELETIONS):
             if self._files.client.connected:
                 await self.finish_deletions(LAST_DELETIONS_STALL)
-        with trio.move_on_after(LAST_VERSIONS), suppress(ScoutfsError):  # an open version is safe
+        with trio.move_on_after(LAST_VERSIONS), suppress(ScoutfsError):  # leaving a version open is safe
             if self._files.client.connected:
                 await self._files.close_idle_versions(every=True)
         self._scope.cancel()
@@ -78,7 +79,7 @@ class Background:
             await self._ended.wait()
 
     async def finish_deletions(self, timeout: float) -> None:
-        """Delete the unlinked inodes that no mount uses; give up after `timeout` seconds without progress."""
+        """Delete the unlinked inodes that no node uses; give up after `timeout` seconds without progress."""
 
         async def cancel_if_stalled() -> None:
             slices = None
@@ -93,7 +94,7 @@ class Background:
             nursery.cancel_scope.cancel()
 
     async def run(self) -> None:
-        """Run all tasks until `stop`."""
+        """Run all background tasks until `stop` is called."""
         self._ended = trio.Event()
         try:
             with self._scope:
@@ -112,7 +113,7 @@ class Background:
             nursery.start_soon(self._repeat, "closing data versions", self._close_versions, lambda: VERSIONS_INTERVAL)
 
     async def _repeat(self, name: str, work: Callable[[], Awaitable[bool]], delay: Callable[[], float]) -> None:
-        """Run a task in a loop: immediately if the last run returned True for more work, else after a delay."""
+        """Call `work` in a loop, sleeping for `delay()` seconds in between unless it returns True for more to do."""
         more = False
         while True:
             if not more:
@@ -147,12 +148,13 @@ class Background:
         return True
 
     async def _execute(self, work: Callable[..., bytes], request: bytes, commit: Command) -> None:
-        """Execute a request of the server and send the result.
+        """Execute a job from the server in a thread, and send back the result.
 
-        A server that started meanwhile rejects the result, which is ignored.  Raises ScoutfsError if the work failed:
-        the server will repeat the request, which must not be retried without a delay.
+        After a failover, the new server rejects the result, and that rejection is ignored.  Raises ScoutfsError if the
+        job failed, so that the caller pauses before the server hands out the same job again.
         """
-        files, failures = self._files, list[str]()
+        files = self._files
+        failures: list[str] = []
         volume = files.volume
         answer = await run_in_thread(work, volume.meta, volume.fsid, request, new_seq, failures.append)
         try:
@@ -179,7 +181,7 @@ class Background:
         try:
             await self.deletions.delete_orphans(await self._files.client.roots())
         except StaleBlockError:
-            return False  # blocks of the old tree were reused: the next scan reads a newer one
+            return False  # blocks of the old tree were reused; the next scan will read a newer one
         except ScoutfsError:
             self._files.client.counters.add("orphan_scan_error")
             raise
@@ -198,10 +200,10 @@ class Background:
         return False
 
     async def _delete_unused(self) -> None:
-        """Delete all inodes that were unlinked so far, unless a mount uses them."""
+        """Delete all inodes that have been unlinked so far and that no node uses."""
         await self._files.kernel.prune_unlinked()
         await self._delete_queued()
-        with suppress(ScoutfsError):  # the background tasks report it
+        with suppress(ScoutfsError):  # the periodic tasks will log the error
             await self._queue_unused()
         await self._delete_queued()
 
@@ -210,7 +212,7 @@ class Background:
             self._files.dropped_inodes.add(ino)
 
     async def _delete_queued(self) -> None:
-        """Delete the queued inodes, after those that another task has taken; if cancelled, they stay in the queue."""
+        """Wait for any batch in progress, and then delete the queued inodes.  If cancelled, put them back."""
         queue = self._files.dropped_inodes
         async with self._deleting:
             inos = queue.take()
@@ -222,7 +224,7 @@ class Background:
                 raise
 
     async def _delete(self, inos: Collection[int]) -> None:
-        """Delete inodes; if that fails, delete each one separately."""
+        """Delete inodes as a batch.  If that fails, retry them one by one."""
         try:
             await self.deletions.delete(*inos)
         except ScoutfsError as error:
