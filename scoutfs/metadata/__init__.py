@@ -1,1 +1,1 @@
-"""Btrees and allocators on the metadata device.  Every block is verified before its contents are used."""
+"""B-trees and allocators on the metadata device.  Every block is verified before its contents are used."""

@@ -1,8 +1,8 @@
-"""Block allocator of a transaction, which uses one list of free and one of freed blocks (spec 04 §6.3, §6.6).
+"""Metadata block allocator of a transaction, based on one list of free and one of freed blocks (spec 04 §6.3, §6.6).
 
-To allocate or free a block changes only the first blocks of the two lists.  These are dirty already, so copy-on-write
-of other blocks never causes more copies.  Between transactions another allocator refills the free list from a tree of
-free extents, and moves the freed list into one.
+Allocating or freeing a block changes only the first blocks of the two lists.  Those are already dirty, so a
+copy-on-write of another block never triggers further copies.  Between transactions, another allocator refills the free
+list from a tree of free extents, and empties the freed list into such a tree.
 """
 
 from __future__ import annotations
@@ -21,28 +21,28 @@ from scoutfs.metadata.free_extents import BudgetedAllocator, FreeExtents, blocks
 from scoutfs.metadata.writer import BlockWriter, NoBlocks
 
 META_FILL_TARGET = LIST_MAX_BLOCKS
-"""Target of the block list of a client or of the server, in 64 KiB blocks."""
+"""Number of 64 KiB blocks to which the free list of a client or of the server is refilled."""
 META_FILL_LOW = 4092
-"""Number of blocks below which such a list is refilled."""
+"""Number of blocks below which the free list of a client or of the server is refilled."""
 MERGE_FILL_TARGET = 1028
-"""Target of the block list of a merge request, in 64 KiB blocks; a list with fewer is refilled."""
+"""Number of 64 KiB blocks to which the free list of a merge request is refilled whenever it has fewer."""
 DATA_FILL_TARGET = 1 << 20
-"""Target of the free data extents of a client, in 4 KiB blocks."""
+"""Number of free 4 KiB data blocks to which a client is refilled."""
 DATA_FILL_LOW = 1 << 18
-"""Number of free data blocks below which a client gets more with its next transaction."""
+"""Number of free data blocks below which a client is refilled when it opens its next transaction."""
 DATA_COMMIT_LOW = 1 << 16
-"""Number of free data blocks below which a client commits to get more, unless the server has none left."""
+"""Number of free data blocks below which a client commits in order to be refilled, unless the server has none left."""
 MERGE_BUDGET_BLOCKS = 913
-"""Number of blocks of a log tree when it is finalized, at most."""
+"""Maximum number of blocks in a log tree at the time that it is finalized."""
 
 _ROTATION_SPACE = LIST_MAX_BLOCKS // 4
-"""Free entries in the first block of a freed list below which a new first block is added."""
+"""Number of unused entries in the first block of a freed list below which a new first block is added."""
 _ROTATED_SPACE = LIST_MAX_BLOCKS - 2
-"""Free entries in that new block."""
+"""Number of unused entries in a freed list's newly added first block."""
 
 
 def reserved_blocks(clients: int) -> int:
-    """Return the number of metadata blocks that are reserved for deletions of `clients` mounts when space runs out."""
+    """Return the number of metadata blocks to reserve so that `clients` nodes can delete files on a full volume."""
     per_client = 2 * LIST_MAX_BLOCKS + MERGE_FILL_TARGET + MERGE_BUDGET_BLOCKS
     return 2 * LIST_MAX_BLOCKS + max(1, clients) * per_client
 
@@ -50,12 +50,12 @@ def reserved_blocks(clients: int) -> int:
 class ListAllocator:
     """Allocator that takes blocks from the first block of one list and frees them to the first block of another.
 
-    The first exchange of a transaction opens the lists: it copies their first blocks to blocks from `avail`.  `prepare`
-    ends the transaction.
+    The first call to `exchange` in a transaction opens the lists, which copies their first blocks to blocks allocated
+    from `avail`.  `prepare` ends the transaction.
 
     avail: list of free blocks
     freed: list of freed blocks
-    total_blocks: number of metadata blocks of the volume, which may grow later
+    total_blocks: number of metadata blocks in the volume, which may be enlarged later
     """
 
     def __init__(self, writer: BlockWriter, avail: ListHead, freed: ListHead, total_blocks: int) -> None:
@@ -64,6 +64,7 @@ class ListAllocator:
         self._freed = BlockList(freed)
         self._total_blocks = total_blocks
         self._open: tuple[ListNode, ListNode] | None = None
+        """Dirty first blocks of the free and the freed list; None until the transaction opens the lists."""
 
     @property
     def avail(self) -> ListHead:
@@ -88,23 +89,23 @@ class ListAllocator:
 
     @property
     def room(self) -> int:
-        """Number of blocks that can be allocated, and freed without a new first block."""
+        """Number of blocks that can be both allocated and freed without adding a block to the freed list."""
         return min(self.avail.first_nr, LIST_MAX_BLOCKS - self.freed.first_nr)
 
     def is_low(self, blocks: int) -> bool:
-        """Return True if fewer than `blocks` can be allocated, or freed without a new first block."""
+        """Return True if `room` is less than `blocks`, so that the transaction should end soon."""
         return self.room < blocks
 
     def exchange(self, count: int, freed: Sequence[int] = ()) -> list[int]:
-        """Allocate `count` blocks and free others, all or nothing.
+        """Atomically allocate `count` blocks and free the blocks in `freed`; return the allocated block numbers.
 
         Raises NoBlocks if there are too few free blocks, ScoutfsError if the freed list is full, and DamagedBlock or
-        DeviceError if the lists cannot be read.  Impossible numbers of freed blocks are reported and left out.
+        DeviceError if the lists cannot be read.  Invalid block numbers in `freed` are reported and skipped.
         """
         if not count and not freed:
             return []
         if freed and max(freed) >= self._total_blocks:
-            # This is rare, so it may block an event loop: the alternative is to undo a change that is half done.
+            # This read may block the event loop, but it is rare, and the alternative is to undo a half-done change.
             self._total_blocks = max(self._total_blocks, self.writer.reader.device.sizes.read_meta_blocks())
         if freed and not (min(freed) >= META_START_BLKNO and max(freed) < self._total_blocks):
             freed = self._possible(freed)
@@ -121,24 +122,26 @@ class ListAllocator:
         return available.take(count)
 
     def _possible(self, freed: Sequence[int]) -> list[int]:
-        """Return the numbers of metadata blocks, and report the others."""
+        """Return the block numbers that lie within the metadata area, and report the rest as corruption."""
         possible = [blkno for blkno in freed if META_START_BLKNO <= blkno < self._total_blocks]
         for blkno in set(freed).difference(possible):
             self.writer.report_damage("freed blocks", f"{blkno} is not a metadata block")
         return possible
 
     def prepare(self) -> tuple[ListHead, ListHead]:
-        """End the transaction; return the heads of both lists to store."""
+        """End the transaction, and return the heads of the free and the freed list for the caller to store."""
         self._open = None
         return self.avail, self.freed
 
     def _opened(self) -> tuple[ListNode, ListNode]:
-        """Make the first block of each list dirty.  An error changes nothing."""
+        """Make the first block of each list dirty, and return both blocks.  Nothing changes if an error is raised."""
         writer = self.writer
         if not self.avail.ref.blkno:
             raise NoBlocks("no free metadata block is left")
-        available, first_freed = read_first(writer, self._avail), read_first(writer, self._freed)
-        avail, freed = self.avail, self.freed
+        available = read_first(writer, self._avail)
+        first_freed = read_first(writer, self._freed)
+        avail = self.avail
+        freed = self.freed
         rotate = freed.ref.blkno != 0 and LIST_MAX_BLOCKS - freed.first_nr < _ROTATION_SPACE
         returned = ListNode(freed.ref) if rotate else first_freed
         # Blocks that are still dirty after a failed commit are not copied again.
@@ -164,25 +167,25 @@ class ListAllocator:
 
 
 class RoomyAllocator(BudgetedAllocator, Protocol):
-    """Allocator for changes of block lists and extent trees, with the writer of their blocks."""
+    """Budgeted allocator that also provides its block writer, as needed to change block lists and extent trees."""
 
     @property
     def writer(self) -> BlockWriter:
-        """Writer of the dirty blocks."""
+        """Block writer that holds the dirty blocks."""
 
 
 def has_room(allocator: BudgetedAllocator, extents: int, height: int, blocks: int = 0) -> bool:
-    """Return True if the allocator has enough blocks to change `extents` extents of a tree, and `blocks` more."""
+    """Return True if the allocator can afford to change `extents` extents in a tree of `height`, plus `blocks` more."""
     most = 1 + extents * blocks_of_change(height) + blocks
     return min(allocator.remaining_avail, allocator.remaining_freed) >= most
 
 
 def fill_list(allocator: RoomyAllocator, list: BlockList, extents: FreeExtents, low: int, target: int) -> None:
-    """Fill the first block of a list up to `target` entries from a tree, if it has fewer than `low`.
+    """Refill the first block of a list from an extent tree up to `target` entries, if it has fewer than `low`.
 
-    The list may get fewer if `allocator` runs low.  Raises NoBlocks if the tree runs out, after moving what it had.
+    The list may get fewer if `allocator` runs low.  If the tree runs out, moves what it had and raises NoBlocks.
 
-    allocator: allocator for the changed blocks; the list must not be one of its own
+    allocator: allocator for the changed blocks; `list` must not be one of its own lists
     """
     if list.head.first_nr >= low:
         return
@@ -200,9 +203,9 @@ def fill_list(allocator: RoomyAllocator, list: BlockList, extents: FreeExtents, 
 
 
 def empty_list(allocator: RoomyAllocator, list: BlockList, extents: FreeExtents, *others: FreeExtents) -> None:
-    """Move the entries of a list to a tree, and free its blocks, until `allocator` runs low.
+    """Move the entries of a list into an extent tree and free the list's blocks.  Stops if `allocator` runs low.
 
-    others: further trees of free metadata blocks; entries that are free already are left out
+    others: additional trees of free metadata blocks; entries that are already free in any tree are skipped
     """
     while list.head.ref.blkno and has_room(allocator, 1, extents.tree.root.height, 1):
         if not list.head.first_nr:
@@ -219,7 +222,7 @@ def empty_list(allocator: RoomyAllocator, list: BlockList, extents: FreeExtents,
 def splice_list(allocator: RoomyAllocator, target: BlockList, source: BlockList) -> None:
     """Move all blocks of `source` to the front of `target`, which keeps its flags.
 
-    Every block of `source` is copied, so it should be short.  An error changes neither list.
+    Every block of `source` is copied, so that list should be short.  An error leaves both lists' entries unchanged.
     """
     if not source.head.ref.blkno:
         return
@@ -233,7 +236,8 @@ def splice_list(allocator: RoomyAllocator, target: BlockList, source: BlockList)
             source.head = source.head._replace(ref=ref)
         else:
             previous.next = ref
-        previous, ref = node, node.next
+        previous = node
+        ref = node.next
     assert previous is not None
     previous.next = target.head.ref
     total = target.head.total_nr + source.head.total_nr
@@ -242,7 +246,7 @@ def splice_list(allocator: RoomyAllocator, target: BlockList, source: BlockList)
 
 
 def _dirty_first(allocator: RoomyAllocator, list: BlockList) -> ListNode:
-    """Make the first block of a list dirty; add one to an empty list."""
+    """Make the first block of a list dirty and return it.  An empty list gets a new block."""
     node = read_first(allocator.writer, list)
     list.head = list.head._replace(ref=allocator.writer.replace(list.head.ref, node, allocator))
     return node

@@ -1,4 +1,4 @@
-"""Lists of free metadata blocks, from which transactions allocate and to which they free (spec 04 §6.1, §6.3)."""
+"""Linked lists of free metadata blocks, which transactions allocate from and free to (spec 04 §6.1, §6.3)."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ _COUNT_MAX = 2**64 - 1
 
 
 class ListHead(NamedTuple):
-    """Head of a list (`scoutfs.format.alloc.AllocListHead`).
+    """Head of a block list (`scoutfs.format.alloc.AllocListHead`).
 
-    ref: first block of the list
-    total_nr: entries in all blocks
-    first_nr: entries in the first block
+    ref: reference to the first block of the list
+    total_nr: number of entries in all blocks
+    first_nr: number of entries in the first block
     """
 
     ref: Ref = NO_REF
@@ -44,11 +44,11 @@ NO_LIST = ListHead()
 
 
 class ListNode:
-    """Modifiable block of a list.
+    """Mutable, decoded block of a block list.
 
-    next: following block
-    blknos: entries
-    start: index of the first entry in the block
+    next: reference to the next block in the list
+    blknos: the entries, which are block numbers
+    start: index of the first entry within the on-disk array
     """
 
     magic = Magic.ALLOC_LIST
@@ -60,13 +60,13 @@ class ListNode:
         self._is_sorted = False
 
     def copy(self) -> ListNode:
-        """Return an independent node with the same entries."""
+        """Return an independent copy of this block."""
         node = ListNode(self.next, self.blknos, self.start)
         node._is_sorted = self._is_sorted
         return node
 
     def add(self, blknos: Sequence[int]) -> None:
-        """Add entries at the end while there is room, then at the front."""
+        """Append entries while there is room at the end of the on-disk array, and prepend the rest."""
         room = LIST_MAX_BLOCKS - self.start - len(self.blknos)
         self.blknos.extend(blknos[:room])
         in_front = array("Q", blknos[room:])
@@ -97,30 +97,30 @@ class ListNode:
         return len(self.blknos)
 
     def encode(self, fsid: int, ref: Ref) -> bytes:
-        """Return the 64 KiB of the block with header and checksum."""
+        """Return the encoded 64 KiB block, including its header and checksum."""
         return build_list_block(fsid, ref, self.blknos, start=self.start, next=self.next)
 
     def clean(self) -> tuple[ListNode, int]:
-        """Return the node for the cache of a reader, and its cost in bytes; it must not be changed any more."""
+        """Return (block, memory cost in bytes) for a reader's cache.  The block must not be modified afterwards."""
         return self, LARGE_BLOCK_SIZE
 
 
 class BlockList:
-    """List of blocks that one writer changes; `head` is always current."""
+    """Block list that a single writer modifies.  `head` always reflects its current state."""
 
     def __init__(self, head: ListHead = NO_LIST) -> None:
         self.head = head
 
     def counted(self, change: int) -> None:
-        """Adjust the counts after entries were added to the first block, or removed (negative `change`)."""
+        """Update the head's counts after `change` entries were added to the first block, or removed if negative."""
         nr = self.head.first_nr + change
         self.head = self.head._replace(first_nr=nr, total_nr=max(nr, self.head.total_nr + change))
 
 
 def read_node(writer: BlockWriter, ref: Ref) -> ListNode:
-    """Return the dirty block of a list that `ref` refers to, or a modifiable copy of a clean one.
+    """Return the list block that `ref` refers to: the block itself if it is dirty, otherwise a mutable copy.
 
-    Raises DamagedBlock or DeviceError.  A list has only one writer, so an unexpected block is damaged, not stale.
+    Raises DamagedBlock or DeviceError.  A list has only one writer, so an unexpected block is corrupt, not stale.
     """
     node = writer.find(ref, ListNode, _KIND)
     if node is not None:
@@ -140,7 +140,7 @@ def _decoded(writer: BlockWriter, ref: Ref, data: bytes) -> tuple[ListNode, int]
 
 
 def _possible(writer: BlockWriter, ref: Ref, blknos: Sequence[int]) -> Sequence[int]:
-    """Return the entries without impossible ones: used twice, a block would be overwritten."""
+    """Report and drop out-of-range and duplicate entries.  A block that is allocated twice would be overwritten."""
     reader = writer.reader
     if not blknos:
         return blknos
@@ -154,13 +154,14 @@ def _possible(writer: BlockWriter, ref: Ref, blknos: Sequence[int]) -> Sequence[
 
 
 def read_first(writer: BlockWriter, list: BlockList) -> ListNode:
-    """Return the first block of a list like `read_node`, or a new one for an empty list.
+    """Return the first block of a list, dirty or as a mutable copy, or a new block if the list is empty.
 
-    If the head has impossible counts, they are reported and corrected.
+    If the counts in the list's head do not match the block, they are reported and corrected.
     """
     head = list.head
     node = read_node(writer, head.ref) if head.ref.blkno else ListNode()
-    count, total = len(node.blknos), head.total_nr
+    count = len(node.blknos)
+    total = head.total_nr
     if count != head.first_nr:
         text = f"has {count} entries, its head says {head.first_nr}"
         total = max(total + count - head.first_nr, count)

@@ -1,8 +1,8 @@
-"""Verified reads of 64 KiB blocks from the metadata device, with a cache of limited size (spec 04 §2.1).
+"""Verified, cached reads of 64 KiB blocks from the metadata device (spec 04 §2.1).
 
-Other mounts reuse blocks while a reader follows references to them.  So an unexpected block usually means that the
-reference is stale, not that the volume is damaged.  The owner of the root then retries from a newer root.  If the root
-is still the same, the block is damaged.
+Other nodes may reuse a block while a reader is still following references to it.  An unexpected block therefore usually
+means that the reference is stale, not that the volume is corrupt.  The caller then retries from a newer root, and only
+concludes that the block is corrupt if the root has not changed.
 """
 
 from __future__ import annotations
@@ -19,35 +19,35 @@ from scoutfs.format.btree_columns import Leaf, Parent, decode_block
 from scoutfs.storage.device import Device
 
 DEFAULT_CACHE_BYTES = 32 << 20
-"""Default size of the cache of a reader."""
+"""Default size of a reader's block cache, in bytes."""
 
 _ITEM_COST = 160
-"""Approximate memory of an item of a decoded block without its value, in bytes."""
+"""Approximate bytes of memory that an item in a decoded block uses, excluding its value."""
 
 _T = TypeVar("_T")
 
 
 def btree_cost(items: int, value_bytes: int = 0) -> int:
-    """Return the approximate memory of a decoded block in bytes."""
+    """Return the approximate number of bytes of memory that a decoded B-tree block uses."""
     return _ITEM_COST * (1 + items) + value_bytes
 
 
 class StaleBlockError(ScoutfsError):
-    """The block is not the expected version (ESTALE): the reference is stale, or the block is damaged."""
+    """Error for a block that is not the expected version, because of a stale reference or corruption (ESTALE)."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text, errno.ESTALE)
 
 
 class DamagedBlock(ScoutfsError):
-    """The contents of a block are damaged (EIO).  The text names device, block and field."""
+    """Error for a block with corrupt contents (EIO).  The message names the device, the block and the field."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text, errno.EIO)
 
 
 class NotCached(Exception):
-    """The block is not in the cache, and the reader must not block now; see `BlockReader.only_cached`."""
+    """Cache miss at a time when the reader is not allowed to block; see `BlockReader.only_cached`."""
 
 
 def _not_cached(read: Callable[[], bytes]) -> bytes:
@@ -62,13 +62,13 @@ class _Cached(NamedTuple):
 
 
 class BlockReader:
-    """Reader of blocks by reference, with an LRU cache.
+    """Reader that fetches and verifies blocks by reference, with an LRU cache.
 
-    Methods may block on the device.  Not thread-safe: give each thread a reader of its own.
+    Methods may block on the device.  Not thread-safe: each thread needs its own reader.
 
-    device: metadata device, which other mounts may write to
-    fsid: volume that the blocks must belong to
-    cache_bytes: limit for the memory of cached blocks; the last block is kept even if it alone exceeds the limit
+    device: the metadata device, which other nodes may be writing to
+    fsid: ID of the volume that the blocks must belong to
+    cache_bytes: memory limit of the cache; the most recent block is kept even if it exceeds the limit by itself
     """
 
     def __init__(self, device: Device, fsid: int, *, cache_bytes: int = DEFAULT_CACHE_BYTES) -> None:
@@ -76,46 +76,46 @@ class BlockReader:
         self.fsid = fsid
         self.cache_bytes = cache_bytes
         self.used_bytes = 0
-        """Approximate memory of the cached blocks."""
+        """Approximate bytes of memory used by the cached blocks."""
         self.device_reads = 0
         """Number of blocks read from the device."""
         self._cache: OrderedDict[int, _Cached] = OrderedDict()
         self.before_read: Callable[[], None] = lambda: None
-        """Callback before each read of the device."""
+        """Callback that runs before each read from the device."""
         self.may_read = True
-        """Permission to read the device; without it, a block that is not in the cache raises NotCached."""
+        """True if the reader may block on the device.  While it is False, a cache miss goes to `read_soon`."""
         self.read_soon: Callable[[Callable[[], bytes]], bytes] = _not_cached
-        """Way to read without that permission: calls a function in another thread, or raises NotCached."""
+        """Fallback for a cache miss while `may_read` is False: runs the read in a thread, or raises NotCached."""
         self.report_damage: Callable[[str], None] = lambda text: None
-        """Callback for impossible numbers that a change leaves out; called again whenever the change is retried."""
+        """Callback for corrupt values that a change has skipped.  It is called again whenever the change is retried."""
 
     def name(self, ref: Ref, kind: str = "btree block") -> str:
-        """Return the name of the block for messages: device, kind and number."""
+        """Return a block's name for use in messages, made up of the device, the kind of block and its number."""
         return f"{self.device.path}: {kind} {ref.blkno}"
 
     def is_metadata(self, blkno: int) -> bool:
-        """Return False for a block beyond the end of both device and volume.  Raises as `VolumeSizes` does."""
+        """Return True if a block lies within the device or the volume.  Passes on errors from `VolumeSizes`."""
         return self.device.reaches((blkno + 1) * LARGE_BLOCK_SIZE) or blkno < self.device.sizes.read_meta_blocks()
 
     def read_data_blocks(self) -> int:
-        """Return the present number of data blocks of the volume.  Raises NotCached, and as `VolumeSizes` does."""
+        """Read the volume's current number of data blocks.  Raises NotCached, and errors from `VolumeSizes`."""
         if not self.may_read:
             raise NotCached
         return self.device.sizes.read_data_blocks()
 
     def read(self, ref: Ref, magic: Magic, kind: str) -> bytes:
-        """Return the 64 KiB that `ref` refers to, after checking crc, magic, fsid, blkno and seq.
+        """Return the raw 64 KiB block that `ref` refers to, after checking its crc, magic, fsid, blkno and seq.
 
         Raises StaleBlockError or DeviceError.
 
-        kind: kind of the block for messages
+        kind: description of the block for error messages
         """
         return self.decoded(ref, magic, kind, lambda data: (data, LARGE_BLOCK_SIZE))
 
     def btree_block(self, ref: Ref, level: int) -> Leaf | Parent:
-        """Return the decoded btree block that `ref` refers to, a `Leaf` at level 0.
+        """Return the decoded B-tree block that `ref` refers to: a `Leaf` at level 0, otherwise a `Parent`.
 
-        Raises StaleBlockError, DeviceError, and DamagedBlock if the contents are invalid or have another level.
+        Raises StaleBlockError or DeviceError, and DamagedBlock if the block is invalid or is at a different level.
         """
 
         def decode(data: bytes) -> tuple[Leaf | Parent, int]:
@@ -136,9 +136,9 @@ class BlockReader:
         return block
 
     def decoded(self, ref: Ref, magic: Magic, kind: str, decode: Callable[[bytes], tuple[_T, int]]) -> _T:
-        """Return the decoded block that `ref` refers to, see `read`, from the cache if possible.
+        """Return the verified and decoded block that `ref` refers to, from the cache if possible.
 
-        decode: returns the decoded block and its memory in bytes; always the same function for a type of block
+        decode: returns (decoded block, memory cost in bytes); must always be the same function for a given block type
         """
         cached = self._cache.get(ref.blkno)
         if cached is not None:
@@ -151,13 +151,13 @@ class BlockReader:
         return content
 
     def peek(self, ref: Ref) -> object:
-        """Return the decoded block if it is cached, else None.  Safe while another thread uses this reader."""
+        """Return the decoded block if it is cached, otherwise None.  Safe while another thread uses this reader."""
         cached = self._cache.get(ref.blkno)
         return cached.content if cached is not None and cached.seq == ref.seq else None
 
     @contextmanager
     def only_cached(self) -> Iterator[None]:
-        """Return a context that never blocks: a block that is not in the cache raises NotCached."""
+        """Return a context in which reads never block, and a cache miss raises NotCached instead."""
         self.may_read = False
         try:
             yield
@@ -165,10 +165,10 @@ class BlockReader:
             self.may_read = True
 
     def keep(self, ref: Ref, magic: Magic, content: Any, cost: int) -> None:
-        """Add a block to the cache that was just written.
+        """Add a block to the cache, for example one that was just written, and evict old blocks as needed.
 
-        content: result of `read` or `btree_block` for this block
-        cost: memory of `content` in bytes
+        content: the block in the form that `read` or `btree_block` would return
+        cost: bytes of memory that `content` uses
         """
         self.drop(ref.blkno)
         self._cache[ref.blkno] = _Cached(ref.seq, magic, content, cost)
@@ -182,15 +182,15 @@ class BlockReader:
         self.used_bytes = 0
 
     def drop(self, blkno: int) -> None:
-        """Remove a block from the cache, after another writer has changed it."""
+        """Remove a block from the cache, for example because another writer has changed it."""
         cached = self._cache.pop(blkno, None)
         if cached is not None:
             self.used_bytes -= cached.cost
 
     def _verified(self, ref: Ref, magic: Magic, kind: str) -> bytes:
-        """Read and verify the block.  Retry once: a read during a write may return a mix of old and new data."""
+        """Read and verify a block.  Retries once, because a read that races with a write may return torn data."""
         if not self.may_read:
-            # the thread may outlive this call, so it must not use this reader
+            # The thread may outlive this call, so it gets a reader of its own.
             return self.read_soon(lambda: BlockReader(self.device, self.fsid)._verified(ref, magic, kind))
         name = self.name(ref, kind)
         if ref.blkno <= 0 or not self.is_metadata(ref.blkno):

@@ -1,6 +1,6 @@
-"""Read access to btrees: single items, and ranges in either direction (spec 04 §3.6, §5).
+"""Read access to B-trees: point lookups, and range scans in either direction (spec 04 §3.6, §5).
 
-Keys are in their sort form of 27 bytes (`Key.sort_bytes`), which compares like the keys.
+Keys are in their 27-byte *sort form* (`Key.sort_bytes`), a byte string that sorts in key order.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from scoutfs.storage.volume import Volume
 FIRST_KEY = bytes(SORT_SIZE)
 """Sort form of the smallest key."""
 LAST_KEY = b"\xff" * SORT_SIZE
-"""Sort form of the greatest key."""
+"""Sort form of the largest key."""
 
 
 class Root(NamedTuple):
-    """Root of a tree; `height` is 0 for an empty tree."""
+    """Root of a B-tree; `height` is 0 for an empty tree."""
 
     ref: Ref = NO_REF
     height: int = 0
@@ -43,7 +43,7 @@ NO_ROOT = Root()
 
 
 class TreeItem(NamedTuple):
-    """Item of a tree: sort form of its key, version, flags (`scoutfs.format.btree.ItemFlag`) and value."""
+    """B-tree item: its key in sort form, its seq, its flags (`scoutfs.format.btree.ItemFlag`) and its value."""
 
     key: bytes
     seq: int
@@ -52,19 +52,19 @@ class TreeItem(NamedTuple):
 
 
 class BtreeBlocks(Protocol):
-    """Source of btree blocks: a `BlockReader`, or a `BlockWriter` with uncommitted blocks."""
+    """Source of B-tree blocks: a `BlockReader`, or a `BlockWriter` that also has uncommitted blocks."""
 
     def name(self, ref: Ref) -> str:
-        """Return the name of the block for messages."""
+        """Return a block's name for use in messages."""
 
     def btree_block(self, ref: Ref, level: int) -> Leaf | Parent:
-        """Return the decoded block that `ref` refers to, a `Leaf` at level 0."""
+        """Return the decoded block that `ref` refers to: a `Leaf` at level 0, otherwise a `Parent`."""
 
 
 class CoveringLeaf(NamedTuple):
-    """Leaf with the range of keys that it covers, `first` to `last`, both included.
+    """Leaf block together with the key range that it covers, from `first` to `last` inclusive.
 
-    Ignore items of the leaf outside the range.
+    Callers must ignore any items in the leaf that lie outside this range.
     """
 
     leaf: Leaf
@@ -72,20 +72,20 @@ class CoveringLeaf(NamedTuple):
     last: bytes
 
     def columns(self) -> tuple[Sequence[bytes], Sequence[int], Sequence[int], Sequence[bytes]]:
-        """Return keys, seqs, flags and values of the items in the range."""
+        """Return the keys, seqs, flags and values of the items in the range, as four parallel sequences."""
         leaf = self.leaf
         start, end = leaf.span(self.first, self.last)
         return leaf.keys[start:end], leaf.seqs[start:end], leaf.flags[start:end], leaf.values[start:end]
 
 
 def after(key: bytes) -> bytes:
-    """Return the next key; the smallest key follows the greatest."""
+    """Return the key that immediately follows `key`, wrapping around from the largest key to the smallest."""
     number = (int.from_bytes(key, "big") + 1) & _ONES
     return number.to_bytes(SORT_SIZE, "big")
 
 
 def before(key: bytes) -> bytes:
-    """Return the previous key; the greatest key precedes the smallest."""
+    """Return the key that immediately precedes `key`, wrapping around from the smallest key to the largest."""
     number = (int.from_bytes(key, "big") - 1) & _ONES
     return number.to_bytes(SORT_SIZE, "big")
 
@@ -94,9 +94,10 @@ _ONES = (1 << 8 * SORT_SIZE) - 1
 
 
 class Btree:
-    """Immutable tree under `root`.  After newer commits its blocks may be reused, which raises StaleBlockError.
+    """Read-only view of the B-tree under `root`.
 
-    Every method may also raise DamagedBlock or DeviceError.
+    Methods raise StaleBlockError if later commits have reused its blocks.  They may also raise DamagedBlock or
+    DeviceError.
     """
 
     def __init__(self, blocks: BtreeBlocks, root: Root) -> None:
@@ -104,10 +105,10 @@ class Btree:
         self.root = root
 
     def leaf(self, key: bytes) -> CoveringLeaf:
-        """Return the leaf that covers `key`; for an empty tree, a leaf without items that covers all keys.
+        """Return the leaf that covers `key`.  For an empty tree, return an empty leaf that covers all keys.
 
-        The range of the leaf is limited by all its parents.  So walks from leaf to leaf always advance and terminate,
-        even if damaged blocks refer to each other.
+        The leaf's range is clipped to the ranges of all its ancestors.  A walk from leaf to leaf therefore always
+        advances and terminates, even if corrupt blocks form a cycle.
         """
         ref, height = self.root
         if ref.blkno == 0:
@@ -132,7 +133,7 @@ class Btree:
         return CoveringLeaf(leaf, first, last)
 
     def lookup(self, key: bytes) -> TreeItem | None:
-        """Return the item with this key, deletions included; None if there is none."""
+        """Return the item with this key, even if it is a deletion item, or None if there is none."""
         leaf = self.leaf(key).leaf
         index = bisect_left(leaf.keys, key)
         if index == len(leaf.keys) or leaf.keys[index] != key:
@@ -140,7 +141,7 @@ class Btree:
         return TreeItem(key, leaf.seqs[index], leaf.flags[index], leaf.values[index])
 
     def next(self, key: bytes, last: bytes = LAST_KEY) -> TreeItem | None:
-        """Return the first item from `key` to `last`, deletions included; None if there is none."""
+        """Return the first item from `key` to `last`, even if it is a deletion item, or None if there is none."""
         while key <= last:
             leaf, _, end = self.leaf(key)
             index = bisect_left(leaf.keys, key)
@@ -153,7 +154,7 @@ class Btree:
         return None
 
     def leaves(self, first: bytes = FIRST_KEY, last: bytes = LAST_KEY) -> Iterator[CoveringLeaf]:
-        """Yield the leaves that cover `first` to `last` in ascending order, with ranges limited to these bounds."""
+        """Yield the leaves that cover `first` to `last` in ascending order, with their ranges clipped to fit."""
         while first <= last:
             found = self.leaf(first)
             end = min(found.last, last)
@@ -163,7 +164,7 @@ class Btree:
             first = after(end)
 
     def leaves_reversed(self, first: bytes = FIRST_KEY, last: bytes = LAST_KEY) -> Iterator[CoveringLeaf]:
-        """Yield the leaves that cover `first` to `last` in descending order, with ranges limited to these bounds."""
+        """Yield the leaves that cover `first` to `last` in descending order, with their ranges clipped to fit."""
         while first <= last:
             found = self.leaf(last)
             start = max(found.first, first)
@@ -173,12 +174,12 @@ class Btree:
             last = before(start)
 
     def items(self, first: bytes = FIRST_KEY, last: bytes = LAST_KEY) -> Iterator[TreeItem]:
-        """Yield the items with keys from `first` to `last` in ascending order, deletions included."""
+        """Yield the items with keys from `first` to `last` in ascending order, including deletion items."""
         for found in self.leaves(first, last):
             yield from map(TreeItem, *found.columns())
 
     def items_reversed(self, first: bytes = FIRST_KEY, last: bytes = LAST_KEY) -> Iterator[TreeItem]:
-        """Yield the items with keys from `first` to `last` in descending order, deletions included."""
+        """Yield the items with keys from `first` to `last` in descending order, including deletion items."""
         for found in self.leaves_reversed(first, last):
             yield from map(TreeItem, *(column[::-1] for column in found.columns()))
 
@@ -187,5 +188,5 @@ _EMPTY = CoveringLeaf(NO_ITEMS, FIRST_KEY, LAST_KEY)
 
 
 def tree_of(volume: Volume, root: Any) -> Btree:
-    """Return the tree under `root`, a parsed `BtreeRoot` of `volume`, with a cache of its own."""
+    """Return the B-tree under `root`, a parsed `BtreeRoot` of `volume`, with its own block cache."""
     return Btree(BlockReader(volume.meta, volume.fsid), Root.of(root))

@@ -1,4 +1,4 @@
-"""Freeing of a whole tree that is no longer referenced, in several steps without changing its blocks (spec 04 §5)."""
+"""Incremental freeing of an unreferenced B-tree, without modifying any of its blocks (spec 04 §5)."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from scoutfs.metadata.writer import BlockAllocator, BlockWriter
 
 
 def free_blocks(writer: BlockWriter, allocator: BlockAllocator, root: Root, key: bytes, budget: int) -> bytes:
-    """Free at most `budget` blocks of a tree; return the key for the next call, `LAST_KEY` when all are freed.
+    """Free up to `budget` blocks of a tree; return the key to resume from, or `LAST_KEY` once all blocks are freed.
 
-    Leaves are not read.  A parent is freed after its children, so the next call can still walk the rest of the tree.
-    An error of `writer` or `allocator` leaves all blocks allocated.
+    Leaves are never read.  A parent is freed only after its children, so the next call can still walk the rest of the
+    tree.  If `writer` or `allocator` raises an error, this call frees nothing.
 
-    key: `FIRST_KEY` for the first call
-    budget: more than the height of the tree
+    key: `FIRST_KEY` for the first call, and afterwards the previous result
+    budget: must be greater than the height of the tree
     """
     if not root.height:
         return LAST_KEY
@@ -28,9 +28,8 @@ def free_blocks(writer: BlockWriter, allocator: BlockAllocator, root: Root, key:
             freed.append(root.ref.blkno)
             key = LAST_KEY
             break
-        # Parents that end with the leaves of this step, and the first key after them.
-        ended: list[int] = []
-        following = LAST_KEY
+        ended: list[int] = []  # parents that have no children left once this step's leaves are freed
+        following = LAST_KEY  # first key after those parents
         ref = root.ref
         for level in range(root.height - 1, 0, -1):
             block = writer.btree_block(ref, level)
@@ -41,7 +40,8 @@ def free_blocks(writer: BlockWriter, allocator: BlockAllocator, root: Root, key:
                 raise DamagedBlock(f"{writer.name(ref)}: no child for keys from {Key.from_sort_bytes(key)} on")
             last = index == len(parent.keys) - 1
             if level > 1 and not last:
-                ended, following = [], after(parent.keys[index])
+                ended = []
+                following = after(parent.keys[index])
             else:
                 ended.append(ref.blkno)
             ref = parent.refs[index]

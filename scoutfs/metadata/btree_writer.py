@@ -1,8 +1,8 @@
-"""Write access to btrees: single items, and sorted lists of items leaf by leaf (spec 04 §4, §5).
+"""Write access to B-trees, either one item at a time or for sorted lists of items, leaf by leaf (spec 04 §4, §5).
 
-Keys are in their sort form of 27 bytes.  An operation makes every block on the path dirty, and allocates all blocks it
-needs, before it changes items.  So an error leaves the items unchanged.  Only an operation on several leaves keeps the
-changes of the leaves that it has completed.
+Keys are in their 27-byte sort form.  Before it changes any item, an operation makes every block on the path dirty and
+allocates all the blocks that it needs, so an error leaves the items unchanged.  The exception is an operation that
+spans several leaves, which keeps the changes to the leaves that it has already completed.
 """
 
 from __future__ import annotations
@@ -27,18 +27,18 @@ from scoutfs.metadata.totals import add_deltas
 from scoutfs.metadata.writer import BlockAllocator, BlockWriter
 
 PIECES_MAX = 4
-"""Maximum number of leaves that one step of a merge may split a leaf into: it limits the blocks that a step needs."""
+"""Maximum number of leaves into which one merge step may split a leaf.  This bounds the blocks that a step needs."""
 
 
 class ItemExists(ScoutfsError):
-    """An item with this key exists already (EEXIST)."""
+    """Error for inserting an item whose key already exists (EEXIST)."""
 
     def __init__(self, key: bytes) -> None:
         super().__init__(f"item {Key.from_sort_bytes(key)} exists", errno.EEXIST)
 
 
 class NoItem(ScoutfsError):
-    """Absence of the item that was to be changed (ENOENT)."""
+    """Error for changing or deleting an item that does not exist (ENOENT)."""
 
     def __init__(self, key: bytes) -> None:
         super().__init__(f"item {Key.from_sort_bytes(key)} does not exist", errno.ENOENT)
@@ -48,7 +48,7 @@ class NoItem(ScoutfsError):
 class _Place:
     """Dirty leaf with its position in the tree.
 
-    parent: None if the leaf is the root
+    parent: the leaf's parent, or None if the leaf is the root
     index: index of the leaf in its parent
     last: last key that the leaf covers
     """
@@ -61,10 +61,10 @@ class _Place:
 
 
 class BtreeWriter(Btree):
-    """Modifiable tree; `root` is always current.
+    """Mutable B-tree, whose `root` always reflects its current state.
 
-    The methods of `Btree` read the current state.  Do not change the tree while one of their iterators runs.  Every
-    method may raise the errors of `writer` and `allocator`.
+    The methods inherited from `Btree` see all changes, but the tree must not be changed while one of their iterators is
+    in use.  Every method may raise errors from `writer` and `allocator`.
 
     writer: holds the dirty blocks
     allocator: allocates and frees block numbers
@@ -76,25 +76,28 @@ class BtreeWriter(Btree):
         self.allocator = allocator
 
     def insert(self, key: bytes, value: bytes, seq: int = 0, flags: int = 0) -> None:
-        """Add an item; raises ItemExists."""
+        """Insert a new item.  Raises ItemExists if the key is already present."""
         if self.lookup(key) is not None:
             raise ItemExists(key)
         self._put(key, value, seq, flags)
 
     def update(self, key: bytes, value: bytes) -> None:
-        """Replace the value of an item, and keep its seq and flags; raises NoItem."""
+        """Replace the value of an item, keeping its seq and flags.  Raises NoItem if it does not exist."""
         found = self.lookup(key)
         if found is None:
             raise NoItem(key)
         self._put(key, value, found.seq, found.flags)
 
     def force(self, key: bytes, value: bytes) -> None:
-        """Add an item, or replace its value."""
+        """Insert an item, or replace its value if it already exists."""
         found = self.lookup(key)
-        self._put(key, value, *((0, 0) if found is None else (found.seq, found.flags)))
+        if found is None:
+            self._put(key, value, 0, 0)
+        else:
+            self._put(key, value, found.seq, found.flags)
 
     def delete(self, key: bytes) -> None:
-        """Delete an item; raises NoItem."""
+        """Delete an item.  Raises NoItem if it does not exist."""
         if self.lookup(key) is None:
             raise NoItem(key)
         place = self._walk(key, join=True)
@@ -106,18 +109,18 @@ class BtreeWriter(Btree):
             place.leaf.delete(index)
 
     def dirty(self, key: bytes) -> None:
-        """Make the path to an item dirty, so that an update to a value of the same size cannot fail; raises NoItem."""
+        """Make the path to an item dirty, so that a later update of the same size cannot fail.  Raises NoItem."""
         if self.lookup(key) is None:
             raise NoItem(key)
         self._walk(key)
 
     def insert_list(self, items: Leaf, revived: set[bytes] | None = None) -> None:
-        """Add or overwrite the items that a transaction of a client has changed.
+        """Insert or overwrite the items that a client's transaction has changed.
 
-        Deltas are added to existing ones; a sum of zero is kept.
+        Deltas are added to any existing delta with the same key.  The item is kept even if the sum is zero.
 
         items: items with strictly ascending keys
-        revived: receives the keys of items that replace deletions, also if an error is raised
+        revived: receives the keys of items that replace deletion items, even if an error is raised
         """
         columns = _checked(items)
         replaced = set[bytes]() if revived is None else revived
@@ -126,13 +129,14 @@ class BtreeWriter(Btree):
             start = self._apply(columns, start, ParentNode.space // PARENT_ITEM_SIZE, replaced)
 
     def merge_list(self, items: Leaf, may_go_on: Callable[[], bool] = lambda: True, *, keeps_root: bool = False) -> int:
-        """Apply items of log trees to the tree that they are merged into; return the number of applied items.
+        """Merge items from log trees into this tree, and return the number of items that were applied.
 
-        Deletions delete items.  Deltas are added to existing ones, and deleted if the sum is zero (spec 04 §12.5).
+        A deletion item removes the existing item.  Deltas are added to any existing delta with the same key, and the
+        item is removed if the sum is zero (spec 04 §12.5).
 
         items: items with strictly ascending keys
-        may_go_on: called before each leaf; False ends the merge there
-        keeps_root: do not split the root; `may_go_on` then has to make sure that the root has room for another child
+        may_go_on: called before each leaf; the merge stops if it returns False
+        keeps_root: True to never split the root; `may_go_on` must then ensure that the root has room for another child
         """
         columns = _checked(items)
         start = 0
@@ -145,14 +149,14 @@ class BtreeWriter(Btree):
     def rebalance(self, key: bytes) -> None:
         """Split full parents on the path to `key`, and join underfull ones.
 
-        After that, items can be merged into the subtree at `key` again, see `merge`.
+        Afterwards, `merge` can again merge items into the subtree at `key`.
         """
         self._join_above(key)
         if self.root.height:
             self._walk(key, split=True, join=True)
 
     def parent_range(self, key: bytes) -> tuple[bytes, bytes]:
-        """Return the first and the last key that the level 1 parent on the path to `key` covers."""
+        """Return (first key, last key) of the range that the level 1 parent on the path to `key` covers."""
         first, last = FIRST_KEY, LAST_KEY
         ref = self.root.ref
         for level in range(self.root.height - 1, 1, -1):
@@ -165,7 +169,7 @@ class BtreeWriter(Btree):
         return first, last
 
     def subtree(self, key: bytes) -> Root:
-        """Return the root, of height 2, of the subtree for `parent_range`; a lower tree is returned whole."""
+        """Return the root of the height 2 subtree that contains `key`, or of the whole tree if it is not taller."""
         ref = self.root.ref
         if self.root.height <= 2:
             return self.root
@@ -175,7 +179,7 @@ class BtreeWriter(Btree):
         return Root(ref, 2)
 
     def set_subtree(self, key: bytes, subtree: Root) -> None:
-        """Replace the subtree at `key`; the blocks of the old one are not freed.
+        """Replace the subtree that contains `key`, without freeing the blocks of the old subtree.
 
         Raises ScoutfsError if `subtree` does not have height 2.
         """
@@ -208,9 +212,10 @@ class BtreeWriter(Btree):
     def _apply(
         self, items: Columns, start: int, pieces_max: int, revived: set[bytes] | None, keeps_root: bool = False
     ) -> int:
-        """Apply items from index `start` on to the leaf of the first one, and split the leaf if necessary.
+        """Apply `items[start:]` to the leaf that the first of them belongs in, splitting the leaf if necessary.
 
-        Returns the index of the first item that was not applied: it belongs to another leaf, or exceeds `pieces_max`.
+        Returns the index of the first item that was not applied, because it belongs in another leaf or would split
+        this one into more than `pieces_max` leaves.
 
         revived: see `_changed`
         """
@@ -235,16 +240,18 @@ class BtreeWriter(Btree):
             leaf.assign(self._changed(leaf, items, start, stop, revived))
         else:
             place = self._walk(keys[start], split=True, keeps_root=keeps_root)
-            if place.parent is not None and (fewer := _limit(items, start, stop, place.parent.room)) < stop:
-                stop = fewer
-                changed = self._changed(leaf, items, start, stop, revived)
+            if place.parent is not None:
+                fitting_stop = _limit(items, start, stop, place.parent.room)
+                if fitting_stop < stop:
+                    stop = fitting_stop
+                    changed = self._changed(leaf, items, start, stop, revived)
             self._split_leaf(place, changed)
         return stop
 
     def _changed(self, leaf: LeafNode, items: Columns, start: int, stop: int, revived: set[bytes] | None) -> LeafNode:
-        """Return a leaf with the items from index `start` up to `stop`, not included, added to those of `leaf`.
+        """Return a new leaf that combines the items of `leaf` with `items[start:stop]`.
 
-        revived: receives the keys of items that replace deletions; None if deletions delete items
+        revived: receives the keys of items that replace deletion items; None to apply deletions instead of storing them
         """
         columns = (items[0][start:stop], items[1][start:stop], items[2][start:stop], items[3][start:stop])
         changed, replaced = leaf.merged(columns, partial(add_deltas, self._path), applies=revived is None)
@@ -253,7 +260,7 @@ class BtreeWriter(Btree):
         return changed
 
     def _create_root(self, leaf: LeafNode) -> None:
-        """Create the first blocks of an empty tree from the items of a leaf, which may need several blocks."""
+        """Populate an empty tree with the items of `leaf`, which may need several leaf blocks and a parent."""
         pieces = _pieces(leaf)
         blknos = self.allocator.exchange(len(pieces) + (len(pieces) > 1))
         keys = [piece.keys[-1] for piece in pieces]
@@ -261,16 +268,19 @@ class BtreeWriter(Btree):
         if len(refs) == 1:
             self.root = Root(refs[0], 1)
         else:
-            self.root = Root(self.writer.add(blknos.pop(), ParentNode(Parent(1, [*keys[:-1], LAST_KEY], refs))), 2)
+            parent = ParentNode(Parent(1, [*keys[:-1], LAST_KEY], refs))
+            self.root = Root(self.writer.add(blknos.pop(), parent), 2)
 
     def _split_leaf(self, place: _Place, changed: LeafNode) -> None:
-        """Replace the items of a leaf by those of `changed`, with new leaves on its left for the first ones."""
+        """Replace a leaf's items with those of the overfull leaf `changed`, adding leaves to its left as needed."""
         pieces = _pieces(changed)
-        parent, index = place.parent, place.index
+        parent = place.parent
+        index = place.index
         blknos = self.allocator.exchange(len(pieces) - (parent is not None))
         if parent is None:
-            top = self.writer.add(blknos.pop(), parent := ParentNode(Parent(1, [LAST_KEY], [place.ref])))
-            self.root, index = Root(top, 2), 0
+            parent = ParentNode(Parent(1, [LAST_KEY], [place.ref]))
+            self.root = Root(self.writer.add(blknos.pop(), parent), 2)
+            index = 0
         place.leaf.assign(pieces.pop())
         keys = [piece.keys[-1] for piece in pieces]
         parent.insert(index, keys, [self.writer.add(blknos.pop(), piece) for piece in pieces])
@@ -285,19 +295,19 @@ class BtreeWriter(Btree):
         self.root = NO_ROOT
 
     def _join_above(self, key: bytes) -> None:
-        """Join underfull blocks on the path to `key`; a tree without items becomes empty."""
-        while self.root.height > 1 and self._descend(key, 0, False, True, False) is None:
+        """Join underfull blocks on the path to `key`.  If no items remain, all of the tree's blocks are freed."""
+        while self.root.height > 1 and self._descend(key, room=0, split=False, join=True, keeps_root=False) is None:
             pass
 
     def _walk(
         self, key: bytes, *, room: int = 0, split: bool = False, join: bool = False, keeps_root: bool = False
     ) -> _Place:
-        """Make the path to the leaf for `key` dirty; the tree must not be empty.
+        """Make the path to the leaf for `key` dirty, and return that leaf.  The tree must not be empty.
 
-        room: free bytes that the leaf needs, with `split`
-        split: split blocks until the leaf has `room` and every parent has room for another child
-        join: join underfull blocks with a neighbour
-        keeps_root: do not split a root that is a parent; it must have room for another child
+        room: number of free bytes that the leaf needs; only used with `split`
+        split: True to split blocks until the leaf has `room` and every parent has room for another child
+        join: True to join underfull blocks with a neighbour
+        keeps_root: True to never split a root that is a parent; it must already have room for another child
         """
         while True:
             place = self._descend(key, room, split, join, keeps_root)
@@ -305,14 +315,17 @@ class BtreeWriter(Btree):
                 return place
 
     def _descend(self, key: bytes, room: int, split: bool, join: bool, keeps_root: bool) -> _Place | None:
-        """Walk down once; None if a split or join has changed the path, and the walk has to start again."""
+        """Walk from the root to a leaf once; return None if a split or join changed the path, so it must restart."""
         height = self._height()
-        parent, index, last = None, 0, LAST_KEY
+        parent = None
+        index = 0
+        last = LAST_KEY
         ref = self.root.ref
         for level in range(height - 1, -1, -1):
             ref, node = self._dirty(ref, level, parent, index)
             is_kept = keeps_root and parent is None and level > 0
-            if split and not is_kept and node.total + (PARENT_ITEM_SIZE if level else room) > node.space:
+            needed = PARENT_ITEM_SIZE if level else room
+            if split and not is_kept and node.total + needed > node.space:
                 self._split(ref, node, parent, index)
                 return None
             if join and parent is not None and node.total < node.low_water_mark and len(parent.keys) > 1:
@@ -321,19 +334,22 @@ class BtreeWriter(Btree):
             if isinstance(node, ParentNode):
                 index = self._child(node.block, key, ref)
                 last = min(last, node.keys[index])
-                parent, ref = node, node.refs[index]
+                parent = node
+                ref = node.refs[index]
         assert isinstance(node, LeafNode)
         return _Place(ref, node, parent, index, last)
 
     def _dirty_parents(self, key: bytes, lowest: int) -> tuple[ParentNode, int]:
-        """Make the path down to level `lowest` dirty; return the node there, and the index of its child for `key`."""
-        parent, index = None, 0
+        """Make the path to `key` dirty down to level `lowest`; return the block there and the index of its child."""
+        parent = None
+        index = 0
         ref = self.root.ref
         for level in range(self._height() - 1, lowest - 1, -1):
             ref, node = self._dirty(ref, level, parent, index)
             assert isinstance(node, ParentNode)
             index = self._child(node.block, key, ref)
-            parent, ref = node, node.refs[index]
+            parent = node
+            ref = node.refs[index]
         assert parent is not None
         return parent, index
 
@@ -344,7 +360,7 @@ class BtreeWriter(Btree):
         return self.root.height
 
     def _dirty(self, ref: Ref, level: int, parent: ParentNode | None, index: int) -> tuple[Ref, BtreeNode]:
-        """Make the block that `parent`, or the root, refers to dirty."""
+        """Make a block dirty, and update the reference to it in `parent`, or in the root if `parent` is None."""
         node: LeafNode | ParentNode = self.writer.parent(ref, level) if level else self.writer.leaf(ref)
         new = self.writer.replace(ref, node, self.allocator)
         if parent is None:
@@ -365,19 +381,19 @@ class BtreeWriter(Btree):
         return index
 
     def _split(self, ref: Ref, node: BtreeNode, parent: ParentNode | None, index: int) -> None:
-        """Move the first half of a block to a new one on its left.  To split a root, add a new root above it."""
+        """Move the first half of a block into a new left sibling.  Splitting the root adds a new root above it."""
         blknos = self.allocator.exchange(1 if parent is not None else 2)
         left: LeafNode | ParentNode
         left = ParentNode(Parent(node.level, [], [])) if isinstance(node, ParentNode) else LeafNode()
         node.move_first(node.total // 2, left)
         if parent is None:
             height = self.root.height
-            top = self.writer.add(blknos.pop(), parent := ParentNode(Parent(height, [LAST_KEY], [ref])))
-            self.root = Root(top, height + 1)
+            parent = ParentNode(Parent(height, [LAST_KEY], [ref]))
+            self.root = Root(self.writer.add(blknos.pop(), parent), height + 1)
         parent.insert(index, [left.keys[-1]], [self.writer.add(blknos.pop(), left)])
 
     def _join(self, ref: Ref, node: BtreeNode, parent: ParentNode, index: int) -> None:
-        """Fill an underfull block from its left neighbour, or from the right one if it is the first.
+        """Refill an underfull block from its left neighbour, or from its right neighbour if it is the first child.
 
         A neighbour that becomes empty is freed.
         """
@@ -385,9 +401,9 @@ class BtreeWriter(Btree):
         other_index = index - 1 if on_left else 1
         level = node.level if isinstance(node, ParentNode) else 0
         other_ref, other = self._dirty(parent.refs[other_index], level, parent, other_index)
-        whole = other.total <= 2 * node.low_water_mark
-        ends_parent = whole and len(parent.keys) == 2 and self.root.height == level + 2
-        ends_tree = ends_parent and not node.keys and not other.keys
+        whole = other.total <= 2 * node.low_water_mark  # take all of the neighbour's items
+        ends_parent = whole and len(parent.keys) == 2 and self.root.height == level + 2  # the root has one child left
+        ends_tree = ends_parent and not node.keys and not other.keys  # no items remain at all
         if whole:
             freed = [other_ref.blkno]
             if ends_parent:
@@ -406,7 +422,7 @@ class BtreeWriter(Btree):
                 parent.keys[other_index] = other.keys[-1]
         else:
             other.move_first(amount, node)
-            # The last key of a parent has to stay equal to the key that its own parent has for it.
+            # A parent's last key must stay equal to the key under which its own parent refers to it.
             ends = whole and (len(parent.keys) == 2 or not node.keys)
             parent.keys[0] = parent.keys[1] if ends else node.keys[-1]
         if whole:
@@ -416,7 +432,7 @@ class BtreeWriter(Btree):
 
 
 def _checked(items: Leaf) -> Columns:
-    """Return items as lists; raises ScoutfsError for oversized values and unsorted keys."""
+    """Return the items as columns of lists.  Raises ScoutfsError if a value is too large or the keys are unsorted."""
     keys, values = as_list(items.keys), as_list(items.values)
     size = longest(values)
     if size > MAX_VALUE_SIZE:
@@ -427,9 +443,9 @@ def _checked(items: Leaf) -> Columns:
 
 
 def _limit(items: Columns, start: int, stop: int, room: int) -> int:
-    """Return the end, at most `stop`, of the items that fit into a leaf and `room` new ones next to it.
+    """Return the end index, at most `stop`, of the items from `start` that fit into a leaf plus `room` new leaves.
 
-    Each new leaf counts as half full: then the leaves suffice for items of any size.
+    Each new leaf is assumed to be only half full, so that the result holds for items of any size.
     """
     size = room * LeafNode.space // 2
     if (stop - start) * item_bytes(MAX_VALUE_SIZE) <= size:
@@ -439,10 +455,11 @@ def _limit(items: Columns, start: int, stop: int, room: int) -> int:
 
 
 def _pieces(leaf: LeafNode) -> list[LeafNode]:
-    """Split the items of an overfull node into leaves of about equal size."""
+    """Split an overfull leaf into leaves of about equal size."""
     if leaf.total <= leaf.space:
         return [leaf]
-    count = -(-leaf.total // (leaf.space - item_bytes(longest(leaf.values))))
+    usable_space = leaf.space - item_bytes(longest(leaf.values))
+    count = -(-leaf.total // usable_space)  # rounded up
     pieces: list[LeafNode] = []
     start = 0
     for stop, total in shares(leaf.values, leaf.total, count):

@@ -1,7 +1,7 @@
-"""Extents that claim the same blocks.  Pure.
+"""Detection of extents that claim the same data blocks on a damaged volume.  Pure.
 
-If items are lost, an older version of an extent may be all that is left.  Its blocks may be free by now, or have the
-contents of another file.  The later claim is the true one, and the records of free space are later than all extents.
+If items are lost, an outdated version of an extent may be all that remains.  Its blocks may since have been freed or
+given to another file.  The newer claim wins, and a record of free space counts as newer than any extent.
 """
 
 from __future__ import annotations
@@ -17,10 +17,11 @@ _LATEST = 2**64 - 1
 
 
 class Claim(NamedTuple):
-    """Claim on `length` blocks from `blkno` on.
+    """Claim by a file, or by free space, to `length` device blocks starting at `blkno`.
 
-    ino: the file, 0 for free space
-    start, flags, seq: first block in the file, flags and seq of the extent's item
+    ino: the file's inode number, or 0 for free space
+    start: the extent's first logical block in the file
+    flags, seq: the flags and seq of the extent's item
     """
 
     blkno: int
@@ -32,34 +33,34 @@ class Claim(NamedTuple):
 
     @classmethod
     def free(cls, extent: Extent) -> Claim:
-        """Return the claim of a record of free space."""
+        """Return the claim for an extent that is recorded as free."""
         return cls(extent.start, extent.length, 0, 0, 0, _LATEST)
 
     @classmethod
     def parse(cls, record: bytes) -> Claim:
-        """Decode the result of `build`."""
+        """Decode a claim that was encoded by `build`."""
         return cls(*_RECORD.unpack(record))
 
     def build(self) -> bytes:
-        """Return a record that sorts like the claim."""
+        """Encode the claim as bytes that sort in the same order as claims do."""
         return _RECORD.pack(*self)
 
     @property
     def end(self) -> int:
-        """Block behind the claim."""
+        """First block after the claimed range."""
         return self.blkno + self.length
 
 
 def conflicts(claims: Iterable[Claim]) -> Iterator[tuple[Claim, Claim]]:
-    """Yield the older and the newer one of all pairs that overlap; the older one belongs to a file.
+    """Yield (older, newer) for each pair of overlapping claims in which the older claim belongs to a file.
 
-    claims: in ascending order
+    claims: claims in ascending order
     """
-    reaching: list[Claim] = []
+    active: list[Claim] = []  # earlier claims that extend into the current one
     for claim in claims:
-        reaching = [other for other in reaching if other.end > claim.blkno]
-        for other in reaching:
+        active = [other for other in active if other.end > claim.blkno]
+        for other in active:
             older, newer = (other, claim) if other.seq < claim.seq or not claim.ino else (claim, other)
             if older.ino:
                 yield older, newer
-        reaching.append(claim)
+        active.append(claim)

@@ -1,9 +1,9 @@
-"""Snapshot of a damaged volume for offline readers: an unreadable block is a hole in the items, not an error.
+"""Snapshot of a damaged volume for offline readers, which treats an unreadable block as a *hole* in the key space.
 
-Items in a hole are missing, or come from another tree in an older version.  A query raises DamagedBlock only if its
-result would be wrong without the missing items.  `Damage` gets the items that can be rebuilt from others.
+Items in a hole are either missing or replaced by older versions from another tree.  A query raises DamagedBlock only
+if its result would be wrong without the missing items.  `Damage` supplies any items that can be rebuilt from others.
 
-A block counts as damaged only if the roots have not changed since the reference to the block was read.
+A block is only considered damaged, rather than stale, if the roots have not changed since its reference was read.
 """
 
 from __future__ import annotations
@@ -35,24 +35,28 @@ _KEY = struct.Struct(">BQBQQB")
 _BLOCK_COUNTS = struct.Struct("<32xQQ")
 """`online_blocks` and `offline_blocks` at the start of the value of an inode item."""
 _MAX = 2**64 - 1
-_INO_END, _TYPE_AT, _HASH_END = 9, 9, 18
-"""Offsets in the sort form of a key: end of the inode number, type, end of the name hash."""
+_INO_END = 9
+"""Offset of the end of the inode number in a key's sort form."""
+_TYPE_AT = 9
+"""Offset of the type in a key's sort form."""
+_HASH_END = 18
+"""Offset of the end of the name hash in a key's sort form."""
 
 _LOST = Leaf((), (), (), ())
-"""Stands for a leaf that cannot be read; compared by identity."""
+"""Placeholder for a leaf that cannot be read; compared by identity."""
 _UNSURE = Leaf((), (), (), ())
-"""Marks the range of a damaged parent if the leaves that a search has found may be older ones, or not all."""
+"""Placeholder for the range of a damaged parent, if the leaves that a device scan found may be stale or incomplete."""
 _EMPTY = Leaf((), (), (), ())
 _FLAGS_AT = 8
 """Offset of the flags in the value of an extent."""
 
 
 class Hole(NamedTuple):
-    """Range of keys whose items cannot be read from one tree.
+    """Key range whose items cannot be read from one of the trees.
 
-    in_logs: the tree is a log tree, so older versions of the items may be in another tree
-    reason: device, block, and the damage
-    is_searched: leaves from a search of the device stand in for the items
+    in_logs: True if that tree is a log tree, so that another tree may have older versions of the items
+    reason: message that names the device, the block and the damage
+    is_searched: True if leaves found by scanning the device are used in place of the lost items
     """
 
     first: bytes
@@ -62,11 +66,12 @@ class Hole(NamedTuple):
     is_searched: bool = False
 
     def overlaps(self, first: bytes, last: bytes) -> bool:
-        """Return True if the hole has keys from `first` to `last`."""
+        """Return True if the hole overlaps the key range from `first` to `last` inclusive."""
         return self.first <= last and first <= self.last
 
     def __str__(self) -> str:
-        first, last = _KEY.unpack(self.first), _KEY.unpack(self.last)
+        first = _KEY.unpack(self.first)
+        last = _KEY.unpack(self.last)
         if last[0] < Zone.FS:
             place = "the indexes"
         else:
@@ -81,36 +86,40 @@ class Hole(NamedTuple):
 
 
 Report = Callable[[str, bool], None]
-"""Callback for a damaged block: a line of text, and True if items are lost."""
+"""Callback for a damaged block, which receives a one-line message and a flag that is True if items were lost."""
 
 
 class Damage:
-    """Damage of a volume, as far as its readers have met it.
+    """Record of the damage that readers have encountered on a volume so far.
 
-    read_super: reads the super block
-    report: called once for each damaged block, see `Report`
-    rebuild: returns the items that can be derived from others; called when a query meets a hole
+    read_super: reads the superblock
+    report: called once for each damaged block; see `Report`
+    rebuild: returns the lost items that can be derived from surviving ones; called when a query hits a hole
     """
 
     def __init__(
         self, read_super: Callable[[], SuperBlock], report: Report, rebuild: Callable[[DamagedSnapshot], Leaf]
     ) -> None:
-        self.read_super, self.report = read_super, report
+        self.read_super = read_super
+        self.report = report
         self.holes: list[Hole] = []
         self.logs_lost = ""
-        """Reason why log trees are missing, empty if all are known."""
+        """Reason why some log trees could not be found; empty if all of them are known."""
         self._rebuild = rebuild
         self._reasons: dict[Ref, str] = {}
+        """Error message for each block that is known to be damaged."""
         self._rebuilt: tuple[Roots, Leaf] | None = None
+        """Cached rebuilt items, with the roots that they belong to."""
         self._salvaged: tuple[Roots, Salvaged] | None = None
+        """Cached result of the device scan, with the roots that it belongs to."""
 
     def read(
         self, ref: Ref, read: Callable[[], _T], is_current: Callable[[], bool], *, is_first: bool = True
     ) -> _T | str:
-        """Return the result of `read`, or the reason why the block at `ref` is damaged.
+        """Call `read` and return its result, or return an error message if the block at `ref` is damaged.
 
-        is_current: returns False if the roots have changed: then StaleBlockError is raised
-        is_first: False for the second attempt after an I/O error
+        is_current: returns False if the roots have changed, in which case a StaleBlockError is passed on
+        is_first: False when retrying after an I/O error
         """
         reason = self._reasons.get(ref)
         if reason is not None:
@@ -126,7 +135,8 @@ class Damage:
         except DeviceError as error:
             if error.errno != errno.EIO or isinstance(error, DeviceTooSmall):
                 raise
-            # A sector is bad if it fails before and after a read of the super block; otherwise the device was down.
+            # Distinguish a bad sector from an outage: it is bad if it fails both before and after a successful read
+            # of the superblock.
             self.read_super()
             if is_first:
                 return self.read(ref, read, is_current, is_first=False)
@@ -141,22 +151,22 @@ class Damage:
             self.report(str(hole), True)
 
     def lose_filter(self, ref: Ref) -> None:
-        """Report a damaged bloom filter once.  Nothing is lost: filters only save reads."""
+        """Report a damaged bloom filter once.  No items are lost, because filters only avoid unnecessary reads."""
         if not self._reasons[ref].endswith(_FILTER):
             self._reasons[ref] += _FILTER
             self.report(self._reasons[ref], False)
 
     def lose_logs(self, reason: str) -> None:
-        """Record that log trees are missing."""
+        """Record that some log trees cannot be found, and report this once."""
         if not self.logs_lost:
             self.logs_lost = reason
             self.report(f"{reason}: changes since the last log merge may be lost", True)
 
     def salvaged(self, snapshot: DamagedSnapshot, used: set[int], holes: list[Hole]) -> Salvaged:
-        """Return the leaves that are in `holes`, from one search of the device for the roots of `snapshot`.
+        """Return the leaves that lie within `holes`, scanning the device at most once for the roots of `snapshot`.
 
-        used: blocks of the trees of files that can be reached
-        holes: ranges of damaged parents; they are recorded unless the search is exact
+        used: block numbers that are reachable from the main tree and the log trees
+        holes: key ranges of damaged parent blocks; they are recorded as holes unless the scan's result is exact
         """
         if self._salvaged is None or self._salvaged[0] != snapshot.roots:
             found = salvage(snapshot.blocks, self.read_super(), used, {ref.blkno for ref in self._reasons})
@@ -170,19 +180,19 @@ class Damage:
         return self._salvaged[1]
 
     def lose_roots(self, reason: str) -> None:
-        """Record that the roots of all trees are missing."""
+        """Record and report that the roots of all trees are lost."""
         self.logs_lost = reason
         text = "scanning the whole device for files; recently deleted files may reappear"
         self.report(f"{reason}: {text}", True)
 
     def rebuilt(self, snapshot: DamagedSnapshot) -> Leaf:
-        """Return the rebuilt items for the roots of `snapshot`."""
+        """Return the lost items that can be rebuilt from others.  The result is cached for the roots of `snapshot`."""
         if self._rebuilt is None or self._rebuilt[0] != snapshot.roots:
             self._rebuilt = snapshot.roots, self._rebuild(snapshot)
         return self._rebuilt[1]
 
     def has_rebuilt(self, roots: Roots) -> bool:
-        """Return True if `rebuilt` has the result for these roots already."""
+        """Return True if the rebuilt items for these roots have already been computed."""
         return self._rebuilt is not None and self._rebuilt[0] == roots
 
 
@@ -190,30 +200,31 @@ _FILTER = ": nothing is lost without this filter, reading is only slower"
 
 
 class _Needs(Enum):
-    """Items that a query cannot do without."""
+    """Requirement that a query must meet in order to return a correct result despite a hole."""
 
     ALL = auto()
+    """Every item in the range is required."""
     SOME = auto()
-    """The caller looks up missing items one by one, or shows those that it gets."""
+    """A partial result is acceptable: the caller looks up missing items individually, or shows whatever it gets."""
     MAIN = auto()
-    """Items of the main tree; older versions are accepted."""
+    """The main tree's items are required, but newer versions in log trees may be missing."""
     NAME = auto()
-    """The name that is looked up: if it is not found, it may be in the hole."""
+    """The directory entry being looked up must be found.  If it is not, it may be in the hole."""
     BLOCKS = auto()
-    """As many extents as the inode has blocks, because missing ones would read as zeros."""
+    """The extents must add up to the inode's block count, because missing extents would read as zeros."""
 
 
 class _Query(Cursors):
-    """Cursors with the needs of their query; `rebuilds` is True if a hole adds the tree of rebuilt items."""
+    """Cursors of a query, with its requirements.  If `rebuilds` is True, hitting a hole adds the rebuilt items."""
 
     needs = _Needs.ALL
     rebuilds = False
 
 
 class DamagedSnapshot(Snapshot):
-    """Items under `roots`, as far as they can be read or rebuilt.
+    """Snapshot that returns whichever items under `roots` can still be read or rebuilt.
 
-    get_roots: fetches the current roots, to tell damaged blocks from stale ones
+    get_roots: fetches the current roots, in order to distinguish damaged blocks from stale ones
     """
 
     def __init__(self, blocks: BlockReader, roots: Roots, damage: Damage, get_roots: Callable[[], Roots]) -> None:
@@ -221,6 +232,7 @@ class DamagedSnapshot(Snapshot):
         self.damage = damage
         self._get_roots = get_roots
         self._complete: dict[int, bool] = {}
+        """For each inode checked so far, True if its surviving extents add up to its block count."""
 
     @cached_property
     def log_trees(self) -> tuple[LogTree, ...]:
@@ -235,9 +247,9 @@ class DamagedSnapshot(Snapshot):
         return tuple(found)
 
     def lookup(self, key: bytes) -> bytes | None:
-        """Return the value of the item with `key`, None if there is none.
+        """Return the value of the item with `key`, or None if it does not exist.
 
-        Raises DamagedBlock if no version is known, and one may be in a hole.
+        Raises DamagedBlock if no version of the item is found but one might be in a hole.
         """
         if key[0] != Zone.FS:
             found = next(self.batches(key, key), None)
@@ -254,28 +266,28 @@ class DamagedSnapshot(Snapshot):
         return self._newest(key)[0] is not None
 
     def surviving(self, first: bytes, last: bytes) -> Iterator[Batch]:
-        """Yield the items from `first` to `last` in batches, without those in holes and without rebuilt ones."""
+        """Yield batches of the readable items from `first` to `last`, skipping holes and excluding rebuilt items."""
         trees = super().trees_with(first, last)
         query = _Query(Cursor(btree, tree) for tree, btree in trees)
         query.needs = _Needs.SOME
         return self._ascending(query, first, last)
 
     def is_doubtful(self, first: bytes, last: bytes) -> bool:
-        """Return True if items from `first` to `last` may be missing or outdated, by the holes met so far."""
+        """Return True if the holes found so far may have made items from `first` to `last` missing or outdated."""
         if not any(hole.overlaps(first, last) for hole in self.damage.holes):
             return False
         trees = super().trees_with(first, last)
         return any(_is_hole(found.leaf) for _, btree in trees for found in btree.leaves(first, last))
 
     def is_current(self) -> bool:
-        """Return False if the roots have changed."""
+        """Return True if this snapshot's roots are still the volume's current roots."""
         return self._get_roots() == self.roots
 
     # -- trees ---------------------------------------------------------------------------------------------------------
 
     @cached_property
     def _trees(self) -> list[tuple[LogTree | None, Btree]]:
-        """All trees in order of priority, with the leaves that were found without their parents."""
+        """All trees in order of priority, followed by trees made of the leaves found below damaged parents."""
         trees = super()._trees
         used: set[int] = set()
         holes = [hole for tree, btree in trees for hole in self._lost_parents(btree.root, tree is not None, used)]
@@ -285,13 +297,13 @@ class DamagedSnapshot(Snapshot):
             found = self.damage.salvaged(self, used, holes)
             btrees: list[Btree] = [FoundTree(self.blocks, leaves) for leaves in layers(found.leaves)]
             if not found.is_exact:
-                # No bloom filter limits the found leaves, so none may limit the doubt.
+                # The salvaged leaves have no bloom filter, so these placeholders must not be filtered out either.
                 btrees += [_OneLeaf(self, _UNSURE, hole.first, hole.last) for hole in holes]
             trees += [(LogTree(0, 0, btree.root, NO_REF, b"", False, 0), btree) for btree in btrees]
         return trees
 
     def _lost_parents(self, root: Root, in_logs: bool, used: set[int]) -> Iterator[Hole]:
-        """Yield the ranges of the damaged parents of a tree; add the blocks that can be reached to `used`."""
+        """Yield a hole for each damaged parent block in a tree, and add all reachable block numbers to `used`."""
         pending = [(root.ref, root.height - 1, FIRST_KEY, LAST_KEY)] if root.height else []
         while pending:
             ref, level, first, last = pending.pop()
@@ -325,8 +337,9 @@ class DamagedSnapshot(Snapshot):
         return _OneLeaf(self, self.damage.rebuilt(self))
 
     def _newest(self, key: bytes) -> tuple[TreeItem | None, bool]:
-        """Return the newest known version of an item, and True if another one may be in a hole."""
-        newest, in_hole = None, False
+        """Return (newest readable version of an item, True if a hole may contain another version)."""
+        newest = None
+        in_hole = False
         for _, btree in self.trees_with(key, key):
             leaf = btree.leaf(key).leaf
             in_hole = in_hole or _is_hole(leaf)
@@ -369,15 +382,16 @@ class DamagedSnapshot(Snapshot):
         return _item(self.damage.rebuilt(self), _KEY.pack(Zone.FS, ino, FsType.INODE, 0, 0, 0)) is not None
 
     def _check_blocks(self, first: bytes, last: bytes) -> None:
-        """Raise DamagedBlock unless the extents of an inode that count have as many blocks as the inode.
+        """Raise DamagedBlock unless an inode's surviving extents add up to the block count in the inode.
 
-        An inode does not count its preallocated blocks (spec 06 §5.2).
+        Preallocated extents are excluded, because an inode does not count them (spec 06 §5.2).
         """
         ino = _KEY.unpack(first)[1]
         known = self._complete.get(ino)
         if known is None:
             value = self.lookup(_KEY.pack(Zone.FS, ino, FsType.INODE, 0, 0, 0)) or bytes(_BLOCK_COUNTS.size)
-            first, last = (_KEY.pack(Zone.FS, ino, FsType.DATA_EXTENT, n, n, n & 255) for n in (0, _MAX))
+            first = _KEY.pack(Zone.FS, ino, FsType.DATA_EXTENT, 0, 0, 0)
+            last = _KEY.pack(Zone.FS, ino, FsType.DATA_EXTENT, _MAX, _MAX, 255)
             outdated = self.damage.rebuilt(self)
             blocks = sum(
                 _KEY.unpack(key)[4]
@@ -385,37 +399,40 @@ class DamagedSnapshot(Snapshot):
                 for key, extent in zip(batch.keys, batch.values)
                 if extent[_FLAGS_AT : _FLAGS_AT + 1] != bytes([ExtentFlag.UNWRITTEN]) and _item(outdated, key) is None
             )
-            known = self._complete[ino] = blocks == sum(_BLOCK_COUNTS.unpack_from(value))
+            known = blocks == sum(_BLOCK_COUNTS.unpack_from(value))
+            self._complete[ino] = known
         if not known:
             reason = self._error(first, last)
             raise DamagedBlock(f"inode {ino} has lost extents, or its blocks have since been freed: {reason}")
 
     def _error(self, first: bytes, last: bytes) -> DamagedBlock:
-        """Return the error for items from `first` to `last` that are in a known hole."""
+        """Return the exception for a query from `first` to `last` that has hit a known hole."""
         reason = next((hole.reason for hole in self.damage.holes if hole.overlaps(first, last)), self.damage.logs_lost)
         return DamagedBlock(reason)
 
 
 class _DamagedTree(Btree):
-    """Tree with `_LOST` in place of leaves that cannot be read.
+    """B-tree that returns the placeholder `_LOST` for leaves that cannot be read.
 
-    lose: callback for the reason, instead of recording a hole
+    lose: if given, receives the error message instead of a hole being recorded
     """
 
     def __init__(
         self, snapshot: DamagedSnapshot, root: Root, lose: Callable[[str], None] | None, *, in_logs: bool = False
     ) -> None:
         super().__init__(snapshot.blocks, root)
-        self._snapshot, self._lose, self._in_logs = snapshot, lose, in_logs
+        self._snapshot = snapshot
+        self._lose = lose
+        self._in_logs = in_logs
         self._is_damaged = False
 
     def leaf(self, key: bytes) -> CoveringLeaf:
-        """Return the leaf that covers `key`; the range of a damaged parent block is one leaf."""
+        """Return the leaf that covers `key`.  The whole range of a damaged parent block is treated as one leaf."""
         if not self._is_damaged:
             try:
                 return super().leaf(key)
             except (StaleBlockError, DamagedBlock, DeviceError):
-                # do not read the damaged block again for every key
+                # Use the slower walk from now on.  It remembers damaged blocks instead of rereading them for every key.
                 self._is_damaged = True
         return self._leaf_or_hole(key)
 
@@ -431,7 +448,7 @@ class _DamagedTree(Btree):
             if isinstance(block, str):
                 reason = block
                 if level and self._lose is None:
-                    # The leaves of the search are trees of their own.
+                    # This is not a hole: the leaves that the device scan found below this parent form separate trees.
                     return CoveringLeaf(_EMPTY, first, last)
                 break
             index = bisect_left(block.keys, key)
@@ -450,21 +467,21 @@ class _DamagedTree(Btree):
 
 
 class _OneLeaf(Btree):
-    """Tree of one leaf in memory, which covers the keys from `first` to `last`."""
+    """In-memory tree that consists of a single leaf covering the keys from `first` to `last`."""
 
     def __init__(self, snapshot: DamagedSnapshot, leaf: Leaf, first: bytes = FIRST_KEY, last: bytes = LAST_KEY) -> None:
         super().__init__(snapshot.blocks, Root())
         self._leaf = CoveringLeaf(leaf, first, last)
 
     def leaf(self, key: bytes) -> CoveringLeaf:
-        """Return the leaf, or an empty one for keys outside of it."""
+        """Return the single leaf, or an empty leaf if `key` is outside its range."""
         if key < self._leaf.first:
             return CoveringLeaf(_EMPTY, FIRST_KEY, before(self._leaf.first))
         return self._leaf if key <= self._leaf.last else CoveringLeaf(_EMPTY, after(self._leaf.last), LAST_KEY)
 
 
 def _needs(first: bytes, last: bytes) -> _Needs:
-    """Return the needs of a query for the items from `first` to `last`."""
+    """Infer from its key range which items a query cannot do without."""
     if first[0] != Zone.FS or last[0] != Zone.FS:
         return _Needs.ALL
     if first[:_INO_END] != last[:_INO_END]:

@@ -1,7 +1,7 @@
-"""Changes of extent maps: insert, remove and remap extents, and merge adjacent ones (spec 04 §6.2, §6.8).
+"""Changes to extent maps: inserting, removing and remapping extents, and merging adjacent ones (spec 04 §6.2, §6.8).
 
-The rules are the same for free extents, which have neither blocks nor flags, and for the extents of file data.  Each
-function plans a change; `carry_out` applies it, and undoes it after an error.
+The same rules apply to file data extents and to free extents, which have no mapping or flags.  Each function only plans
+a change.  `carry_out` applies the plan, and rolls it back after an error.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from scoutfs.errors import ScoutfsError
 
 
 class MappedExtent(NamedTuple):
-    """Extent with its mapping, in blocks of 4 KiB, or of 64 KiB for free metadata.
+    """Extent with its mapping, in units of 4 KiB blocks, or of 64 KiB blocks for free metadata.
 
-    start: first block
-    blkno: first device block that the extent maps to, 0 if it is not mapped
+    start: first block of the extent
+    blkno: first device block that the extent maps to, or 0 if it is not mapped
     flags: see `scoutfs.format.extent.ExtentFlag`
     """
 
@@ -33,43 +33,44 @@ class MappedExtent(NamedTuple):
 
     @property
     def is_hole(self) -> bool:
-        """True if the extent is neither mapped nor has flags."""
+        """True if the extent has neither a mapping nor flags."""
         return not (self.blkno or self.flags)
 
     def part(self, start: int, end: int) -> MappedExtent:
-        """Return the part from block `start` up to `end`, not included."""
-        return MappedExtent(start, end - start, self.blkno and self.blkno + start - self.start, self.flags)
+        """Return the part of the extent that covers the block range [start, end)."""
+        blkno = self.blkno + start - self.start if self.blkno else 0
+        return MappedExtent(start, end - start, blkno, self.flags)
 
 
 class InvalidExtent(ScoutfsError):
-    """Extents overlap, or do not contain the given blocks (EINVAL)."""
+    """Error for extents that overlap, or for blocks that do not lie within a single extent (EINVAL)."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text, errno.EINVAL)
 
 
 class NoExtent(ScoutfsError):
-    """Absence of the wanted extent (ENOENT)."""
+    """Error for a required extent that does not exist (ENOENT)."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text, errno.ENOENT)
 
 
 class Changes(NamedTuple):
-    """Planned change: extents to remove, and extents to insert after that."""
+    """Planned change to an extent map: the extents to remove, and the extents to insert afterwards."""
 
     removed: list[MappedExtent]
     inserted: list[MappedExtent]
 
 
 Find = Callable[[int], MappedExtent | None]
-"""Function that returns the extent that contains a block, or the next one; None if there is none."""
+"""Function that returns the extent that contains a block, or else the next extent, or None if there is neither."""
 
 _Change = Callable[[MappedExtent], None]
 
 
 def insertion(find: Find, extent: MappedExtent) -> Changes:
-    """Plan to insert an extent; raises InvalidExtent if it overlaps another."""
+    """Plan the insertion of an extent.  Raises InvalidExtent if it overlaps an existing one."""
     found = find(extent.start)
     if found is not None and found.start < extent.end:
         raise InvalidExtent(f"extent {_text(extent)} overlaps {_text(found)}")
@@ -77,7 +78,7 @@ def insertion(find: Find, extent: MappedExtent) -> Changes:
 
 
 def removal(find: Find, start: int, length: int) -> Changes:
-    """Plan to remove blocks.  Raises NoExtent, or InvalidExtent if they are not all in one extent."""
+    """Plan the removal of a block range.  Raises NoExtent or InvalidExtent unless a single extent contains it."""
     found = find(start)
     wanted = MappedExtent(start, length)
     if found is None:
@@ -88,9 +89,9 @@ def removal(find: Find, start: int, length: int) -> Changes:
 
 
 def setting(find: Find, extent: MappedExtent) -> Changes:
-    """Plan to change the mapping and flags of blocks; without either they become a hole.
+    """Plan a change to the mapping and flags of a block range.  With no mapping and no flags, it becomes a hole.
 
-    Raises InvalidExtent unless all blocks are in one extent, or all in a hole.
+    Raises InvalidExtent unless the range lies entirely within one extent or entirely within a hole.
     """
     found = find(extent.start)
     if found is None or found.start >= extent.end:
@@ -105,7 +106,7 @@ def setting(find: Find, extent: MappedExtent) -> Changes:
 
 
 def carry_out(changes: Changes, remove: _Change, insert: _Change) -> None:
-    """Apply `changes`; after an error undo the completed ones and raise it."""
+    """Apply planned changes.  If a step fails, undo the completed steps and re-raise the error."""
     done: list[tuple[_Change, MappedExtent]] = []
     try:
         for extent in changes.removed:
@@ -121,7 +122,7 @@ def carry_out(changes: Changes, remove: _Change, insert: _Change) -> None:
 
 
 def _joined(find: Find, extent: MappedExtent, *, left: bool, right: bool) -> Changes:
-    """Plan to insert an extent, merged with adjacent extents on the given sides."""
+    """Plan the insertion of an extent, merging it with adjacent extents on the given sides."""
     removed = []
     if left and extent.start > 0:
         found = find(extent.start - 1)

@@ -1,4 +1,4 @@
-"""Items of a volume that other mounts write to: snapshots whose roots are renewed when stale (spec 04 §2.1, §7)."""
+"""Reading of a volume that other nodes are writing to, by retrying with newer roots when stale (spec 04 §2.1, §7)."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ _T = TypeVar("_T")
 
 
 def super_roots(volume: Volume) -> Roots:
-    """Read the current roots from the super block.  Blocks; raises VolumeError or DeviceError."""
+    """Read the current roots from the superblock.  Blocks on the device; raises VolumeError or DeviceError."""
     raw = volume.read_super().raw
     return Roots(*(Root.of(root) for root in (raw.fs_root, raw.logs_root, raw.srch_root, raw.log_merge)))
 
 
 class Forest(Batches):
-    """Items of a volume by key, as of the last `refresh`, or newer if blocks of that snapshot were reused.
+    """A volume's items as of the last `refresh`, or as of a newer commit if that snapshot's blocks were reused.
 
-    Methods may block.  They raise DeviceError, the errors of `get_roots`, and DamagedBlock if a block is invalid or not
-    the one that the current roots refer to.  Not thread-safe.
+    Methods may block.  They raise DeviceError, errors from `get_roots`, and DamagedBlock if a block is invalid or does
+    not match its reference under the current roots.  Not thread-safe.
 
-    get_roots: fetches the current roots from the super block (`super_roots`) or from the server
-    damage: record for damaged blocks, which readers then skip (`DamagedSnapshot`); None if they are errors
+    get_roots: fetches the current roots from the superblock (`super_roots`) or from the server
+    damage: if given, damaged blocks are recorded here and skipped (see `DamagedSnapshot`) instead of raising errors
     """
 
     def __init__(self, blocks: BlockReader, get_roots: Callable[[], Roots], damage: Damage | None = None) -> None:
@@ -46,15 +46,15 @@ class Forest(Batches):
         return self._snapshot
 
     def refresh(self) -> None:
-        """Fetch new roots; necessary after each grant of a cluster lock."""
+        """Fetch the current roots.  This is necessary after every grant of a cluster lock."""
         roots = self._get_roots()
         if self._snapshot is None or self._snapshot.roots != roots:
             self._snapshot = self._new_snapshot(roots)
 
     def run(self, operation: Callable[[Snapshot], _T]) -> _T:
-        """Return the result of `operation` for the current snapshot.
+        """Call `operation` with the current snapshot, and return its result.
 
-        If a block is stale, `operation` is called again with a newer snapshot.  So it must have no side effects.
+        If it hits a stale block, it is called again with a newer snapshot, so it must not have side effects.
         """
         failed = None
         while True:
@@ -68,15 +68,15 @@ class Forest(Batches):
                     raise
 
     def lookup(self, key: bytes) -> bytes | None:
-        """Return the value of the item with `key`, None if there is none."""
+        """Return the value of the item with `key`, or None if it does not exist."""
         return self.run(lambda snapshot: snapshot.lookup(key))
 
     def next(self, key: bytes, last: bytes = LAST_KEY) -> tuple[bytes, bytes] | None:
-        """Return key and value of the first item from `key` to `last`, None if there is none."""
+        """Return (key, value) of the first item from `key` to `last` inclusive, or None if there is none."""
         return self.run(lambda snapshot: snapshot.next(key, last))
 
     def previous(self, key: bytes, first: bytes = FIRST_KEY) -> tuple[bytes, bytes] | None:
-        """Return key and value of the last item from `first` to `key`, None if there is none."""
+        """Return (key, value) of the last item from `first` to `key` inclusive, or None if there is none."""
         return self.run(lambda snapshot: snapshot.previous(key, first))
 
     def batches(self, first: bytes = FIRST_KEY, last: bytes = LAST_KEY) -> Iterator[Batch]:
@@ -102,7 +102,7 @@ class Forest(Batches):
                     raise
 
     def batches_reversed(self, first: bytes = FIRST_KEY, last: bytes = LAST_KEY) -> Iterator[Batch]:
-        """Yield the items like `batches`, but with descending batches; items in a batch ascend."""
+        """Yield the items from `first` to `last` in batches, last batch first.  Each batch is in ascending order."""
         failed = None
         while first <= last:
             snapshot = self.snapshot
@@ -126,7 +126,7 @@ class Forest(Batches):
         return DamagedSnapshot(self.blocks, roots, self.damage, self._get_roots)
 
     def _skips_damage(self) -> bool:
-        """After the first damaged block, switch to snapshots that skip damage; return False if that is not possible."""
+        """Switch to snapshots that skip damaged blocks; return False if that is not enabled or was already done."""
         if self.damage is None or self._has_damage:
             return False
         self._has_damage = True
@@ -134,7 +134,7 @@ class Forest(Batches):
         return True
 
     def _renewed(self, roots: Roots, failed: Roots | None, error: StaleBlockError) -> Roots:
-        """Drop the stale snapshot and return its roots.  Raises DamagedBlock if the same roots `failed` before."""
+        """Drop a stale snapshot and return its roots.  Raises DamagedBlock if the same roots have `failed` before."""
         if roots == failed and not self._skips_damage():
             raise DamagedBlock(str(error)) from error
         self._snapshot = None

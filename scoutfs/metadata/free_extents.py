@@ -1,4 +1,4 @@
-"""Trees of free extents, and moves of extents between them (spec 04 §6.2, §6.4)."""
+"""B-trees of free extents, and moving extents between them (spec 04 §6.2, §6.4)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from scoutfs.metadata.extents import MappedExtent, NoExtent, carry_out, insertio
 from scoutfs.metadata.writer import BlockAllocator, BlockWriter, NoBlocks
 
 MOVE_RESERVE = 50
-"""Metadata blocks that `move_extents` leaves in the allocator for other changes."""
+"""Number of metadata blocks that `move_extents` leaves in the allocator for other changes."""
 
 _LENGTH_MAX = 1 << 51
 
@@ -57,9 +57,9 @@ class BudgetedAllocator(BlockAllocator, Protocol):
 
 
 class FreeExtents:
-    """Modifiable tree of free extents, indexed by position and by size.
+    """Mutable tree of free extents, indexed both by position and by size.
 
-    Adjacent extents are always merged.  An error undoes the change.  Every method may raise the errors of
+    Adjacent extents are always merged.  A change that fails is rolled back.  Every method may raise errors from
     `BtreeWriter`.
     """
 
@@ -74,15 +74,15 @@ class FreeExtents:
         return AllocatorRoot(self.total_len, self.flags, self.tree.root)
 
     def find(self, block: int) -> MappedExtent | None:
-        """Return the extent that contains a block, or the next one; None if there is none."""
+        """Return the extent that contains a block, or else the next extent, or None if there is neither."""
         return self._next(Key(Zone.FREE_EXTENT_BLKNO, block, 0, 1))
 
     def find_by_order(self, extent: Extent) -> MappedExtent | None:
-        """Return the first extent at or after `extent` when sorted by descending order, then by last block."""
+        """Return the first extent at or after `extent` in the size index: largest size class first, then position."""
         return self._next_by_size(free_extent_keys(extent)[1])
 
     def largest(self) -> MappedExtent | None:
-        """Return an extent of the largest order, the first of them on the device; None if there is none."""
+        """Return the lowest extent in the largest size class (order), or None if the tree is empty."""
         found = self._next_by_size(Key(Zone.FREE_EXTENT_ORDER))
         if found is None and self.total_len:
             self.report_damage(f"a tree is empty, its root says {self.total_len} blocks")
@@ -90,17 +90,18 @@ class FreeExtents:
         return found
 
     def extents(self) -> Iterator[Extent]:
-        """Yield all extents sorted by position; do not change the tree meanwhile."""
-        first, last = (Key(Zone.FREE_EXTENT_BLKNO, block).sort_bytes for block in (0, Key.ONES.first))
+        """Yield all extents, sorted by position.  The tree must not be changed during the iteration."""
+        first = Key(Zone.FREE_EXTENT_BLKNO, 0).sort_bytes
+        last = Key(Zone.FREE_EXTENT_BLKNO, Key.ONES.first).sort_bytes
         for item in self.tree.items(first, last):
             yield free_extent(Key.from_sort_bytes(item.key))
 
     def blocks_of_change(self) -> int:
-        """Return the maximum number of blocks that a change of one extent allocates or frees.
+        """Return the maximum number of metadata blocks that changing one extent can allocate or free.
 
-        For a small tree the general limit would be too high: extents of a small volume could never be moved.  A change
-        copies no more blocks than the tree has, and splits and joins a few for two inserted and up to four deleted
-        items.
+        The general bound is so high that a small volume could never move any extents, so a small tree gets a tighter
+        one.  A change copies at most all of the tree's blocks, and splits or joins a few more for its two insertions
+        and up to four deletions.
         """
         root = self.tree.root
         most = blocks_of_change(root.height)
@@ -111,35 +112,37 @@ class FreeExtents:
         return min(most, 1 + len(top.refs) + 4 * (1 + root.height))
 
     def insert(self, extent: Extent) -> None:
-        """Add free blocks; raises InvalidExtent if some of them are free already."""
+        """Add a range of free blocks.  Raises InvalidExtent if any of them are already free."""
         wanted = MappedExtent(extent.start, extent.length)
         carry_out(insertion(self.find, wanted), self._remove, self._insert)
 
     def add(self, extent: Extent, *others: FreeExtents) -> int:
-        """Add free blocks up to the first that are free already; return the number of blocks dealt with.
+        """Add a range of free blocks, tolerating double frees; return how many blocks from its start were handled.
 
-        On a damaged volume two files may share blocks, which are freed twice.  Such blocks are reported and left out.
+        On a damaged volume, two files may share blocks, which are then freed twice.  The first such overlap is reported
+        and skipped, and the caller must call again for the rest of the range.
 
-        others: further trees whose blocks are free
+        others: additional trees whose blocks also count as already free
         """
         end = extent.start + extent.length
-        ahead = [found for tree in (self, *others) if (found := tree.find(extent.start)) is not None]
-        found = min((found for found in ahead if found.start < end), default=None)
+        neighbours = [tree.find(extent.start) for tree in (self, *others)]
+        found = min((each for each in neighbours if each is not None and each.start < end), default=None)
         if found is None:
             self.insert(extent)
             return extent.length
         if found.start > extent.start:
             self.insert(Extent(extent.start, found.start - extent.start))
-        start, end = max(found.start, extent.start), min(found.end, end)
+        start = max(found.start, extent.start)
+        end = min(found.end, end)
         self.report_damage(f"blocks {start}+{end - start} were freed twice")
         return end - extent.start
 
     def remove(self, extent: Extent) -> None:
-        """Remove blocks; raises NoExtent or InvalidExtent if they are not all in one extent."""
+        """Remove a range of blocks.  Raises NoExtent or InvalidExtent unless a single extent contains it."""
         carry_out(removal(self.find, extent.start, extent.length), self._remove, self._insert)
 
     def allocate(self, count: int) -> Extent:
-        """Remove and return up to `count` blocks from the front of an extent of the largest order; raises NoExtent."""
+        """Allocate up to `count` blocks from the start of one of the largest extents.  Raises NoExtent if empty."""
         found = self.largest()
         if found is None:
             raise NoExtent("no free extent is left")
@@ -148,11 +151,11 @@ class FreeExtents:
         return extent
 
     def report_damage(self, text: str) -> None:
-        """Report free extents that a change leaves out."""
+        """Report corruption in the tree of free extents that a change has worked around."""
         self.tree.writer.report_damage("free extents", text)
 
     def _next_by_size(self, key: Key) -> MappedExtent | None:
-        """Return the next extent in the index by size; items without a counterpart in the other index are deleted."""
+        """Return the next extent in the size index, deleting any entries that the position index does not have."""
         while (found := self._next(key)) is not None:
             if self.find(found.start) == found:
                 return found
@@ -200,16 +203,16 @@ class FreeExtents:
 
 
 def blocks_of_change(height: int) -> int:
-    """Return the maximum number of blocks that a change of one extent allocates or frees in a tree of this height."""
+    """Return the maximum number of blocks that changing one extent can allocate or free in a tree of this height."""
     return (1 + height) * 15
 
 
 class Stop(Enum):
-    """Reason for the end of `move_extents`."""
+    """Reason why `move_extents` stopped."""
 
     DONE = auto()
     BUDGET = auto()
-    """The budget of this commit is used up: continue in the next one."""
+    """This commit's budget is used up; the caller should continue in the next commit."""
     LOW = auto()
     """The allocator has too few blocks left."""
     EMPTY = auto()
@@ -217,18 +220,18 @@ class Stop(Enum):
 
 
 class Moved(NamedTuple):
-    """Result of `move_extents`: number of moved blocks, and reason for its end."""
+    """Result of `move_extents`: the number of blocks moved, and the reason why it stopped."""
 
     blocks: int
     stop: Stop
 
 
 class Zones(NamedTuple):
-    """Preferred zones of the data device for a client; bit n of a mask is zone n.
+    """Zones of the data device from which a client should preferably get its blocks.  Bit n of a mask is zone n.
 
-    blocks: size of a zone in 4 KiB blocks, 0 for no zones
-    exclusive: zones that only this client uses, the first choice
-    vacant: zones that no client uses, the second choice
+    blocks: size of a zone in 4 KiB blocks, or 0 if zones are not used
+    exclusive: mask of the zones that only this client uses, which are the first choice
+    vacant: mask of the zones that no client uses, which are the second choice
     """
 
     blocks: int = 0
@@ -252,17 +255,19 @@ def move_extents(
 ) -> Moved:
     """Move up to `total` free blocks from `source` to `target`.
 
-    Raises NoBlocks if the allocator is too low to move anything, and errors of the trees.  Extents that were moved
-    before an error stay moved, so the caller has to keep both roots.
+    Raises NoBlocks if the allocator is too low to move anything, and passes on errors from the trees.  Extents that
+    were moved before an error are not moved back, so the caller must still store both roots.
 
     allocator: allocator for the blocks of both trees
     zones: preferred zones of the data device
-    budget: maximum number of metadata blocks to allocate or free, 0 for no limit
-    parts: blocks of `source` to move first, in this order
+    budget: maximum number of metadata blocks to allocate or free, or 0 for no limit
+    parts: block ranges of `source` to move first, in the given order
     """
     masks = [mask for mask in (zones.exclusive, zones.vacant) if mask] if zones.blocks else []
-    avail, freed = allocator.remaining_avail, allocator.remaining_freed
-    moved, chosen = 0, iter(parts)
+    avail = allocator.remaining_avail
+    freed = allocator.remaining_freed
+    moved = 0
+    chosen = iter(parts)
     while moved < total:
         part = next(chosen, None)
         while masks and part is None:
@@ -295,11 +300,12 @@ def move_extents(
 
 
 def find_in_zones(extents: FreeExtents, mask: int, zone_blocks: int, count: int) -> Extent | None:
-    """Return up to `count` blocks that start in a zone of `mask`, from an extent of the largest order there.
+    """Find up to `count` free blocks that start in one of the zones in `mask`, preferring the largest extents.
 
-    The blocks may extend beyond the end of the zone.  None if no extent overlaps these zones.
+    The blocks may extend past the end of the zone.  Returns None if no extent overlaps any of these zones.
     """
-    length, zone = _LENGTH_MAX, 0
+    length = _LENGTH_MAX
+    zone = 0
     while True:
         found_zone = _first_bit(mask, zone)
         if found_zone is None:
@@ -319,6 +325,9 @@ def find_in_zones(extents: FreeExtents, mask: int, zone_blocks: int, count: int)
 
 
 def _first_bit(mask: int, start: int) -> int | None:
-    """Return the first set bit from `start` on; None if there is none."""
+    """Return the index of the lowest set bit at or above `start`, or None if there is none."""
     rest = mask >> start
-    return None if not rest else start + (rest & -rest).bit_length() - 1
+    if not rest:
+        return None
+    lowest_bit = rest & -rest
+    return start + lowest_bit.bit_length() - 1

@@ -30,10 +30,10 @@ _LAST_COMPACT = Key(Zone.SRCH, 0, SrchType.BUSY, Key.ONES.second, Key.ONES.third
 
 
 def read_statfs(volume: Volume) -> Statfs:
-    """Count the free space of the volume on disk.  Blocks.
+    """Read the metadata device and count the volume's free space.
 
-    If a mount reuses blocks meanwhile, the count starts again from the newest super block.  Raises VolumeError,
-    DeviceError, and DamagedBlock, also if a block is stale while the roots have not changed.
+    If a node reuses blocks in the meantime, the count restarts from the newest superblock.  Raises VolumeError,
+    DeviceError or DamagedBlock.  A block that is stale even though the roots have not changed counts as damaged.
     """
     previous: tuple[Any, ...] | None = None
     while True:
@@ -51,11 +51,12 @@ def read_statfs(volume: Volume) -> Statfs:
 
 
 def count_free(blocks: BlockReader, super_block: SuperBlock) -> Statfs:
-    """Count the free space under a super block.  Blocks; raises the errors of `Btree`."""
+    """Count the free space as of a given superblock.  Blocks on the device, and passes on errors from `Btree`."""
     raw = super_block.raw
     meta = sum(root.total_len for root in raw.meta_alloc)
     meta += sum(head.total_nr for head in (*raw.server_meta_avail, *raw.server_meta_freed))
-    data, inodes = raw.data_alloc.total_len, raw.inode_count
+    data = raw.data_alloc.total_len
+    inodes = raw.inode_count
     for item in Btree(blocks, Root.of(raw.logs_root)).items():
         trees = _parsed(LogTrees, item, blocks)
         meta += _lists(trees)
@@ -83,7 +84,7 @@ def _parsed(declaration: Any, item: TreeItem, blocks: BlockReader) -> Container[
 
 @dataclass(frozen=True, slots=True)
 class Statfs:
-    """Total and free space of a volume: metadata in 64 KiB blocks, data in 4 KiB blocks; `uuid` has 16 bytes."""
+    """Total and free space of a volume, in 64 KiB blocks for metadata and 4 KiB blocks for data; `uuid` is 16 bytes."""
 
     uuid: bytes
     free_meta_blocks: int
@@ -98,13 +99,13 @@ class Statfs:
         return self.free_data_blocks
 
     def build(self) -> bytes:
-        """Encode the payload of 56 bytes; sums of a damaged volume are truncated to 64 bits."""
+        """Encode the 56-byte STATFS payload.  Counts are truncated to 64 bits, which a damaged volume may exceed."""
         fields = {name: value if name == "uuid" else value & 0xFFFFFFFFFFFFFFFF for name, value in asdict(self).items()}
         return NetStatfs.build(fields)
 
     @classmethod
     def parse(cls, payload: bytes) -> Statfs:
-        """Decode exactly 56 bytes.  Raises FormatError for another length."""
+        """Decode a STATFS payload.  Raises FormatError unless it is exactly 56 bytes long."""
         if len(payload) != NetStatfs.sizeof():
             raise FormatError(f"statfs of {len(payload)} bytes, expected {NetStatfs.sizeof()}")
         raw = NetStatfs.parse(payload)

@@ -1,4 +1,4 @@
-"""Types of `item_columns.py` for Cython."""
+"""Cython type declarations for `item_columns.py`."""
 
 import cython
 

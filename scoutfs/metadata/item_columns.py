@@ -1,8 +1,8 @@
 # cython: annotation_typing=False
-"""Merges of sorted items in columns, for thousands of items at once (spec 04 §4, §12.5).
+"""Bulk merging of sorted items that are stored as parallel lists, or *columns* (spec 04 §4, §12.5).
 
-Cython compiles this module with the types in `item_columns.pxd`: programs wait while a commit inserts its items, and
-merges of log trees take processor time from requests.
+Cython compiles this module with the types in `item_columns.pxd`.  Speed matters because programs block while a commit
+inserts its items, and because log merges compete with requests for CPU time.
 """
 
 from __future__ import annotations
@@ -14,25 +14,25 @@ from scoutfs.format.btree import ITEM_SIZE, ItemFlag
 from scoutfs.format.keys import Zone
 
 Columns = tuple[list[bytes], list[int], list[int], list[bytes]]
-"""Keys, seqs, flags and values of items; index i of each list belongs to the same item."""
+"""Keys, seqs, flags and values of a series of items, as four parallel lists."""
 
 _DELETION = int(ItemFlag.DELETION)
 _DELTAS = int(Zone.XATTR_TOTL)
 _NO_DIFFERENCE = bytes(16)
-"""Value of a delta of zero."""
+"""Encoded value of a delta of zero."""
 _SHORT = 16
-"""Maximum number of items in a run that are copied one by one."""
+"""Maximum length of a run of unchanged items that is copied item by item rather than as a slice."""
 
 
 def merge_columns(
     old: Columns, new: Columns, total: int, applies: bool, add: Callable[[bytes, bytes, bytes], bytes]
 ) -> tuple[Columns, int, list[bytes]]:
-    """Add new items to the old ones of a leaf, or replace those with the same key.
+    """Merge new items into the old items of a leaf, replacing those with the same key.
 
-    Return the items, their size in bytes, and the keys of the items that replace deletions.
+    Returns the merged items, their total size in bytes, and the keys of the new items that replaced deletion items.
 
     total: size of the old items in bytes
-    applies: deletions delete items, and deltas whose sum is zero are left out; otherwise both are stored
+    applies: True to apply deletion items and drop deltas that sum to zero; False to store both
     add: returns the sum of two deltas, given their key and both values
     """
     old_keys, old_seqs, old_flags, old_values = old
@@ -84,9 +84,10 @@ def merge_columns(
 
 
 def newest_items(parts: list[Columns], add: Callable[[bytes, bytes, bytes], bytes]) -> Columns:
-    """Return the items of several trees in key order.
+    """Merge the items of several trees, and return them in key order.
 
-    Of items with the same key the newest counts, deletions included.  Deltas are added up; a sum of zero is left out.
+    For each key, the newest version wins, even if it is a deletion item.  Deltas are summed, and dropped if the sum is
+    zero.
 
     add: see `merge_columns`
     """
@@ -103,7 +104,7 @@ def newest_items(parts: list[Columns], add: Callable[[bytes, bytes, bytes], byte
                 if seq > known[0]:
                     newest[key] = seq, flag, value
             else:
-                # readers recognize by the greatest seq that the inputs are merged (spec 04 §13)
+                # Keep the highest seq: readers use it to recognize that the inputs were merged (spec 04 §13).
                 summed = value if known[2] is None else add(key, known[2], value)
                 newest[key] = max(seq, known[0]), flag, None if summed == _NO_DIFFERENCE else summed
     found: Columns = ([], [], [], [])
@@ -119,7 +120,7 @@ def newest_items(parts: list[Columns], add: Callable[[bytes, bytes, bytes], byte
 
 
 def fitting(values: list[bytes], room: int) -> int:
-    """Return the number of the first items, given their values, whose sizes add up to at most `room` bytes."""
+    """Return how many of the leading items, given their values, fit into `room` bytes."""
     item_size, size = ITEM_SIZE, 0
     for index in range(len(values)):
         size += item_size + (len(values[index]) + 7) // 8 * 8
@@ -129,10 +130,10 @@ def fitting(values: list[bytes], room: int) -> int:
 
 
 def shares(values: list[bytes], total: int, count: int) -> list[tuple[int, int]]:
-    """Divide items of `total` bytes, given their values, into at most `count` runs of about equal size.
+    """Divide items with these values, `total` bytes in all, into at most `count` runs of about equal size.
 
-    Return the end index and the size in bytes of each run.  A run ends with the first item with which this run and all
-    before it have their share.
+    Returns (end index, size in bytes) for each run.  Run n ends as soon as the first n runs together reach n / `count`
+    of the total.
     """
     found: list[tuple[int, int]] = []
     item_size, size, before = ITEM_SIZE, 0, 0
@@ -146,7 +147,7 @@ def shares(values: list[bytes], total: int, count: int) -> list[tuple[int, int]]
 
 
 def longest(values: list[bytes]) -> int:
-    """Return the greatest length of the values, 0 if there are none."""
+    """Return the length of the longest value, or 0 if there are none."""
     most = 0
     for value in values:
         most = max(most, len(value))
@@ -154,7 +155,7 @@ def longest(values: list[bytes]) -> int:
 
 
 def is_ascending(keys: list[bytes]) -> bool:
-    """Return True if each key is greater than the one before."""
+    """Return True if the keys are in strictly ascending order."""
     index, count = 1, len(keys)
     while index < count and keys[index - 1] < keys[index]:
         index += 1

@@ -1,4 +1,4 @@
-"""Merge of the items of finalized log trees into a part of the file system tree (spec 04 §12.5)."""
+"""Merging of the items in finalized log trees into a part of the main tree (spec 04 §12.5)."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ def merge(
     subtree: bool,
     may_go_on: Callable[[], bool] = lambda: True,
 ) -> bytes | None:
-    """Merge the items from `first` to `last` of `inputs` into `tree`; return the first key that is left, None if done.
+    """Merge the items of `inputs` from `first` to `last` into `tree`; return the key to resume from, or None if done.
 
-    Raises the errors of `inputs` and `tree`; after an error the blocks of `tree` must not be used.
+    Passes on errors from `inputs` and `tree`.  After an error, the blocks of `tree` must be discarded.
 
-    subtree: `tree` is a part of a higher tree; the merge stops before its root would have to be split or joined
-    may_go_on: called before each leaf, which needs fewer than ten blocks; False ends the merge
+    subtree: True if `tree` is part of a taller tree; the merge then stops before its root needs a split or a join
+    may_go_on: called before each leaf, which needs fewer than ten blocks; the merge stops if it returns False
     """
 
     def goes_on() -> bool:
@@ -41,11 +41,12 @@ def merge(
 
 
 def merged_items(inputs: Sequence[Btree], first: bytes, last: bytes, path: str) -> Iterator[Leaf]:
-    """Yield the merged items of `inputs` in non-empty batches, with one leaf of each input in memory.
+    """Yield the merged items of `inputs` in non-empty batches, keeping only one leaf of each input in memory.
 
-    Of items with the same key the newest counts, deletions included.  Deltas are added up; a sum of zero is left out.
+    For each key, the newest version wins, even if it is a deletion item.  Deltas are summed, and dropped if the sum is
+    zero.
 
-    path: path of the device, for errors
+    path: path of the device, for error messages
     """
     found: list[CoveringLeaf | None] = [None] * len(inputs)
     while inputs and first <= last:
@@ -53,7 +54,8 @@ def merged_items(inputs: Sequence[Btree], first: bytes, last: bytes, path: str) 
         for index, tree in enumerate(inputs):
             leaf = found[index]
             if leaf is None or not leaf.first <= first <= leaf.last:
-                found[index] = leaf = tree.leaf(first)
+                leaf = tree.leaf(first)
+                found[index] = leaf
             end = min(end, leaf.last)
         parts = []
         for leaf in found:

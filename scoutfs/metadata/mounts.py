@@ -1,4 +1,4 @@
-"""Mounts that the server has recorded, from the state on disk."""
+"""Addresses of the nodes that the server has recorded on disk as mounted."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ NO_ADDRESS = "0.0.0.0"
 
 
 def mount_addresses(clients: Btree) -> dict[int, str]:
-    """Return the IP addresses in a tree of mounted clients by rid, 0.0.0.0 for none.  Raises the errors of trees."""
+    """Return {rid: IP address} for a tree of mounted clients, with 0.0.0.0 if unknown.  Passes on `Btree` errors."""
     return {Key.from_sort_bytes(item.key).first: _address(bytes(item.value)) for item in clients.items()}
 
 
 def of_other_hosts(mounts: dict[int, str], rid: int, address: str) -> set[int]:
-    """Return those of `mount_addresses` that are on another host than the mount `rid`, which was seen at `address`."""
+    """Return the rids in `mounts` that are known to be on a different host from the node `rid`, seen at `address`."""
     return {other for other, found in mounts.items() if found not in (address, mounts.get(rid), NO_ADDRESS)}
 
 

@@ -1,4 +1,4 @@
-"""Modifiable btree blocks in decoded form, which are encoded only when they are written (spec 04 §3, §4)."""
+"""Mutable B-tree blocks, which are kept in decoded form and only encoded when they are written (spec 04 §3, §4)."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from scoutfs.metadata.blocks import btree_cost
 from scoutfs.metadata.item_columns import Columns, merge_columns
 
 LOW_WATER_MARK = PARENT_SPACE // 4
-"""Bytes of items below which a block is joined with a neighbour, unless it is the root: 16372."""
+"""Total item size (16,372 bytes) below which a block other than the root is joined with a neighbour."""
 
 ITEM_BYTES = tuple(map(item_bytes, range(MAX_VALUE_SIZE + 1))).__getitem__
-"""Return the size in bytes of an item in a leaf, given the length of its value; faster than `item_bytes`."""
+"""Function that maps the length of a value to the item's size in a leaf: a faster, table-based `item_bytes`."""
 
 
 class BtreeNode:
-    """Modifiable block with sorted items in columns.
+    """Mutable B-tree block, with its sorted items stored as parallel lists.
 
-    `total` is the size of the items in bytes.  It may exceed `space`, the capacity of a block, until the caller has
-    split the node.
+    `total` is the size of the items in bytes.  It may temporarily exceed `space`, the capacity of a block, until the
+    caller splits the block.
     """
 
     __slots__ = ("columns", "keys", "total")
@@ -39,16 +39,16 @@ class BtreeNode:
         self.total = total
 
     def sizes(self, start: int, end: int) -> Sequence[int]:
-        """Return the size in bytes of each item from index `start` up to `end`, not included."""
+        """Return the size in bytes of each item in the index range [start, end)."""
         raise NotImplementedError
 
     def move_first(self, amount: int, target: Self) -> None:
-        """Move the first items, of at least `amount` bytes, to the end of `target`."""
+        """Move at least `amount` bytes of items from the start of this block to the end of `target`."""
         count, moved = _count(self.sizes(0, len(self.keys)), amount)
         self._move(0, count, target, len(target.keys), moved)
 
     def move_last(self, amount: int, target: Self) -> None:
-        """Move the last items, of at least `amount` bytes, to the front of `target`."""
+        """Move at least `amount` bytes of items from the end of this block to the start of `target`."""
         end = len(self.keys)
         count, moved = _count(reversed(self.sizes(0, end)), amount)
         self._move(end - count, end, target, 0, moved)
@@ -62,7 +62,7 @@ class BtreeNode:
 
 
 class LeafNode(BtreeNode):
-    """Modifiable copy of a leaf."""
+    """Mutable copy of a B-tree leaf."""
 
     __slots__ = ("block", "flags", "items", "seqs", "values")
 
@@ -70,42 +70,43 @@ class LeafNode(BtreeNode):
 
     def __init__(self, leaf: Leaf = NO_ITEMS) -> None:
         columns: Columns = as_list(leaf.keys[:]), as_list(leaf.seqs[:]), as_list(leaf.flags[:]), as_list(leaf.values[:])
-        self._take(columns, sum(map(ITEM_BYTES, map(len, columns[3]))) if leaf.total is None else leaf.total)
+        total = sum(map(ITEM_BYTES, map(len, columns[3]))) if leaf.total is None else leaf.total
+        self._take(columns, total)
 
     def _take(self, columns: Columns, total: int) -> None:
-        """Replace all items by those in `columns`, which are not copied."""
+        """Replace all items with `columns`, taking ownership of the lists without copying them."""
         super().__init__(columns, total)
         self.items = columns
         self.keys, self.seqs, self.flags, self.values = columns
         self.block = Leaf(*columns)
-        """Current items in the form that readers use."""
+        """Live view of the items as a `Leaf`, for readers."""
 
     def part(self, start: int, end: int, total: int) -> LeafNode:
-        """Return a node with the items from index `start` up to `end`, not included, which have `total` bytes."""
+        """Return a new leaf with the items in the index range [start, end), whose size is `total` bytes."""
         part = LeafNode.__new__(LeafNode)
         columns = (self.keys[start:end], self.seqs[start:end], self.flags[start:end], self.values[start:end])
         part._take(columns, total)
         return part
 
     def sizes(self, start: int, end: int) -> Sequence[int]:
-        """Return the size in bytes of each item from index `start` up to `end`, not included."""
+        """Return the size in bytes of each item in the index range [start, end)."""
         return list(map(ITEM_BYTES, map(len, self.values[start:end])))
 
     def merged(
         self, items: Columns, add: Callable[[bytes, bytes, bytes], bytes], *, applies: bool
     ) -> tuple[LeafNode, list[bytes]]:
-        """Return a node with further items, see `merge_columns`, and the keys of those that replace deletions."""
+        """Return a new leaf with `items` merged in, and the keys that replaced deletion items; see `merge_columns`."""
         columns, total, revived = merge_columns(self.items, items, self.total, applies, add)
         node = LeafNode.__new__(LeafNode)
         node._take(columns, total)
         return node, revived
 
     def assign(self, other: LeafNode) -> None:
-        """Replace the items by those of another node, which must not be used any more."""
+        """Take over the items of another leaf, which must not be used afterwards."""
         self._take(other.items, other.total)
 
     def find(self, key: bytes) -> int | None:
-        """Return the index of the item with this key, None if there is none."""
+        """Return the index of the item with this key, or None if it does not exist."""
         index = bisect_left(self.keys, key)
         return index if index < len(self.keys) and self.keys[index] == key else None
 
@@ -118,24 +119,24 @@ class LeafNode(BtreeNode):
         self.total += item_bytes(len(value))
 
     def set(self, index: int, seq: int, flags: int, value: bytes) -> None:
-        """Replace seq, flags and value of an item."""
+        """Replace the seq, flags and value of the item at `index`."""
         self.total += item_bytes(len(value)) - item_bytes(len(self.values[index]))
         self.seqs[index] = seq
         self.flags[index] = flags
         self.values[index] = value
 
     def delete(self, index: int) -> None:
-        """Delete an item."""
+        """Delete the item at `index`."""
         self.total -= item_bytes(len(self.values[index]))
         for column in self.columns:
             del column[index]
 
     def encode(self, fsid: int, ref: Ref) -> bytes:
-        """Return the 64 KiB of the block with header and checksum."""
+        """Return the encoded 64 KiB block, including its header and checksum."""
         return build_leaf(fsid, ref, self.keys, self.seqs, self.flags, self.values)
 
     def clean(self) -> tuple[Leaf, int]:
-        """Return the block for the cache of a reader, and its cost in bytes; the node must not be changed any more."""
+        """Return (block, memory cost in bytes) for a reader's cache.  The leaf must not be modified afterwards."""
         return self._counted(), btree_cost(len(self.keys), self.total - ITEM_SIZE * len(self.keys))
 
     def _counted(self) -> Leaf:
@@ -143,7 +144,7 @@ class LeafNode(BtreeNode):
 
 
 class ParentNode(BtreeNode):
-    """Modifiable copy of a parent block."""
+    """Mutable copy of a B-tree parent (interior) block."""
 
     __slots__ = ("block", "level", "refs")
 
@@ -155,7 +156,7 @@ class ParentNode(BtreeNode):
         self.level = parent.level
         self.refs: list[Ref] = columns[1]
         self.block = Parent(self.level, self.keys, self.refs)
-        """Current children in the form that readers use."""
+        """Live view of the children as a `Parent`, for readers."""
 
     @property
     def room(self) -> int:
@@ -163,7 +164,7 @@ class ParentNode(BtreeNode):
         return (self.space - self.total) // PARENT_ITEM_SIZE
 
     def sizes(self, start: int, end: int) -> Sequence[int]:
-        """Return the size in bytes of each item from index `start` up to `end`, not included."""
+        """Return the size in bytes of each item in the index range [start, end)."""
         return [PARENT_ITEM_SIZE] * (end - start)
 
     def insert(self, index: int, keys: Sequence[bytes], refs: Sequence[Ref]) -> None:
@@ -173,22 +174,24 @@ class ParentNode(BtreeNode):
         self.total += PARENT_ITEM_SIZE * len(keys)
 
     def delete(self, index: int) -> None:
-        """Delete a child."""
-        del self.keys[index], self.refs[index]
+        """Delete the child at `index`."""
+        del self.keys[index]
+        del self.refs[index]
         self.total -= PARENT_ITEM_SIZE
 
     def encode(self, fsid: int, ref: Ref) -> bytes:
-        """Return the 64 KiB of the block with header and checksum."""
+        """Return the encoded 64 KiB block, including its header and checksum."""
         return build_parent(fsid, ref, self.level, self.keys, self.refs)
 
     def clean(self) -> tuple[Parent, int]:
-        """Return the block for the cache of a reader, and its cost in bytes; the node must not be changed any more."""
+        """Return (block, memory cost in bytes) for a reader's cache.  The block must not be modified afterwards."""
         return self.block, btree_cost(len(self.keys))
 
 
 def _count(sizes: Iterable[int], amount: int) -> tuple[int, int]:
-    """Return the number of items with these `sizes` that have at least `amount` bytes, and their bytes."""
-    count = moved = 0
+    """Return how many leading items with these `sizes` are needed to reach `amount` bytes, and their total size."""
+    count = 0
+    moved = 0
     for size in sizes:
         if moved >= amount:
             break

@@ -1,10 +1,10 @@
-"""Reads of single items of inodes."""
+"""Fast lookups of single items that belong to an inode."""
 
 from scoutfs.metadata.snapshot import Snapshot
 
 class PointReader:
-    """Reader of single items from a snapshot, with its errors."""
+    """Reader that looks up single items in a snapshot.  It raises the same errors as the snapshot."""
 
     def __init__(self, snapshot: Snapshot) -> None: ...
     def first(self, low: bytes, high: bytes) -> tuple[bytes, bytes] | None:
-        """Return key and value of the first item from `low` to `high`, keys of one inode; None if there is none."""
+        """Return (key, value) of the first item from `low` to `high`, or None.  Both must be keys of the same inode."""

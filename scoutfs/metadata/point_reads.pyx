@@ -1,8 +1,8 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, initializedcheck=False, cdivision=True, auto_pickle=False
-"""Reads of single items of inodes (spec 04 §7.2).  `point_reads.pyi` documents the interface.
+"""Fast lookups of single items that belong to an inode (spec 04 §7.2).  `point_reads.pyi` documents the interface.
 
-Consecutive requests mostly read the same few leaves, so each tree remembers its last ones with their key ranges.  The
-blocks below a root never change.
+Consecutive requests mostly read the same few leaves, so each tree caches its most recently used leaves and their key
+ranges.  The cache needs no invalidation, because the blocks under a given root never change.
 """
 
 cimport cython
@@ -17,15 +17,15 @@ from scoutfs.locks import ranges
 from scoutfs.metadata.btree import after
 
 cdef enum:
-    GROUPS_MAX = 4096  # number of lock groups whose trees are remembered
-    LEAVES_MAX = 8  # number of leaves that a tree remembers
+    GROUPS_MAX = 4096  # number of lock groups for which the list of relevant trees is cached
+    LEAVES_MAX = 8  # number of leaves that are cached per tree
 
 cdef int DELETION = ItemFlag.DELETION
 cdef uint64_t LOCK_GROUP = ranges.LOCK_GROUP
 
 
 cdef struct Found:
-    # item of a leaf; `value` is valid until the next read of the same tree
+    # An item in a leaf.  `value` is only valid until the next read from the same tree.
     Key key
     uint64_t seq
     const char* value
@@ -68,7 +68,7 @@ cdef class PointReader:
 
 @cython.final
 cdef class Tree:
-    """Btree with its recently used leaves, the latest first."""
+    """B-tree with a cache of its recently used leaves, most recent first."""
 
     cdef object _btree
     cdef list _leaves
@@ -77,9 +77,9 @@ cdef class Tree:
         self._btree, self._leaves = btree, []
 
     cdef bint first(self, const Key* low, bint is_included, const Key* high, Found* found) except -1:
-        """Read the first item in a range, perhaps a deletion; return False if there is none.
+        """Store the first item in a range, which may be a deletion item, in `found`; return False if there is none.
 
-        is_included: `low` belongs to the range, as `high` always does
+        is_included: True if the range includes `low`; it always includes `high`
         """
         cdef Key start = low[0]
         cdef LeafRange leaf
@@ -91,7 +91,7 @@ cdef class Tree:
         return False
 
     cdef LeafRange _leaf(self, const Key* key, bint is_included):
-        """Return the leaf that covers a key, or the keys just behind it."""
+        """Return the leaf that covers `key` if `is_included`, otherwise the leaf that covers the following key."""
         cdef list leaves = self._leaves
         cdef LeafRange leaf
         cdef Py_ssize_t at
@@ -125,7 +125,7 @@ cdef class LeafRange:
         return compare(&self.start, key) <= 0 and not _precedes(&self.last, key, is_included)
 
     cdef bint first(self, const Key* key, bint is_included, Found* found) except -1:
-        """Read the first item from a key on; return False if there is none."""
+        """Store the first item at or after `key` in `found`; return False if there is none."""
         if type(self.keys) is Column:
             return _first_encoded(<Column>self.keys, key, is_included, found) and compare(&found.key, &self.last) <= 0
         cdef Py_ssize_t count = len(self.keys), low = 0, high = count, middle

@@ -1,8 +1,8 @@
-"""Leaves below damaged parent blocks, found by a search of the metadata device.
+"""Recovery of the leaves below damaged parent blocks, by scanning the metadata device.
 
-The leaves are whole, but nothing refers to them.  They are the blocks that are neither free nor part of another tree.
-If all records of free blocks can be read, and all other blocks are intact, the result is exact: no leaf is missing, and
-none is an older version.
+Such leaves are intact, but nothing refers to them any more.  We find them among the blocks that are neither free nor
+part of another tree.  If all free space records are readable and all scanned blocks are intact, the result is *exact*:
+no leaf is missing, and none is an outdated version.
 """
 
 from __future__ import annotations
@@ -35,14 +35,14 @@ from scoutfs.metadata.btree import FIRST_KEY, LAST_KEY, Btree, BtreeBlocks, Cove
 from scoutfs.storage.device import Device, DeviceError
 
 UNREADABLE = (StaleBlockError, DamagedBlock, DeviceError)
-"""Errors of a block that cannot be read."""
+"""Exceptions that indicate an unreadable block."""
 
 _HEADER = struct.Struct("<4xIQQ")
-"""Magic, fsid and seq of a block."""
+"""Layout of the magic, fsid and seq in a block header."""
 _LIST = "list of blocks"
 _LAST = attrgetter("last")
 _LAST_ZONE = Zone.FS
-"""The main tree and log trees have only items of this zone and lower ones."""
+"""Highest key zone that can occur in the main tree or in a log tree."""
 _OWNERS: tuple[tuple[str, dict[int, Any]], ...] = (
     ("logs_root", {Zone.LOG_TREES: LogTrees}),
     ("srch_root", {Zone.SRCH: SrchCompact}),
@@ -55,11 +55,11 @@ _OWNERS: tuple[tuple[str, dict[int, Any]], ...] = (
         },
     ),
 )
-"""Trees whose items have lists of free blocks or leaves that do not count, with the structures by zone."""
+"""Trees whose items own blocks that the scan must skip, as (superblock field, {key zone: item structure})."""
 
 
 class FoundLeaf(NamedTuple):
-    """Leaf that no readable block refers to; `first` and `last` are its first and last key."""
+    """Leaf that no readable block refers to, with its `first` and `last` keys."""
 
     first: bytes
     last: bytes
@@ -67,37 +67,43 @@ class FoundLeaf(NamedTuple):
 
 
 class Salvaged(NamedTuple):
-    """Leaves that a search has found; `is_exact` is False if others may be missing, or some may be older versions."""
+    """Leaves found by a scan.  `is_exact` is False if some leaves may be missing or outdated."""
 
     leaves: list[FoundLeaf]
     is_exact: bool
 
 
 class Search:
-    """Search of a metadata device for leaves with items of files.
+    """Scan of a metadata device for leaves that contain file system items.
 
-    progress: called with the number of each block that is read
-    is_exact: False after a block that is damaged or empty, or that belongs to a list of free blocks
+    progress: callback that receives the number of each block as it is read
+    is_exact: becomes False when the scan meets a damaged or empty block, or a block of a free list
     """
 
     def __init__(self, device: Device, fsid: int, progress: Callable[[int], None] = lambda blkno: None) -> None:
-        self._device, self._fsid, self._progress = device, fsid, progress
+        self._device = device
+        self._fsid = fsid
+        self._progress = progress
         self.is_exact = True
 
     def leaves(self, extents: Iterable[Extent], *, misses_max: int | None = None) -> Iterator[FoundLeaf]:
-        """Yield the leaves in `extents`.  Holes of an image file are not read.
+        """Yield the leaves found in `extents`.  Holes in a sparse image file are skipped.
 
-        misses_max: number of blocks in a row that are not of the volume, after which the rest of an extent is skipped
+        misses_max: number of consecutive invalid blocks after which the rest of an extent is skipped
         """
         for extent in extents:
-            read = misses = 0
+            read = 0
+            misses = 0
             for blkno in self._device.blocks_with_data(LARGE_BLOCK_SIZE, extent.start, extent.last + 1):
                 self._progress(blkno)
                 read += 1
                 try:
-                    leaf, misses = self._leaf(blkno), 0
+                    leaf = self._leaf(blkno)
+                    misses = 0
                 except (BlockError, DeviceError):
-                    leaf, misses, self.is_exact = None, misses + 1, False
+                    leaf = None
+                    misses += 1
+                    self.is_exact = False
                 if leaf is not None:
                     yield leaf
                 if misses == misses_max:
@@ -105,9 +111,9 @@ class Search:
             self.is_exact &= read == extent.length
 
     def _leaf(self, blkno: int) -> FoundLeaf | None:
-        """Return the block if it is a leaf with items of files, None if it is anything else.
+        """Read a block, and return it if it is a leaf with file system items, or None if it is anything else.
 
-        Raises BlockError if it fails verification, and DeviceError.
+        Raises BlockError if the block fails verification, or DeviceError.
         """
         data = self._device.read(blkno * LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE)
         magic, fsid, seq = _HEADER.unpack_from(data)
@@ -125,10 +131,10 @@ class Search:
 
 
 def salvage(blocks: BlockReader, super_block: SuperBlock, used: Iterable[int], damaged: Iterable[int]) -> Salvaged:
-    """Return the leaves that nothing refers to.  Reads all blocks that are not known to be free.
+    """Return the leaves that nothing refers to, by reading every block that is not known to be free or in use.
 
-    used: blocks of the trees of files that can be reached, readable or not
-    damaged: blocks that could not be read; a leaf in their place may be the right one, or an older one
+    used: block numbers that the main tree and the log trees refer to, whether readable or not
+    damaged: block numbers that could not be read; a leaf found at one of them may be current or outdated
     """
     if not blocks.may_read:
         raise NotCached
@@ -142,14 +148,14 @@ def salvage(blocks: BlockReader, super_block: SuperBlock, used: Iterable[int], d
 
 
 def free_extents(blocks: BtreeBlocks, allocator: Any) -> Iterator[Extent]:
-    """Yield the extents of a parsed `AllocRoot`.  Raises the errors of `Btree`."""
+    """Yield the free extents in a parsed `AllocRoot`.  Passes on errors from `Btree`."""
     for item in Btree(blocks, Root.of(allocator.root)).items(last=Key(Zone.FREE_EXTENT_ORDER).sort_bytes):
         if item.key[0] == Zone.FREE_EXTENT_BLKNO:
             yield free_extent(Key.from_sort_bytes(item.key))
 
 
 def free_data(blocks: BlockReader, super_block: SuperBlock) -> Iterator[Extent]:
-    """Yield the free extents of the data device, as far as their trees can be read."""
+    """Yield the free extents of the data device, skipping whatever cannot be read."""
     allocators = [super_block.raw.data_alloc]
     with suppress(*UNREADABLE):
         for parsed in _parsed(blocks, super_block.raw.logs_root, {Zone.LOG_TREES: LogTrees}):
@@ -160,7 +166,7 @@ def free_data(blocks: BlockReader, super_block: SuperBlock) -> Iterator[Extent]:
 
 
 def layers(leaves: Iterable[FoundLeaf]) -> list[list[FoundLeaf]]:
-    """Return the leaves of several trees as lists without overlaps, each in the order of keys."""
+    """Partition possibly overlapping leaves into layers, each a list of non-overlapping leaves in key order."""
     found: list[list[FoundLeaf]] = []
     for leaf in sorted(leaves):
         for layer in found:
@@ -173,14 +179,14 @@ def layers(leaves: Iterable[FoundLeaf]) -> list[list[FoundLeaf]]:
 
 
 class FoundTree(Btree):
-    """Tree of leaves that were found without their parents; they do not overlap, and are in the order of keys."""
+    """Tree made of leaves that were found without their parents.  The leaves must be sorted and must not overlap."""
 
     def __init__(self, blocks: BtreeBlocks, leaves: list[FoundLeaf]) -> None:
         super().__init__(blocks, Root(leaves[0].ref, 1))
         self._leaves = leaves
 
     def leaf(self, key: bytes) -> CoveringLeaf:
-        """Return the leaf that covers `key`, or an empty one behind the last leaf."""
+        """Return the leaf that covers `key`, or an empty leaf if `key` is past the last one."""
         leaves = self._leaves
         index = bisect_left(leaves, key, key=_LAST)
         first = after(leaves[index - 1].last) if index else FIRST_KEY
@@ -192,7 +198,7 @@ class FoundTree(Btree):
 
 
 def _gaps(extents: Iterable[Extent], total: int) -> Iterator[Extent]:
-    """Yield the runs of blocks of the device that are not in `extents`."""
+    """Yield the ranges of metadata blocks below `total` that none of the `extents` covers."""
     at = META_START_BLKNO
     for start, length in [*sorted(extents), (total, 0)]:
         if at < min(start, total):
@@ -201,9 +207,9 @@ def _gaps(extents: Iterable[Extent], total: int) -> Iterator[Extent]:
 
 
 def _add_free(blocks: BlockReader, super_block: SuperBlock, known: list[Extent]) -> bool:
-    """Add the blocks to `known` that are free, or belong to a merge; return False if some of them may be missing.
+    """Add all free blocks, and those that a log merge owns, to `known`; return False if some could not be read.
 
-    The lists of lost log trees and compactions do not count: the search meets their blocks.
+    Losing the free list of a log tree or a compaction does not count here, because the scan will notice its blocks.
     """
     raw = super_block.raw
     sources = [free_extents(blocks, allocator) for allocator in raw.meta_alloc]
@@ -214,7 +220,7 @@ def _add_free(blocks: BlockReader, super_block: SuperBlock, known: list[Extent])
             for parsed in _parsed(blocks, raw[name], structures):
                 heads += [parsed[field] for field in ("meta_avail", "meta_freed") if field in parsed]
                 if "remain" in parsed or "key" in parsed:
-                    # The result of a merge that is not spliced yet, or a merged log tree that is not freed yet.
+                    # Either a merge result that has not been spliced in, or a merged log tree that has not been freed.
                     sources.append(_tree_blocks(blocks, Root.of(parsed.root)))
         except UNREADABLE:
             knows_all &= name != "log_merge"
@@ -235,7 +241,7 @@ def _parsed(blocks: BlockReader, root: Any, structures: dict[int, Any]) -> Itera
 
 
 def _list_blocks(blocks: BlockReader, head: Any) -> Iterator[Extent]:
-    """Yield the blocks in a list, and those of the list itself."""
+    """Yield the entries of a block list, and also the blocks that make up the list itself."""
     ref = Ref(head.ref.blkno, head.ref.seq)
     while ref.blkno:
         yield Extent(ref.blkno, 1)
@@ -249,5 +255,7 @@ def _tree_blocks(blocks: BlockReader, root: Root) -> Iterator[Extent]:
     while pending:
         ref, level = pending.pop()
         yield Extent(ref.blkno, 1)
-        if level and isinstance(block := blocks.btree_block(ref, level), Parent):
-            pending += [(child, level - 1) for child in block.refs]
+        if level:
+            block = blocks.btree_block(ref, level)
+            if isinstance(block, Parent):
+                pending += [(child, level - 1) for child in block.refs]

@@ -1,7 +1,7 @@
 """Consistent view of the items under one set of roots: `fs_root` merged with all log trees (spec 04 §7.2, §7.3, §13).
 
-The newest version of an item counts, and a deletion hides older versions.  Items of extended attribute totals are
-deltas, which are added up.
+The newest version of an item wins, and a deletion item hides all older versions.  The exception is extended attribute
+totals, whose items are deltas that are summed across the trees.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ _DELETION = int(ItemFlag.DELETION)
 
 
 class Roots(NamedTuple):
-    """Roots from one super block.
+    """Roots of the volume's B-trees as of one commit.
 
-    The response to GET_ROOTS has no `log_merge`.  Without it, totals may be wrong during a merge.
+    The response to GET_ROOTS does not include `log_merge`.  Without it, totals may be wrong during a merge.
     """
 
     fs_root: Root
@@ -40,7 +40,7 @@ class Roots(NamedTuple):
 
 
 class Batch(NamedTuple):
-    """Consecutive items in ascending order; index i of each column belongs to the same item."""
+    """Consecutive items in ascending key order, stored as parallel sequences."""
 
     keys: Sequence[bytes]
     seqs: Sequence[int]
@@ -56,30 +56,31 @@ class Batches(ABC):
 
     @abstractmethod
     def batches_reversed(self, first: bytes = FIRST_KEY, last: bytes = LAST_KEY) -> Iterator[Batch]:
-        """Yield the items from `first` to `last` in descending, non-empty batches; items in a batch ascend."""
+        """Yield the items from `first` to `last` in non-empty batches, last batch first.  Each batch is ascending."""
 
     def items(self, first: bytes = FIRST_KEY, last: bytes = LAST_KEY) -> Iterator[tuple[bytes, bytes]]:
-        """Yield (key, value) from `first` to `last` in ascending order, with one leaf of each tree in memory."""
+        """Yield (key, value) from `first` to `last` in ascending order, keeping only one leaf per tree in memory."""
         for batch in self.batches(first, last):
             yield from zip(batch.keys, batch.values)
 
     def items_reversed(self, first: bytes = FIRST_KEY, last: bytes = LAST_KEY) -> Iterator[tuple[bytes, bytes]]:
-        """Yield (key, value) from `last` down to `first`, with one leaf of each tree in memory."""
+        """Yield (key, value) from `last` down to `first`, keeping only one leaf per tree in memory."""
         for batch in self.batches_reversed(first, last):
             yield from zip(reversed(batch.keys), reversed(batch.values))
 
 
 class Snapshot(Batches):
-    """Items under `roots`.
+    """Read-only view of a volume's items as of the commit that `roots` describes.
 
-    Every method may raise StaleBlockError after a block was reused.  The caller then has to discard everything it has
-    read, and start again from newer roots, like `Forest`.  DamagedBlock and DeviceError are possible too.
+    Every method raises StaleBlockError if a block has since been reused.  The caller must then discard everything that
+    it has read and start again from newer roots, as `Forest` does.  Methods may also raise DamagedBlock or DeviceError.
     """
 
     def __init__(self, blocks: BlockReader, roots: Roots) -> None:
         self.blocks = blocks
         self.roots = roots
         self._trees_of_groups: dict[int, list[tuple[LogTree | None, Btree]]] = {}
+        """Cache of the trees that may have items in each inode group, according to their bloom filters."""
 
     @cached_property
     def log_trees(self) -> tuple[LogTree, ...]:
@@ -88,11 +89,11 @@ class Snapshot(Batches):
 
     @cached_property
     def merge_seq(self) -> int:
-        """Seq of the current merge, 0 if there is none."""
+        """Seq of the log merge in progress, or 0 if there is none."""
         return read_merge_seq(self.blocks, self.roots.log_merge)
 
     def lookup(self, key: bytes) -> bytes | None:
-        """Return the value of the item with `key`, None if there is none.
+        """Return the value of the item with `key`, or None if it does not exist.
 
         Log trees whose bloom filters exclude the key are not read.
         """
@@ -107,12 +108,12 @@ class Snapshot(Batches):
         return None if newest is None or newest.flags & ItemFlag.DELETION else newest.value
 
     def next(self, key: bytes, last: bytes = LAST_KEY) -> tuple[bytes, bytes] | None:
-        """Return key and value of the first item from `key` to `last`, None if there is none."""
+        """Return (key, value) of the first item from `key` to `last` inclusive, or None if there is none."""
         batch = next(self.batches(key, last), None)
         return None if batch is None else (batch.keys[0], batch.values[0])
 
     def previous(self, key: bytes, first: bytes = FIRST_KEY) -> tuple[bytes, bytes] | None:
-        """Return key and value of the last item from `first` to `key`, None if there is none."""
+        """Return (key, value) of the last item from `first` to `key` inclusive, or None if there is none."""
         batch = next(self.batches_reversed(first, key), None)
         return None if batch is None else (batch.keys[-1], batch.values[-1])
 
@@ -121,7 +122,7 @@ class Snapshot(Batches):
         return self._ascending(self._cursors(first, last), first, last)
 
     def batches_reversed(self, first: bytes = FIRST_KEY, last: bytes = LAST_KEY) -> Iterator[Batch]:
-        """Yield the items from `first` to `last` in descending, non-empty batches; items in a batch ascend."""
+        """Yield the items from `first` to `last` in non-empty batches, last batch first.  Each batch is ascending."""
         return self._descending(self._cursors(first, last), first, last)
 
     def _cursors(self, first: bytes, last: bytes) -> Cursors:
@@ -154,12 +155,12 @@ class Snapshot(Batches):
 
     @cached_property
     def _trees(self) -> list[tuple[LogTree | None, Btree]]:
-        """All trees in order of priority; the `LogTree` of `fs_root` is None."""
+        """(Log tree, B-tree) pairs for all trees, in order of priority.  The main tree has None as its log tree."""
         logs = ((tree, self._btree(tree.item_root, tree)) for tree in self.log_trees if tree.item_root.ref.blkno)
         return [(None, self._btree(self.roots.fs_root)), *logs]
 
     def _btree(self, root: Root, tree: LogTree | None = None) -> Btree:
-        """Return the items under `root`, that of `tree` or `fs_root`."""
+        """Return the B-tree under `root`, which belongs to the log tree `tree`, or to the main tree if that is None."""
         return Btree(self.blocks, root)
 
     def trees_with(self, first: bytes, last: bytes) -> list[tuple[LogTree | None, Btree]]:
@@ -175,7 +176,8 @@ class Snapshot(Batches):
         if found is None:
             if len(self._trees_of_groups) >= _GROUPS_KEPT:
                 self._trees_of_groups.clear()
-            found = self._trees_of_groups[group] = self._trees_under(first, last)
+            found = self._trees_under(first, last)
+            self._trees_of_groups[group] = found
         return found
 
     def _trees_under(self, first: bytes, last: bytes) -> list[tuple[LogTree | None, Btree]]:
@@ -187,7 +189,7 @@ class Snapshot(Batches):
         return [(tree, btree) for tree, btree in self._trees if tree is None or self._may_hold(tree, bits)]
 
     def _may_hold(self, tree: LogTree, bits: Sequence[int]) -> bool:
-        """Return False if the bloom filter of `tree` excludes items of the lock with these bits."""
+        """Return True unless the bloom filter proves that `tree` has no items for the lock with these hash bits."""
         return tree.may_hold(self.blocks, bits)
 
     def _merged(self, cursors: Cursors, ranges: list[CoveringLeaf], first: bytes, last: bytes) -> Batch:
@@ -217,13 +219,13 @@ class Snapshot(Batches):
     def _kind(self, tree: LogTree | None) -> TreeKind:
         if tree is None:
             return TreeKind.FS
-        # Without a merge, `merge_seq` is 0: no log tree can be merged partly.
+        # If no merge is in progress, `merge_seq` is 0, so no log tree counts as a partly merged input.
         is_input = tree.finalized and tree.finalize_seq < self.merge_seq
         return TreeKind.INPUT if is_input else TreeKind.LOG
 
 
 class Cursor:
-    """Position in a tree that keeps its last leaf; `tree` is None for `fs_root`."""
+    """Cursor into one tree, which caches the last leaf that it visited.  `tree` is None for the main tree."""
 
     def __init__(self, btree: Btree, tree: LogTree | None) -> None:
         self.tree = tree
@@ -234,12 +236,13 @@ class Cursor:
         """Return the leaf that covers `key`."""
         found = self._found
         if found is None or not found.first <= key <= found.last:
-            self._found = found = self._btree.leaf(key)
+            found = self._btree.leaf(key)
+            self._found = found
         return found
 
 
 class Cursors(list[Cursor]):
-    """Cursors of one query, in the order of priority of their trees."""
+    """Cursors of one query, one per tree, in order of priority."""
 
 
 _NOTHING = Batch((), (), ())
@@ -256,7 +259,7 @@ def _without_deletions(leaf: Leaf, start: int, end: int) -> Batch:
 
 
 def _newest(spans: list[tuple[Cursor, Leaf, int, int]]) -> Batch:
-    """Merge the items of several trees; of versions with the same seq, that of the first tree counts."""
+    """Merge items from several trees, keeping each key's newest version.  If seqs are equal, the first tree wins."""
     newest: dict[bytes, tuple[bytes, int, bytes, int]] = {}
     for _, leaf, start, end in spans:
         columns = (leaf.keys, leaf.seqs, leaf.values, leaf.flags)
@@ -272,30 +275,30 @@ def _newest(spans: list[tuple[Cursor, Leaf, int, int]]) -> Batch:
 
 
 def _end_of_kind(first: bytes, last: bytes) -> bytes:
-    """Return the last key up to `last` for which all keys from `first` on are deltas, or all are not."""
+    """Decrease `last` if necessary, so that the range from `first` contains either only deltas or no deltas."""
     if first < DELTA_FIRST:
         return min(last, before(DELTA_FIRST))
     return min(last, DELTA_LAST) if first <= DELTA_LAST else last
 
 
 def _start_of_kind(first: bytes, last: bytes) -> bytes:
-    """Return the first key from `first` on for which all keys up to `last` are deltas, or all are not."""
+    """Increase `first` if necessary, so that the range up to `last` contains either only deltas or no deltas."""
     if last > DELTA_LAST:
         return max(first, after(DELTA_LAST))
     return max(first, DELTA_FIRST) if last >= DELTA_FIRST else first
 
 
 ROOTS_SIZE = NetRoots.sizeof()
-"""Size of the payload of GET_ROOTS: 72 bytes."""
+"""Size of the response to GET_ROOTS: 72 bytes."""
 
 
 def build_roots(roots: Roots) -> bytes:
-    """Encode the payload of GET_ROOTS, which does not include `log_merge`."""
+    """Encode the response to GET_ROOTS, which does not include `log_merge`."""
     return NetRoots.build({name: _fields(getattr(roots, name)) for name in ("fs_root", "logs_root", "srch_root")})
 
 
 def parse_roots(payload: bytes) -> Roots:
-    """Decode exactly 72 bytes.  Raises FormatError for another length."""
+    """Decode the response to GET_ROOTS.  Raises FormatError unless it is exactly 72 bytes long."""
     if len(payload) != ROOTS_SIZE:
         raise FormatError(f"roots of {len(payload)} bytes, expected {ROOTS_SIZE}")
     raw = NetRoots.parse(payload)

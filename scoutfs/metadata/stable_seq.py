@@ -1,4 +1,4 @@
-"""Stable sequence number: all transactions up to it are committed (spec 03 §8.8)."""
+"""The stable seq, which is the highest seq up to which all transactions are committed (spec 03 §8.8)."""
 
 from __future__ import annotations
 
@@ -11,10 +11,9 @@ from scoutfs.storage.volume import Volume
 
 
 def read_stable_seq(volume: Volume) -> int:
-    """Return the last seq before the oldest open transaction of a mounted client, from the state on disk.
+    """Read the metadata device, and return the seq just before the oldest open transaction of any mounted node.
 
-    No index item with this seq or a smaller one can appear later.  Blocks.  Raises VolumeError, DeviceError, and
-    DamagedBlock.
+    No new index item with this or a lower seq can appear later.  Raises VolumeError, DeviceError or DamagedBlock.
     """
     previous = None
     while True:
@@ -23,7 +22,8 @@ def read_stable_seq(volume: Volume) -> int:
             (root.ref.blkno, root.ref.seq) for root in (super_block.raw.logs_root, super_block.raw.mounted_clients)
         ]
         try:
-            logs, clients = (tree_of(volume, super_block.raw[name]) for name in ("logs_root", "mounted_clients"))
+            logs = tree_of(volume, super_block.raw.logs_root)
+            clients = tree_of(volume, super_block.raw.mounted_clients)
             return stable_seq(logs, clients, int(super_block.raw.seq) - 1, volume.metadata_path)
         except StaleBlockError as error:
             if roots == previous:
@@ -32,11 +32,11 @@ def read_stable_seq(volume: Volume) -> int:
 
 
 def stable_seq(logs: Btree, clients: Btree, last: int, path: str) -> int:
-    """Return the last seq up to `last` before the oldest open transaction.
+    """Return the seq just before the oldest open transaction of any mounted node, or `last` if that is lower.
 
     logs: tree of `LogTrees` items
     clients: tree of mounted clients
-    path: path of the device, for errors
+    path: path of the device, for error messages
     """
     newest = {}
     for item in logs.items():

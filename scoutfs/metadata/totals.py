@@ -1,4 +1,4 @@
-"""Totals of extended attributes (totl), calculated from the deltas that each tree has (spec 04 §13, spec 06 §8.4)."""
+"""Extended attribute totals (totl), which are the sums of the deltas in all trees (spec 04 §13, spec 06 §8.4)."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.log_trees import wrong_size
 
 DELTA_FIRST = Key(Zone.XATTR_TOTL).sort_bytes
-"""First key of the items that are deltas."""
+"""First key of the range in which items are deltas."""
 DELTA_LAST = Key(Zone.XATTR_TOTL, Key.ONES.first, 255, Key.ONES.second, Key.ONES.third, 255).sort_bytes
-"""Last key of the items that are deltas."""
+"""Last key of the range in which items are deltas."""
 
 _TOTL = struct.Struct("<QQ")
 _MASK = 2**64 - 1
 
 
 class TreeKind(Enum):
-    """Kind of the tree of a delta: the file system tree, an input of the current merge, or another log tree."""
+    """Kind of tree that a delta was found in: the main tree, an input of the current merge, or any other log tree."""
 
     FS = auto()
     INPUT = auto()
@@ -27,16 +27,18 @@ class TreeKind(Enum):
 
 
 Versions = dict[bytes, list[tuple[TreeKind, int, bytes]]]
-"""Deltas of all trees by key: kind of the tree, seq, and value of 16 bytes."""
+"""Deltas from all trees by key, each as (kind of tree, seq, 16-byte value)."""
 
 
 def sum_deltas(blocks: BlockReader, versions: Versions) -> tuple[list[bytes], list[int], list[bytes]]:
-    """Return keys, greatest seqs and sums of `versions`, sorted by key; sums of zero are left out.
+    """Sum the deltas for each key, and return sorted lists of keys, highest seqs and sums.  Zero sums are omitted.
 
-    Deltas in the inputs of a merge count only if they are not merged yet, which the seqs show.  Raises DamagedBlock for
-    a value of the wrong size.
+    Deltas in the inputs of a merge are only counted if their seqs show that they have not been merged yet.  Raises
+    DamagedBlock if a value has the wrong size.
     """
-    keys, seqs, values = [], [], []
+    keys: list[bytes] = []
+    seqs: list[int] = []
+    values: list[bytes] = []
     for key in sorted(versions):
         summed = _sum(blocks, key, versions[key])
         if any(summed):
@@ -52,7 +54,7 @@ def is_delta(key: bytes) -> bool:
 
 
 def add_deltas(path: str, key: bytes, one: bytes, other: bytes) -> bytes:
-    """Return the sum of two deltas.  Raises DamagedBlock, which names the device `path`, for a wrong size."""
+    """Return the sum of two deltas.  Raises DamagedBlock, naming the device `path`, if either has the wrong size."""
     for value in (one, other):
         if len(value) != _TOTL.size:
             raise wrong_size(path, key, value, _TOTL.size)

@@ -1,7 +1,7 @@
-"""Dirty blocks of one writer: copy-on-write versions that are not written yet (spec 04 §2.2, §2.3).
+"""A writer's dirty metadata blocks: copy-on-write versions that are not committed yet (spec 04 §2.2, §2.3).
 
-Only other dirty blocks and uncommitted roots refer to a dirty block.  So readers of the device never see one, and a
-writer that discards its changes leaves no trace.
+Only other dirty blocks and uncommitted roots refer to a dirty block.  Other readers of the device therefore never see
+one, and a writer that discards its changes leaves no trace.
 """
 
 from __future__ import annotations
@@ -21,27 +21,28 @@ from scoutfs.metadata.nodes import LeafNode, ParentNode
 RUN_BLOCKS = 16
 """Maximum number of adjacent blocks in one write: 1 MiB."""
 WRITES_IN_FLIGHT = 8
+"""Maximum number of concurrent writes to the metadata device."""
 WRITES_IN_TURN = 4
-"""Number of writes up to which no threads are used: to start a thread takes as long as a write to a fast device."""
+"""Maximum number of writes that are done without threads.  Starting a thread takes as long as a fast write."""
 
 _HEADER_SIZE = 32
 
 
 class NoBlocks(ScoutfsError):
-    """Too few free blocks (ENOSPC)."""
+    """Error for running out of free metadata blocks (ENOSPC)."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text, errno.ENOSPC)
 
 
 class BlockAllocator(Protocol):
-    """Allocator of block numbers."""
+    """Allocator of metadata block numbers."""
 
     def exchange(self, count: int, freed: Sequence[int] = ()) -> list[int]:
-        """Allocate `count` blocks and free others, all or nothing.
+        """Atomically allocate `count` blocks and free the blocks in `freed`; return the allocated block numbers.
 
-        A freed block is not allocated again before the change that removed the reference to it is committed.  Raises
-        NoBlocks or another ScoutfsError.
+        A freed block is not reused until the change that removed the reference to it is committed.  Raises NoBlocks or
+        another ScoutfsError.
         """
 
 
@@ -53,21 +54,21 @@ class Content(Protocol):
         """Type of the block."""
 
     def encode(self, fsid: int, ref: Ref) -> bytes:
-        """Return the 64 KiB of the block with header and checksum; called once for each write of the block."""
+        """Return the encoded 64 KiB block, including its header and checksum.  Called once for each write."""
 
     def clean(self) -> tuple[Any, int]:
-        """Return the block for the cache of a `BlockReader`, and its cost in bytes."""
+        """Return (block, memory cost in bytes) for the cache of a `BlockReader`."""
 
 
 class RawBlock:
-    """Dirty block in raw form; `data` has 64 KiB, and `encode` fills in the header."""
+    """Dirty block that is kept as 64 KiB of raw bytes in `data`.  `encode` fills in the header."""
 
     def __init__(self, magic: Magic, data: bytes | None = None) -> None:
         self.magic = magic
         self.data = bytearray(LARGE_BLOCK_SIZE) if data is None else bytearray(data)
 
     def encode(self, fsid: int, ref: Ref) -> bytes:
-        """Return the block with header and checksum."""
+        """Return the encoded block, including its header and checksum."""
         words = (fsid, ref.seq, ref.blkno)
         header = int(self.magic).to_bytes(4, "little") + b"".join(word.to_bytes(8, "little") for word in words)
         self.data[4:_HEADER_SIZE] = header
@@ -75,7 +76,7 @@ class RawBlock:
         return bytes(self.data)
 
     def clean(self) -> tuple[bytes, int]:
-        """Return the block for the cache of a reader, and its cost in bytes."""
+        """Return (block, memory cost in bytes) for a reader's cache."""
         return bytes(self.data), LARGE_BLOCK_SIZE
 
 
@@ -83,12 +84,12 @@ _C = TypeVar("_C", bound=Content)
 
 
 class BlockWriter:
-    """Dirty blocks of one writer.  Reads return dirty blocks, and fall back to `reader`.
+    """Set of one writer's dirty blocks.  Reads return the dirty version of a block, and fall back to `reader`.
 
-    Methods may block on the device, and raise the errors of `BlockReader`.  Not thread-safe.
+    Methods may block on the device, and pass on errors from `BlockReader`.  Not thread-safe.
 
     reader: reads clean blocks
-    new_seq: returns a random number of 64 bits, which identifies a new version of a block
+    new_seq: returns a random 64-bit number that identifies a new version of a block
     """
 
     def __init__(self, reader: BlockReader, new_seq: Callable[[], int]) -> None:
@@ -96,12 +97,13 @@ class BlockWriter:
         self.fsid = reader.fsid
         self._new_seq = new_seq
         self._dirty: dict[int, Ref] = {}
+        """Reference to each dirty block, by block number."""
         self._contents: dict[int, Content] = {}
-        """Contents of the dirty blocks, without the leaves that `write_leaves_early` has written."""
+        """Contents of the dirty blocks, except for leaves that `write_leaves_early` has written."""
 
     @property
     def dirty_bytes(self) -> int:
-        """Size of all dirty blocks."""
+        """Total size of all dirty blocks, in bytes."""
         return len(self._dirty) * LARGE_BLOCK_SIZE
 
     @property
@@ -110,29 +112,29 @@ class BlockWriter:
         return len(self._contents)
 
     def name(self, ref: Ref, kind: str = "btree block") -> str:
-        """Return the name of the block for messages: device, kind and number."""
+        """Return a block's name for use in messages, made up of the device, the kind of block and its number."""
         return self.reader.name(ref, kind)
 
     def report_damage(self, place: str, text: str) -> None:
-        """Report impossible numbers, which a change leaves out.  The text must be the same if that happens again."""
+        """Report corrupt values that a change has skipped.  Use the same text each time, so repeats are recognized."""
         self.reader.report_damage(f"{self.reader.device.path}: {place}: {text}; fsck.scoutfs(8) shows all damage")
 
     def read(self, ref: Ref, magic: Magic, kind: str) -> bytes:
-        """Return the 64 KiB that `ref` refers to, clean or a `RawBlock`; `kind` is for messages."""
+        """Return the raw 64 KiB block that `ref` refers to, dirty or clean.  `kind` describes it in error messages."""
         raw = self.find(ref, RawBlock, kind)
         return self.reader.read(ref, magic, kind) if raw is None else bytes(raw.data)
 
     def btree_block(self, ref: Ref, level: int) -> Leaf | Parent:
-        """Return the btree block that `ref` refers to, dirty or clean: a `Leaf` at level 0.
+        """Return the dirty or clean B-tree block that `ref` refers to: a `Leaf` at level 0, otherwise a `Parent`.
 
-        A dirty block changes with later changes of the tree.
+        A dirty block is returned as a live view, which reflects later changes to the tree.
         """
         if not self.is_dirty(ref):
             return self.reader.btree_block(ref, level)
         return self.leaf(ref).block if level == 0 else self.parent(ref, level).block
 
     def is_dirty(self, ref: Ref) -> bool:
-        """Return True if the block is dirty; raises StaleBlockError if another version of it is dirty."""
+        """Return True if the block is dirty.  Raises StaleBlockError if a different version of it is dirty."""
         found = self._dirty.get(ref.blkno)
         if found is None:
             return False
@@ -141,7 +143,7 @@ class BlockWriter:
         return True
 
     def find(self, ref: Ref, content: type[_C], kind: str = "btree block") -> _C | None:
-        """Return the content of the block if it is dirty, else None; raises DamagedBlock if it has another type."""
+        """Return a block's content if it is dirty, otherwise None.  Raises DamagedBlock if it has the wrong type."""
         if not self.is_dirty(ref):
             return None
         found = self._contents.get(ref.blkno) or self._read_again(ref)
@@ -150,16 +152,17 @@ class BlockWriter:
         return found
 
     def _read_again(self, ref: Ref) -> LeafNode:
-        """Return a leaf that was written early, for further changes."""
+        """Read a leaf that was written early back into memory, so that it can be changed again."""
         block = self.reader.btree_block(ref, 0)
         assert isinstance(block, Leaf)
-        # its next version has the same number and seq
+        # Do not leave it in the reader's cache: its next version will have the same block number and seq.
         self.reader.drop(ref.blkno)
-        self._contents[ref.blkno] = leaf = LeafNode(block)
+        leaf = LeafNode(block)
+        self._contents[ref.blkno] = leaf
         return leaf
 
     def leaf(self, ref: Ref) -> LeafNode:
-        """Return the dirty leaf that `ref` refers to, or a modifiable copy of a clean one."""
+        """Return the leaf that `ref` refers to: the leaf itself if it is dirty, otherwise a mutable copy."""
         found = self.find(ref, LeafNode)
         if found is None:
             block = self.reader.btree_block(ref, 0)
@@ -168,7 +171,7 @@ class BlockWriter:
         return found
 
     def parent(self, ref: Ref, level: int) -> ParentNode:
-        """Return the dirty parent that `ref` refers to, or a modifiable copy of a clean one."""
+        """Return the parent that `ref` refers to: the block itself if it is dirty, otherwise a mutable copy."""
         found = self.find(ref, ParentNode)
         if found is None:
             block = self.reader.btree_block(ref, level)
@@ -179,11 +182,11 @@ class BlockWriter:
         return found
 
     def replace(self, ref: Ref, content: Content, allocator: BlockAllocator) -> Ref:
-        """Replace a clean block by a dirty one with a new number, and free the old one; return the new reference.
+        """Copy a clean block on write: allocate a new block for `content`, free the old one, and return the new ref.
 
-        A block that is dirty already is not changed.  An error of `allocator` changes nothing.
+        Does nothing if the block is already dirty, or if `allocator` raises an error.
 
-        content: modifiable copy of the block
+        content: mutable copy of the block
         """
         if self.is_dirty(ref):
             return ref
@@ -191,13 +194,14 @@ class BlockWriter:
         return self.add(blkno, content)
 
     def add(self, blkno: int, content: Content) -> Ref:
-        """Add a dirty block whose number `blkno` the caller has allocated; return its reference."""
+        """Add a dirty block at `blkno`, which the caller has allocated, and return a reference to it."""
         ref = Ref(blkno, self._new_seq())
-        self._dirty[blkno], self._contents[blkno] = ref, content
+        self._dirty[blkno] = ref
+        self._contents[blkno] = content
         return ref
 
     def drop(self, *blknos: int) -> None:
-        """Drop dirty blocks that were freed; clean blocks are ignored."""
+        """Drop dirty blocks that have been freed.  Numbers of clean blocks are ignored."""
         for blkno in blknos:
             self._dirty.pop(blkno, None)
             self._contents.pop(blkno, None)
@@ -208,14 +212,15 @@ class BlockWriter:
         self._contents.clear()
 
     def encoded(self) -> Iterator[tuple[int, list[bytes]]]:
-        """Yield the byte offset and the blocks of each run of adjacent dirty blocks, in ascending order.
+        """Yield (byte offset, encoded blocks) for each run of adjacent dirty blocks, in ascending order.
 
-        Leaves that `write_leaves_early` has written are left out.
+        Leaves that `write_leaves_early` has already written are skipped.
         """
         return self._encoded(self._contents)
 
     def _encoded(self, blknos: Iterable[int]) -> Iterator[tuple[int, list[bytes]]]:
-        start, run = 0, list[bytes]()
+        start = 0
+        run: list[bytes] = []
         for blkno in sorted(blknos):
             if run and (blkno != start + len(run) or len(run) == RUN_BLOCKS):
                 yield start * LARGE_BLOCK_SIZE, run
@@ -227,26 +232,23 @@ class BlockWriter:
             yield start * LARGE_BLOCK_SIZE, run
 
     def write(self) -> None:
-        """Write all dirty blocks, then move them to the cache of the reader as clean ones.
-
-        Raises the errors of `write_out`.
-        """
+        """Write all dirty blocks, and then move them into the reader's cache as clean blocks.  Raises DeviceError."""
         self.write_out()
         self.settle()
 
     def write_out(self) -> None:
-        """Write all dirty blocks, which stay dirty; another thread may use the reader meanwhile.
+        """Write all dirty blocks without marking them clean.  Another thread may use the reader in the meantime.
 
-        The blocks may still be in a volatile cache of the device.  If writes fail, the first DeviceError is raised
-        after all writes have ended.
+        The device is not flushed, so the blocks may still be in its volatile cache.  If any write fails, the first
+        DeviceError is raised once all writes have finished.
         """
         self._write_runs(self.encoded())
 
     def write_leaves_early(self) -> None:
-        """Write the dirty leaves, and drop their contents, which take three times as much memory as the blocks.
+        """Write the dirty leaves and drop their decoded contents, which use three times as much memory as the blocks.
 
-        They stay dirty, and may be changed again.  The caller must not use a `LeafNode` from before.  Raises the errors
-        of `write_out`; then all changes must be discarded.
+        The leaves remain dirty and can be changed again, but any `LeafNode` obtained earlier becomes invalid.  If this
+        raises DeviceError, the caller must discard all changes.
         """
         leaves = [blkno for blkno, content in self._contents.items() if isinstance(content, LeafNode)]
         self._write_runs(self._encoded(leaves))
@@ -268,7 +270,7 @@ class BlockWriter:
             raise errors[0]
 
     def settle(self) -> None:
-        """Move all dirty blocks to the cache of the reader as clean ones, after `write_out`."""
+        """Move all dirty blocks into the reader's cache as clean blocks.  Call this after `write_out`."""
         for blkno, content in self._contents.items():
             self.reader.keep(self._dirty[blkno], content.magic, *content.clean())
         self.discard()
