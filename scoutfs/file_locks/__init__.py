@@ -1,1 +1,1 @@
-"""Locks of flock(2) and fcntl(2) across mounts: their table, and the pure parts of mount and server (spec 07 §8)."""
+"""Cluster-wide flock(2) and fcntl(2) locks: the lock table, and the pure node and server logic (spec 07 §8)."""

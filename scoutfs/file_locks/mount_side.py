@@ -1,4 +1,4 @@
-"""File locks of one mount: requests, delegated files, and the report to a new server (spec 07 §8).  Pure."""
+"""Node side of file locks: requests, delegated files, and reporting locks to a new server (spec 07 §8).  Pure."""
 
 from __future__ import annotations
 
@@ -9,22 +9,22 @@ from scoutfs.format.block import FormatError
 from scoutfs.format.file_locks import EXCLUSIVE, SHARED, UNLOCKED, FileLockMessage, Lock, Op, Owner, Result
 
 USER_MAX = 16_384
-"""Maximum number of locks and pending requests of one user on one mount."""
+"""Maximum number of locks and pending requests that one user may have on one node."""
 WAITER_WEIGHT = 16
-"""Number of locks that a waiter counts for: each change of a file compares its waiters with its locks."""
+"""Number of locks that one waiter counts as.  Waiters are costly, because every change to a file rechecks them all."""
 MOUNT_MAX = 8 * USER_MAX
-"""Number of those of all users, from which on only root gets more."""
+"""Number of locks and pending requests of all users on one node above which only root may add more."""
 DELEGATIONS_MAX = 4096
-"""Maximum number of delegated files; the oldest one is returned first."""
+"""Maximum number of files that are delegated to one node.  The oldest delegation is returned first."""
 
 
 class MountLocks:
-    """Locks and requests of the mount `rid`.  The caller empties `outgoing` and `answers` after each call.
+    """State machine for the file locks of the node `rid`.  The caller drains `outgoing` and `answers` after each call.
 
-    table: the locks of this mount.  It decides for delegated files, and follows the answers of the server for others.
-    outgoing: messages for the server
-    answers: answers to requests
-    is_served: False while the server lacks the extension, and before the first server
+    table: this node's locks.  It is authoritative for delegated files, and mirrors the server's answers for the rest.
+    outgoing: messages to send to the server
+    answers: answers to deliver to the callers of `request`
+    is_served: False until the first server is reached, and whenever the server does not support file locks
     """
 
     def __init__(self, rid: int) -> None:
@@ -32,24 +32,27 @@ class MountLocks:
         self.outgoing: list[FileLockMessage] = []
         self.answers: list[FileLockMessage] = []
         self.is_served = False
-        self._mount = Owner(rid)
+        self._node = Owner(rid)
+        """Owner that stands for this node in messages that concern no particular lock."""
         self._delegated: dict[int, None] = {}
+        """Inodes whose locks this node manages by itself, oldest delegation first."""
         self._pending: dict[int, dict[int, FileLockMessage]] = {}
-        """Requests without an answer, by inode and id."""
+        """Unanswered requests, by inode and request ID."""
         self._cancelled: set[int] = set()
+        """IDs of the pending requests that have been cancelled."""
         self._last_id = 0
-        self._told = LockTable()
-        """Locks as the programs know them from the calls that have returned."""
+        self._acknowledged = LockTable()
+        """Locks that programs believe they hold, based on the system calls that have returned."""
         self._calls: dict[tuple[int, Owner], dict[int, Lock]] = {}
-        """Calls that take a lock and have not ended, by inode and owner, and by id."""
-        self._unsettled: set[int] = set()
-        """Calls on whose bytes a killed call of their owner may have left a lock."""
+        """System calls in progress that take a lock, by (inode, owner) and request ID."""
+        self._needs_restore: set[int] = set()
+        """IDs of calls that overlap a killed call of the same owner.  Their ranges are restored when they end."""
 
     def request(self, op: Op, lock: Lock) -> FileLockMessage:
-        """Start TRY, WAIT or TEST, and return the request.  `end` has to follow unless it is an unlock."""
+        """Start a TRY, WAIT or TEST request and return it.  Unless it is an unlock, the caller must call `end`."""
         table = self.table
         if lock.owner.is_flock and lock.mode == EXCLUSIVE and any(it.mode == SHARED for it in table.of_owner(lock)):
-            # as in Linux the shared lock goes first, so that two such conversions do not wait for each other
+            # Like Linux, drop the shared lock first, so that two owners that both upgrade do not wait for each other.
             self.request(Op.TRY, lock._replace(mode=UNLOCKED))
         self._last_id += 1
         request = FileLockMessage(op, lock, self._last_id)
@@ -58,11 +61,11 @@ class MountLocks:
             self.answers.append(answer(request, Result.ENOLCK))
             return request
         if unlocks:
-            self._told.put(lock)
+            self._acknowledged.put(lock)
         elif op is not Op.TEST:
             self._calls.setdefault((lock.ino, lock.owner), {})[request.id] = lock
         if unlocks and lock.ino not in self._delegated:
-            # The caller does not wait: before the server refuses a request of another mount, it pings this one.
+            # An unlock need not wait for the server, which pings this node before it refuses another node's request.
             if self.is_served and self.involves(lock):
                 self._start(request)
             table.put(lock)
@@ -74,7 +77,7 @@ class MountLocks:
         return request
 
     def end(self, request: FileLockMessage, result: Result | None) -> None:
-        """End a call with the result that its program gets; None if that is killed, which undoes the request."""
+        """Finish a system call with the result that its program sees.  None means that it was killed: undo it."""
         lock = request.lock
         others = self._calls.get((lock.ino, lock.owner), {})
         if others.pop(request.id, None) is None:
@@ -82,38 +85,41 @@ class MountLocks:
         if not others:
             del self._calls[lock.ino, lock.owner]
         if result is Result.OK:
-            self._told.put(lock)
-        if result is None or request.id in self._unsettled:
-            self._unsettled.discard(request.id)
+            self._acknowledged.put(lock)
+        if result is None or request.id in self._needs_restore:
+            self._needs_restore.discard(request.id)
             self.cancel(request)
             self._restore(lock, others)
 
     def granted(self) -> list[Lock]:
-        """Return the locks that programs have been granted and have not released, even if the node has lost them."""
-        return [lock for ino in self._told.held for lock in self._told.of_file(ino)]
+        """Return the locks that programs were granted and have not released, even if the node has lost them."""
+        return [lock for ino in self._acknowledged.held for lock in self._acknowledged.of_file(ino)]
 
     def uses(self, ino: int) -> bool:
-        """Return True if the mount has a lock on a file, or a pending request."""
+        """Return True if this node has a lock or a pending request on a file."""
         return ino in self.table.held or ino in self._pending
 
     def may_wait(self, lock: Lock) -> bool:
-        """Return False if a request for `lock` is certain to be granted at once."""
+        """Return True unless a request for `lock` is certain to be granted immediately."""
         return lock.mode != UNLOCKED and (lock.ino not in self._delegated or any(self.table.conflicts(lock)))
 
     def involves(self, lock: Lock) -> bool:
-        """Return True if the owner of `lock` holds some of its bytes, or may get a lock that it has given up on."""
+        """Return True if the owner of `lock` holds part of its range, or has a cancelled request that may succeed."""
         pending = self._pending.get(lock.ino, {}).values() if self._cancelled else ()
         has_given_up = any(each.lock.owner == lock.owner and each.id in self._cancelled for each in pending)
-        return has_given_up or self.table.overlaps(lock) or self._told.overlaps(lock)
+        return has_given_up or self.table.overlaps(lock) or self._acknowledged.overlaps(lock)
 
     def cancel(self, request: FileLockMessage) -> None:
-        """End a request early.  Its answer tells whether it was granted before."""
+        """Cancel a pending request.  It still gets an answer, which shows whether it had already been granted."""
         if request.id in self._pending.get(request.lock.ino, ()):
             self._cancelled.add(request.id)
             self._submit(request._replace(op=Op.CANCEL))
 
     def server_changed(self, *, is_served: bool) -> None:
-        """Give up all delegations, and report to a new server.  Under one without the extension, held locks stay."""
+        """Handle a failover: give up all delegations, and report locks and pending requests to the new server.
+
+        If that server does not support file locks, held locks are kept and pending requests fail with ENOLCK.
+        """
         self.is_served = is_served
         self._delegated.clear()
         for ino in list(self.table.waiting):
@@ -127,10 +133,10 @@ class MountLocks:
         self.outgoing += [FileLockMessage(Op.HELD, lock) for ino in self.table.held for lock in self.table.of_file(ino)]
         for ino in self._pending:
             self._submit_again(ino)
-        self.outgoing.append(FileLockMessage(Op.REPORTED, Lock(0, self._mount)))
+        self.outgoing.append(FileLockMessage(Op.REPORTED, Lock(0, self._node)))
 
     def received(self, message: FileLockMessage) -> None:
-        """Handle ANSWER, DELEGATE, RECALL or LIST.  Raises FormatError for another message."""
+        """Handle an ANSWER, DELEGATE, RECALL or LIST message from the server.  Raises FormatError for any other."""
         ino = message.lock.ino
         if message.op is Op.ANSWER:
             self._answered(message)
@@ -140,37 +146,46 @@ class MountLocks:
             if len(self._delegated) > DELEGATIONS_MAX:
                 self._return(next(iter(self._delegated)))
         elif message.op is Op.RECALL:
-            if ino in self._delegated:  # otherwise its RETURN is on the way
+            if ino in self._delegated:  # otherwise our RETURN is already in flight
                 self._return(ino)
         elif message.op is Op.LIST:
             listed = [(Op.LISTED_HELD, lock) for ino in self.table.held for lock in self.table.of_file(ino)]
             listed += [(Op.LISTED_WAITING, each.lock) for each in self._requests() if each.op is Op.WAIT]
-            listed.append((Op.LISTED, Lock(0, self._mount)))
+            listed.append((Op.LISTED, Lock(0, self._node)))
             self.outgoing += [FileLockMessage(op, lock, message.id) for op, lock in listed]
         else:
             raise FormatError(f"FILE_LOCKS: {message.op.name} is not a valid message for a node")
 
     def _restore(self, lock: Lock, others: dict[int, Lock]) -> None:
-        """Give the bytes of `lock` the modes that their owner knows; those of its `others` calls when these end."""
+        """Undo a killed call, by resetting the range of `lock` to the locks that its owner believes it holds.
+
+        others: the owner's other calls in progress; ranges that overlap them are restored when those calls end
+        """
         rest = LockTable()
         rest.put(lock)
         for id, other in others.items():
             if other.start <= lock.end and lock.start <= other.end:
-                self._unsettled.add(id)
+                self._needs_restore.add(id)
                 rest.put(other._replace(mode=UNLOCKED))
-        for held in self._told.of_owner(lock):
+        for held in self._acknowledged.of_owner(lock):
             for part in rest.of_owner(lock):
-                start, end = max(held.start, part.start), min(held.end, part.end)
+                start = max(held.start, part.start)
+                end = min(held.end, part.end)
                 if start <= end and self.is_served:
                     self._last_id += 1
-                    self._start(request := FileLockMessage(Op.TRY, held._replace(start=start, end=end), self._last_id))
-                    self.cancel(request)  # after a PING the server would execute it behind later requests
+                    request = FileLockMessage(Op.TRY, held._replace(start=start, end=end), self._last_id)
+                    self._start(request)
+                    # If the request conflicts, the server pings the holder and retries it later, after the owner's
+                    # newer requests, which it could then overwrite.  Cancelling it prevents that retry.
+                    self.cancel(request)
             rest.put(held._replace(mode=UNLOCKED))
         for part in rest.of_file(lock.ino):
             self.request(Op.TRY, part._replace(mode=UNLOCKED))
 
     def _exceeds_limit(self, request: FileLockMessage) -> bool:
-        lock, usage = request.lock, self.table.usage
+        """Return True if a request would exceed the limit on locks.  An unlock only counts if it splits a lock."""
+        lock = request.lock
+        usage = self.table.usage
         if usage.get(lock.uid, 0) < USER_MAX and (not lock.uid or usage.total() < MOUNT_MAX):
             return False
         if lock.mode != UNLOCKED or request.op is Op.TEST:
@@ -216,7 +231,7 @@ class MountLocks:
         del self._delegated[ino]
         self.outgoing += [FileLockMessage(Op.HELD, lock) for lock in self.table.of_file(ino)]
         self.outgoing += [each._replace(op=Op.WAITING) for each in self.table.take_waiters(ino)]
-        self.outgoing.append(FileLockMessage(Op.RETURN, Lock(ino, self._mount)))
+        self.outgoing.append(FileLockMessage(Op.RETURN, Lock(ino, self._node)))
 
 
 def _weight(request: FileLockMessage) -> int:

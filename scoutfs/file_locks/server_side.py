@@ -1,4 +1,4 @@
-"""File locks in the server: shared files, delegations, and the recovery after a failover (spec 07 §8).  Pure."""
+"""Server side of file locks: shared files, delegations, and recovery after a failover (spec 07 §8).  Pure."""
 
 from __future__ import annotations
 
@@ -12,23 +12,26 @@ from scoutfs.format.block import FormatError
 from scoutfs.format.file_locks import EXCLUSIVE, UNLOCKED, FileLockMessage, Lock, Op, Owner, Result
 
 STREAK = 64
-"""Number of requests in a row after which a file that was shared is delegated again."""
+"""Number of consecutive requests from one node after which a previously shared file is delegated to that node."""
 SHARED_MAX = 4096
 """Maximum number of files that are remembered as shared."""
 
 
-class _Doubt(NamedTuple):
-    """Request that is about to be refused; `asked` has the mounts that were pinged for it, the one in turn last."""
+class _PendingRefusal(NamedTuple):
+    """Conflicting request whose refusal is on hold until the lock's holder answers a PING.
+
+    asked: rids of the nodes pinged for this request; the last one has not answered yet
+    """
 
     request: FileLockMessage
     asked: tuple[int, ...]
 
 
 class ServerLocks:
-    """File locks of all mounts.  The caller empties `outgoing` after each call.
+    """State machine for the file locks of all nodes.  The caller drains `outgoing` after each call.
 
-    recovering: mounts that may hold locks of an earlier server; nothing is granted until all have reported or are gone
-    outgoing: messages, each with the rid of its receiver
+    recovering: nodes that may hold locks from a previous server; nothing is granted until each has reported or left
+    outgoing: messages to send, as (rid of the recipient, message)
     """
 
     def __init__(self, recovering: Collection[int]) -> None:
@@ -36,28 +39,32 @@ class ServerLocks:
         self.outgoing: list[tuple[int, FileLockMessage]] = []
         self._recovering = set(recovering)
         self._hosts: dict[int, str] = {}
+        """IP address of each node that supports file locks, by rid."""
         self._delegates: dict[int, int] = {}
+        """Rid of the node that each delegated inode is delegated to."""
         self._deferred: dict[int, list[FileLockMessage]] = {}
-        """Requests that wait for the end of the recovery or of a recall, by inode."""
+        """Requests that are waiting for recovery to finish or for a delegation to be returned, by inode."""
         self._streaks: dict[int, tuple[int, int]] = {}
-        """Last mount that has used a shared file, and the number of its requests in a row."""
-        self._doubts: dict[int, _Doubt] = {}
+        """For each shared inode, the rid of the last node to use it and the number of its consecutive requests."""
+        self._refusals: dict[int, _PendingRefusal] = {}
+        """Requests that are waiting for a PONG, by the ID of the PING."""
         self._contested: set[tuple[int, int]] = set()
-        """Mounts and inodes of locks that have excluded another mount.  That may poll, so it need not have a waiter."""
+        """(Rid, inode) of locks that have blocked another node.  That node may be polling rather than waiting."""
         self._listings: dict[int, tuple[int, int]] = {}
-        """Mount and id of the last LIST of each mount, by the id under which it was passed on."""
+        """(Rid, original ID) of each node's latest LIST request, by the ID under which it was forwarded."""
         self._ids = count(1)
 
     def greeted(self, rid: int, address: str | None) -> None:
-        """Take note of a new mount and its IP address; None for a mount without the extension."""
+        """Register a newly connected node.  `address` is its IP address, or None if it does not support file locks."""
         if address is None:
             self._recovered(rid)
         else:
             self._hosts[rid] = address
 
     def received(self, rid: int, message: FileLockMessage) -> None:
-        """Handle a message of a mount.  Raises FormatError."""
-        op, lock = message.op, message.lock
+        """Handle a message from the node `rid`.  Raises FormatError if the node must not send it."""
+        op = message.op
+        lock = message.lock
         is_delegate = self._delegates.get(lock.ino) == rid
         if lock.owner.rid != rid:
             raise FormatError(f"FILE_LOCKS: {op.name} in the name of node {lock.owner.rid:016x}")
@@ -72,34 +79,36 @@ class ServerLocks:
         elif op is Op.REPORTED:
             self._recovered(rid)
         elif op is Op.PONG:
-            if (doubt := self._doubts.pop(message.id, None)) is not None:
-                self._execute(*doubt)
+            refusal = self._refusals.pop(message.id, None)
+            if refusal is not None:
+                self._execute(refusal.request, refusal.asked)
         elif op is Op.LIST:
             self._list(rid, message.id)
         elif op in (Op.LISTED_HELD, Op.LISTED_WAITING, Op.LISTED):
-            if (listing := self._listings.get(message.id)) is not None:
-                self.outgoing.append((listing[0], message._replace(id=listing[1])))
+            if message.id in self._listings:
+                requester, original_id = self._listings[message.id]
+                self.outgoing.append((requester, message._replace(id=original_id)))
         else:
             raise FormatError(f"FILE_LOCKS: unexpected {op.name} for inode {lock.ino}")
 
     def leave(self, rid: int) -> None:
-        """Release the locks and delegations of a mount that has left or is fenced, and drop its requests."""
+        """Release the locks and delegations of a node that has left or was fenced, and drop its requests."""
         self._hosts.pop(rid, None)
         self._forget_listing(rid)
         for requests in self._deferred.values():
             requests[:] = [each for each in requests if each.lock.owner.rid != rid]
-        self._doubts = {id: each for id, each in self._doubts.items() if each.request.lock.owner.rid != rid}
+        self._refusals = {id: each for id, each in self._refusals.items() if each.request.lock.owner.rid != rid}
         self._send(self.table.remove(rid, list(self.table.held)))
-        for id in [id for id, doubt in self._doubts.items() if doubt.asked[-1] == rid]:
-            self._execute(*self._doubts.pop(id))
+        for id in [id for id, refusal in self._refusals.items() if refusal.asked[-1] == rid]:
+            self._execute(*self._refusals.pop(id))
         for ino in [ino for ino, delegate in self._delegates.items() if delegate == rid]:
             self._returned(ino)
         self._recovered(rid)
 
     def waits(self) -> list[tuple[int, Hashable]]:
-        """Return the file locks and messages that other mounts wait for, each with the rid of its mount.
+        """Return (rid, reason) for every file lock or outstanding response with which a node is blocking others.
 
-        A lock counts from the first request that it excludes until its mount holds no lock on that file.
+        A lock counts from the first request that it blocks until its node no longer holds any lock on that file.
         """
         waiting = {ino: {rid for rid, _ in waiters} for ino, waiters in self.table.waiting.items()}
         self._contested = {
@@ -110,14 +119,16 @@ class ServerLocks:
         }
         held = [(rid, (Op.WAIT, ino)) for rid, ino in self._contested]
         recalls = [(self._delegates[ino], (Op.RECALL, ino)) for ino in self._deferred if ino in self._delegates]
-        pings = [(doubt.asked[-1], (Op.PING, id)) for id, doubt in self._doubts.items()]
-        return [*held, *recalls, *pings, *((rid, Op.REPORTED.name) for rid in self._recovering if self._deferred)]
+        pings = [(refusal.asked[-1], (Op.PING, id)) for id, refusal in self._refusals.items()]
+        reports = [(rid, Op.REPORTED.name) for rid in self._recovering if self._deferred]
+        return [*held, *recalls, *pings, *reports]
 
     def _request(self, request: FileLockMessage) -> None:
-        ino, rid = request.lock.ino, request.lock.owner.rid
+        ino = request.lock.ino
+        rid = request.lock.owner.rid
         delegate = self._delegates.get(ino)
         if delegate == rid:
-            return  # it has crossed DELEGATE, so the mount executes it
+            return  # the request crossed our DELEGATE message, so the node will execute it itself
         if delegate is not None and ino not in self._deferred:
             self.outgoing.append((delegate, FileLockMessage(Op.RECALL, Lock(ino, Owner(delegate)))))
             self._remember(ino, 0, 0)
@@ -134,7 +145,7 @@ class ServerLocks:
             self._execute(request, ())
 
     def _is_only_user(self, rid: int, ino: int) -> bool:
-        """Count a request; return True if the file can be delegated to its mount."""
+        """Count a request towards the node's streak, and return True if the file can now be delegated to it."""
         last, streak = self._streaks.get(ino, (rid, STREAK))
         streak = streak + 1 if last == rid else 1
         self._remember(ino, rid, streak)
@@ -142,7 +153,7 @@ class ServerLocks:
             streak >= STREAK
             and all(owner.rid == rid for owner in self.table.held.get(ino, ()))
             and all(waiter == rid for waiter, _ in self.table.waiting.get(ino, ()))
-            and all(doubt.request.lock.ino != ino for doubt in self._doubts.values())
+            and all(refusal.request.lock.ino != ino for refusal in self._refusals.values())
         )
 
     def _remember(self, ino: int, rid: int, streak: int) -> None:
@@ -152,21 +163,21 @@ class ServerLocks:
             del self._streaks[next(iter(self._streaks))]
 
     def _execute(self, request: FileLockMessage, asked: tuple[int, ...]) -> None:
-        """Execute a request.  Ping the mount of a lock that refuses it: the release of that lock may be on its way."""
+        """Execute a request.  Before refusing it, ping the conflicting holder, whose unlock may still be in flight."""
         rid = request.lock.owner.rid
         holders = [held.owner.rid for held in self.table.conflicts(request.lock)]
         self._contested.update((holder, request.lock.ino) for holder in holders if holder != rid)
         if holders and request.op is not Op.WAIT and {rid, *asked}.isdisjoint(holders):
             id = next(self._ids)
-            self._doubts[id] = _Doubt(request, (*asked, holders[0]))
+            self._refusals[id] = _PendingRefusal(request, (*asked, holders[0]))
             self.outgoing.append((holders[0], FileLockMessage(Op.PING, Lock(request.lock.ino, Owner(holders[0])), id)))
         else:
             self._send(self.table.execute(request))
 
     def _cancel(self, cancel: FileLockMessage) -> None:
-        for id, (request, _) in list(self._doubts.items()):
+        for id, (request, _) in list(self._refusals.items()):
             if (request.lock, request.id) == (cancel.lock, cancel.id):
-                del self._doubts[id]
+                del self._refusals[id]
                 self._send([answer(request, Result.EINTR)])
         self._send(self.table.execute(cancel))
 
@@ -180,21 +191,24 @@ class ServerLocks:
             self._recovering.discard(rid)
             return
         self._recovering.clear()
-        deferred, self._deferred = self._deferred, {}
+        deferred = self._deferred
+        self._deferred = {}
         for ino, requests in deferred.items():
-            # The earlier server has weakened these locks, and its answer was lost.  So those requests come first.
+            # Reported locks can conflict: the previous server downgraded an exclusive lock and granted another, but
+            # the answer to the downgrade was lost.  Run that owner's requests first, which resolves the conflict.
             locks = self.table.of_file(ino)
             first = {lock.owner for lock in locks if lock.mode == EXCLUSIVE and any(self.table.conflicts(lock))}
             for request in sorted(requests, key=lambda each: each.lock.owner not in first):
                 self._request(request)
 
     def _list(self, rid: int, id: int) -> None:
-        """Ask all mounts for their locks, and tell the mount `rid` which ones it has to expect."""
+        """Ask all nodes to list their locks, and send the requesting node `rid` the nodes to expect answers from."""
         self._forget_listing(rid)
         passed = next(self._ids)
         self._listings[passed] = rid, id
         for each, text in self._hosts.items():
-            high, low = divmod(int(ipaddress.IPv6Address(text if ":" in text else f"::ffff:{text}")), 1 << 64)
+            address = ipaddress.IPv6Address(text if ":" in text else f"::ffff:{text}")
+            high, low = divmod(int(address), 1 << 64)
             self.outgoing.append((rid, FileLockMessage(Op.HOST, Lock(0, Owner(each), UNLOCKED, high, low), id)))
             self.outgoing.append((each, FileLockMessage(Op.LIST, Lock(0, Owner(each)), passed)))
 

@@ -1,4 +1,4 @@
-"""Messages about file locks on their way to one peer (spec 07 §8.1).  Pure."""
+"""Batching and flow control for the file lock messages that are sent to one peer (spec 07 §8.1).  Pure."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from collections.abc import Callable, Iterable
 from scoutfs.format.file_locks import MESSAGES_MAX, FileLockMessage, build_messages
 
 WINDOW = 32
-"""Maximum number of requests without a response: a peer closes the connection if there are thousands."""
+"""Maximum number of requests in flight.  A peer closes the connection if thousands are unanswered."""
 
 
 class Stream:
-    """Messages for one session, which delivers each request once and in order.
+    """Queue of outgoing file lock messages for one session, which delivers each request once and in order.
 
-    send: sends a FILE_LOCKS request with a payload, and returns its id
-    in_flight: ids of the requests without a response
+    send: sends a FILE_LOCKS request with the given payload, and returns its ID
+    in_flight: IDs of the unanswered requests
     """
 
     def __init__(self, send: Callable[[bytes], int]) -> None:
@@ -24,7 +24,7 @@ class Stream:
         self.in_flight: set[int] = set()
 
     def send(self, messages: Iterable[FileLockMessage] = ()) -> None:
-        """Send messages, now or after responses."""
+        """Queue messages, and send as many queued messages as the window allows."""
         queued = self._queued
         queued += messages
         while queued and len(self.in_flight) < WINDOW:
@@ -33,10 +33,10 @@ class Stream:
 
     @property
     def is_full(self) -> bool:
-        """True if a further message would have to wait for a response."""
+        """True if the window is full, so that another message would have to wait for a response."""
         return len(self.in_flight) >= WINDOW
 
     def acknowledged(self, id: int) -> None:
-        """Handle the response to a request."""
+        """Handle the response to a request, which makes room in the window for queued messages."""
         self.in_flight.discard(id)
         self.send()

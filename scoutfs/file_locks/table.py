@@ -1,7 +1,7 @@
-"""Table of file locks and their waiters, with the rules of Linux.  Pure.
+"""Table of file locks and their waiters, following the semantics of Linux.  Pure.
 
-As in Linux, only held locks stand in the way of a request.  Waiters get a lock in the order of their arrival, and
-before any later request.
+As in Linux, only held locks can block a request; waiting requests cannot.  Waiters are granted their locks in order of
+arrival, and before any later request is considered.
 """
 
 from __future__ import annotations
@@ -15,17 +15,18 @@ from operator import attrgetter
 from scoutfs.format.file_locks import EXCLUSIVE, UNLOCKED, FileLockMessage, Lock, Op, Owner, Result
 
 DEADLOCK_STEPS = 20_000
-"""Number of comparisons after which the search for a deadlock gives up, as that of Linux does after ten owners."""
+"""Number of comparisons after which deadlock detection gives up.  Linux similarly gives up after ten owners."""
 
-_START, _END = attrgetter("start"), attrgetter("end")
+_START = attrgetter("start")
+_END = attrgetter("end")
 
 
 class LockTable:
-    """Locks of any number of files.  The methods that change them return the answers to requests that have ended.
+    """Locks on any number of files.  Methods that change the table return the answers to all requests that complete.
 
-    held: by inode and owner, the locks in the order of their bytes
-    waiting: by inode, and by rid and id, the requests that wait; the oldest first
-    usage: number of held locks by user
+    held: held locks by inode and owner, sorted by offset
+    waiting: waiting requests by inode and (rid, request ID), oldest first
+    usage: number of held locks by user ID
     """
 
     def __init__(self) -> None:
@@ -33,13 +34,14 @@ class LockTable:
         self.waiting: dict[int, dict[tuple[int, int], FileLockMessage]] = {}
         self.usage = Counter[int]()
         self._exclusive: dict[tuple[int, Owner], list[Lock]] = {}
-        """By inode and owner, the exclusive ones among `held`, unless they have changed since they were needed."""
+        """Cache of the exclusive locks in `held`, by (inode, owner).  An entry is dropped when those locks change."""
         self._blockers: dict[tuple[int, int], Owner] = {}
-        """By rid and id of a waiter, the owner that excluded it last."""
+        """Owner that most recently blocked each waiter, by the waiter's (rid, request ID)."""
 
     def execute(self, request: FileLockMessage) -> list[FileLockMessage]:
-        """Handle TRY, WAIT, TEST or CANCEL."""
-        op, lock = request.op, request.lock
+        """Execute a TRY, WAIT, TEST or CANCEL request; return its answer, if any, and those of unblocked waiters."""
+        op = request.op
+        lock = request.lock
         if op is Op.CANCEL:
             return [answer(request, Result.EINTR)] if self._dequeue(request) else []
         if op is Op.TEST:
@@ -55,15 +57,15 @@ class LockTable:
         return []
 
     def of_file(self, ino: int) -> list[Lock]:
-        """Return the locks of a file."""
+        """Return all locks that are held on a file."""
         return [lock for locks in self.held.get(ino, {}).values() for lock in locks]
 
     def of_owner(self, lock: Lock) -> list[Lock]:
-        """Return the locks with the file and the owner of `lock`."""
+        """Return the locks that the owner of `lock` holds on the same file."""
         return self.held.get(lock.ino, {}).get(lock.owner, [])
 
     def conflicts(self, lock: Lock) -> Iterator[Lock]:
-        """Yield the first lock of each other owner that excludes `lock`."""
+        """Yield the first conflicting lock of each other owner that blocks `lock`."""
         if lock.mode == UNLOCKED:
             return
         for owner in self.held.get(lock.ino, ()):
@@ -71,13 +73,13 @@ class LockTable:
                 yield held
 
     def overlaps(self, lock: Lock) -> bool:
-        """Return True if the owner of `lock` holds any of its bytes."""
+        """Return True if the owner of `lock` already holds a lock on any part of its range."""
         return _first_within(self.of_owner(lock), lock) is not None
 
     def deadlocks(self, lock: Lock, requests: Iterable[FileLockMessage]) -> bool:
-        """Return True if the owner of `lock` would wait for itself, given other requests.
+        """Return True if waiting for `lock` would deadlock, given the other pending `requests`.
 
-        As in Linux only the waits for POSIX locks count: any thread may release the lock of an open file.
+        As in Linux, only waits for POSIX locks count, because any thread can release a flock or OFD lock.
         """
         if lock.owner.is_flock or lock.is_ofd or not any(self.conflicts(lock)):
             return False
@@ -85,9 +87,11 @@ class LockTable:
         for request in requests:
             if request.op is Op.WAIT and not request.lock.is_ofd:
                 wanted.setdefault(request.lock.owner, []).append(request.lock)
-        reached, steps = [lock], 0
+        reached = [lock]
+        steps = 0
         while reached and steps < DEADLOCK_STEPS:
-            if self._conflict(each := reached.pop(), lock.owner):
+            each = reached.pop()
+            if self._conflict(each, lock.owner):
                 return True
             steps += len(wanted) + 1
             for holder in [owner for owner in wanted if self._conflict(each, owner)]:
@@ -95,22 +99,28 @@ class LockTable:
         return False
 
     def put(self, lock: Lock) -> None:
-        """Give a range its mode, without a check: split the other locks of the owner, and merge those of that mode."""
+        """Lock or unlock a range without checking for conflicts, splitting or merging the owner's existing locks."""
         owners = self.held.setdefault(lock.ino, {})
         locks = owners.setdefault(lock.owner, [])
         self._exclusive.pop((lock.ino, lock.owner), None)
+        # The owner's locks that overlap the range or are adjacent to it.
         touched = slice(bisect_left(locks, lock.start - 1, key=_END), bisect_right(locks, lock.end + 1, key=_START))
-        before, after, start, end = [], [], lock.start, lock.end
+        before: list[Lock] = []
+        after: list[Lock] = []
+        start = lock.start
+        end = lock.end
         for old in locks[touched]:
             if old.mode == lock.mode:
-                start, end = min(start, old.start), max(end, old.end)
+                start = min(start, old.start)
+                end = max(end, old.end)
                 self.count(old.uid, -1)
             else:
                 if old.start < lock.start:
                     before.append(old._replace(end=min(old.end, lock.start - 1)))
                 if old.end > lock.end:
                     after.append(old._replace(start=max(old.start, lock.end + 1)))
-                self.count(old.uid, (old.start < lock.start) + (old.end > lock.end) - 1)
+                remaining_parts = (old.start < lock.start) + (old.end > lock.end)
+                self.count(old.uid, remaining_parts - 1)
         if lock.mode != UNLOCKED:
             before.append(lock if (start, end) == (lock.start, lock.end) else lock._replace(start=start, end=end))
             self.count(lock.uid, 1)
@@ -121,18 +131,18 @@ class LockTable:
             del self.held[lock.ino]
 
     def enqueue(self, request: FileLockMessage) -> None:
-        """Add a waiter, without a check."""
+        """Add a waiter without checking for conflicts or deadlocks."""
         self.waiting.setdefault(request.lock.ino, {})[request.lock.owner.rid, request.id] = request
 
     def take_waiters(self, ino: int) -> list[FileLockMessage]:
-        """Remove the waiters of a file without an answer, and return them."""
+        """Remove and return all waiters on a file, without answering them."""
         waiters = list(self.waiting.get(ino, {}).values())
         for request in waiters:
             self._dequeue(request)
         return waiters
 
     def remove(self, rid: int, inos: Iterable[int]) -> list[FileLockMessage]:
-        """Remove the locks and waiters that a mount has on some files."""
+        """Remove a node's locks and waiters on the given files, and return the answers to the unblocked waiters."""
         answers = []
         for ino in inos:
             for request in [each for key, each in self.waiting.get(ino, {}).items() if key[0] == rid]:
@@ -143,20 +153,21 @@ class LockTable:
         return answers
 
     def count(self, uid: int, change: int) -> None:
-        """Change the usage of a user."""
+        """Adjust the number of locks that are charged to a user."""
         self.usage[uid] += change
         if not self.usage[uid]:
             self.usage.pop(uid)
 
     def _test(self, lock: Lock) -> Lock:
-        """Return the result of F_GETLK; for the mode UNLOCKED, F_OFD_GETLK looks for a lock of the caller."""
+        """Return the result of F_GETLK.  With mode UNLOCKED, F_OFD_GETLK looks for the caller's own lock instead."""
         found = _first_within(self.of_owner(lock), lock) if lock.mode == UNLOCKED else next(self.conflicts(lock), None)
-        found = found or lock._replace(mode=UNLOCKED)
-        # a process of another host has no number here
+        if found is None:
+            found = lock._replace(mode=UNLOCKED)
+        # A PID from another node would be meaningless to the caller.
         return found._replace(owner=lock.owner, pid=found.pid if found.owner.rid == lock.owner.rid else 0)
 
     def _conflict(self, lock: Lock, owner: Owner) -> Lock | None:
-        """Return the first lock of an owner that excludes `lock`."""
+        """Return the first lock of `owner` that conflicts with `lock`, or None if there is none."""
         locks = self.held.get(lock.ino, {}).get(owner)
         if not locks or owner == lock.owner or owner.is_flock != lock.owner.is_flock:
             return None
@@ -167,9 +178,9 @@ class LockTable:
         return _first_within(locks, lock)
 
     def _is_blocked(self, key: tuple[int, int], lock: Lock, likely: set[Owner]) -> bool:
-        """Return True if a waiter has to go on waiting.  Each change of a file asks this for all its waiters.
+        """Return True if a waiter is still blocked.  This runs for all of a file's waiters whenever its locks change.
 
-        likely: owners that have become the blockers of other waiters; they are tried first, and a new one is added
+        likely: owners found to block other waiters, which are checked first; a newly found blocker is added
         """
         if key in self._blockers and self._conflict(lock, self._blockers[key]):
             return True
@@ -181,12 +192,15 @@ class LockTable:
         return False
 
     def _grant(self, ino: int) -> list[FileLockMessage]:
-        answers, again, likely = [], ino in self.waiting, set[Owner]()
+        """Grant the locks of all waiters on a file that are no longer blocked, and return their answers."""
+        answers = []
+        likely: set[Owner] = set()
+        again = ino in self.waiting
         while again:
             again = False
             for key, request in list(self.waiting.get(ino, {}).items()):
                 if not self._is_blocked(key, request.lock, likely):
-                    # a lock that becomes shared may admit an earlier waiter
+                    # This grant may downgrade one of the owner's locks, which could unblock an earlier waiter.
                     again |= bool(self.of_owner(request.lock))
                     self._dequeue(request)
                     self.put(request.lock)
@@ -203,11 +217,11 @@ class LockTable:
 
 
 def answer(request: FileLockMessage, result: Result = Result.OK) -> FileLockMessage:
-    """Return the answer to a request."""
+    """Build the ANSWER message for a request."""
     return FileLockMessage(Op.ANSWER, request.lock, request.id, result)
 
 
 def _first_within(locks: list[Lock], wanted: Lock) -> Lock | None:
-    """Return the first of the sorted locks of one owner that has bytes of `wanted`."""
+    """Return the first lock in one owner's sorted list that overlaps `wanted`, or None if there is none."""
     at = bisect_left(locks, wanted.start, key=_END)
     return locks[at] if at < len(locks) and locks[at].start <= wanted.end else None

@@ -1,1 +1,1 @@
-"""Cluster locks as clients and servers share them: modes, messages, key ranges (spec 05 §1, §2)."""
+"""Definitions of cluster locks that clients and servers share: modes, messages and key ranges (spec 05 §1, §2)."""

@@ -1,6 +1,6 @@
 """Lock modes and lock messages (spec 05 §2.1, §2.5).  Pure.
 
-A lock is named by the sort form of the first key that it covers: 27 bytes.
+A lock's name is the first key that it covers, in its 27-byte sort form.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from scoutfs.format.keys import Key
 from scoutfs.format.payloads import LockMode, NetLock, build_lock_recover, parse_lock_recover, parse_payload
 
 NO_KEY = Key.ZEROS.sort_bytes
-"""Smallest lock name, with which recovery begins."""
+"""Smallest possible lock name, at which lock recovery starts."""
 
 
 class LockMessage(NamedTuple):
-    """Lock in a message: a request, a grant, an invalidation, the response to one, or a lock that is held."""
+    """Lock as it appears in a request, a grant, an invalidation or its response, or a recovery report."""
 
     key: bytes
     old_mode: LockMode
@@ -25,7 +25,7 @@ class LockMessage(NamedTuple):
     write_seq: int = 0
 
     def build(self) -> bytes:
-        """Encode the 48 bytes of a LOCK message."""
+        """Encode the 48-byte payload of a LOCK message."""
         return build(NetLock, self.fields(), "lock")
 
     def fields(self) -> dict[str, Any]:
@@ -42,7 +42,7 @@ class LockMessage(NamedTuple):
 
     @classmethod
     def parse(cls, payload: bytes) -> LockMessage:
-        """Decode exactly 48 bytes.  Raises FormatError, also for an invalid mode."""
+        """Decode the payload of a LOCK message.  Raises FormatError if it is not 48 bytes or has an invalid mode."""
         return cls._of(parse_payload(NetLock, payload, "LOCK"))
 
     @classmethod
@@ -55,16 +55,17 @@ class LockMessage(NamedTuple):
 
 
 def parse_recovered(payload: bytes) -> list[LockMessage]:
-    """Return the locks of a recover response; empty after the last one.  Raises FormatError."""
+    """Decode the locks in a LOCK_RECOVER response; an empty list ends the report.  Raises FormatError."""
     return [LockMessage._of(raw) for raw in parse_lock_recover(payload)]
 
 
 def build_recovered(locks: Sequence[LockMessage]) -> bytes:
-    """Encode a recover response of at most 22 locks."""
+    """Encode a LOCK_RECOVER response with up to 22 locks."""
     return build_lock_recover([lock.fields() for lock in locks])
 
 
-_READ, _WRITE = LockMode.READ, LockMode.WRITE
+_READ = LockMode.READ
+_WRITE = LockMode.WRITE
 
 
 def serves(mode: LockMode, wanted: LockMode) -> bool:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from scoutfs.format.keys import ORPHAN_TYPE, InodeIndexType, Key, Zone
 
 LOCK_GROUP = 1024
-"""Number of inodes, or of majors of an index, that one lock covers."""
+"""Number of inodes, or of major values in an inode index, that one lock covers."""
 
 _MASK = LOCK_GROUP - 1
 _MAX = Key.ONES.first
@@ -18,25 +18,25 @@ _WHOLE_ZONES = (Zone.QUOTA, Zone.XATTR_TOTL, Zone.XATTR_INDX)
 
 
 class LockRange(NamedTuple):
-    """Range of keys under one lock, both ends included."""
+    """Range of keys that one lock covers, from `start` to `end` inclusive."""
 
     start: Key
     end: Key
 
 
 def inode_lock(ino: int) -> LockRange:
-    """Return the lock of all items of an inode, which covers a group of 1024 inodes."""
+    """Return the range of the lock that covers an inode's items.  It is shared by a group of 1024 inodes."""
     return LockRange(Key(Zone.FS, ino & ~_MASK), Key(Zone.FS, ino | _MASK, 255, _MAX, _MAX, 255))
 
 
 def index_lock(type: InodeIndexType, major: int) -> LockRange:
-    """Return the lock of an index item, which covers 1024 majors."""
+    """Return the range of the lock that covers an inode index item.  It is shared by 1024 major values."""
     start = Key(Zone.INODE_INDEX, 0, type, major & ~_MASK)
     return LockRange(start, Key(Zone.INODE_INDEX, 0, type, major | _MASK, _MAX))
 
 
 def lock_of(key: Key) -> LockRange | None:
-    """Return the lock that protects the item with `key`, None for an invalid key."""
+    """Return the range of the lock that covers `key`, or None if the key is invalid."""
     if key.zone == Zone.FS:
         return inode_lock(key.first)
     if key.zone == Zone.INODE_INDEX and key.type in tuple(InodeIndexType):
@@ -51,9 +51,9 @@ def lock_of(key: Key) -> LockRange | None:
 
 
 def bloom_key(first: Key, last: Key) -> bytes | None:
-    """Return the bloom filter key, in disk form, for items from `first` to `last`.
+    """Return the key, in on-disk form, to look up in a bloom filter for the items from `first` to `last`.
 
-    None if the range exceeds one lock: then the bloom filter cannot be used.
+    Returns None if no single lock covers the range, in which case bloom filters cannot be used.
     """
     lock = lock_of(first)
     if lock is None or last > lock.end:
