@@ -1,1 +1,1 @@
-"""Requests of commands to a mount, by ioctl(2) (spec 06 §6, §11.3)."""
+"""Client side of the ioctl(2) interface, through which commands control a mounted volume (spec 06 §6, §11.3)."""

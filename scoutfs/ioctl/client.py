@@ -1,4 +1,4 @@
-"""Requests of commands to a mount of this project or of the kernel module (spec 06 §7, §11.3)."""
+"""Low-level ioctl client that works on our mounts and on those of the kernel module (spec 06 §7, §11.3)."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ from scoutfs.host import linux
 from scoutfs.host.mount_table import mount_of, mount_table
 
 REPORT_TIMEOUT = 3.0
-"""Seconds between two checks for a reason why the mount waits."""
+"""Seconds between checks of whether the node reports a reason for blocking requests."""
 
 ROOM = abi.ENVELOPE_SIZE - abi.BUFFER_AT
-"""Size in bytes of the buffer for results."""
+"""Size in bytes of the result buffer in an ioctl envelope."""
 
 _REASONS = MappingProxyType(
     {
@@ -37,41 +37,44 @@ _REASONS = MappingProxyType(
         errno.ENOTTY: "no ScoutFS volume is mounted here",
     }
 )
-"""Likely reasons of errors that have only a number, as those of the kernel module."""
+"""Likely explanations for errors that come with an errno but no message, as the kernel module's errors do."""
 
 
 class Reply(NamedTuple):
-    """Result of an ioctl, the fields of its argument afterwards, and its buffer for results."""
+    """Reply to an ioctl: its return value, the updated fields of its argument, and its result buffer."""
 
     result: int
     fields: dict[str, Any]
     rows: bytes
 
     def entries(self, entry: FixedStruct) -> list[dict[str, Any]]:
-        """Return the buffer as an array of `result` entries."""
+        """Parse the result buffer as an array of `entry` structures, whose length is the ioctl's return value."""
         size = entry.sizeof()
         return [entry.parse(self.rows[at : at + size]) for at in range(0, self.result * size, size)]
 
 
 class MountedPath:
-    """File or directory on a mount, through which requests are made; symbolic links are followed.
+    """File or directory on a mounted volume, on which ioctls are issued.  Symbolic links are followed.
 
-    Requests have no timeout; the reason for a delay is reported once on standard error.
-    The constructor and all methods raise ScoutfsError.
+    Requests have no timeout, but the reason for a delay is printed once on standard error.  The constructor and all
+    methods raise ScoutfsError.
 
-    name: the file in messages, by default `path`
+    name: name of the file in messages; defaults to `path`
     """
 
     def __init__(self, path: str | os.PathLike[str], name: str = "") -> None:
         self._path = os.fspath(path)
         self._name = name or self._path
         self._descriptors: dict[int, int] = {}
-        self._is_in_reach = True
+        """Open file descriptors by access mode."""
+        self._is_memory_readable = True
+        """False once the mount process has turned out to lack permission to read this process's memory."""
         with ExitStack() as stack, self._errors():
-            stack.callback((closed := threading.Event()).set)
+            closed = threading.Event()
+            stack.callback(closed.set)
             threading.Thread(target=self._explain_delay, args=(closed,), daemon=True).start()
             self.status = os.stat(path)
-            # opening a device or a FIFO has effects, and its ioctls go elsewhere
+            # Opening a device or a FIFO has side effects, and its ioctls would not reach the filesystem.
             if stat.S_IFMT(self.status.st_mode) not in (stat.S_IFREG, stat.S_IFDIR):
                 raise ScoutfsError(f"{path}: not a regular file or directory", errno.ENOTTY)
             self._open = stack.pop_all()
@@ -83,17 +86,18 @@ class MountedPath:
         self._open.close()
 
     def descriptor(self, access: int = os.O_RDONLY) -> int:
-        """Return a descriptor of the file, which stays open."""
+        """Return a descriptor for the file, which stays open until this object is closed."""
         with self._errors():
             return self._descriptor(access)
 
     def call(self, ioctl: abi.Ioctl, access: int = os.O_RDONLY, buffer: bytes = b"", /, **fields: Any) -> Reply:
-        """Make a request through a descriptor for `access`.  Fields are 0 by default; `rows` is set here.
+        """Issue an ioctl on a descriptor opened with `access`.  Omitted fields are 0, and `rows` is set automatically.
 
-        buffer: bytes for the start of the buffer of the envelope
+        buffer: input data to place at the start of the envelope's buffer
         """
         envelope = ctypes.create_string_buffer(abi.ENVELOPE_SIZE)
-        start, head = ctypes.addressof(envelope), abi.EnvelopeHead.build({"number": ioctl.number, "result": 0})
+        start = ctypes.addressof(envelope)
+        head = abi.EnvelopeHead.build({"number": ioctl.number, "result": 0})
 
         def fill(rows: int) -> None:
             envelope.raw = (head + ioctl.build({**fields, "rows": rows})).ljust(abi.BUFFER_AT, b"\0") + buffer
@@ -107,16 +111,17 @@ class MountedPath:
             except OSError as error:
                 if error.errno != errno.ENOTTY:
                     raise
-                # the kernel module knows no envelopes
+                # The kernel module does not support envelopes, so issue the plain ioctl.
                 fill(start + abi.BUFFER_AT)
                 result = linux.ioctl(fd, ioctl.number, start + abi.ARGUMENT_AT)
-        argument, rows = envelope.raw[abi.ARGUMENT_AT : abi.BUFFER_AT], envelope.raw[abi.BUFFER_AT :]
+        argument = envelope.raw[abi.ARGUMENT_AT : abi.BUFFER_AT]
+        rows = envelope.raw[abi.BUFFER_AT :]
         if result < 0:
             raise ScoutfsError(rows.partition(b"\0")[0].decode(errors="replace"), -result)
         return Reply(result, ioctl.argument.parse(argument), rows)
 
     def attributes(self) -> dict[str, Any]:
-        """Return all attributes of GET_ATTR_X that the format version has; times are nanoseconds since the epoch."""
+        """Return all GET_ATTR_X attributes that the volume's format supports.  Times are in ns since the epoch."""
         names = list(abi.ATTRIBUTE_ENDS)
         try:
             reply = self.call(abi.GET_ATTR_X, mask=abi.attribute_mask(names))
@@ -127,27 +132,29 @@ class MountedPath:
         return abi.masked_attributes(reply.fields)
 
     def set_attributes(self, *, size_offline: bool = False, **new: int | None) -> None:
-        """Change the attributes that are not None, see `attributes`."""
+        """Set the given attributes, named as in `attributes`.  Those that are None stay unchanged."""
         given = {name: value for name, value in new.items() if value is not None}
         self.call(abi.SET_ATTR_X, flags=size_offline, **abi.attribute_fields(given))
 
     def release(self, offset: int, length: int, data_version: int) -> None:
-        """Free the blocks of a range of bytes."""
+        """Free the blocks in a byte range of an archived file, leaving that range offline."""
         self.call(abi.RELEASE, os.O_WRONLY, offset=offset, length=length, data_version=data_version)
 
     def stage(self, offset: int, data: bytes, data_version: int, ino: int = 0) -> None:
-        """Write data from the archive; in pieces that fit an envelope if the mount cannot read this process.
+        """Write archived data back into an offline range of a file.
 
-        ino: the file, if it is another one
+        If the mount process cannot read this process's memory, the data is sent in pieces that fit into an envelope.
+
+        ino: inode number of the file to stage; 0 for this file itself
         """
-        if self._is_in_reach:
+        if self._is_memory_readable:
             address = ctypes.cast(ctypes.c_char_p(data), ctypes.c_void_p).value or 0
             try:
                 return self._stage(ino, offset, address, len(data), data_version)
             except ScoutfsError as error:
                 if error.errno != errno.EPERM:
                     raise
-                self._is_in_reach = False
+                self._is_memory_readable = False
         size = ROOM // BLOCK_SIZE * BLOCK_SIZE
         for at in range(0, len(data), size):
             piece = data[at : at + size]
@@ -155,7 +162,7 @@ class MountedPath:
         return None
 
     def commit(self) -> None:
-        """Commit all changes of the mount, and leave the report of earlier losses to the program that has to get it."""
+        """Commit all of the node's changes.  Unlike `sync`, this does not consume a pending report of lost changes."""
         try:
             self.call(abi.COMMIT)
         except ScoutfsError as error:
@@ -164,20 +171,21 @@ class MountedPath:
             self.sync()
 
     def sync(self) -> None:
-        """Commit all changes of the mount.  Raises ScoutfsError (EIO) once if a fence has discarded changes."""
+        """Commit all of the node's changes.  Raises ScoutfsError (EIO) once after a fence has discarded changes."""
         try:
             self.call(abi.SYNC)
         except ScoutfsError as error:
             if error.errno != errno.ENOTTY:
                 raise
-            self.call(abi.STATFS_MORE)  # fails unless it is the kernel module
+            self.call(abi.STATFS_MORE)  # make sure that this is the kernel module, not some other filesystem
             with self._errors():
                 linux.syncfs(self._descriptor(os.O_RDONLY))
 
     def _stage(self, ino: int, offset: int, address: int, length: int, data_version: int, buffer: bytes = b"") -> None:
         fields = {"offset": offset, "data": address, "length": length, "data_version": data_version}
         ioctl, access = (abi.STAGE_INODE, os.O_RDONLY) if ino else (abi.STAGE, os.O_WRONLY)
-        if (staged := self.call(ioctl, access, buffer, ino=ino, **fields).result) != length:
+        staged = self.call(ioctl, access, buffer, ino=ino, **fields).result
+        if staged != length:
             raise ScoutfsError(f"{self._name}: only {staged} of {length} bytes were staged", errno.EIO)
 
     def _descriptor(self, access: int) -> int:
@@ -187,10 +195,10 @@ class MountedPath:
             except OSError as error:
                 if error.errno != errno.ETXTBSY:
                     raise
-                # a running program, which may wait for staging
+                # A running executable cannot be opened for writing, but it may be waiting to be staged.
                 return self._descriptor(os.O_RDONLY)
             self._open.callback(os.close, fd)
-            # all requests concern the file of `status`, even if another one gets its name
+            # All requests must go to the file that `status` describes, even if another file has taken its name.
             if not os.path.samestat(os.fstat(fd), self.status):
                 raise ScoutfsError(f"{self._name}: it was replaced concurrently", errno.ESTALE)
             self._descriptors[access] = fd
@@ -198,7 +206,7 @@ class MountedPath:
 
     @contextmanager
     def _errors(self) -> Iterator[None]:
-        """Raise an OSError as a ScoutfsError."""
+        """Convert any OSError into a ScoutfsError that names the file and the likely reason."""
         try:
             yield
         except OSError as error:
@@ -209,6 +217,8 @@ class MountedPath:
         with suppress(OSError):
             while not closed.wait(REPORT_TIMEOUT):
                 mount = mount_of(os.path.abspath(self._name), mount_table())
-                if mount and mount.is_scoutfs and (text := Path(mount.target, ".scoutfs/waiting").read_text()):
-                    print(f"scoutfs: {text.strip()}", file=sys.stderr)
-                    return
+                if mount and mount.is_scoutfs:
+                    text = Path(mount.target, ".scoutfs/waiting").read_text()
+                    if text:
+                        print(f"scoutfs: {text.strip()}", file=sys.stderr)
+                        return

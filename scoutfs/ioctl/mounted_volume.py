@@ -1,4 +1,4 @@
-"""Requests of archivers to a mount, by inode number (spec 06 §11.3); part of `scoutfs.api`."""
+"""Interface through which archivers access a mounted volume by inode number (spec 06 §11.3); part of `scoutfs.api`."""
 
 from __future__ import annotations
 
@@ -27,27 +27,30 @@ from scoutfs.host import linux
 from scoutfs.ioctl.client import ROOM, MountedPath
 
 USER_XATTRS_MAX = 1 << 20
-"""Bytes of `user.` attributes that a description has at most: any user can add more without a limit."""
+"""Maximum bytes of `user.` attributes in a description.  Without a limit, any user could make one arbitrarily large."""
 NAMES_MAX = 4 << 20
-"""Bytes of names, each with `_NAME_COST` more, that a description has at most.  That is over 50,000 short ones."""
+"""Maximum bytes of link names in a description, counting `_NAME_COST` extra for each: over 50,000 short names."""
 
 _NAME_COST = 64
 _OFFLINE_WAITS = 7 | abi.WAITS_REMOTELY
 _TYPE_AT = 9
 """Offset of the type in the sort form of a key."""
-_INODE, _XATTR, _LINK_BACKREF = int(FsType.INODE), int(FsType.XATTR), int(FsType.LINK_BACKREF)
-_SYMLINK, _DATA_EXTENT = int(FsType.SYMLINK), int(FsType.DATA_EXTENT)
+_INODE = int(FsType.INODE)
+_XATTR = int(FsType.XATTR)
+_LINK_BACKREF = int(FsType.LINK_BACKREF)
+_SYMLINK = int(FsType.SYMLINK)
+_DATA_EXTENT = int(FsType.DATA_EXTENT)
 
 
 class Description(NamedTuple):
-    """Inode with its metadata.
+    """An inode together with its extended attributes, links and other metadata.
 
     xattrs: values by name, including hidden attributes and ACLs
-    names: inode number of the directory, and name, of each link
-    target: contents of a symbolic link
-    lacks_xattrs: `user.` attributes beyond 1 MiB were left out
-    extents: all extents, if they came with the same request; otherwise None
-    lacks_names: the links beyond `NAMES_MAX` were left out
+    names: (directory inode number, name) of each hard link
+    target: target of a symbolic link
+    lacks_xattrs: True if `user.` attributes beyond the first 1 MiB were omitted
+    extents: all extents if the same request returned them, otherwise None
+    lacks_names: True if links beyond `NAMES_MAX` were omitted
     """
 
     inode: Inode
@@ -60,9 +63,9 @@ class Description(NamedTuple):
 
 
 class BlockedCall(NamedTuple):
-    """System call of the user `uid` that waits for the byte `offset` of an offline file, or for free space.
+    """System call by the user `uid` that is waiting for byte `offset` of an offline file, or for free space.
 
-    is_remote: it waits on another node, which may see only committed changes
+    is_remote: True if the call is waiting on another node, which may only see committed changes
     """
 
     ino: int
@@ -73,12 +76,12 @@ class BlockedCall(NamedTuple):
 
 
 class MountedVolume:
-    """Mounted volume, reached through a descriptor of `path`.  Needs root; threads may share it.
+    """Mounted volume, accessed through a descriptor for `path`.  Requires root, and may be shared between threads.
 
-    If `path` is a regular file, every request fails with EIO once the node was fenced, even after it has rejoined.  The
+    If `path` is a regular file, every request fails with EIO once the node has been fenced, even after it rejoins.  The
     constructor and all methods raise ScoutfsError.  Offsets and lengths are in bytes.
 
-    name: the mount in messages, by default `path`
+    name: name of the mount in messages; defaults to `path`
     """
 
     CHANGES_MAX = ROOM // abi.WalkEntry.sizeof()
@@ -86,7 +89,9 @@ class MountedVolume:
     def __init__(self, path: str | os.PathLike[str], name: str = "") -> None:
         with ExitStack() as stack:
             self._mount = stack.enter_context(MountedPath(path, name))
-            self._fd, self._call, self._serial = self._mount.descriptor(), self._mount.call, 0
+            self._fd = self._mount.descriptor()
+            self._call = self._mount.call
+            self._serial = 0
             self._blocks = SimpleNamespace(device=SimpleNamespace(path=name or path))
             self._open = stack.pop_all()
 
@@ -97,43 +102,44 @@ class MountedVolume:
         self._open.close()
 
     def fileno(self) -> int:
-        """Return the descriptor of `path`, which is open for reading."""
+        """Return the read-only file descriptor for `path`."""
         return self._fd
 
     # -- the volume ----------------------------------------------------------------------------------------------------
 
     def sync(self) -> None:
-        """Commit all changes of this node.  Raises ScoutfsError (EIO) once if a fence has discarded changes."""
+        """Commit all of this node's changes.  Raises ScoutfsError (EIO) once after a fence has discarded changes."""
         self._mount.sync()
 
     def commit(self) -> None:
-        """Commit all changes of this node, and leave the report of earlier losses to the program that needs it."""
+        """Commit all of this node's changes.  Unlike `sync`, this does not consume a pending report of lost changes."""
         self._mount.commit()
 
     def data_space(self) -> tuple[int, int]:
-        """Return the free and the total bytes of the data device, as of the last commits."""
+        """Return (free bytes, total bytes) of the data device, as of each node's last commit."""
         fields = self._call(abi.GET_SPACE).fields
         return fields["free_data_blocks"] * BLOCK_SIZE, fields["total_data_blocks"] * BLOCK_SIZE
 
     def changes(self, seq: int, ino: int = 0) -> tuple[int, list[IndexedInode]]:
-        """Return the last stable seq, and up to `CHANGES_MAX` entries of the meta_seq index from a position on.
+        """Return the stable seq, and up to `CHANGES_MAX` entries of the meta_seq index, starting at (`seq`, `ino`).
 
-        Transactions after the stable one are committed in any order, each as a whole.  Later descriptions are at least
-        as new as these entries.
+        Transactions after the stable seq are each committed atomically, but in any order.  A description that is
+        fetched afterwards is at least as new as these entries.
         """
         reply = self._call(abi.WALK_CHANGES, seq=seq, ino=ino, room=self.CHANGES_MAX)
         return reply.fields["seq"], [IndexedInode(each["seq"], each["ino"]) for each in reply.entries(abi.WalkEntry)]
 
     def indexed(self, major: int, last_minor: int = NUMBER_MAX) -> Iterator[tuple[int, int]]:
-        """Yield minor and inode number of the committed `indx` attributes with a major, ascending."""
-        first, last = {"major": major, "minor": 0, "ino": 0}, {"major": major, "minor": last_minor, "ino": NUMBER_MAX}
+        """Yield (minor, inode number) for the committed `indx` attributes with the given major, in ascending order."""
+        first = {"major": major, "minor": 0, "ino": 0}
+        last = {"major": major, "minor": last_minor, "ino": NUMBER_MAX}
         room = ROOM // abi.IndexEntry.sizeof()
         while found := self._call(abi.READ_XATTR_INDEX, first=first, last=last, room=room).entries(abi.IndexEntry):
             yield from ((each["minor"], each["ino"]) for each in found)
             first = {**found[-1], "ino": found[-1]["ino"] + 1}
 
     def totals(self, first_number: int) -> Iterator[Total]:
-        """Yield the committed totals of `totl` attributes whose three numbers begin with `first_number`."""
+        """Yield the committed `totl` totals whose three-number name starts with `first_number`."""
         first = [first_number, 0, 0]
         while found := self._call(abi.READ_XATTR_TOTALS, first=first, room=ROOM).entries(abi.TotalEntry):
             for each in found:
@@ -144,7 +150,8 @@ class MountedVolume:
 
     def quota_rules(self) -> list[Rule]:
         """Return all quota rules."""
-        rules, size = list[Rule](), QuotaRule.sizeof()
+        rules: list[Rule] = []
+        size = QuotaRule.sizeof()
         position = {"room": ROOM // size}
         while (reply := self._call(abi.GET_QUOTA_RULES, **position)).result:
             rules += [decode_rule(reply.rows[at : at + size]) for at in range(0, reply.result * size, size)]
@@ -152,71 +159,77 @@ class MountedVolume:
         return rules
 
     def add_quota_rule(self, rule: Rule) -> None:
-        """Add a quota rule; EEXIST if the volume has it."""
+        """Add a quota rule.  Fails with EEXIST if the volume already has it."""
         self._call(abi.ADD_QUOTA_RULE, rule=encode_rule(rule))
 
     def delete_quota_rule(self, rule: Rule) -> None:
-        """Delete a quota rule; ENOENT if the volume lacks it."""
+        """Delete a quota rule.  Fails with ENOENT if the volume does not have it."""
         self._call(abi.DEL_QUOTA_RULE, rule=encode_rule(rule))
 
     # -- files ---------------------------------------------------------------------------------------------------------
 
     def own_inode(self) -> Inode:
-        """Return the inode of `path`; this needs no privileges."""
+        """Return the inode of `path` itself.  This does not require root."""
         size, _, item = self._call(abi.GET_INODE, ino=self._mount.status.st_ino)
         return decode_inode(self._mount.status.st_ino, item[:size], 2)
 
     def describe(self, ino: int, *, committed: bool = False, lasting: bool = False) -> Description | None:
-        """Return an inode with its metadata, None if it does not exist.
+        """Return an inode with its metadata, or None if it does not exist.
 
-        committed: take no cluster lock, and so disturb no other node; the result may be a second older than the commits
-        lasting: the `data_version` never stands for other contents, even after a crash; this may need a commit
+        committed: read the committed state, up to a second old, without taking a cluster lock from another node
+        lasting: ensure that the `data_version` never refers to different contents, even after a crash; may commit
         """
         flags = committed * abi.ITEMS_COMMITTED | lasting * abi.ITEMS_LASTING
         return self._decoded(ino, self._items(ino, flags, fs_key(0, FsType.INODE), FsType.SYMLINK), None)
 
     def describe_all(self, inos: Iterable[int]) -> Iterator[tuple[int, Description | ScoutfsError | None]]:
-        """Yield each inode number with its committed description, or with the error (EIO) if that cannot be read.
+        """Yield (inode number, committed description) for each inode; an unreadable one yields its EIO error instead.
 
-        One request fetches up to 16 KiB of descriptions, so `inos` is consumed ahead of the results.
+        Each request fetches up to 16 KiB of descriptions, so `inos` is consumed ahead of the results.
         """
-        rest, batch, count = iter(inos), list[int](), abi.MANY_INODES_MAX
+        rest = iter(inos)
+        batch: list[int] = []
+        count = abi.MANY_INODES_MAX
         while batch := [*batch, *islice(rest, abi.MANY_INODES_MAX - len(batch))]:
             try:
                 found = self._describe_first(batch[:count])
-                # the node also spends time on the inodes that do not fit
-                count = len(found) * 5 // 4 + 8 if found else count
-                # an inode that does not fit one request takes several of its own
-                singles = [] if found else batch[:1]
+                if found:
+                    # Ask for only a few more than fit last time: the node also spends time on those that do not fit.
+                    count = len(found) * 5 // 4 + 8
+                    singles = []
+                else:
+                    # The first inode is too large for one request, so fetch it separately.
+                    singles = batch[:1]
             except ScoutfsError as error:
-                # single requests show which inode is damaged, and also work on a node of version 0.2.0
+                # Fall back to one inode at a time.  That shows which one is damaged, and also works with version 0.2.0.
                 if error.errno not in (errno.EIO, errno.ENOTTY):
                     raise
-                found, singles = [], batch
+                found = []
+                singles = batch
             yield from zip(batch, found)
             yield from ((ino, self._describe_or_error(ino)) for ino in singles)
             batch = batch[len(found) + len(singles) :]
 
     def extents(self, ino: int, offset: int = 0, *, committed: bool = False) -> Iterator[DataExtent]:
-        """Yield the extents of a file that end after `offset`, with their flags; all else is a hole.
+        """Yield a file's extents that end after `offset`, with their flags.  Any gaps between them are holes.
 
-        If the file changes meanwhile, later extents may overlap earlier ones.
+        If the file changes during the iteration, later extents may overlap earlier ones.
         """
         after = fs_key(ino, FsType.DATA_EXTENT, offset // BLOCK_SIZE)
         for pair in self._items(ino, committed * abi.ITEMS_COMMITTED, after, FsType.DATA_EXTENT):
             yield from read_extents(self._as_items(iter([pair])), ino, NUMBER_MAX)
 
     def open(self, ino: int, flags: int = os.O_RDONLY) -> int:
-        """Return a new descriptor of an inode other than the root; ESTALE if it has no name."""
+        """Open any inode except the root by number, and return the descriptor.  Fails with ESTALE if it is unlinked."""
         try:
             return linux.open_by_handle(self._fd, 0x81, struct.pack("<Q8x", ino), flags | os.O_CLOEXEC)
         except OSError as error:
             raise ScoutfsError(f"inode {ino}: {error.strerror}", error.errno or errno.EIO) from error
 
     def set_hidden(self, ino: int, xattrs: Mapping[bytes, bytes | None], data_version: int = 0) -> None:
-        """Set up to 15 KiB of hidden attributes at once, and keep the ctime; None removes one.
+        """Set up to 15 KiB of hidden attributes in one request, without changing the ctime.  None removes an attribute.
 
-        ESTALE if a `data_version` is given, and the file has another one.
+        Fails with ESTALE if a `data_version` is given and does not match the file's.
         """
         data = abi.build_pairs(xattrs.items())
         if len(data) > ROOM:
@@ -224,44 +237,48 @@ class MountedVolume:
         self._call(abi.SET_HIDDEN, os.O_RDONLY, data, ino=ino, data_version=data_version, room=len(data))
 
     def set_attributes(self, ino: int, *, size_offline: bool = False, **new: int) -> None:
-        """Set `ctime`, `crtime`, `retention` or `project_id`; of a new file also `data_version` and `size`."""
+        """Set `ctime`, `crtime`, `retention` or `project_id`, and for a new file also `data_version` and `size`."""
         self._call(abi.SET_INODE_ATTR_X, ino=ino, flags=size_offline, **abi.attribute_fields(new))
 
     def release(self, ino: int, offset: int, length: int, data_version: int) -> None:
-        """Take whole blocks offline, losing any data that has no copy; ESTALE if the file has another version."""
+        """Take whole blocks offline, discarding their data.  Fails with ESTALE if `data_version` does not match."""
         self._call(abi.RELEASE_INODE, ino=ino, offset=offset, length=length, data_version=data_version)
 
     def stage(self, ino: int, offset: int, data: bytes, data_version: int) -> None:
-        """Bring whole blocks, or the end of the file, online; ESTALE if the file has another version."""
+        """Write back offline data, in whole blocks except at EOF.  Fails with ESTALE if `data_version` differs."""
         self._mount.stage(offset, data, data_version, ino)
 
     def punch_offline(self, ino: int, offset: int, length: int, data_version: int) -> None:
-        """Turn offline blocks into a hole, even in a retained file; EINVAL if one is allocated."""
+        """Turn offline blocks into a hole, even in a retained file.  Fails with EINVAL if any block is allocated."""
         self._call(abi.PUNCH_INODE, ino=ino, offset=offset, length=length, data_version=data_version)
 
     # -- waiters -------------------------------------------------------------------------------------------------------
 
     def waiters(self) -> list[BlockedCall]:
-        """Return the calls that wait for an archiver, as soon as there is a new one, and at the latest after a second.
+        """Wait up to a second for a new blocked call, and then return all calls that are waiting for an archiver.
 
-        A mount that is asked all the time also lists the calls of read-only mounts, and of nodes without an archiver.
+        A node that is polled continuously also lists the calls on read-only nodes and on nodes without an archiver.
         """
         reply = self._call(abi.LISTEN, serial=self._serial, room=ROOM // abi.ListenEntry.sizeof())
         self._serial = reply.fields["serial"]
         return [
             BlockedCall(
-                it["ino"], it["block"] * BLOCK_SIZE, it["uid"], op == abi.WAITS_FOR_SPACE, op == abi.WAITS_REMOTELY
+                entry["ino"],
+                entry["block"] * BLOCK_SIZE,
+                entry["uid"],
+                needs_space=entry["op"] == abi.WAITS_FOR_SPACE,
+                is_remote=entry["op"] == abi.WAITS_REMOTELY,
             )
-            for it in reply.entries(abi.ListenEntry)
-            if (op := it["op"])
+            for entry in reply.entries(abi.ListenEntry)
+            if entry["op"]
         ]
 
     def fail_waiters(self, ino: int, error: int, *, for_space: bool = False) -> None:
-        """End the calls that wait for the data of a file, or for space for it, with an errno."""
+        """Fail the calls that are waiting for a file's data, or for space if `for_space`, with the errno `error`."""
         self._call(abi.FAIL_WAITERS, ino=ino, error=error, ops=abi.WAITS_FOR_SPACE if for_space else _OFFLINE_WAITS)
 
     def _describe_first(self, inos: list[int]) -> list[Description | None]:
-        """Return the descriptions of as many inodes as one request yields."""
+        """Return the descriptions of as many leading inodes as fit into one request."""
         numbers = struct.pack(f"<{len(inos)}Q", *inos)
         size, _, rows = self._call(abi.GET_MANY_ITEMS, os.O_RDONLY, numbers, count=len(inos), room=ROOM)
         found: list[Description | None] = []
@@ -285,7 +302,7 @@ class MountedVolume:
     def _decoded(
         self, ino: int, pairs: Iterable[tuple[bytes, bytes]], extents: list[DataExtent] | None
     ) -> Description | None:
-        """Return the description in the items of an inode; `extents` is an empty list if they include its extents."""
+        """Decode an inode's items into a description.  Pass an empty list as `extents` to collect the extents too."""
         found = None
         for type, group in groupby(pairs, lambda pair: pair[0][_TYPE_AT]):
             if type == _INODE:
@@ -295,9 +312,13 @@ class MountedVolume:
             elif type == _XATTR:
                 room = USER_XATTRS_MAX
                 for name, value in read_xattrs(self._as_items(group), ino):
-                    if not name.startswith(b"user.") or (room := room - len(name) - len(value)) >= 0:
-                        found.xattrs[name] = value
-                found = found._replace(lacks_xattrs=True) if room < 0 else found
+                    if name.startswith(b"user."):
+                        room -= len(name) + len(value)
+                        if room < 0:
+                            continue
+                    found.xattrs[name] = value
+                if room < 0:
+                    found = found._replace(lacks_xattrs=True)
             elif type == _LINK_BACKREF:
                 room = NAMES_MAX
                 for link in links(self._as_items(group), ino):
@@ -324,10 +345,11 @@ class MountedVolume:
             for key, value in abi.parse_pairs(rows[:size]):
                 if value is None:
                     break
-                yield (after := key), value
+                after = key
+                yield key, value
             else:
                 return
 
     def _as_items(self, pairs: Iterator[tuple[bytes, bytes]]) -> Items:
-        """Return the items of one type in the form that the decoders of `scoutfs.files` take."""
+        """Wrap (key, value) pairs in the `Items` interface that the decoders in `scoutfs.files` expect."""
         return cast(Items, SimpleNamespace(items=lambda first, last: pairs, blocks=self._blocks))
