@@ -1,4 +1,4 @@
-"""Entry points of the commands for mounting, see `scoutfs.launch`."""
+"""Entry points of the `mount.scoutfs` and `umount.scoutfs` commands.  See `scoutfs.launch`."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""Mount options: strict parsing, errors in one line, the original's order for display (spec 02 §1).
+"""Parsing and formatting of mount options (spec 02 §1).
 
-This module accesses neither devices nor paths.  The string from mount(8) mixes three kinds of options, which are
-separated here: those of ScoutFS, generic ones for the kernel, and those that only userspace records.
+The option string from mount(8) mixes three kinds of options, which this module separates: ScoutFS options, generic
+options for the kernel, and options that are only recorded in user space.  Parsing is strict, and accesses no devices or
+paths.  Options are displayed in the same order as by the kernel module.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from scoutfs.errors import ScoutfsError
 
 
 class OptionError(ScoutfsError):
-    """A refused option; the text has the option, the given value and the allowed values."""
+    """The error for a rejected mount option.  The message names the option, its value and the allowed values."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text, errno.EINVAL)
@@ -28,12 +29,12 @@ class OptionError(ScoutfsError):
 
 @dataclass(frozen=True, slots=True)
 class NumberOption:
-    """A numeric option.
+    """The definition of a numeric mount option.
 
-    low, high: range, both ends included
-    writable: it can be changed at run time through `mount_options/`
-    shown: it is part of the option string
-    once: it is refused if given twice; otherwise the last value counts
+    low, high: the allowed range, inclusive
+    writable: the option can be changed at run time through `.scoutfs/mount_options/`
+    shown: the option appears in the option string
+    once: giving the option twice is an error; otherwise the last value wins
     """
 
     name: str
@@ -45,10 +46,15 @@ class NumberOption:
     once: bool = False
 
     def parse(self, text: str) -> int:
-        """Return the number in `text`, which is decimal, hexadecimal (0x) or octal (0); raises OptionError."""
+        """Parse a decimal, hexadecimal (0x) or octal (leading 0) value and check its range.  Raises OptionError."""
         if _NUMBER.fullmatch(text):
             digits = text.lstrip("+")
-            base = 16 if digits[:2] in ("0x", "0X") else 8 if digits[0] == "0" and len(digits) > 1 else 10
+            if digits[:2] in ("0x", "0X"):
+                base = 16
+            elif digits[0] == "0" and len(digits) > 1:
+                base = 8
+            else:
+                base = 10
             value = int(digits, base)
             if self.low <= value <= self.high:
                 return value
@@ -56,11 +62,11 @@ class NumberOption:
 
     @property
     def allowed(self) -> str:
-        """The range in words."""
+        """A description of the allowed range, for error messages."""
         return f"{self.low} or {self.high}" if self.high - self.low == 1 else f"a number from {self.low} to {self.high}"
 
 
-# the length is limited as in the kernel, to several times what 64 bits need
+# As in the kernel, the number of digits is limited, here to several times what a 64-bit value needs.
 _NUMBER = re.compile(r"\+?(0[xX][0-9a-fA-F]{1,40}|0[0-7]{0,60}|[1-9][0-9]{0,60})", re.ASCII)
 
 MAX_INT = 2**31 - 1
@@ -78,24 +84,24 @@ NUMBERS: Mapping[str, NumberOption] = MappingProxyType(
             NumberOption("orphan_scan_delay_ms", 100, 60_000, 10_000, once=True),
             NumberOption("quorum_heartbeat_timeout_ms", 2000, 60_000, 10_000, shown=False),
             NumberOption("quorum_slot_nr", 0, 14, -1, writable=False, once=True),
-            # the original accepts values from 3001 on, but below 4000 none of its connections works
+            # The kernel module accepts 3001 and up, but its connections do not work with less than 4000.
             NumberOption("tcp_keepalive_timeout_ms", 4000, MAX_INT, 24_000, writable=False),
         )
     }
 )
-"""The numeric options by name; all except `evict_timeout_ms` are those of the original."""
+"""The numeric options by name.  The kernel module has all of them except `evict_timeout_ms`."""
 
 COMPACT_DELAY = NumberOption("compact_delay_ms", 1000, 60_000, 10_000)
-"""Range of the file `srch/compact_delay_ms`, which is not a mount option but is changed like one."""
+"""Definition of the control file `srch/compact_delay_ms`, which is not a mount option but is parsed like one."""
 
 NOT_A_MEMBER = -1
-"""`quorum_slot_nr` of a mount that is not a member of the quorum."""
+"""The value of `quorum_slot_nr` for a node that is not a quorum member."""
 
 WAIT_SECONDS_MAX = 31 * 24 * 3600
 
 
 class MountFlag(IntFlag):
-    """Flags of mount(2) for generic options."""
+    """The mount(2) flags that correspond to the generic mount options."""
 
     NONE = 0
     RDONLY = 1
@@ -113,7 +119,7 @@ class MountFlag(IntFlag):
 
 
 _ALWAYS = MountFlag.NOATIME
-"""Flags of every mount: reading never updates the access time, and programs can tell that only by this flag."""
+"""Flags set on every mount.  Reads never update the atime, and NOATIME is the only way for programs to know that."""
 
 # option -> (flags it sets, flags it clears)
 _FLAGS: Mapping[str, tuple[MountFlag, MountFlag]] = MappingProxyType(
@@ -142,7 +148,7 @@ _FLAGS: Mapping[str, tuple[MountFlag, MountFlag]] = MappingProxyType(
         # the kernel has no mandatory locks any more, and FUSE refuses the flag
         "nomand": (MountFlag.NONE, MountFlag.NONE),
         "noiversion": (MountFlag.NONE, MountFlag.NONE),
-        # see `_ALWAYS`; they are accepted, because fstab may have any of them
+        # These have no effect (see `_ALWAYS`), but are accepted because an fstab entry may contain any of them.
         **dict.fromkeys(
             ("atime", "noatime", "relatime", "norelatime", "strictatime", "nostrictatime"),
             (MountFlag.NONE, MountFlag.NONE),
@@ -150,12 +156,12 @@ _FLAGS: Mapping[str, tuple[MountFlag, MountFlag]] = MappingProxyType(
     }
 )
 
-# Options in fstab for mount(8) and systemd, or without effect; mount(8) has converted `user` and the like to flags
-# before.  Those that matter after the mount are recorded.
+# Options that are meant for mount(8) or systemd, or that have no effect.  mount(8) has already converted `user` and the
+# like to flags.  The options that still matter after mounting are recorded in utab.
 _IGNORED = frozenset({"auto", "noauto", "nouser", "nousers", "noowner", "nogroup", "default_permissions"})
 _RECORDED = frozenset({"_netdev", "user", "users", "owner", "group"})
 _RECORDED_WITH_VALUE = ("x-", "X-", "user=", "comment=", "uhelper=", "helper=")
-# shown by the kernel for a FUSE mount, and passed again by mount(8) for a remount
+# The kernel shows these for every FUSE mount, so mount(8) passes them back to us on a remount.
 _SHOWN_BY_KERNEL = frozenset({"user_id", "group_id", "max_read", "blksize"})
 _SECURITY = ("context", "fscontext", "defcontext", "rootcontext")
 
@@ -207,22 +213,23 @@ class MountOptions:
     """The parsed options of one mount.
 
     numbers: a value for every name in `NUMBERS`
-    finds_slot: the slot is that with an address of this host, also if it is added later; see `with_slot`
-    metadev_path: None for a volume on one device
-    wait: seconds that the mount command waits until the filesystem is usable; None does not wait, infinity has no
-        timeout
-    log: file for the log of the mount, None for syslog or standard error
-    key_file: file with the shared keys, None for a cluster without them
-    rejoins: the mount joins the cluster again after a fence
-    lost_lock_signal: signal for the holders of file locks when the mount is fenced
-    allow_other: None if it was not given
-    nofail: a missing device is not an error
-    norecovery: the volume is read without a cluster
-    local_lock: file locks exclude only the programs of this mount
-    archive_group: group that may archive files and list the whole volume, beside administrators
-    user_archive: every user may do that, as with the original
-    security: SELinux options for the kernel
-    recorded: options that only userspace records
+    finds_slot: take the quorum slot that has one of this host's addresses, even if it is added later; see `with_slot`
+    metadev_path: path of the metadata device, or None for a single-device volume
+    wait: seconds that the mount command waits for the filesystem to become usable (None: no wait; infinity: no limit)
+    log: path of the log file, or None for syslog or standard error
+    key_file: path of the file with the shared keys, or None if the cluster uses no keys
+    local_fencing: fence nodes on this host directly, instead of leaving that to a fence agent
+    rejoins: rejoin the cluster after being fenced
+    lost_lock_signal: signal to send to the holders of file locks when the node is fenced
+    allow_other: let other users access the mount; None if the option was not given
+    nofail: do not treat a missing device as an error
+    norecovery: read the volume without joining a cluster
+    local_lock: file locks apply only within this node
+    archive_group: group whose members, like administrators, may archive files and list the whole volume
+    user_archive: grant those rights to every user, as the kernel module does
+    flags: generic flags for mount(2)
+    security: SELinux options to pass to the kernel
+    recorded: options that are only recorded in utab
     """
 
     numbers: Mapping[str, int] = field(
@@ -250,28 +257,28 @@ class MountOptions:
 
     @property
     def slot(self) -> int:
-        """Quorum slot of this mount, `NOT_A_MEMBER` if it has none."""
+        """The node's quorum slot, or `NOT_A_MEMBER` if it has none."""
         return self.numbers["quorum_slot_nr"]
 
     @property
     def is_member(self) -> bool:
-        """True if the mount takes part in elections."""
+        """True if the node has a quorum slot, and so takes part in elections."""
         return self.slot != NOT_A_MEMBER
 
     @property
     def read_only(self) -> bool:
-        """True if files can only be read; the metadata device may be written nevertheless."""
+        """True if the filesystem is mounted read-only.  The node may still write to the metadata device."""
         return bool(self.flags & MountFlag.RDONLY)
 
     def with_slot(self, slot: int) -> MountOptions:
-        """Return the options with the slot that `finds_slot` asks for."""
+        """Return a copy with the quorum slot set to `slot`, for example once `quorum_slot_nr=auto` is resolved."""
         return replace(self, numbers=MappingProxyType({**self.numbers, "quorum_slot_nr": slot}))
 
 
 def parse_options(text: str, *, sloppy: bool = False) -> MountOptions:
-    """Parse the comma separated options after `-o`; raises OptionError for the first invalid one.
+    """Parse the comma-separated argument of `-o`.  Raises OptionError for the first invalid option.
 
-    Commas inside double quotes do not separate.  Empty items are ignored, and unknown ones if `sloppy`.
+    A comma inside double quotes is not a separator.  Empty items are ignored, and so are unknown options if `sloppy`.
     """
     numbers = {name: option.default for name, option in NUMBERS.items()}
     given: set[str] = set()
@@ -280,17 +287,21 @@ def parse_options(text: str, *, sloppy: bool = False) -> MountOptions:
     security: list[str] = []
     recorded: list[str] = []
     items = list(split_options(text))
+    is_remount = "remount" in items
     for item in items:
         name, equals, value = item.partition("=")
         if name in NUMBERS and equals:
             option = NUMBERS[name]
-            # for a remount, mount(8) puts the new options behind the present ones
-            if option.once and name in given and "remount" not in items:
+            # On a remount, mount(8) appends the new options to the current ones, so duplicates are normal.
+            if option.once and name in given and not is_remount:
                 raise OptionError(f"option {name} is given twice, the second time as {_quoted(value)}: give it once")
             if name == "quorum_slot_nr":
                 changes["finds_slot"] = value == "auto"
-            is_word = name == "quorum_slot_nr" and (value in ("auto", "none") or (value == "-1" and "remount" in items))
-            numbers[name] = NOT_A_MEMBER if is_word else option.parse(value)
+            means_no_slot = value in ("auto", "none") or (value == "-1" and is_remount)
+            if name == "quorum_slot_nr" and means_no_slot:
+                numbers[name] = NOT_A_MEMBER
+            else:
+                numbers[name] = option.parse(value)
         elif not equals and item in _FLAGS:
             sets, clears = _FLAGS[item]
             flags = flags & ~clears | sets
@@ -302,8 +313,8 @@ def parse_options(text: str, *, sloppy: bool = False) -> MountOptions:
             security.append(f'{name}="{value}"' if "," in value else item)
         elif change := _own_option(name, value if equals else None):
             changes.update(change)
-        # a mount must not go on without the key that it was meant to have
-        elif name == "key_file" or not (sloppy or ("remount" in items and name in _SHOWN_BY_KERNEL)):
+        # A malformed key_file is an error even if `sloppy`: the node must not run without its intended key.
+        elif name == "key_file" or not (sloppy or (is_remount and name in _SHOWN_BY_KERNEL)):
             raise _unknown(item)
         given.add(name)
     return replace(
@@ -317,7 +328,7 @@ def parse_options(text: str, *, sloppy: bool = False) -> MountOptions:
 
 
 def check_combination(options: MountOptions) -> None:
-    """Raise OptionError if options exclude each other."""
+    """Raise OptionError if the options contradict each other."""
     if options.norecovery and not options.read_only:
         raise OptionError("norecovery reads a volume without its cluster, so the mount must not write: add ro")
     if options.norecovery and options.is_member:
@@ -326,7 +337,7 @@ def check_combination(options: MountOptions) -> None:
 
 
 def split_options(text: str) -> Iterator[str]:
-    """Yield the items of an option string without double quotes; raises OptionError for an unclosed quote."""
+    """Split an option string at unquoted commas, and strip the quotes.  Raises OptionError for an unclosed quote."""
     if text.count('"') % 2:
         raise OptionError(f"Unknown or malformed option {_quoted(text)}: a double quote is not closed")
     for item in _ITEM.findall(text):
@@ -338,9 +349,9 @@ _ITEM = re.compile(r'(?:[^,"]|"[^"]*")+')
 
 
 def option_string(options: MountOptions, numbers: Mapping[str, int] | None = None) -> str:
-    """Return the options in the order of the original (spec 02 §1.1).
+    """Format the options as a comma-separated string, in the order that the kernel module uses (spec 02 §1.1).
 
-    `numbers` has the present values of options that were changed at run time.
+    numbers: current values of the options that were changed at run time
     """
     numbers = {**options.numbers, **(numbers or {})}
     items = {name: f"{name}={numbers[name]}" for name, option in NUMBERS.items() if option.shown}
@@ -368,7 +379,7 @@ def option_string(options: MountOptions, numbers: Mapping[str, int] | None = Non
 
 
 def _own_option(name: str, value: str | None) -> dict[str, Any] | None:
-    """Return the fields that a ScoutFS option without a number sets, None if there is no such option."""
+    """Parse a non-numeric ScoutFS option.  Return the `MountOptions` fields that it sets, or None if it is unknown."""
     match name, value:
         case "acl", None:
             return {"acl": True}
@@ -414,7 +425,7 @@ def _own_option(name: str, value: str | None) -> dict[str, Any] | None:
 
 
 def _signal(text: str) -> signal.Signals:
-    """Return the signal with a name or number that kill(1) accepts; raises OptionError."""
+    """Parse a signal name or number in the syntax of kill(1).  Raises OptionError."""
     for each in signal.Signals:
         if text.upper() in (each.name, each.name.removeprefix("SIG"), str(each.value)):
             return each
@@ -422,7 +433,7 @@ def _signal(text: str) -> signal.Signals:
 
 
 def _group(text: str) -> int:
-    """Return the number of a group; raises OptionError."""
+    """Return the group ID for a group name or number.  Raises OptionError."""
     if _NUMBER.fullmatch(text):
         return NumberOption("archive_group", 0, 2**32 - 2, 0).parse(text)
     try:
@@ -451,6 +462,6 @@ def _unknown(item: str) -> OptionError:
 
 
 def _quoted(text: str) -> str:
-    """Quote user input in one line, with unprintable characters escaped."""
+    """Quote user input for a one-line message, escaping unprintable characters."""
     shown = text if len(text) <= 200 else text[:200] + "..."
     return '"' + "".join(c if c.isprintable() else f"\\x{ord(c):02x}" for c in shown) + '"'

@@ -1,1 +1,1 @@
-"""The commands `mount.scoutfs` and `umount.scoutfs`: arguments, remounting, exit statuses."""
+"""The `mount.scoutfs` and `umount.scoutfs` commands: argument parsing, remounting and exit statuses."""

@@ -1,4 +1,7 @@
-"""Mounts of the kernel module on this host: mount(8) and umount(8) run our helpers for them too."""
+"""Support for volumes that are mounted with the kernel module.
+
+mount(8) and umount(8) choose a helper by filesystem type, so they run our helpers for those mounts too.
+"""
 
 from __future__ import annotations
 
@@ -11,16 +14,16 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.host.mount_table import MountEntry
 
 TYPE = "scoutfs"
-"""Type of the module's mounts in the mount table; ours have those of `FUSE_TYPES`."""
+"""Filesystem type that the mount table shows for the kernel module.  Our own mounts have one of `FUSE_TYPES`."""
 
 
 def is_of_module(mounted: MountEntry | None) -> bool:
-    """Return True for a mount of the kernel module."""
+    """Return True if a mount table entry belongs to the kernel module."""
     return mounted is not None and mounted.type == TYPE
 
 
 def run_without_helper(program: str, *arguments: str) -> int:
-    """Run `mount` or `umount` without a helper, so that the kernel handles it; return the exit status.
+    """Run `mount -i` or `umount -i`, which skips our helper and calls the kernel directly.  Return the exit status.
 
     Raises ScoutfsError if the program cannot be run.
     """

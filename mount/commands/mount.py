@@ -1,6 +1,6 @@
-"""`mount.scoutfs`: a command, and the helper that mount(8) runs for the type scoutfs.
+"""The `mount.scoutfs` command, which is also the helper that mount(8) runs for `-t scoutfs`.
 
-The command line and the options are parsed before other modules are imported, so that errors in them show immediately.
+The command line is parsed before the slow imports, so that usage errors are reported immediately.
 """
 
 from __future__ import annotations
@@ -61,7 +61,14 @@ exit status: 0 mounted, 1 usage error or not permitted, 2 system error, 4 intern
 
 @dataclass(frozen=True, slots=True)
 class CommandLine:
-    """A parsed command line; `options` joins the arguments of all -o."""
+    """The parsed command line of `mount.scoutfs`.
+
+    options: the arguments of all -o options, joined with commas
+    fake: check everything, but do not mount (-f)
+    sloppy: ignore unknown mount options (-s)
+    record: record the mount options in utab (turned off by -n)
+    namespace: PID or path of the mount namespace to mount in (-N)
+    """
 
     source: str
     directory: str
@@ -75,7 +82,7 @@ class CommandLine:
 
 @dataclass
 class _Collected:
-    """Options that were collected from a command line."""
+    """The options seen so far while a command line is being parsed."""
 
     options: list[str] = field(default_factory=list)
     flags: set[str] = field(default_factory=set)
@@ -83,7 +90,7 @@ class _Collected:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run the command line `argv` (`sys.argv` by default); return the exit status of mount(8)."""
+    """Run `mount.scoutfs` with the arguments `argv` (default: `sys.argv`).  Return a mount(8) exit status."""
     open_missing_streams()
     arguments = list(sys.argv[1:] if argv is None else argv)
     informed = inform(PROGRAM, USAGE, arguments)
@@ -116,7 +123,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def parse_command_line(arguments: Sequence[str]) -> CommandLine:
-    """Parse the arguments of a command line, in which options may follow the operands; raises UsageError."""
+    """Parse the arguments of `mount.scoutfs`.  Options may follow the operands.  Raises UsageError."""
     try:
         pairs, words = getopt.gnu_getopt(
             list(arguments),
@@ -166,9 +173,10 @@ def _check_type(kind: str) -> None:
 
 
 def _mount(line: CommandLine, options: MountOptions) -> int:
-    # the child changes its working directory
+    # The child process changes its working directory, so all paths must be absolute.
     try:
-        source, directory = absolute(line.source), absolute(line.directory)
+        source = absolute(line.source)
+        directory = absolute(line.directory)
         metadev_path = options.metadev_path and absolute(options.metadev_path)
         log = options.log and absolute(options.log)
         key_file = options.key_file and absolute(options.key_file)
@@ -177,7 +185,7 @@ def _mount(line: CommandLine, options: MountOptions) -> int:
         return ExitCode.FAILURE
 
     def run(readiness: Readiness) -> int:
-        # only the child needs these modules; they contain no garbage, so collecting meanwhile is a waste of time
+        # Only the child needs these modules.  Importing them creates no garbage, so pause the collector to save time.
         gc.disable()
         from dataclasses import replace
 

@@ -1,4 +1,4 @@
-"""Processes of a mount for `umount.scoutfs`: search for them, their messages while they leave, and their end."""
+"""Helpers for `umount.scoutfs` that find a node's processes, relay their progress messages, and wait for their exit."""
 
 from __future__ import annotations
 
@@ -25,20 +25,21 @@ if TYPE_CHECKING:
     from scoutfs.fencing.registration import MountRecord
 
 ANSWER_TIMEOUT = 5.0
-"""Timeout in seconds for a reply of a mount process."""
+"""Seconds to wait for a reply from the mount process."""
 
 _Result = TypeVar("_Result")
 
 
 class MountProcess:
-    """The processes of a mount.  Each is pinned by a pidfd, so a reused pid is no danger.
+    """A handle on the processes of one node.  It holds a pidfd for each process, so PID reuse is harmless.
 
-    path: its control socket; without it the pids are sufficient to wait for the end
+    path: the node's control socket.  If it is None, the processes can only be waited for or killed.
     """
 
     def __init__(self, path: Path | None, pids: Sequence[int]) -> None:
-        self._path, self._open = path, contextlib.ExitStack()
-        # at once: the mount must know of this command before its directory is detached
+        self._path = path
+        self._open = contextlib.ExitStack()
+        # Connect now: the mount process must know that this command is listening before the directory is detached.
         self._socket = self._send("follow")
         self._handles: list[int] = []
         for pid in pids:
@@ -47,9 +48,9 @@ class MountProcess:
 
     @classmethod
     def at(cls, target: str) -> MountProcess:
-        """Find the processes of the mount at `target`; a dead mount has none.
+        """Find the processes of the node that is mounted at `target`.  If the node has died, there are none.
 
-        Raises ScoutfsError if the mount does not respond.
+        Raises ScoutfsError if the mount process does not respond.
         """
         control = os.path.join(target, ".scoutfs")
         try:
@@ -57,7 +58,7 @@ class MountProcess:
             path = _within_time(lambda: Path(control, "control").read_text().removesuffix("\n"), target)
         except OSError as error:
             if error.errno in (errno.ENOTCONN, errno.ECONNABORTED):
-                # after an abort of its connection, the mount may still be leaving
+                # The FUSE connection is gone, but the node may still be leaving the cluster.
                 records = registered(target)
                 return cls.of(records[0]) if len(records) == 1 else cls(None, registered_pids(target))
             raise ScoutfsError(f"{control}: {error.strerror}", error.errno or errno.EIO) from error
@@ -65,10 +66,10 @@ class MountProcess:
 
     @classmethod
     def behind(cls, mounted: MountEntry) -> MountProcess:
-        """Find the processes of a mount that only one directory shows, see `at`.
+        """Find the processes that serve a mount table entry, which must be the node's last one.  Raises like `at`.
 
-        If the directory shows only a part of the volume, the mount is the one of the same device whose own directory
-        was detached.  If there are several, the result is empty.
+        A bind mount of a subdirectory has no `.scoutfs` to read.  In that case, look for a registered node that uses
+        the same device and whose mount point has been detached.  Unless exactly one matches, no processes are returned.
         """
         if mounted.root == "/":
             return cls.at(mounted.target)
@@ -80,7 +81,7 @@ class MountProcess:
 
     @classmethod
     def of(cls, record: MountRecord) -> MountProcess:
-        """Find the processes of a detached mount by its record."""
+        """Find a node's processes from its registration record, which works even after the directory is detached."""
         from scoutfs.host.paths import mount_name, run_directory
         from scoutfs.mount.session import rundir
 
@@ -96,7 +97,7 @@ class MountProcess:
             os.close(handle)
 
     def follow(self, say: Callable[[str], None], warn: Callable[[str], None]) -> None:
-        """Pass on the messages of the leaving mount process until it ends: its reasons for waiting, and warnings."""
+        """Relay the mount process's messages until it exits: warnings to `warn`, and reasons for waiting to `say`."""
         if self._socket is None:
             return
         self._socket.settimeout(None)
@@ -106,25 +107,26 @@ class MountProcess:
                 show(" ".join(str(text).splitlines()))
 
     def abandon(self) -> bool:
-        """Ask the mount process to abandon the mount; return False if it cannot be reached."""
+        """Ask the mount process to shut down without writing anything more.  Return False if it cannot be reached."""
         return self._send("abandon") is not None
 
     def kill(self) -> None:
-        """Send SIGKILL to all processes."""
+        """Send SIGKILL to all of the node's processes."""
         for handle in self._handles:
             with contextlib.suppress(OSError):
                 linux.pidfd_send_signal(handle, signal.SIGKILL)
 
     def await_end(self, timeout: float | None) -> bool:
-        """Wait until all processes have ended; return False after `timeout` seconds."""
+        """Wait for all of the processes to exit.  Return False if that takes more than `timeout` seconds."""
         deadline = None if timeout is None else time.monotonic() + timeout
-        return all(
-            await_readable(handle, None if deadline is None else deadline - time.monotonic())
-            for handle in self._handles
-        )
+        for handle in self._handles:
+            remaining = None if deadline is None else deadline - time.monotonic()
+            if not await_readable(handle, remaining):
+                return False
+        return True
 
     def _send(self, kind: str) -> socket.socket | None:
-        """Return a new connection on which a request was sent; None if the mount cannot be reached."""
+        """Send a request over a new connection to the control socket.  Return the connection, or None on failure."""
         with contextlib.suppress(OSError):
             if self._path is not None:
                 sock = self._open.enter_context(connected_socket(self._path, ANSWER_TIMEOUT))
@@ -134,12 +136,12 @@ class MountProcess:
 
 
 def registered(target: str) -> list[MountRecord]:
-    """Return the records of the live mounts at `target`, in this mount namespace."""
+    """Return the registration records of the running nodes whose mount point is `target` in this mount namespace."""
     return live_records(lambda record: record.mount_point == target)
 
 
 def live_records(wanted: Callable[[MountRecord], bool]) -> list[MountRecord]:
-    """Return the matching records of live mounts in this mount namespace."""
+    """Return the registration records that satisfy `wanted`, among the running nodes in this mount namespace."""
     from scoutfs.fencing.registration import Host, live_mounts
     from scoutfs.host.paths import mounts_directory
 
@@ -154,12 +156,12 @@ def _pids_of(record: MountRecord) -> list[int]:
 
 
 def registered_pids(target: str) -> list[int]:
-    """Return the pids that are registered for the mount at `target`."""
+    """Return the PIDs of the running processes that are registered for the mount point `target`."""
     return [pid for record in registered(target) for pid in _pids_of(record)]
 
 
 def _within_time(ask: Callable[[], _Result], target: str) -> _Result:
-    """Return the result of `ask`; raises ScoutfsError after a timeout, as for a stopped process."""
+    """Call `ask` and return its result.  Raises ScoutfsError on a timeout, e.g. if the mount process is stopped."""
     try:
         return within(ANSWER_TIMEOUT, ask)
     except ScoutfsError as error:
@@ -170,6 +172,6 @@ def _within_time(ask: Callable[[], _Result], target: str) -> _Result:
 
 
 def _pids(text: str) -> list[int]:
-    """Return the pids in the file `pids`, whose lines have a role and a number."""
+    """Parse the control file `pids`, in which each line holds a role and a PID."""
     words = (line.split() for line in text.splitlines())
     return [int(fields[1]) for fields in words if len(fields) == 2 and fields[1].isdigit()]

@@ -1,6 +1,7 @@
-"""`mount -o remount`: changes generic flags, the quorum slot and the shared keys; refuses what needs a new mount.
+"""The implementation of `mount -o remount`.
 
-mount(8) passes all options of a line in fstab again, so options that match the running mount are accepted.
+A remount can change the generic flags, the quorum slot and the shared keys; any other change is refused.  mount(8)
+passes all the options of the fstab entry again, so an option that matches its current value is always accepted.
 """
 
 from __future__ import annotations
@@ -28,9 +29,12 @@ from scoutfs.mount.options import (
 
 
 def remount(target: str, text: str, options: MountOptions, *, fake: bool = False) -> None:
-    """Change the flags of the mount at `target` to those of `options`, parsed from `text`; only check them if `fake`.
+    """Apply new options to the mount at `target`.
 
-    Raises ScoutfsError if there is no mount, or if it cannot have the options.
+    text, options: the option string, and the result of parsing it
+    fake: only check the options, and change nothing
+
+    Raises ScoutfsError if no volume is mounted there, or if a remount cannot make the requested change.
     """
     directory = os.path.realpath(target)
     mounted = mounted_at(directory)
@@ -43,7 +47,7 @@ def remount(target: str, text: str, options: MountOptions, *, fake: bool = False
         if name in given and name != "quorum_slot_nr":
             _check_number(directory, name, running, options.numbers[name])
     others_may = "allow_other" in mounted.options.split(",")
-    for wanted, present in _others(given, options, running, others_may=others_may):
+    for wanted, present in _non_numeric_options(given, options, running, others_may=others_may):
         if wanted != present:
             raise OptionError(f"{wanted} cannot be changed by a remount (currently {present}): unmount first")
     if running.norecovery and options.is_member:
@@ -57,14 +61,17 @@ def remount(target: str, text: str, options: MountOptions, *, fake: bool = False
 
 
 def _send_orders(directory: str, given: set[str], options: MountOptions, running: MountOptions) -> None:
-    """Change the keys, and then the slot, which may need them.  Raises ScoutfsError."""
-    control, done = Path(directory, ".scoutfs"), ""
+    """Load the new keys, then change the quorum slot, which may depend on those keys.  Raises ScoutfsError."""
+    control = Path(directory, ".scoutfs")
+    done = ""
     if options.key_file is not None:
         send_order(control, Order(Verb.KEYS, path=absolute(options.key_file)), _say)
         done = "the key file was loaded, but the slot was not changed: "
-    is_kept = "member " in _read(directory, "pids") and (options.finds_slot or options.slot == running.slot)
-    if "quorum_slot_nr" in given and not is_kept:
-        order = Order(Verb.AUTO if options.finds_slot else Verb.BE, options.slot if options.is_member else None)
+    has_member_process = "member " in _read(directory, "pids")
+    keeps_slot = has_member_process and (options.finds_slot or options.slot == running.slot)
+    if "quorum_slot_nr" in given and not keeps_slot:
+        verb = Verb.AUTO if options.finds_slot else Verb.BE
+        order = Order(verb, options.slot if options.is_member else None)
         try:
             send_order(control, order, _say)
         except ScoutfsError as error:
@@ -90,7 +97,7 @@ def _check_mode(directory: str, running: MountOptions, options: MountOptions) ->
 
 def _check_number(directory: str, name: str, running: MountOptions, value: int) -> None:
     option = NUMBERS[name]
-    # the option string omits some options, like the original's; each of those has a file
+    # Like the kernel module, we omit some options from the option string.  Each of them has a control file instead.
     present = running.numbers[name] if option.shown else int(_read(directory, f"mount_options/{name}"))
     if value == present:
         return
@@ -100,10 +107,10 @@ def _check_number(directory: str, name: str, running: MountOptions, value: int) 
     raise OptionError(f"{name}={value} cannot be changed by a remount (currently {present}): {remedy}unmount first")
 
 
-def _others(
+def _non_numeric_options(
     given: set[str], options: MountOptions, running: MountOptions, *, others_may: bool
 ) -> Iterator[tuple[str, str]]:
-    """Yield the given options that are not numbers, each with the value of the running mount."""
+    """Yield (requested value, current value), both as text, for the non-numeric options of a remount."""
     if given & {"acl", "noacl"}:
         yield _switch("acl", on=options.acl), _switch("acl", on=running.acl)
     if given & {"allow_other", "noallow_other"}:
@@ -121,7 +128,8 @@ def _others(
     if "fence" in given:
         yield _fence(options), _fence(running)
     if options.metadev_path is not None:
-        wanted, present = options.metadev_path, running.metadev_path
+        wanted = options.metadev_path
+        present = running.metadev_path
         if present is None:
             yield f"metadev_path={wanted}", "a volume on one device"
         # the same device may have another name now
@@ -138,7 +146,7 @@ def _fence(options: MountOptions) -> str:
 
 
 def _read(directory: str, name: str) -> str:
-    """Return the text of a control file of the mount."""
+    """Return the contents of the control file `name` in the mount's `.scoutfs` directory."""
     path = os.path.join(directory, ".scoutfs", name)
     try:
         with open(path, encoding="utf-8", errors="surrogateescape") as file:

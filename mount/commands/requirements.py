@@ -1,6 +1,6 @@
-"""The check that an installation can mount: it has the patched binding and all compiled modules.
+"""A check that this installation is able to mount, which takes the patched pyfuse3 and all compiled modules.
 
-Each mount runs it, and so do `make setup` and `make install` (docs/design.md#speed).
+The check runs before every mount, and during `make setup` and `make install` (docs/design.md#speed).
 """
 
 from __future__ import annotations
@@ -17,20 +17,20 @@ import scoutfs
 from scoutfs.errors import ScoutfsError
 
 BINDING_MARK = "+scoutfs"
-"""Part of the version that `scripts/install-binding` gives to the patched pyfuse3."""
+"""Marker that `scripts/install-binding` adds to the version string of the patched pyfuse3."""
 
 _BUILD = "install the ScoutFS package, or run `make install` or `make setup` in the source tree"
 
 
 class CannotMount(ScoutfsError):
-    """An installation that lacks something that mounts need."""
+    """The error raised when the installation lacks something that is required for mounting."""
 
     def __init__(self, problem: str, remedy: str = _BUILD) -> None:
         super().__init__(f"this installation cannot mount: {problem}: {remedy}", errno.ENOPKG)
 
 
 def check_installation() -> None:
-    """Import the code of a mount; raises CannotMount."""
+    """Check the prerequisites for mounting, and import the code of the mount process.  Raises CannotMount."""
     if sys.byteorder != "little":
         remedy = "mount on another host, or read the volume with `scoutfs cp -r [-m META] DEVICE / TARGET`"
         raise CannotMount("the host is big-endian", remedy)
@@ -54,10 +54,10 @@ def check_installation() -> None:
 
 
 def compiled_modules() -> Iterator[tuple[str, Path]]:
-    """Yield name and source of each module that a build compiles: .pyx files, and .py files with a .pxd file."""
+    """Yield (module name, source path) for each Cython module: the .pyx files, and the .py files that have a .pxd."""
     top = Path(scoutfs.__file__).parent
-    for directory, below, files in os.walk(top, followlinks=True):
-        below[:] = sorted(name for name in below if name != "__pycache__")
+    for directory, subdirectories, files in os.walk(top, followlinks=True):
+        subdirectories[:] = sorted(name for name in subdirectories if name != "__pycache__")
         for file in sorted(files):
             if file.endswith(".pyx") or (file.endswith(".py") and f"{file[:-3]}.pxd" in files):
                 source = Path(directory, file)

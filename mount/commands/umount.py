@@ -1,7 +1,7 @@
-"""`umount.scoutfs`: a command, and the helper that umount(8) runs for ScoutFS mounts, also those of the kernel module.
+"""The `umount.scoutfs` command, which is also the helper that umount(8) runs for ScoutFS, including the kernel module.
 
-The kernel detaches a FUSE filesystem immediately.  This command returns only when the mount has left its cluster:
-farewell sent, server stopped, devices closed, processes ended (spec 02 §1.3).
+The kernel detaches a FUSE filesystem immediately, but this command does not return until the node has left its cluster:
+it has sent its farewell, stopped its server and closed its devices, and its processes have exited (spec 02 §1.3).
 """
 
 from __future__ import annotations
@@ -56,18 +56,18 @@ were unmounted, and others were not
 """
 
 BUSY_TIMEOUT = 1.0
-"""Seconds in which a busy directory may become free: the fence daemon opens files in it regularly."""
+"""Seconds to keep retrying a busy mount point.  The fence daemon regularly opens files in it for a moment."""
 
 _BUSY_PAUSE = 0.02
 _TOGETHER_TIMEOUT = 2.0
-"""Seconds in which mounts that one command unmounts may wait for each other without a message."""
+"""Seconds to hold back "waits" messages when several nodes are unmounted together and may be waiting for each other."""
 _JOIN_MAX = 0.5
-"""Maximum seconds of one wait for a thread: a signal right before the system call does not interrupt it."""
+"""Timeout in seconds for each `Thread.join`.  A signal that arrives just before the wait does not interrupt it."""
 
 
 @dataclass(frozen=True, slots=True)
 class UmountCommandLine:
-    """A parsed command line."""
+    """The parsed command line of `umount.scoutfs`."""
 
     targets: tuple[str, ...]
     force: bool = False
@@ -77,13 +77,13 @@ class UmountCommandLine:
     namespace: str | None = None
 
     def flags(self) -> list[str]:
-        """Return the options for umount(8)."""
+        """Return the flags to pass on to umount(8)."""
         options = {"-f": self.force, "-l": self.lazy, "-r": self.read_only, "-v": self.verbose}
         return [name for name, given in options.items() if given]
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run the command line `argv` (`sys.argv` by default); return the exit status of umount(8)."""
+    """Run `umount.scoutfs` with the arguments `argv` (default: `sys.argv`).  Return a umount(8) exit status."""
     open_missing_streams()
     arguments = list(sys.argv[1:] if argv is None else argv)
     informed = inform(PROGRAM, USAGE, arguments)
@@ -103,7 +103,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def parse_command_line(arguments: Sequence[str]) -> UmountCommandLine:
-    """Parse the arguments of a command line, in which options may follow the directories; raises UsageError."""
+    """Parse the arguments of `umount.scoutfs`.  Options may follow the directories.  Raises UsageError."""
     try:
         pairs, words = getopt.gnu_getopt(
             list(arguments), "flnrvt:N:", ["force", "lazy", "no-mtab", "read-only", "verbose"]
@@ -115,15 +115,20 @@ def parse_command_line(arguments: Sequence[str]) -> UmountCommandLine:
         raise UsageError("no directory was given")
     namespace = next((value for name, value in pairs if name == "-N"), None)
     return UmountCommandLine(
-        tuple(dict.fromkeys(words)), "f" in flags, "l" in flags, "r" in flags, "v" in flags, namespace
+        targets=tuple(dict.fromkeys(words)),
+        force="f" in flags,
+        lazy="l" in flags,
+        read_only="r" in flags,
+        verbose="v" in flags,
+        namespace=namespace,
     )
 
 
 def _unmount_all(line: UmountCommandLine) -> int:
-    """Unmount all directories; return the exit status.
+    """Unmount all the directories on the command line, and return the exit status.
 
-    Mounts without a quorum slot go first, since they need a server.  Members leave concurrently: beside members of the
-    kernel module, the last ones can only leave together.
+    Nodes without a quorum slot go first, because they need a server in order to leave.  The members then leave in
+    parallel, because in a cluster that includes the kernel module, the last members can only leave together.
     """
     statuses: dict[str, int] = {}
 
@@ -132,7 +137,8 @@ def _unmount_all(line: UmountCommandLine) -> int:
 
     try:
         clients = [target for target in line.targets if len(line.targets) > 1 and _is_client(target)]
-        for targets in (clients, [target for target in line.targets if target not in clients]):
+        others = [target for target in line.targets if target not in clients]
+        for targets in (clients, others):
             threads = []
             for target in targets:
                 try:
@@ -150,7 +156,7 @@ def _unmount_all(line: UmountCommandLine) -> int:
                     target, "interrupted; if the directory is already detached, the unmount continues in the background"
                 )
         return ExitCode.INTERRUPTED
-    # a thread without a status has printed a traceback
+    # A thread that left no status has crashed and printed a traceback.
     found = {statuses.get(target, int(ExitCode.INTERNAL)) for target in line.targets}
     if len(found) == 1:
         return found.pop()
@@ -158,7 +164,7 @@ def _unmount_all(line: UmountCommandLine) -> int:
 
 
 def _is_client(target: str) -> bool:
-    """Return True if the mount at `target` is known to have no quorum slot."""
+    """Return True if the node mounted at `target` is known to have no quorum slot."""
     return any(record.slot < 0 for record in registered(os.path.abspath(target)))
 
 
@@ -185,7 +191,7 @@ def _unmount(given: str, line: UmountCommandLine) -> int:
 def _unmount_ours(mounted: MountEntry, line: UmountCommandLine) -> None:
     target = mounted.target
     bind_mounts = _bind_mounts(mounted)
-    # do not end a mount through one of its bind mounts, if its own directory is known
+    # Forcing a bind mount off must not kill the node while the node's own mount point is still attached.
     is_bind = bool(bind_mounts) and _mount_point(mounted) not in ("", target)
     if line.force and not is_bind:
         _force(target, line)
@@ -199,14 +205,14 @@ def _unmount_ours(mounted: MountEntry, line: UmountCommandLine) -> None:
 
 
 def _find(target: str) -> MountEntry | None:
-    """Return the ScoutFS mount at a directory or of a device, None if there is none.
+    """Return the mount table entry for `target`, a mount point or a device, or None if no ScoutFS volume matches.
 
-    It may be a mount of the kernel module.
+    The entry may belong to the kernel module.
     """
     types = (*FUSE_TYPES, kernel_module.TYPE)
     table = mount_table()
     path_from_root = absolute(target)
-    # try the path without following it first: its mount process may be dead or hang
+    # First try the path without resolving its last component: the mount process may be dead or hung.
     parent = os.path.join(os.path.realpath(os.path.dirname(path_from_root)), os.path.basename(path_from_root))
     for path in (path_from_root, parent):
         mounted = mounted_at(path, table)
@@ -220,27 +226,30 @@ def _find(target: str) -> MountEntry | None:
 
 
 def _bind_mounts(mounted: MountEntry) -> list[str]:
-    """Return the other directories that show the same mount or a part of it: bind mounts."""
+    """Return the other directories at which the same filesystem, or a part of it, is bind-mounted."""
     return [
         entry.target for entry in mount_table() if entry.device == mounted.device and entry.mount_id != mounted.mount_id
     ]
 
 
 def _mount_point(mounted: MountEntry) -> str:
-    """Return the directory at which the mount process attached a mount, empty if it is not known."""
+    """Return the directory where the mount process attached this filesystem, or "" if it is unknown or detached."""
     points = {record.mount_point for record in live_records(lambda record: mounted.source in record.devices)}
     table = mount_table()
-    shown = [point for point in points if (entry := mounted_at(point, table)) and entry.device == mounted.device]
-    return shown[0] if shown else ""
+    for point in points:
+        entry = mounted_at(point, table)
+        if entry is not None and entry.device == mounted.device:
+            return point
+    return ""
 
 
 # -- a clean unmount ---------------------------------------------------------------------------------------------------
 
 
 def _leave(mounted: MountEntry, line: UmountCommandLine, *, has_bind_mounts: bool) -> None:
-    """Detach a directory, and wait until the mount has left.
+    """Detach a mount point, and wait until the node has left the cluster.
 
-    With bind mounts it leaves after the last one is unmounted.
+    If bind mounts remain, return without waiting: the node stays until the last of them is unmounted.
     """
     target = mounted.target
     try:
@@ -261,37 +270,45 @@ def _leave(mounted: MountEntry, line: UmountCommandLine, *, has_bind_mounts: boo
                 text = f"{error}: `fuser -vm {shlex.quote(target)}` lists the processes, and -l detaches it anyway"
                 raise syscalls.AttachError(text, errno.EBUSY) from error
             raise
-        # checked only now: with mount propagation, others may have been unmounted too
+        # Look again: mount propagation may have unmounted other directories along with this one.
         bind_mounts = _bind_mounts(mounted)
         if line.verbose:
             still = f"; the volume is still mounted at {', '.join(bind_mounts)}" if bind_mounts else ""
             _print(target, f"detached{still}")
         if bind_mounts:
             return
-        with _reasons_to_wait(target, _TOGETHER_TIMEOUT if len(line.targets) > 1 else 0.0) as say:
+        delay = _TOGETHER_TIMEOUT if len(line.targets) > 1 else 0.0
+        with _reasons_to_wait(target, delay) as say:
             process.follow(say, partial(_warn, target))
             process.await_end(None)
 
 
 @contextlib.contextmanager
 def _reasons_to_wait(target: str, delay: float) -> Iterator[Callable[[str], None]]:
-    """Yield a function that prints why a mount waits, unless it has left within `delay` seconds."""
+    """Yield a function that prints why the node is waiting.
+
+    Each message is held back for `delay` seconds, and is dropped if the context exits in the meantime.
+    """
     timers: list[threading.Timer] = []
 
-    def say(text: str) -> None:
-        timers.append(threading.Timer(delay, _print, (target, f"waits: {text}")))
-        timers[-1].daemon = True
-        timers[-1].start()
+    def say_now(text: str) -> None:
+        _print(target, f"waits: {text}")
+
+    def say_later(text: str) -> None:
+        timer = threading.Timer(delay, say_now, (text,))
+        timer.daemon = True
+        timers.append(timer)
+        timer.start()
 
     try:
-        yield say if delay else lambda text: _print(target, f"waits: {text}")
+        yield say_later if delay else say_now
     finally:
         for timer in timers:
             timer.cancel()
 
 
 def detach_patiently(target: str) -> None:
-    """Detach the directory; retry while it is busy, up to `BUSY_TIMEOUT`.  Raises AttachError."""
+    """Detach a mount point, retrying for up to `BUSY_TIMEOUT` seconds while it is busy.  Raises AttachError."""
     deadline = time.monotonic() + BUSY_TIMEOUT
     while True:
         try:
@@ -304,9 +321,9 @@ def detach_patiently(target: str) -> None:
 
 
 def _resume(given: str, line: UmountCommandLine) -> None:
-    """Wait for, or end, a mount that was detached earlier and has not left yet.
+    """Wait for a node that was detached earlier but is still leaving the cluster, or kill it if -f was given.
 
-    Raises ScoutfsError if there is none.
+    Raises ScoutfsError if there is no such node.
     """
     target = os.path.realpath(given)
     leaving = registered(target)
@@ -326,13 +343,14 @@ def _resume(given: str, line: UmountCommandLine) -> None:
 
 
 def _force(target: str, line: UmountCommandLine) -> None:
-    """End the mount process, by request or by a signal, and detach the directory even if it is in use."""
+    """Ask the mount process to exit, kill it if it does not, and detach the mount point even if it is in use."""
     try:
         process = MountProcess.at(target)
     except ScoutfsError:
         process = MountProcess(None, registered_pids(target))
     with process:
-        if not (process.abandon() and process.await_end(ANSWER_TIMEOUT)):
+        has_exited = process.abandon() and process.await_end(ANSWER_TIMEOUT)
+        if not has_exited:
             process.kill()
             process.await_end(ANSWER_TIMEOUT)
     if line.verbose:
@@ -351,7 +369,7 @@ def _print(target: str, text: str) -> None:
 
 
 def _write(text: str) -> None:
-    # one write, so that lines of several threads do not mix
+    # Use a single write, so that lines from different threads are not interleaved.
     sys.stderr.write(f"{PROGRAM}: {text}\n")
     sys.stderr.flush()
 

@@ -1,4 +1,4 @@
-"""Help and version texts of the mount commands."""
+"""The `--help` and `--version` options of the mount commands."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 
 def inform(program: str, usage: str, arguments: Sequence[str]) -> int | None:
-    """Print `usage` or the version if `arguments` ask for one; return the exit status, None if they ask for neither."""
+    """Handle `--help` and `--version`.  Return the exit status, or None if `arguments` contain neither option."""
     wants_help = any(word in ("-h", "--help") for word in arguments)
     if not wants_help and not any(word in ("-V", "--version") for word in arguments):
         return None
