@@ -1,1 +1,1 @@
-"""Operating system interfaces of the mount process: mount(2), daemonizing, credentials, signals, utab."""
+"""The mount process's interfaces to the operating system: mount(2), daemonizing, credentials, signals and utab."""

@@ -1,4 +1,7 @@
-"""Credentials of callers: the kernel sends user, group and thread of a request, /proc has the rest."""
+"""Credentials of the thread behind a FUSE request.
+
+The request itself carries only the user, group and thread IDs.  Supplementary groups and capabilities come from /proc.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ _BITS = {
     Capability.FSETID: 1 << 4,
     Capability.SYS_ADMIN: 1 << 21,
 }
-"""Bits in CapEff, see capabilities(7)."""
+"""The bit for each capability in the CapEff field of /proc/PID/status.  See capabilities(7)."""
 
 NO_CAPABILITIES = Capability(0)
 _WITHOUT_FSETID = ALL_CAPABILITIES & ~Capability.FSETID
@@ -31,7 +34,7 @@ _CAPGET_VERSION = 0x20080522
 
 
 class _SetIdGroups:
-    """Groups of whose files a caller may set or keep S_ISGID.  Few operations ask, and only then is /proc read."""
+    """The set of groups for which a caller may set or keep S_ISGID.  It reads /proc only on demand, which is rare."""
 
     __slots__ = ("_request",)
 
@@ -45,12 +48,13 @@ class _SetIdGroups:
 
 
 class _LazyCapabilities:
-    """Capabilities of a caller, which `find` returns.  Few operations ask, and only then is /proc read."""
+    """A caller's capabilities, looked up with `find` only on demand, since few operations need them."""
 
     __slots__ = ("_find", "_request")
 
     def __init__(self, find: Callable[[Request], Capability], request: Request) -> None:
-        self._find, self._request = find, request
+        self._find = find
+        self._request = request
 
     def __contains__(self, capability: Capability) -> bool:
         return capability in self._find(self._request)
@@ -67,25 +71,29 @@ def creator(request: Request) -> Caller:
 
 
 def writer(request: Request) -> Caller:
-    """Return the credentials for a write or a truncation, with CAP_FSETID as the kernel reports it."""
+    """Return the credentials for a write or truncate.  The request says whether the caller has CAP_FSETID."""
     return chowner(request) if request.kills_set_ids else ROOT
 
 
 def chowner(request: Request) -> Caller:
-    """Return the credentials for a chown(2) that the kernel has permitted: CAP_FSETID counts only for S_ISGID."""
+    """Return the credentials for a chown(2) that the kernel has already authorized.
+
+    CAP_FSETID only lets the caller keep S_ISGID; it does not preserve S_ISUID.
+    """
     return Caller(0, 0, _SetIdGroups(request), _WITHOUT_FSETID)
 
 
 def changer(request: Request) -> Caller:
-    """Return the credentials for a change that the kernel has permitted: only CAP_FSETID is still to be checked."""
+    """Return the credentials for a change that the kernel has already authorized, leaving only CAP_FSETID to check."""
     return Caller(0, 0, _SetIdGroups(request), _LazyCapabilities(_of_changer, request))
 
 
 def attribute_changer(request: Request, name: bytes) -> Caller:
     """Return the credentials for setting or removing the extended attribute `name`.
 
-    For an access control list the kernel has checked the ownership, also for root of a user namespace.  For a trusted
-    attribute it has checked CAP_SYS_ADMIN, which /proc need not show: an overlay acts as its mounter.
+    For an ACL, the kernel has already checked ownership, including the case of root in a user namespace.  For a
+    `trusted.` attribute it has checked CAP_SYS_ADMIN.  /proc may not show that capability, because overlayfs acts with
+    the credentials of the user who mounted it.
     """
     if name.startswith(b"trusted."):
         return Caller(request.uid, request.gid, _SetIdGroups(request), Capability.SYS_ADMIN)
@@ -96,7 +104,8 @@ def attribute_changer(request: Request, name: bytes) -> Caller:
 def known_caller(request: Request) -> Caller:
     """Return the credentials of a request, with groups and capabilities from /proc.
 
-    If the thread cannot be seen, only the superuser has capabilities, unless the kernel has denied one.
+    If /proc does not show the thread, the superuser is assumed to have all capabilities, unless the request says that
+    CAP_FSETID is missing.  Other users are assumed to have none.
     """
     groups, capabilities, mapped = _status(request.pid, request.uid)
     if capabilities is None:
@@ -105,22 +114,26 @@ def known_caller(request: Request) -> Caller:
 
 
 def proven_caller(request: Request) -> Caller | None:
-    """Return the credentials of a request from /proc; None if the thread cannot be seen.
+    """Return the caller's credentials as read from /proc, or None if /proc does not show the thread.
 
-    An unprivileged user that runs the mount has all capabilities, as the owner of the devices.
+    If an unprivileged user runs the mount process, that user gets all capabilities, being the owner of the devices.
     """
     groups, capabilities, _ = _status(request.pid, request.uid)
     if capabilities is None:
         return None
-    is_owner = 0 != request.uid == os.geteuid()
-    return Caller(request.uid, request.gid, groups | {request.gid}, ALL_CAPABILITIES if is_owner else capabilities)
+    if _is_mount_owner(request):
+        capabilities = ALL_CAPABILITIES
+    return Caller(request.uid, request.gid, groups | {request.gid}, capabilities)
 
 
 def has_capability(request: Request, capability: Capability) -> bool:
-    """Return True if `proven_caller` would have a capability.  Five times as fast: archivers ask for every file."""
-    if 0 != request.uid == os.geteuid():
+    """Return True if the caller has a capability, by the same rules as `proven_caller`.
+
+    This uses capget(2) and is five times as fast, which matters because archivers need a check for every file.
+    """
+    if _is_mount_owner(request):
         return True
-    # effective, permitted and inheritable bits from 0 to 31, then the others
+    # The effective, permitted and inheritable sets for capabilities 0 to 31, followed by the same for 32 to 63.
     sets = (ctypes.c_uint32 * 6)()
     if request.pid <= 0 or _LIBC.capget(struct.pack("Ii", _CAPGET_VERSION, request.pid), sets):
         return False
@@ -130,10 +143,10 @@ def has_capability(request: Request, capability: Capability) -> bool:
 
 
 def may_override(request: Request, capability: Capability) -> bool:
-    """Return True if the kernel may have permitted an owner's operation because of a capability.
+    """Return True if `capability` may be the reason why the kernel allowed an operation reserved for a file's owner.
 
-    True for a thread that cannot be seen, or that acts for another user, as in an overlay.  A capability in another
-    user namespace counts for the owners that are mapped there: the kernel has checked that.
+    The result is also True if /proc does not show the thread, or if the thread acts for another user, as in overlayfs.
+    A capability in another user namespace counts too: the kernel has checked that the file's owner is mapped there.
     """
     try:
         status = read_status(request.pid)
@@ -142,6 +155,11 @@ def may_override(request: Request, capability: Capability) -> bool:
         return own_uid != request.uid or bool(effective & _BITS[capability])
     except (ValueError, IndexError):
         return True
+
+
+def _is_mount_owner(request: Request) -> bool:
+    """Return True if the caller is the unprivileged user who runs the mount process."""
+    return request.uid != 0 and request.uid == os.geteuid()
 
 
 def _capabilities(request: Request) -> Capability:
@@ -157,18 +175,18 @@ def _of_acl_changer(request: Request) -> Capability:
 
 
 def _status(pid: int, uid: int) -> tuple[frozenset[int], Capability | None, tuple[range, ...]]:
-    """Return groups, capabilities and `mapped_groups` of a thread; without capabilities if it cannot be seen."""
+    """Return (groups, capabilities, `Caller.mapped_groups`) of a thread.  The capabilities are None if unknown."""
     if pid <= 0:
         return frozenset(), None, ()
     try:
         lines = read_status(pid).split(b"\n")
         fields = dict(line.split(b":", 1) for line in lines if line.startswith((b"Uid", b"Groups", b"CapEff")))
         if int(fields[b"Uid"].split()[3]) != uid:
-            # the thread acts for another user, like those of an NFS server: /proc has its own credentials
+            # The thread acts for another user, as NFS server threads do, so /proc shows the wrong credentials.
             return frozenset(), None, ()
         groups = frozenset(int(group) for group in fields[b"Groups"].split())
         bits = int(fields[b"CapEff"], 16)
-        # capabilities in another user namespace do not count here, except CAP_FSETID for the groups that it maps
+        # Capabilities in another user namespace do not count here, except CAP_FSETID for the groups mapped into it.
         if bits and not _is_in_our_user_namespace(pid):
             return groups, NO_CAPABILITIES, _mapped_groups(pid) if bits & _BITS[Capability.FSETID] else ()
     except (OSError, KeyError, ValueError):
@@ -181,12 +199,12 @@ def _status(pid: int, uid: int) -> tuple[frozenset[int], Capability | None, tupl
 
 
 def _is_in_our_user_namespace(pid: int) -> bool:
-    """Return True if the capabilities of a thread count here.  Raises OSError if it is out of reach."""
+    """Return True if a thread is in the same user namespace as this process.  Raises OSError if it is inaccessible."""
     return os.readlink(f"/proc/{pid}/ns/user") == os.readlink("/proc/self/ns/user")
 
 
 def _mapped_groups(pid: int) -> tuple[range, ...]:
-    """Return the groups that the user namespace of a thread maps, by their numbers in this one."""
+    """Return the ranges of group IDs that are mapped into a thread's user namespace, as numbered in our namespace."""
     with open(f"/proc/{pid}/gid_map") as file:
         rows = [[int(word) for word in line.split()] for line in file]
     return tuple(range(start, start + count) for _, start, count in rows)

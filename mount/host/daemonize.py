@@ -1,7 +1,7 @@
-"""Daemonizing after success only, and the log of a mount.
+"""Daemonizing of the mount process, and its log.
 
-The command forks first, and the child does all the work: so the files, locks and processes are its own.  The parent
-reads the child's report from a pipe, prints the reason for a failure, and exits with the child's code.
+The mount command forks first and the child does all the work, so that the child owns the files, locks and subprocesses.
+The parent waits for the child's report on a pipe, prints the reason for any failure, and exits with the reported code.
 """
 
 from __future__ import annotations
@@ -42,20 +42,20 @@ class ExitCode(IntEnum):
 
 
 class Readiness(Protocol):
-    """Progress reports of a mount process to the process that started it."""
+    """The interface through which the mount process reports its progress to the process that started it."""
 
     def say(self, text: str) -> None:
-        """Print a line immediately."""
+        """Print a progress message immediately."""
 
     def ready(self, code: ExitCode = ExitCode.SUCCESS, text: str = "") -> None:
-        """Report that the filesystem is mounted: the command may return."""
+        """Report that the filesystem is mounted, so that the mount command can return."""
 
     def failed(self, code: ExitCode, text: str) -> None:
-        """Report that the mount has failed; `text` is the reason in one line."""
+        """Report that mounting failed.  `text` gives the reason in one line."""
 
 
 class ForegroundReadiness:
-    """Reports of a foreground process: readiness to the service manager, errors to standard error."""
+    """Progress reporting in the foreground: messages go to standard error, and readiness to the service manager."""
 
     def __init__(self, program: str) -> None:
         self._program = program
@@ -73,7 +73,7 @@ class ForegroundReadiness:
 
 
 class PipeReadiness:
-    """Reports as lines of JSON through the pipe to the parent; dropped if the parent has exited."""
+    """Progress reporting to the parent process, as JSON lines on a pipe.  Reports are dropped if the parent is gone."""
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
@@ -95,7 +95,8 @@ class PipeReadiness:
         data = json.dumps(message).encode() + b"\n"
         with contextlib.suppress(BrokenPipeError):
             while data:
-                data = data[os.write(self._fd, data) :]
+                written = os.write(self._fd, data)
+                data = data[written:]
 
     def _close(self) -> None:
         if self._fd >= 0:
@@ -104,12 +105,12 @@ class PipeReadiness:
 
 
 def run_in_background(program: str, run: Callable[[Readiness], int]) -> int:
-    """Fork; call `run` in the child, in a new session; return the exit code that it reports.
+    """Fork, call `run` in the child in a new session, and return the exit code that the child reports.
 
-    SIGINT or SIGTERM in the meantime ends the child cleanly, and the code is INTERRUPTED.
+    If SIGINT or SIGTERM arrives while the parent waits, the child is stopped cleanly and the code is INTERRUPTED.
     """
     reading, writing = os.pipe()
-    # signals for the command must not kill the child halfway, before it has its own handlers
+    # Install the handlers before forking, so that a signal for the command cannot kill a half-initialized child.
     with _forward_signals() as received:
         child = os.fork()
         if child == 0:
@@ -120,16 +121,16 @@ def run_in_background(program: str, run: Callable[[Readiness], int]) -> int:
 
 
 def not_ignored(*numbers: signal.Signals) -> list[signal.Signals]:
-    """Return the signals to handle: all but SIGINT and SIGHUP where the process was started with them ignored.
+    """Return the given signals, leaving out SIGINT and SIGHUP if the process was started with them ignored.
 
-    nohup and the background jobs of a script rely on that.
+    nohup(1) and the background jobs of shell scripts rely on those signals staying ignored.
     """
     kept = (signal.SIGINT, signal.SIGHUP)
     return [number for number in numbers if number not in kept or signal.getsignal(number) is not signal.SIG_IGN]
 
 
 def notify_service_manager(state: str) -> None:
-    """Send `state` to the service manager that NOTIFY_SOCKET names, if any."""
+    """Send `state` to the service manager at $NOTIFY_SOCKET, as sd_notify(3) does.  Do nothing if it is unset."""
     address = os.environ.get("NOTIFY_SOCKET", "")
     if not address:
         return
@@ -140,27 +141,28 @@ def notify_service_manager(state: str) -> None:
 
 
 class LogFile:
-    """File to which a mount appends its log; it is opened again after logrotate(8) has renamed it.
+    """An append-only log file that is reopened automatically after logrotate(8) renames it.
 
     Raises ScoutfsError if it cannot be opened.
     """
 
     def __init__(self, path: str) -> None:
-        self._path, self._fd = path, -1
+        self._path = path
+        self._fd = -1
         try:
             self._open()
         except OSError as error:
             raise ScoutfsError(f"log={path}: {error.strerror}", error.errno or errno.EIO) from error
 
     def append(self, line: str) -> None:
-        """Write a line; a line that cannot be written is dropped."""
+        """Append a line, or drop it if it cannot be written."""
         with contextlib.suppress(OSError):
             if not self._is_current():
                 self._open()
             os.write(self._fd, line.encode(errors="surrogateescape"))
 
     def close(self) -> None:
-        """Close the file; the next line opens it again."""
+        """Close the file.  The next `append` reopens it."""
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
@@ -177,15 +179,17 @@ class LogFile:
 
 
 class MountLog:
-    """Log of a mount, to `file`, syslog or stderr; the latest lines are kept for `.scoutfs/log`.
+    """A node's log, which goes to `file`, syslog or stderr.  The most recent lines are also kept for `.scoutfs/log`.
 
-    `name` is `f.FSID.r.RID`.  A call never fails: undeliverable lines are dropped.  During `running` it never blocks.
+    `name` has the form `f.FSID.r.RID`.  Logging never fails: lines that cannot be delivered are dropped.  Within
+    `running`, it never blocks either.
     """
 
     KEPT_LINES = 200
 
     def __init__(self, name: str, *, foreground: bool, syslog: str = "/dev/log", file: LogFile | None = None) -> None:
-        self.name, self._file = name, file
+        self.name = name
+        self._file = file
         self._lines: deque[str] = deque(maxlen=self.KEPT_LINES)
         self._syslog = _Syslog(syslog)
         deliver: Log = _to_stderr if foreground else self._syslog
@@ -195,17 +199,20 @@ class MountLog:
         self._deliver(level, self._keep(level, text))
 
     def running(self) -> AbstractContextManager[None]:
-        """Return a context in which a thread delivers the lines, but not in a forked child.  Raises NoThread."""
+        """Return a context in which a background thread delivers the lines.  Raises NoThread.
+
+        A forked child does not use that thread.
+        """
         return self._deliver.running()
 
     def close(self) -> None:
-        """Close the file or the connection to syslog; the next line opens it again."""
+        """Close the log file or the syslog connection.  Logging another line reopens it."""
         if self._file is not None and not self._deliver.is_running:
             self._file.close()
         self._syslog.close()
 
     def text(self) -> str:
-        """Return the kept lines, oldest first, each with its local time."""
+        """Return the most recent log lines, oldest first, each with a timestamp in local time."""
         return "".join(tuple(self._lines))
 
     def _notice(self, text: str) -> str:
@@ -216,7 +223,7 @@ class MountLog:
         self._file.append(line)
 
     def _keep(self, level: int, text: str) -> str:
-        """Keep a line, and return it in the form for its destination."""
+        """Add a message to the recent lines, and return it formatted for the log's destination."""
         line = format_line(self.name, level, text)
         now = time.time()
         stamp = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(now))
@@ -226,8 +233,13 @@ class MountLog:
 
 
 def format_line(name: str, level: int, text: str) -> str:
-    """Return `scoutfs NAME: text`, with ` error` or ` warning` before the colon (spec 02 §10.1); always one line."""
-    kind = " error" if level >= logging.ERROR else " warning" if level >= logging.WARNING else ""
+    """Format a message as one line, `scoutfs NAME[ error| warning]: text` (spec 02 §10.1)."""
+    if level >= logging.ERROR:
+        kind = " error"
+    elif level >= logging.WARNING:
+        kind = " warning"
+    else:
+        kind = ""
     return f"scoutfs {name}{kind}: {' '.join(text.splitlines())}"
 
 
@@ -249,7 +261,7 @@ def _stderr_is_journal() -> bool:
 
 
 class _Syslog:
-    """Non-blocking syslog client: the daemon may be absent, start later, be restarted, or hang."""
+    """A non-blocking syslog client.  It copes with a daemon that is absent, starts late, restarts or hangs."""
 
     _FACILITY_DAEMON = 3
 
@@ -285,7 +297,11 @@ class _Syslog:
 
 
 class _ReceivedSignals:
-    """Signals that the command has received."""
+    """State shared with the mount command's signal handler.
+
+    stopped: SIGINT or SIGTERM has arrived
+    child: PID to forward these signals to, or 0 for none
+    """
 
     stopped = False
     child = 0
@@ -327,7 +343,7 @@ def _run_child(run: Callable[[Readiness], int], writing: int) -> None:
 
 
 def _close_inherited(kept: int) -> None:
-    """Close all inherited descriptors except `kept`, which could keep a terminal, a pipe or a lock in use."""
+    """Close all inherited descriptors except `kept`, so that the daemon does not hold a terminal, pipe or lock open."""
     os.chdir("/")
     null = os.open(os.devnull, os.O_RDWR)
     for fd in range(3):

@@ -1,7 +1,8 @@
-"""Replies to reads that bypass the page cache, written by a process for each user (docs/design.md#trust).
+"""Replies to direct reads, which are written by a separate process for each user (docs/design.md#trust).
 
-The write of such a reply, even of an error, locks the pages of the caller's buffer (`fuse_release_user_pages`).  If
-they map a file, the caller can keep them locked for ever, and no signal ends that wait.
+Writing the reply to a direct read, even an error reply, locks the pages of the caller's buffer
+(`fuse_release_user_pages`).  If the buffer is a file mapping, the caller can keep those pages locked forever, and no
+signal interrupts the wait.  The mount process therefore must not write such replies itself.
 """
 
 from __future__ import annotations
@@ -25,34 +26,39 @@ from scoutfs.mount.host.reply_writer import SLOT_SIZE, SLOTS, reply_in
 from scoutfs.mount.host.threads import in_own_thread
 
 WRITERS_MAX = 64
-"""Number of processes from which further users, except root, share one."""
+"""Number of writer processes at which any additional users, except root, start to share a single one."""
 BACKLOG_MAX = 16 << 20
-"""Bytes of replies without a slot from which the reads of a user wait."""
+"""Limit in bytes on the replies queued for one writer process.  Once it is reached, that user's reads wait."""
 IDLE_TIMEOUT = 10.0
-"""Seconds without a reply after which a process ends."""
+"""Seconds of inactivity after which a writer process exits."""
 CHECK_INTERVAL = 0.5
-"""Seconds between two checks of a process.  To wait for each of its answers would cost a task switch."""
+"""Seconds between polls of a writer process.  Waiting for each acknowledgment instead would cost a task switch."""
 
 Owner = tuple[int, bool]
-"""User, and True for control files, which stay readable for a user whose other reads are blocked."""
+"""The key of a writer process: (uid, True for control files).
+
+Control files get a separate process, so that users can still read them while their other reads are blocked.
+"""
 
 _SHARED = -1, False
 
 
 class DirectReplies:
-    """Writers of the replies for the FUSE descriptor `fuse`, started when they are needed."""
+    """The pool of processes that write replies to the FUSE descriptor `fuse`.  They are started on demand."""
 
     def __init__(self, fuse: int) -> None:
-        self._fuse, self._writers = fuse, dict[Owner, _Writer]()
+        self._fuse = fuse
+        self._writers: dict[Owner, _Writer] = {}
 
     async def read(self, owner: Owner, read: Callable[[], Awaitable[Buffer]]) -> Buffer:
-        """Return the result of `read` once the writer of a user has room for it.
+        """Call `read` once the owner's writer has room for a reply, and return the data.
 
-        Reserving the room in advance would let reads of offline data block all others of the user.
+        If the writer fills up during the read, the read is repeated later.  Room is not reserved in advance, because
+        reads of offline data could then block all the user's other reads.
         """
         while True:
             while (writer := self._full_writer(owner)) is not None:
-                # one at a time: if thousands woke together, all would read, and few would find room afterwards
+                # Wake one reader at a time.  If thousands woke together, all would read but few would find room.
                 async with writer.turnstile:
                     if writer.backlog >= BACKLOG_MAX:
                         await writer.drained.wait()
@@ -61,7 +67,7 @@ class DirectReplies:
                 return data
 
     def send(self, owner: Owner, request: Request, header: bytes, data: Buffer) -> None:
-        """Have a reply written.  Does not block, and keeps no reference to `data`."""
+        """Queue a reply for the owner's writer process.  Does not block, and keeps no reference to `data`."""
         key = self._key(owner)
         if key not in self._writers:
             self._writers[key] = _Writer(self._fuse)
@@ -69,16 +75,19 @@ class DirectReplies:
         self._writers[key].add(request, header, data)
 
     def pending(self) -> list[Request]:
-        """Return the requests whose replies are being written.  The kernel keeps their files open until that ends."""
+        """Return the requests whose replies are still being written.  The kernel keeps their files open until then."""
         return [request for writer in self._writers.values() for request in writer.pending()]
 
     @property
     def is_idle(self) -> bool:
-        """True if all replies are written."""
+        """True if all replies have been written."""
         return not any(writer.pending() or writer.backlog for writer in self._writers.values())
 
     def _key(self, owner: Owner) -> Owner:
-        return owner if not owner[0] or owner in self._writers or len(self._writers) < WRITERS_MAX else _SHARED
+        is_root = owner[0] == 0
+        if is_root or owner in self._writers or len(self._writers) < WRITERS_MAX:
+            return owner
+        return _SHARED
 
     def _full_writer(self, owner: Owner) -> _Writer | None:
         writer = self._writers.get(self._key(owner))
@@ -86,16 +95,29 @@ class DirectReplies:
 
 
 class _Writer:
-    """Process that runs `reply_writer`, the memory that it shares, and the replies that wait for a slot in that."""
+    """One `reply_writer` process, with its shared memory and the replies that are waiting for a free slot in it."""
 
     def __init__(self, fuse: int) -> None:
-        self._fuse, self._pid, self._used_at = fuse, 0, 0.0
+        self._fuse = fuse
+        self._pid = 0
+        self._used_at = 0.0
+        """Time at which the most recent reply was added."""
         self._socket: socket.socket
         self._memory = memoryview(b"")
-        self._free, self._busy, self._waiting = list[int](), dict[int, Request](), deque[tuple[Request, bytes]]()
+        self._free: list[int] = []
+        """Numbers of the unused slots in the shared memory."""
+        self._busy: dict[int, Request] = {}
+        """The request in each slot whose reply the process has not yet acknowledged."""
+        self._waiting: deque[tuple[Request, bytes]] = deque()
+        """Replies that are waiting for a free slot, oldest first."""
         self._pause = trio.CancelScope()
-        self.backlog, self.drained = 0, trio.Event()
+        """The scope in which `_feed` sleeps.  Cancelling it wakes `_feed` early."""
+        self.backlog = 0
+        """Total size in bytes of the replies that are waiting for a slot."""
+        self.drained = trio.Event()
+        """Event that is set, and then replaced, whenever the last waiting reply leaves the queue."""
         self.turnstile = trio.Lock()
+        """Lock that makes the reads which are waiting for room continue one at a time."""
 
     def add(self, request: Request, header: bytes, data: Buffer) -> None:
         self._used_at = trio.current_time()
@@ -108,14 +130,14 @@ class _Writer:
             self._pause.cancel()
 
     def pending(self) -> Iterable[Request]:
-        """Free the slots of the replies that are written; return the requests in the others."""
+        """Free the slots whose replies have been written, and return the requests that still occupy a slot."""
         if self._busy:
             with suppress(OSError):  # `run` gets the error again
                 self._take_slots_back()
         return self._busy.values()
 
     async def run(self, when_done: Callable[[], object]) -> None:
-        """Have replies written; call `when_done` as soon as no further one may be added."""
+        """Start the process and feed it replies until it is idle.  Call `when_done` once `add` is no longer allowed."""
         with suppress(OSError):
             self._socket, other = socket.socketpair()
             with self._socket:
@@ -124,9 +146,11 @@ class _Writer:
                     self._memory = memoryview(mmap.mmap(file.fileno(), 0))
                     self._pid = spawn(reply_writer, other.fileno(), self._fuse, file.fileno())
                 await self._feed()
-        # No process can be started, or it was killed.  The kernel ignores a reply that it has already.
+        # If replies remain, the process could not be started or was killed, so write them from a thread instead.  Some
+        # may have been written already, but the kernel ignores duplicates.
         unconfirmed = [reply_in(self._memory, slot) for slot in self._busy]
-        self._free, self._busy = [], {}
+        self._free = []
+        self._busy = {}
         while unconfirmed or self._waiting:
             reply = unconfirmed.pop() if unconfirmed else self._next()[1]
             with suppress(OSError):
@@ -136,13 +160,16 @@ class _Writer:
             await trio.sleep(CHECK_INTERVAL)
 
     async def _feed(self) -> None:
-        """Pass replies to the process until it is idle.  Raises OSError if it has ended."""
+        """Pass replies to the process until it has been idle for `IDLE_TIMEOUT`.  Raises OSError if it has exited."""
         self._free = list(range(SLOTS))
         while self._busy or self._waiting or trio.current_time() < self._used_at + IDLE_TIMEOUT:
             while self._waiting and self._free:
                 self._pass_on(*self._next(), b"")
             with trio.move_on_after(CHECK_INTERVAL) as self._pause:
-                await (trio.lowlevel.wait_readable(self._socket) if self._waiting else trio.sleep_forever())
+                if self._waiting:
+                    await trio.lowlevel.wait_readable(self._socket)
+                else:
+                    await trio.sleep_forever()
             self._take_slots_back()
 
     def _next(self) -> tuple[Request, bytes]:
@@ -162,11 +189,12 @@ class _Writer:
         try:
             self._socket.send(bytes([slot]))
         except OSError:
-            self._socket.shutdown(socket.SHUT_RDWR)  # for `run` to notice
+            self._socket.shutdown(socket.SHUT_RDWR)  # so that `run` notices the failure
 
     def _take_slots_back(self) -> None:
         with suppress(BlockingIOError):
-            if not (slots := self._socket.recv(SLOTS, socket.MSG_DONTWAIT)):
+            slots = self._socket.recv(SLOTS, socket.MSG_DONTWAIT)
+            if not slots:
                 raise BrokenPipeError
             for slot in slots:
                 del self._busy[slot]

@@ -1,7 +1,7 @@
-"""Mounts of the type fuseblk.
+"""Mounting with the filesystem type fuseblk.
 
-The kernel passes sync(2) on only to these, and blocks umount(2) until their server has answered.  It expects a block
-device, which gets a tiny loop device of its own (docs/design.md#mounting-and-unmounting).
+Only for this type does the kernel forward sync(2), and block umount(2) until the FUSE server has replied.  The type
+requires a block device, so each mount gets a tiny loop device of its own (docs/design.md#mounting-and-unmounting).
 """
 
 from __future__ import annotations
@@ -20,15 +20,16 @@ from scoutfs.mount.options import MountOptions
 FILESYSTEM_TYPE = f"fuseblk.{syscalls.SUBTYPE}"
 
 FIRST_RELEASE = (6, 18)
-"""First Linux that sends FUSE_SYNCFS to a server like this one."""
+"""The first Linux release that sends FUSE_SYNCFS to a FUSE server like ours."""
 
 
 def attach(source: str, directory: str, options: MountOptions, *, root_mode: int, fsid: int) -> int:
-    """Mount on `directory` and return the FUSE descriptor, as `syscalls.attach` does.
+    """Mount a fuseblk filesystem on `directory` and return the FUSE descriptor, like `syscalls.attach`.
 
-    source: absolute path, which the mount table shows
-    fsid: determines the device number
-    Raises ScoutfsError with the reason if that is not possible here.
+    source: absolute path to show as the source in the mount table
+    fsid: the volume's ID, from which the device number is derived
+
+    Raises ScoutfsError, with the reason, if fuseblk cannot be used on this host.
     """
     if not is_supported():
         raise ScoutfsError(f"this requires Linux {'.'.join(map(str, FIRST_RELEASE))}")
@@ -49,16 +50,16 @@ def attach(source: str, directory: str, options: MountOptions, *, root_mode: int
 
 
 def is_supported(release: str | None = None) -> bool:
-    """Return True if the kernel passes on sync(2); `release` is that of the kernel, as in uname(2)."""
+    """Return True if the kernel forwards sync(2) to fuseblk servers.  `release` defaults to the running kernel's."""
     found = re.match(r"(\d+)\.(\d+)", os.uname().release if release is None else release)
     return found is not None and (int(found[1]), int(found[2])) >= tuple(FIRST_RELEASE)
 
 
 def _mount_as(source: str, device: int, directory: str, flags: int, data: str) -> None:
-    """Mount the block device with the number `device`, which the mount table shows as `source`.  Raises OSError.
+    """Mount the block device numbered `device` so that the mount table lists it as `source`.  Raises OSError.
 
-    The kernel shows the path under which it has found the device.  So a thread has a root directory of its own in which
-    `source` is that device.
+    The kernel records the path through which it found the device.  We therefore mount from a thread with a private root
+    directory, in which `source` is a device node for that device.
     """
     errors: list[OSError] = []
 

@@ -1,6 +1,6 @@
-"""Tiny loop devices for mounts of the type fuseblk; the number of one is the `st_dev` of its mount.
+"""The tiny loop devices that fuseblk mounts require.  A loop device's number determines the `st_dev` of its mount.
 
-A volume gets the same number at every mount, on every host (docs/design.md#mounting-and-unmounting).
+A volume gets the same number every time it is mounted, on every host (docs/design.md#mounting-and-unmounting).
 """
 
 from __future__ import annotations
@@ -17,40 +17,44 @@ from pathlib import Path
 from scoutfs.host import linux
 
 BLOCK_SIZE = 4096
-"""Size of a device in bytes."""
+"""Size of each loop device in bytes."""
 
 NUMBERS = range(100_000, 1_000_000)
-"""Numbers that volumes have: far above those that `losetup` hands out, and below the limit of 2**20 minors."""
+"""Loop device numbers for volumes: far above the ones that `losetup` allocates, and below the limit of 2**20 minors."""
 
 _CONTROL = "/dev/loop-control"
 _DEVICES = Path("/sys/block")
-_CONFIGURE, _ADD, _REMOVE, _GET_FREE = 0x4C0A, 0x4C80, 0x4C81, 0x4C82
+_ADD = 0x4C80
+_CONFIGURE = 0x4C0A
+_GET_FREE = 0x4C82
+_REMOVE = 0x4C81
 _AUTOCLEAR = 4
-"""The kernel detaches the loop device when its last user closes it, also if that user was killed."""
+"""Flag that makes the kernel detach a loop device when its last user closes it, even if that user was killed."""
 _CONFIG = struct.Struct("=2I 5Q 4I 64s 64s 32s 2Q 64x")
 _ATTEMPTS = 100
-"""Attempts to get a free loop device, which another process may take first."""
+"""Number of attempts to claim a free loop device, since another process may claim it first."""
 _ATTEMPTS_OF_NUMBER = 3
-"""Attempts to get a device by its number, which `remove_unused` of another mount may remove first."""
+"""Number of attempts to claim a specific loop device, since `remove_unused` in another process may remove it first."""
 
 
 def numbers_of(fsid: int, directory: str) -> list[int]:
-    """Return the number for the first mount of a volume on a host, and that for a further one at `directory`."""
+    """Return two loop device numbers: one for a volume's first mount on a host, and a fallback based on `directory`."""
     volume = fsid.to_bytes(8, "little")
     return [NUMBERS[zlib.crc32(name) % len(NUMBERS)] for name in (volume, volume + os.fsencode(directory))]
 
 
 def create(numbers: Sequence[int]) -> int:
-    """Return the descriptor of a loop device over memory, which is detached with its last user.  Raises OSError.
+    """Create a memory-backed loop device and return a descriptor for it.  Raises OSError.
 
-    It has the first of `numbers` that is available, or else any number.
+    The device gets the first available number in `numbers`, or else any free number.  It is detached on its last close.
     """
     with _closing(linux.memfd_create("scoutfs")) as backing, _control() as control:
         os.ftruncate(backing, BLOCK_SIZE)
         config = _CONFIG.pack(backing, BLOCK_SIZE, *[0] * 8, _AUTOCLEAR, b"scoutfs", b"", b"", 0, 0)
         for number in numbers:
             for _ in range(_ATTEMPTS_OF_NUMBER):
-                # in use, without a node in the /dev of a container, or too large for a kernel with loop.max_part
+                # This fails if the device is in use, is missing from a container's /dev, or has a number that is too
+                # large for a kernel with loop.max_part.
                 with contextlib.suppress(OSError):
                     with contextlib.suppress(FileExistsError):
                         fcntl.ioctl(control, _ADD, number)
@@ -67,7 +71,7 @@ def create(numbers: Sequence[int]) -> int:
 
 
 def remove_unused() -> None:
-    """Remove the detached devices of all volumes, as far as permitted: `losetup` would hand them out to others."""
+    """Remove the detached loop devices of all volumes, where permitted, so that `losetup` does not reuse them."""
     with contextlib.suppress(OSError), _control() as control:
         for path in _DEVICES.glob("loop[0-9]*"):
             number = int(path.name.removeprefix("loop"))

@@ -1,32 +1,38 @@
-"""Tuning of malloc(3) for file contents: buffers of up to 1 MiB are allocated and freed hundreds of times a second."""
+"""Tuning of malloc(3) for file data.  Buffers of up to 1 MiB are allocated and freed hundreds of times a second."""
 
 from __future__ import annotations
 
 import ctypes
 
 PIECE_MAX = 5 << 18
-"""Size in bytes of the largest allocations that are reused: the largest write with the interpreter's overhead."""
+"""Size in bytes of the largest allocation that malloc reuses.  It covers the largest write plus Python's overhead."""
 KEPT_MAX = 32 << 20
 """Maximum number of free bytes that the process keeps."""
 
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
+_M_ARENA_MAX = -8
 
 
 def reuse_freed_memory() -> None:
-    """Make malloc(3) reuse freed buffers, instead of returning them to the kernel, which has to clear them again.
+    """Make malloc(3) reuse freed buffers instead of returning them to the kernel, which would have to zero them again.
 
-    Larger allocations are growing tables, which would leave gaps.  Without mallopt(3) in the C library nothing changes.
+    Allocations above `PIECE_MAX` are excluded: they are growing tables, which would fragment the heap.  Does nothing if
+    the C library lacks mallopt(3).
     """
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None:
         mallopt(_M_MMAP_THRESHOLD, PIECE_MAX)
         mallopt(_M_TRIM_THRESHOLD, KEPT_MAX)
-        # threads share one heap: separate ones keep 5 MiB of freed buffers, and are not faster
+        # Use one arena for all threads.  Separate arenas retain 5 MiB of freed buffers and are no faster.
         mallopt(_M_ARENA_MAX, 1)
 
 
 def return_freed_memory() -> None:
-    """Return freed memory to the kernel, in 2 ms: gaps between buffers are not reused for other objects."""
+    """Return freed heap memory to the kernel, which takes about 2 ms.
+
+    The gaps between buffers would otherwise stay allocated, because they are not reused for other objects.
+    """
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     if trim is not None:
         trim(0)

@@ -1,4 +1,4 @@
-"""Settings that help a mount through a shortage on its host (docs/design.md#blocked-requests)."""
+"""Process settings that help a node survive a resource shortage on its host (docs/design.md#blocked-requests)."""
 
 from __future__ import annotations
 
@@ -9,26 +9,28 @@ from pathlib import Path
 from scoutfs.host import linux
 
 OOM_SCORE = -900
-"""Adjustment for the OOM killer: a killed mount loses its unwritten changes, and has to be fenced."""
+"""Score adjustment that deters the OOM killer.  A killed node loses its unwritten changes and has to be fenced."""
 OOM_SCORE_PATH = Path("/proc/self/oom_score_adj")
 
 DESCRIPTORS = 65536
-"""Soft limit of open files, if the hard limit allows it; the usual 1024 is meant for programs that use select(2)."""
+"""Desired soft limit on open files.  The usual limit of 1024 exists only for programs that use select(2)."""
 
 _PR_SET_IO_FLUSHER = 57
 
 
 def ask_for_protection() -> None:
-    """Ask for what a server in the path of write-back needs; threads and processes that start later inherit it.
+    """Lower this process's OOM score, mark it as an I/O flusher, and raise its limit on open files.
 
-    Without CAP_SYS_RESOURCE, as in most containers, only the limit of descriptors changes.
+    Threads and processes started later inherit these settings.  Without CAP_SYS_RESOURCE, as in most containers, only
+    the limit on open files changes.
     """
     with contextlib.suppress(OSError):
         if int(OOM_SCORE_PATH.read_text()) > OOM_SCORE:
             OOM_SCORE_PATH.write_text(str(OOM_SCORE))
-    # otherwise an allocation of this process may wait for the write-back of pages that only this process can write
+    # Otherwise a memory allocation could deadlock, waiting for the writeback of pages that only this process can write.
     with contextlib.suppress(OSError):
         linux.prctl(_PR_SET_IO_FLUSHER, 1)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = max(soft, min(hard, DESCRIPTORS))
     with contextlib.suppress(OSError, ValueError):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, DESCRIPTORS)), hard))
+        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))

@@ -1,6 +1,6 @@
-"""Processes of the host as /proc shows them: their relatives, names, users, mappings and local file locks.
+"""Information from /proc about the host's processes: parents, children, names, users, mappings and local file locks.
 
-The functions block.  A process that has exited or is hidden gives an empty result.
+All functions block.  They return an empty result for a process that has exited or is hidden.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from pathlib import Path
 from scoutfs.host.scheduling import read_status
 
 _LOCK = re.compile(rb"\b(?:POSIX|FLOCK|OFDLCK) .* (\w+):(\w+):(\d+) ")
-"""Major and minor number in hexadecimal, and the inode number, in a line of /proc/locks."""
+"""Pattern for a line of /proc/locks.  It captures the major and minor numbers (hexadecimal) and the inode number."""
 _MAPPING = re.compile(rb"^\S+ \S+ \w+ (\w+):(\w+) (\d+) ", re.MULTILINE)
-"""The same in a line of /proc/PID/maps."""
+"""Pattern for a line of /proc/PID/maps.  It captures the major and minor numbers (hexadecimal) and the inode number."""
 
 
 def other_pids() -> list[int]:
@@ -26,7 +26,7 @@ def other_pids() -> list[int]:
 
 
 def lineage(tid: int) -> Iterator[int]:
-    """Yield the PID of a thread's process, then those of its parent and of the further ancestors."""
+    """Yield the PID of a thread's process, followed by the PIDs of its ancestors, nearest first."""
     status = read_status(tid)
     yield from _numbers(status, b"Tgid")
     while (parents := _numbers(status, b"PPid")) and parents[0]:
@@ -51,9 +51,9 @@ def group_of(pid: int) -> int:
 
 
 def running_thread(pid: int) -> int:
-    """Return a thread of a process that has not exited, 0 if there is none.
+    """Return the ID of a live thread in process `pid`, or 0 if there is none.
 
-    The first thread may exit before the others, and /proc/PID then shows neither descriptors nor mappings.
+    The main thread can exit before the others, and /proc/PID then shows neither descriptors nor mappings.
     """
     with suppress(OSError):
         for tid in sorted(map(int, os.listdir(f"/proc/{pid}/task")), key=lambda tid: tid != pid):
@@ -63,30 +63,30 @@ def running_thread(pid: int) -> int:
 
 
 def mapped_inodes(tid: int, device: str) -> set[int]:
-    """Return the files of the filesystem "MAJOR:MINOR" that are mapped in a thread."""
+    """Return the inode numbers of the files on `device` ("MAJOR:MINOR") that a thread has memory-mapped."""
     found = _MAPPING.findall(_read(f"/proc/{tid}/maps"))
     return {int(ino) for major, minor, ino in found if _device(major, minor) == device}
 
 
 def name_of(pid: int) -> str:
-    """Return the name of a process, with "?" for each unprintable character: its user chooses it."""
+    """Return the name of a process.  The name is user-controlled, so unprintable characters are replaced with "?"."""
     name = _read(f"/proc/{pid}/comm").removesuffix(b"\n").decode(errors="replace")
     return "".join(character if character.isprintable() else "?" for character in name)
 
 
 def users_of(pid: int) -> set[int]:
-    """Return the real and the saved user ID of a process, which decide who may signal it (kill(2))."""
+    """Return the real and saved user IDs of a process, which determine who may signal it (see kill(2))."""
     return set(_numbers(read_status(pid), b"Uid")[::2])
 
 
 def locked_inodes(device: str) -> set[int]:
-    """Return the inodes of the filesystem "MAJOR:MINOR" on which Linux keeps a file lock, or has a waiter for one."""
+    """Return the inode numbers on `device` ("MAJOR:MINOR") for which /proc/locks lists a file lock or a waiter."""
     found = _LOCK.findall(_read("/proc/locks"))
     return {int(ino) for major, minor, ino in found if _device(major, minor) == device}
 
 
 def shows_lock(tid: int, fd: int) -> bool:
-    """Return True if a process holds a file lock that Linux keeps through a descriptor."""
+    """Return True if /proc shows that a thread holds a file lock through the descriptor `fd`."""
     return _LOCK.search(_read(f"/proc/{tid}/fdinfo/{fd}")) is not None
 
 

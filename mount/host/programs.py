@@ -1,4 +1,4 @@
-"""Start of the small programs that block in place of the mount, and hold neither its devices nor its locks."""
+"""Small helper programs that make blocking calls for the mount process, without holding its devices or locks."""
 
 from __future__ import annotations
 
@@ -13,21 +13,25 @@ from typing import Any
 from scoutfs.host.workers import start_job
 
 _children: set[int] = set()
-"""Programs that have not been reaped."""
+"""PIDs of the helper programs that have not been reaped yet."""
 
 
 def spawn(module: ModuleType, *descriptors: int) -> int:
-    """Run a module with descriptors as its 0, 1 and 3; return the PID.  Raises OSError."""
+    """Run a module as a program, passing `descriptors` as its descriptors 0, 1 and 3.  Return its PID.
+
+    Raises OSError.
+    """
     files: list[Any] = [(os.POSIX_SPAWN_DUP2, fd, number) for fd, number in zip(descriptors, (0, 1, 3))]
     files.append((os.POSIX_SPAWN_OPEN, 2, os.devnull, os.O_WRONLY, 0))
     command = [sys.executable, "-I", "-S", str(module.__file__)]
-    # its own process group keeps signals of a terminal away; some builds of Python lack `setsid` here
-    _children.add(pid := os.posix_spawn(sys.executable, command, os.environ, file_actions=files, setpgroup=0))
+    # A separate process group shields it from terminal signals.  (Some Python builds lack the `setsid` argument.)
+    pid = os.posix_spawn(sys.executable, command, os.environ, file_actions=files, setpgroup=0)
+    _children.add(pid)
     return pid
 
 
 def reap(pid: int) -> bool:
-    """Reap a program if it has ended; return False if it still runs."""
+    """Reap a helper program and return True if it has exited.  Return False if it is still running."""
     with suppress(ChildProcessError):
         if not os.waitpid(pid, os.WNOHANG)[0]:
             return False
@@ -36,8 +40,12 @@ def reap(pid: int) -> bool:
 
 
 def end_all() -> None:
-    """Kill the programs of an event loop that has ended.  Threads reap them, because a user can delay their end."""
+    """Kill all helper programs after the event loop has ended.
+
+    They are reaped in background threads, because a user can delay their exit.
+    """
     while _children:
-        if not reap(pid := _children.pop()):
+        pid = _children.pop()
+        if not reap(pid):
             os.kill(pid, signal.SIGKILL)
             start_job(partial(os.waitpid, pid, 0), lambda outcome: None)

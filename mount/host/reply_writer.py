@@ -1,23 +1,25 @@
-"""Program that writes replies to the kernel for `scoutfs.mount.host.direct_replies`; it imports nothing of the mount.
+"""The helper program that writes FUSE replies for `scoutfs.mount.host.direct_replies`.  It imports no ScoutFS code.
 
-Each byte on the socket 0 names a slot in the file 3.  The reply there goes to the FUSE descriptor 1, and the byte back.
+Descriptor 0 is a socket, 1 is the FUSE connection, and 3 is a shared memory file that is divided into slots.  Each byte
+received on the socket is a slot number.  The program writes the reply in that slot to the kernel, then echoes the byte.
 """
 
 import mmap
 import os
 import sys
 
-SLOTS, SLOT_SIZE = 16, (1 << 20) + 4096
+SLOTS = 16
+SLOT_SIZE = (1 << 20) + 4096
 
 
 def reply_in(memory: memoryview, slot: int) -> memoryview:
-    """Return the reply in a slot, whose header begins with its size."""
+    """Return the reply stored in a slot.  Its length is the first field of its header."""
     rest = memory[slot * SLOT_SIZE :]
     return rest[: int.from_bytes(rest[:4], sys.byteorder)]
 
 
 def serve() -> None:
-    """Pass replies on until the socket or the connection ends."""
+    """Forward replies to the kernel until the socket or the FUSE connection is closed."""
     os.closerange(4, os.sysconf("SC_OPEN_MAX"))
     os.chdir("/")
     memory = memoryview(mmap.mmap(3, 0))

@@ -1,7 +1,7 @@
-"""Attaching to and detaching from the kernel: mount(2), or fusermount3 if that is not permitted.
+"""System calls for mounting and unmounting, and for acting on the kernel's caches of a mounted volume.
 
-The binding is given a FUSE descriptor that is mounted already.  So errors of the kernel can be reported, and all
-generic mount options work.
+We call mount(2) ourselves, or fusermount3 when unprivileged, and hand pyfuse3 a descriptor that is already mounted.
+This lets us report the kernel's errors and support all the generic mount options.
 """
 
 from __future__ import annotations
@@ -21,24 +21,38 @@ from scoutfs.mount.options import MountFlag, MountOptions
 
 SUBTYPE = "scoutfs"
 FILESYSTEM_TYPE = f"fuse.{SUBTYPE}"
-"""Type of the mounts that `attach` makes."""
+"""Filesystem type of the mounts that `attach` creates."""
 
 _DEVICE = "/dev/fuse"
-_CLONE_FS, _CLONE_NEWNS = 0x00000200, 0x00020000
-_MNT_FORCE, _MNT_DETACH, _UMOUNT_NOFOLLOW = 1, 2, 8
-_SYS_FSOPEN, _SYS_FSCONFIG, _SYS_FSMOUNT, _SYS_FSPICK = 430, 431, 432, 433
-"""Numbers of system calls, the same on all architectures except alpha."""
-_AT_FDCWD, _FSPICK_CLOEXEC, _FSCONFIG_CMD_RECONFIGURE = -100, 1, 7
-_FSOPEN_CLOEXEC, _FSMOUNT_CLOEXEC, _FSCONFIG_CMD_CREATE = 1, 1, 6
+_CLONE_FS = 0x00000200
+_CLONE_NEWNS = 0x00020000
+_MNT_FORCE = 1
+_MNT_DETACH = 2
+_UMOUNT_NOFOLLOW = 8
+
+# These system call numbers are the same on all architectures except Alpha.
+_SYS_FSOPEN = 430
+_SYS_FSCONFIG = 431
+_SYS_FSMOUNT = 432
+_SYS_FSPICK = 433
+
+_AT_FDCWD = -100
+_FSOPEN_CLOEXEC = 1
+_FSMOUNT_CLOEXEC = 1
+_FSPICK_CLOEXEC = 1
+_FSCONFIG_CMD_CREATE = 6
+_FSCONFIG_CMD_RECONFIGURE = 7
 _HELPER_SECONDS = 30
 _AT_STATX_DONT_SYNC = 0x4000
 _SYNC_FILE_RANGE_WRITE = 2
-_STATX_WANTED, _STATX_LENGTH = 0x21E, 256
-"""Mask for mode, link count, owner, group and size, and the length of the result of statx(2)."""
+_STATX_WANTED = 0x21E
+"""The statx(2) mask that requests the mode, link count, owner, group and size."""
+_STATX_LENGTH = 256
+"""Size of struct statx in bytes."""
 
 
 class _FileHandle(ctypes.Structure):
-    """Argument of open_by_handle_at(2) for a FUSE inode: its node id, and a generation of 0."""
+    """A file handle for open_by_handle_at(2), made of a FUSE node ID and a generation of 0."""
 
     _fields_ = (("length", ctypes.c_uint), ("type", ctypes.c_int), ("contents", ctypes.c_uint32 * 3))
 
@@ -47,14 +61,14 @@ class _FileHandle(ctypes.Structure):
 
 
 class AttachError(ScoutfsError):
-    """Refusal of the kernel, or of fusermount3, to mount or unmount."""
+    """The error raised when the kernel or fusermount3 refuses to mount or unmount."""
 
 
 def sees_our_mounts(pid: int) -> bool:
-    """Return True if a process is in our mount namespace: in another one the same path is another place."""
+    """Return True if a process shares our mount namespace, so that a path refers to the same mount for both of us."""
     own = os.stat("/proc/self/ns/mnt")
     with contextlib.suppress(OSError):
-        # the first thread of a killed process may have ended before others, and is in no namespace then
+        # The main thread of a killed process may exit before the others, and then belongs to no namespace.
         for thread in os.listdir(f"/proc/{pid}/task"):
             with contextlib.suppress(OSError):
                 return os.path.samestat(os.stat(f"/proc/{pid}/task/{thread}/ns/mnt"), own)
@@ -77,7 +91,7 @@ def attach(source: str, directory: str, options: MountOptions, *, root_mode: int
 def kernel_options(fd: int, options: MountOptions, root_mode: int) -> str:
     """Return the data argument of mount(2).
 
-    As with other filesystems, all users may access what root has mounted, unless the options forbid it.
+    As with other filesystems, a mount made by root is accessible to all users unless `noallow_other` is given.
     """
     items = [f"fd={fd}", f"rootmode={root_mode:o}", f"user_id={os.getuid()}", f"group_id={os.getgid()}"]
     items.append("default_permissions")
@@ -87,7 +101,7 @@ def kernel_options(fd: int, options: MountOptions, root_mode: int) -> str:
 
 
 def detached_mount(kind: str) -> int:
-    """Return a descriptor of the root of a new filesystem that no directory shows; it ends with the descriptor.
+    """Create an unattached filesystem of type `kind`, and return a descriptor for its root.  Closing that destroys it.
 
     Needs root.  Raises OSError.
     """
@@ -110,9 +124,8 @@ def remount(directory: str, flags: MountFlag) -> None:
 def drop_unused(directory: str) -> None:
     """Make the kernel drop all unused dentries and inodes of the mount at `directory`.
 
-    Dirty pages are written back first.
-
-    The kernel does so at every reconfiguration of a filesystem; this one changes no option.  Raises AttachError.
+    This reconfigures the filesystem without changing any option.  On every reconfiguration, the kernel writes back
+    dirty pages and then shrinks its caches.  Raises AttachError.
     """
     libc = _libc()
     context = libc.syscall(_SYS_FSPICK, _AT_FDCWD, os.fsencode(directory), _FSPICK_CLOEXEC)
@@ -125,10 +138,10 @@ def drop_unused(directory: str) -> None:
 
 
 def revalidate(directory: str, node: int) -> None:
-    """Look up the path under which the kernel has cached a node id of the mount at `directory`.
+    """Make the kernel revalidate the cached path of FUSE node ID `node` in the mount at `directory`.
 
-    If the name is gone, the kernel drops its dentry, and all dentries below it.  Blocks on requests to the mount.  Does
-    nothing without the privileges of root.
+    If the name no longer exists, the kernel drops its dentry and all dentries below it.  Blocks until the resulting
+    FUSE requests are answered.  Does nothing without root privileges.
     """
     with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
 
@@ -140,15 +153,22 @@ def revalidate(directory: str, node: int) -> None:
 
         tree = closed_later(_clone(directory))
         root = closed_later(os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=tree))
-        file = closed_later(_libc().open_by_handle_at(root, ctypes.byref(_FileHandle(node)), os.O_PATH | os.O_CLOEXEC))
-        os.lstat(os.readlink(f"/proc/self/fd/{file}").lstrip("/"), dir_fd=root)
+        handle = _FileHandle(node)
+        file = closed_later(_libc().open_by_handle_at(root, ctypes.byref(handle), os.O_PATH | os.O_CLOEXEC))
+        path = os.readlink(f"/proc/self/fd/{file}")
+        os.lstat(path.lstrip("/"), dir_fd=root)
 
 
 def walk(directory: str, names: list[bytes]) -> int:
-    """Look up a path of directories in the mount at `directory`; return 0 or the error number.  Blocks on requests."""
+    """Look up the nested directories `names` in the mount at `directory`.  Return 0 on success, or an errno.
+
+    Blocks until the resulting FUSE requests are answered.
+    """
     flags = os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
     try:
-        at = tree if (tree := _clone(directory)) >= 0 else os.open(directory, flags)
+        at = _clone(directory)
+        if at < 0:
+            at = os.open(directory, flags)
         for name in names:
             try:
                 below = os.open(name, flags, dir_fd=at)
@@ -162,10 +182,10 @@ def walk(directory: str, names: list[bytes]) -> int:
 
 
 def open_dentry(directory: str, name: bytes) -> int | None:
-    """Look up `name` in the mount at `directory`, and return a descriptor that keeps the dentry in the kernel's cache.
+    """Look up `name` in the mount at `directory`, and return a descriptor that pins its dentry in the kernel's cache.
 
-    None if there is no such name, or if only root could have the descriptor.  Blocks on requests that hold the inode
-    lock of the directory, unless the kernel has the dentry already.
+    Returns None if the name does not exist.  Without root privileges, it does the lookup but also returns None.  Unless
+    the dentry is already cached, this blocks while another request holds the directory's inode lock.
     """
     tree = _clone(directory)
     flags = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
@@ -181,11 +201,13 @@ def open_dentry(directory: str, name: bytes) -> int | None:
 
 
 def probe_size(directory: str, name: bytes, locks_inode: bool, end: Callable[[], object]) -> Probed | None:
-    """Look up a file in the mount at `directory`; return what the kernel has afterwards, None after an error.
+    """Look up a file in the mount at `directory`, and return the attributes that the kernel then has cached.
 
-    name: path within the mount
-    locks_inode: call chown(2) without owner and group first, which sends a SETATTR under the inode lock
-    end: makes further lookups of the name fail; the kernel then drops the dentry, which would keep the inode cached
+    name: path of the file within the mount
+    locks_inode: first call chown(2) with no changes, which makes the kernel send a SETATTR under the inode lock
+    end: callback that makes later lookups of `name` fail, so that the kernel drops the dentry, which pins the inode
+
+    Returns (size, mode, uid, gid, nlink), or None on an error.
     """
     if not hasattr(_libc(), "statx"):
         # the C library is older than statx(2)
@@ -202,15 +224,15 @@ def probe_size(directory: str, name: bytes, locks_inode: bool, end: Callable[[],
 
 
 def start_write_back(directory: str, name: bytes, ranges: Iterable[tuple[int, int]], end: Callable[[], object]) -> None:
-    """Make the kernel queue the dirty pages of a file in the mount at `directory`; errors are ignored.
+    """Start writeback of a file's dirty pages in the mount at `directory`.  Errors are ignored.
 
     name, end: see `probe_size`
-    ranges: start and length in bytes
+    ranges: (offset, length) pairs, in bytes
 
-    It does not wait for the pages: that would use up an error of their write-back, which a program is owed.
+    This does not wait for the writeback, because waiting would consume any error that a program still needs to see.
     """
     with _private_path(directory, name, end) as path, contextlib.suppress(OSError):
-        # without O_NONBLOCK, the open would wait for the holder of a lease
+        # Without O_NONBLOCK, the open would block if a program holds a file lease (see fcntl(2)).
         fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC)
         try:
             for start, length in ranges:
@@ -221,7 +243,10 @@ def start_write_back(directory: str, name: bytes, ranges: Iterable[tuple[int, in
 
 @contextlib.contextmanager
 def _private_path(directory: str, name: bytes, end: Callable[[], object]) -> Iterator[bytes]:
-    """Yield a path for `name` in the mount at `directory`; afterwards call `end`, and look the name up again."""
+    """Yield a path to `name` in the mount at `directory`.
+
+    On exit, call `end` and look the name up again, which makes the kernel drop its dentry.
+    """
     tree = _clone(directory)
     path = os.path.join(os.fsencode(directory) if tree < 0 else b"/proc/self/fd/%d" % tree, name)
     try:
@@ -234,7 +259,7 @@ def _private_path(directory: str, name: bytes, end: Callable[[], object]) -> Ite
 
 
 def _clone(directory: str) -> int:
-    """Return the result of `clone_mount`, -1 without the rights."""
+    """Return a descriptor for a detached clone of the mount at `directory`, or -1 if we lack the privileges."""
     with contextlib.suppress(OSError):
         return clone_mount(directory)
     return -1
@@ -257,7 +282,7 @@ def detach(directory: str, *, lazy: bool = False, force: bool = False) -> None:
 
 
 def enter_mount_namespace(namespace: str) -> None:
-    """Enter the mount namespace of a process, given by its number, or of a path.  Raises AttachError."""
+    """Enter the mount namespace identified by a PID or by the path of a namespace file.  Raises AttachError."""
     path = f"/proc/{namespace}/ns/mnt" if namespace.isdigit() else namespace
     try:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -272,7 +297,7 @@ def enter_mount_namespace(namespace: str) -> None:
 
 
 def own_root_directory() -> None:
-    """Give this thread a root directory and a working directory of its own.  Raises OSError."""
+    """Unshare this thread's root and working directories from the rest of the process.  Raises OSError."""
     if _libc().unshare(_CLONE_FS) != 0:
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number))
@@ -370,7 +395,7 @@ def _detach_with_helper(directory: str, *, lazy: bool) -> None:
     if done.returncode != 0:
         text = _one_line(done.stderr) or f"fusermount3 failed on {directory}"
         if "not found in" in text:
-            # fusermount3 finds only mounts of its caller
+            # fusermount3 only finds the mounts of the user who runs it.
             text = f"{directory}: another user has mounted it: only that user and root may unmount it"
         raise AttachError(text, errno.EBUSY if "busy" in text else errno.EPERM)
 

@@ -1,7 +1,7 @@
-"""Threads of the host as /proc shows them: those that sleep uninterruptibly, and their system calls.
+"""Information from /proc about the host's threads: which are in uninterruptible sleep, and in which system calls.
 
-A read of `syscall` waits for a thread that is preempted or in execve(2), so the event loop never makes one.  This
-module reads no `fdinfo`: that of an epoll waits, even after SIGKILL, for a page fault of its user.
+Reading /proc/TID/syscall blocks while the thread is preempted or in execve(2), so the event loop never reads it.  This
+module also avoids `fdinfo`: for an epoll descriptor, reading it can wait for a user's page fault, even after SIGKILL.
 """
 
 from __future__ import annotations
@@ -23,43 +23,44 @@ from scoutfs.host.workers import Tier, offload
 from scoutfs.mount.host.signals import is_killed
 
 PATIENCE = 1.0
-"""Seconds for which the mount waits to see the system call of a thread, if it can do without."""
+"""Seconds to wait for /proc to show a thread's system call, in cases where that information is optional."""
 
 _DESCRIPTOR_ARGUMENTS = (1, 3)
-"""Fields of a system call that may be the file to change: the first argument, or the third as for splice(2)."""
+"""Fields of /proc/TID/syscall that may hold the target descriptor: the first argument, or the third for splice(2)."""
 _TRUNCATE = {"x86_64": 76, "aarch64": 45, "riscv64": 45, "loongarch64": 45, "ppc64le": 92, "s390x": 92}
-"""Number of truncate(2); the next one is ftruncate(2)."""
+"""System call number of truncate(2), by architecture.  The next higher number is ftruncate(2)."""
 _SENDFILE = {"x86_64": 40, "aarch64": 71, "riscv64": 71, "loongarch64": 71, "ppc64le": 186, "s390x": 187}
-"""Number of sendfile(2)."""
+"""System call number of sendfile(2), by architecture."""
 _WRITES = {"x86_64": (1, 18, 20, 40, 209, 275, 296, 326, 328), "aarch64": (2, 64, 66, 68, 70, 71, 76, 285, 287)}
-"""Numbers of write(2) and its variants, io_submit(2), sendfile(2), splice(2) and copy_file_range(2)."""
+"""System call numbers of write(2) and its variants, io_submit(2), sendfile(2), splice(2) and copy_file_range(2)."""
 _SILENT_SYNCS = {
     "x86_64": (162, 165, 166, 431),
     **dict.fromkeys(("aarch64", "riscv64", "loongarch64"), (81, 40, 39, 431)),
     **dict.fromkeys(("ppc64le", "s390x"), (36, 21, 52, 431)),
 }
-"""Numbers of sync(2), mount(2), umount2(2) and fsconfig(2), which sync a filesystem and drop its error."""
+"""System call numbers of sync(2), mount(2), umount2(2) and fsconfig(2), which sync a filesystem but ignore errors."""
 _POPULATING = {
     "x86_64": (9, 25, 149, 151, 325, 216),
     **dict.fromkeys(("aarch64", "riscv64", "loongarch64"), (222, 216, 228, 230, 284, 234)),
     "ppc64le": (90, 163, 150, 152, 378, 239),
     "s390x": (90, 163, 150, 152, 374, 267),
 }
-"""Numbers of mmap(2), mremap(2), mlock(2), mlockall(2), mlock2(2) and remap_file_pages(2), which can fault pages in."""
+"""Numbers of the system calls that can prefault pages: mmap, mremap, mlock, mlockall, mlock2 and remap_file_pages."""
 _LIBC = ctypes.CDLL(None)
-_AT_STATX_DONT_SYNC, _STATX_INO = 0x4000, 0x100
+_AT_STATX_DONT_SYNC = 0x4000
+_STATX_INO = 0x100
 _STATX = struct.Struct("=28xH2xQ96xII112x")
-"""Mode, inode number and device in a struct statx."""
+"""Layout of struct statx that extracts the mode, the inode number and the device's major and minor numbers."""
 
 _Result = TypeVar("_Result")
 
 
 class Sleep(NamedTuple):
-    """Sleep of a thread in the state D.  Two equal values show that it has not run in between.
+    """A snapshot of a thread in uninterruptible sleep (state D).  If two are equal, the thread did not run in between.
 
-    switches: its numbers of context switches
-    place: function of the kernel in which it sleeps
-    is_urgent: it is killed, or belongs to the mount
+    switches: the thread's context switch counters
+    place: the kernel function in which it is sleeping
+    is_urgent: the thread has a fatal signal pending, or belongs to the mount process
     """
 
     tid: int
@@ -73,17 +74,18 @@ class Sleep(NamedTuple):
 
     @property
     def holds_directory(self) -> bool:
-        """True if it has locked a directory of any filesystem, and waits for the inode lock of a file."""
+        """True if the thread holds a directory's lock, on any filesystem, and is waiting for a file's inode lock."""
         return re.match(rb"vfs_(unlink|link|rename)|lock_two_", self.place) is not None
 
 
 class SystemCall(NamedTuple):
-    """System call of a thread; empty if it cannot be seen.
+    """A thread's current system call.  All fields are empty if /proc does not show it.
 
-    text: see `system_call`
-    files, written: inode numbers of its descriptors of regular files, and of those that are open for writing
-    has_directory: it has a descriptor of a directory
-    is_elsewhere: the thread certainly waits neither for a FUSE request nor for a page
+    text: the raw line from /proc; see `system_call`
+    files: inode numbers of the regular files among the call's descriptor arguments
+    written: the subset of `files` that is open for writing
+    has_directory: one of the descriptor arguments is a directory
+    is_elsewhere: the thread is definitely not waiting for a FUSE request or for a page
     """
 
     text: bytes = b""
@@ -94,18 +96,21 @@ class SystemCall(NamedTuple):
 
 
 class Calls:
-    """Reader of the system calls of any threads, which leaves out those that make it wait."""
+    """A reader of the current system calls of arbitrary threads.  It skips threads whose /proc files block."""
 
     def __init__(self) -> None:
         self._being_read: set[int] = set()
 
     async def of(self, tids: Iterable[int]) -> dict[int, SystemCall]:
-        left, found = deque({*tids} - self._being_read), dict[int, SystemCall]()
+        """Return {thread ID: system call} for those of `tids` that can be read within `PATIENCE` seconds."""
+        left = deque(set(tids) - self._being_read)
+        found: dict[int, SystemCall] = {}
 
         def read() -> None:
             with suppress(IndexError):
                 while True:
-                    self._being_read.add(tid := left.pop())
+                    tid = left.pop()
+                    self._being_read.add(tid)
                     found[tid] = _call(tid)
                     self._being_read.discard(tid)
 
@@ -116,14 +121,14 @@ class Calls:
 
 
 async def in_own_thread(function: Callable[[], _Result]) -> _Result:
-    """Run a function that a user can prolong, without using up the threads for other work."""
+    """Run a function that a user could block indefinitely, outside the thread limits that other work depends on."""
     return await offload(function, limiter=trio.CapacityLimiter(1), tier=Tier.REQUEST)
 
 
 async def system_call(tid: int) -> bytes:
-    """Return number, arguments and address of the call of a thread once it sleeps; empty if it cannot be seen.
+    """Wait until a thread sleeps, and return its /proc/TID/syscall line: the call's number, arguments and address.
 
-    It begins with -1 for a page fault outside a system call.
+    The line begins with -1 for a page fault outside a system call.  It is empty if /proc does not show the thread.
     """
     pause = 0.0001
     while (call := await in_own_thread(lambda: _read(tid, "syscall"))).startswith(b"running"):
@@ -133,9 +138,9 @@ async def system_call(tid: int) -> bytes:
 
 
 def maps_writably(tid: int, device: str, ino: int) -> bool | None:
-    """Return True if a thread has a writable shared mapping of a file on `device` (MAJOR:MINOR).  Blocks.
+    """Return True if a thread has a writable shared mapping of inode `ino` on `device` ("MAJOR:MINOR").  Blocks.
 
-    None if the thread is hidden from this process.
+    Returns None if the thread is hidden from this process.
     """
     try:
         return bool(_writable_mappings(tid, device, ino))
@@ -144,7 +149,7 @@ def maps_writably(tid: int, device: str, ino: int) -> bool | None:
 
 
 def _writable_mappings(tid: int, device: str, ino: int) -> list[range]:
-    """Return the addresses of these mappings.  Raises OSError."""
+    """Return the address ranges at which a thread has writable shared mappings of a file.  Raises OSError."""
     numbers = ":".join(f"{int(number):02x}" for number in device.split(":") if number)
     with open(f"/proc/{tid}/maps", "rb") as file:
         found = re.findall(rf"(?m)^(\w+)-(\w+) .w.s \w+ {numbers} {ino} ".encode(), file.read())
@@ -152,9 +157,9 @@ def _writable_mappings(tid: int, device: str, ino: int) -> list[range]:
 
 
 def reads_from(tid: int, call: bytes, device: str, ino: int) -> bool:
-    """Return True if the `system_call` of a thread has this file as its source, like read(2) or splice(2).  Blocks.
+    """Return True if a thread's system call, such as read(2) or splice(2), reads from inode `ino` on `device`.  Blocks.
 
-    False if its buffer is a mapping of the same file: the call then stores to it.
+    `call` is the result of `system_call`.  A read into a mapping of the same file does not count, since it also writes.
     """
     if not call[:1].isdigit():
         return False
@@ -168,28 +173,31 @@ def reads_from(tid: int, call: bytes, device: str, ino: int) -> bool:
 
 
 def truncated_size(call: bytes) -> int | None:
-    """Return the new size if a `system_call` is known to be truncate(2) or ftruncate(2)."""
-    fields, number = call.split(), _TRUNCATE.get(os.uname().machine)
-    return int(fields[2], 16) if number and len(fields) > 3 and int(fields[0]) - number in (0, 1) else None
+    """Return the new file size if `call`, a result of `system_call`, is truncate(2) or ftruncate(2); otherwise None."""
+    fields = call.split()
+    truncate = _TRUNCATE.get(os.uname().machine)
+    if truncate and len(fields) > 3 and int(fields[0]) in (truncate, truncate + 1):
+        return int(fields[2], 16)
+    return None
 
 
 def is_write(call: bytes) -> bool:
-    """Return True if a `system_call` is known to write to a file."""
+    """Return True if `call`, a result of `system_call`, is known to write to a file."""
     return bool(call) and int(call.split()[0]) in _WRITES.get(os.uname().machine, ())
 
 
 def is_populating(call: bytes) -> bool:
-    """Return True if a `system_call` is known to fault pages in without storing to them, as MAP_POPULATE does."""
+    """Return True if `call`, a result of `system_call`, prefaults pages without writing them, as MAP_POPULATE does."""
     return bool(call) and int(call.split()[0]) in _POPULATING.get(os.uname().machine, ())
 
 
 def ignores_sync_errors(call: bytes) -> bool:
-    """Return True if a `system_call` is known to sync a filesystem without returning the error of that."""
+    """Return True if `call`, a result of `system_call`, is known to sync a filesystem and discard any error."""
     return bool(call) and int(call.split()[0]) in _SILENT_SYNCS.get(os.uname().machine, ())
 
 
 def has_ended(tid: int) -> bool:
-    """Return True if a thread of this pid namespace does not exist any more, or is a zombie."""
+    """Return True if a thread in our PID namespace no longer exists or is a zombie."""
     try:
         os.kill(tid, 0)
     except OSError as error:
@@ -198,7 +206,7 @@ def has_ended(tid: int) -> bool:
 
 
 def may_write(tid: int, ino: int) -> bool:
-    """Return True if a thread has inode `ino` of a filesystem open for writing, or if it cannot be seen.  Blocks."""
+    """Return True if a thread has inode `ino` of any filesystem open for writing, or cannot be inspected.  Blocks."""
     try:
         files = (_file(tid, int(fd)) for fd in os.listdir(f"/proc/{tid}/fd"))
         return any(file.is_writable and file.ino == ino for file in files)
@@ -209,7 +217,7 @@ def may_write(tid: int, ino: int) -> bool:
 def open_inodes(pid: int, device: str) -> dict[int, int]:
     """Return {descriptor: inode number} for the files that a process has open on the filesystem "MAJOR:MINOR".
 
-    Empty if the process cannot be seen.  Blocks.
+    The result is empty if /proc does not show the process.  Blocks.
     """
     with suppress(OSError):
         files = {int(fd): _file(pid, int(fd)) for fd in os.listdir(f"/proc/{pid}/fd")}
@@ -218,30 +226,37 @@ def open_inodes(pid: int, device: str) -> dict[int, int]:
 
 
 def all_threads() -> Iterator[tuple[int, int]]:
-    """Yield the process and thread ids of all threads."""
+    """Yield (process ID, thread ID) for every thread on the host."""
     for pid in filter(str.isdigit, _names("/proc")):
         for tid in _names(f"/proc/{pid}/task"):
             yield int(pid), int(tid)
 
 
 def sleeps() -> set[Sleep]:
-    """Return the threads that sleep uninterruptibly.  Blocks."""
+    """Return a snapshot of every thread that is in uninterruptible sleep.  Blocks."""
     found = set()
     for pid, tid in all_threads():
         status = _read(tid, "status")
         if b"\nState:\tD" in status:
             switches = b"".join(line for line in status.splitlines() if b"ctxt_switches" in line)
-            found.add(Sleep(tid, switches, _read(tid, "wchan"), is_killed(tid) or pid == os.getpid()))
+            place = _read(tid, "wchan")
+            is_urgent = is_killed(tid) or pid == os.getpid()
+            found.add(Sleep(tid, switches, place, is_urgent))
     return found
 
 
 def _call(tid: int) -> SystemCall:
-    text, place, files = _read(tid, "syscall"), _read(tid, "wchan"), []
-    for at in _DESCRIPTOR_ARGUMENTS if text[:1].isdigit() else ():
-        with suppress(OSError):
-            files.append(_file(tid, int(text.split()[at], 16)))
-    # a kernel that does not show the call, like user-mode Linux, does not show the true place either
-    is_elsewhere = bool(text) and len(place) > 1 and not (re.search(rb"fuse|request", place) or _is_page_wait(place))
+    text = _read(tid, "syscall")
+    place = _read(tid, "wchan")
+    files = []
+    if text[:1].isdigit():
+        for at in _DESCRIPTOR_ARGUMENTS:
+            with suppress(OSError):
+                files.append(_file(tid, int(text.split()[at], 16)))
+    # A kernel that does not show the system call, such as User-Mode Linux, does not show a reliable wchan either.
+    is_place_known = bool(text) and len(place) > 1
+    may_wait_for_us = re.search(rb"fuse|request", place) is not None or _is_page_wait(place)
+    is_elsewhere = is_place_known and not may_wait_for_us
     regular = [file for file in files if stat.S_ISREG(file.mode)]
     return SystemCall(
         text,
@@ -268,14 +283,15 @@ class _File(NamedTuple):
 
 
 def _file(tid: int, fd: int) -> _File:
-    """Return the file of a descriptor.  Raises PermissionError."""
-    path, found = b"/proc/%d/fd/%d" % (tid, fd), ctypes.create_string_buffer(_STATX.size)
+    """Return the mode, inode number and device of a thread's open file.  Raises PermissionError."""
+    path = b"/proc/%d/fd/%d" % (tid, fd)
+    found = ctypes.create_string_buffer(_STATX.size)
     try:
         is_writable = bool(os.lstat(path).st_mode & stat.S_IWUSR)
-        os.readlink(path)  # it needs the same rights as statx(2)
+        os.readlink(path)  # a permission check: it needs the same rights as statx(2)
     except FileNotFoundError:
         return _File()
-    # not stat(2): it may request the attributes from this process
+    # Avoid stat(2), which might send a GETATTR request to this very process.
     if hasattr(_LIBC, "statx"):
         _LIBC.statx(0, path, _AT_STATX_DONT_SYNC, _STATX_INO, found)
     return _File(is_writable, *_STATX.unpack(found))
@@ -293,7 +309,7 @@ def _names(directory: str) -> list[str]:
 
 
 def _read(tid: int, name: str) -> bytes:
-    """Return a file of a thread in /proc; empty if the thread has ended or is hidden."""
+    """Return the contents of /proc/TID/NAME, or nothing if the thread has exited or is hidden."""
     try:
         with open(f"/proc/{tid}/{name}", "rb", buffering=0) as file:
             return file.read(8192) or b""

@@ -1,7 +1,7 @@
-"""Editing of /run/mount/utab, where userspace keeps mount options that the kernel does not know.
+"""Updates to /run/mount/utab, where libmount keeps the mount options that the kernel does not know about.
 
-`mount`, `findmnt --mtab` and `umount` read this table of libmount.  Lines in its format are added and removed here
-under its lock, because libmount itself would record only the generic options.
+`mount`, `findmnt --mtab` and `umount` read this table.  libmount itself would record only the generic options, so we
+add and remove our own entries, using its format and its lock.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from pathlib import Path
 DIRECTORY = Path("/run/mount")
 
 _LOCK_TIMEOUT = 2.0
-"""Timeout in seconds for the lock."""
+"""Seconds to wait for the utab lock."""
 
 _ESCAPES = str.maketrans({" ": "\\040", "\t": "\\011", "\n": "\\012", "\\": "\\134"})
 
 
 def record(source: str, target: str, options: str, directory: Path = DIRECTORY) -> None:
-    """Record the options of a mount and replace an earlier entry for `target`.  Raises OSError."""
+    """Record the options of a mount, replacing any earlier entry for `target`.  Raises OSError."""
     line = f"SRC={_escaped(source)} TARGET={_escaped(target)} ROOT=/ OPTS={_escaped(options)}\n"
     _rewrite(lambda lines: [*_without(lines, target), line], directory)
 
@@ -33,7 +33,7 @@ def remove(target: str, directory: Path = DIRECTORY) -> None:
 
 
 def _rewrite(change: Callable[[list[str]], list[str]], directory: Path) -> None:
-    """Replace the table as libmount does: under the lock, as a whole, by a rename."""
+    """Apply `change` to the lines of utab the way libmount does: take the lock, write a new file, and rename it."""
     with _locked(directory):
         path = directory / "utab"
         old: list[str] = []
@@ -61,7 +61,7 @@ def _locked(directory: Path) -> Iterator[None]:
 
 
 def _lock(fd: int) -> None:
-    """Take the lock.  Its holders release it quickly; raises BlockingIOError after the timeout."""
+    """Take the utab lock, which is normally held only briefly.  Raises BlockingIOError on a timeout."""
     deadline = time.monotonic() + _LOCK_TIMEOUT
     while True:
         try:
