@@ -1,4 +1,4 @@
-"""Offline data of files: release, stage, punch, move, and the requests that wait for staging (spec 06 §5.8, §6.1)."""
+"""Ioctls for offline data: release, stage, punch, move blocks, and list or fail waiters (spec 06 §5.8, §6.1)."""
 
 from __future__ import annotations
 
@@ -30,23 +30,26 @@ _ERRNO_MAX = 4095
 
 
 async def release(call: Call, offset: int, length: int, data_version: int) -> int:
-    """Free blocks of a file whose data the archive has."""
+    """Free a byte range of an archived file, leaving it offline.  The file must still have `data_version`."""
     if not length:
         return 0
-    runner, ino, end = await _open_for_writing(call), call.ino, offset + length
+    runner = await _open_for_writing(call)
+    ino = call.ino
+    end = offset + length
     await _check_file(call)
-    # only the archiver, which names files by number, knows whether a file has a good copy
+    # Only the archiver knows whether a file has a good copy, and it addresses files by inode number.
     if not call.is_by_number and await runner.staging.has_archiver():
         raise NotPermitted("the volume has an archive, which may lack this data: use scoutfs archive release FILE")
-    found, is_begun = runner.cache.known(ino), False
+    found = runner.cache.known(ino)
+    is_begun = False
     additions = found.pages().additions
 
     def step(batch: WriteBatch, ino: int) -> int:
         if call.is_by_number and not is_begun and found.writers and found.pages().additions != additions:
-            raise Stale(f"inode {ino} is in use")  # the write-back of these pages would need a recall
+            raise Stale(f"inode {ino} is in use")  # writing back the newly cached pages would require a recall
         return archive.release(batch, ino, offset, end - offset, data_version)
 
-    # dirty pages of a mapping change the data version when they are written back
+    # Write back any dirty mapped pages first, since that changes the data version.
     await runner.cache.pages.drop(ino)
     async with _changing(runner, ino):
         while (offset := await call.change(step)) < end:
@@ -58,29 +61,33 @@ async def release(call: Call, offset: int, length: int, data_version: int) -> in
 
 
 async def stage(call: Call, data_version: int, data: int, offset: int, length: int) -> int:
-    """Write data from the archive; requests that wait for it continue immediately."""
+    """Write archived data back into an offline range of a file, and wake the requests that are waiting for it."""
     if length < 0 or offset % BLOCK_SIZE:
         raise Refused(f"{length} bytes at {offset} are not whole blocks")
     if not length:
         return 0
-    runner, ino = await _open_for_writing(call), call.ino
+    runner = await _open_for_writing(call)
+    ino = call.ino
     if length > SHARED_SIZE:
-        # before the first piece changes anything
+        # The data is staged in pieces, so validate the whole range before the first piece changes anything.
         archive.check_stage(await call.inode(ino), offset, length, data_version)
     for at in range(0, length, SHARED_SIZE):
         if at:
             await trio.lowlevel.checkpoint()
-        # only /proc shows whether a flag of open(2) was cleared since
-        piece = await call.read(data + at, min(SHARED_SIZE, length - at), 0 if at else call.flags & _NOT_FOR_STAGING)
+        # The caller may have cleared an open(2) flag since, which only /proc shows.  Check that with the first piece.
+        refused_flags = 0 if at else call.flags & _NOT_FOR_STAGING
+        piece = await call.read(data + at, min(SHARED_SIZE, length - at), refused_flags)
         await _check_file(call)
         await _check_privileges(call, ino)
-        start, rest = offset + at, memoryview(piece)
+        start = offset + at
+        rest = memoryview(piece)
         # the kernel may have cached zeros for a hole
         async with _changing(runner, ino, start=start, end=start + len(rest)):
             while rest:
                 await runner.client.wait_for_room()
                 done = await call.change(archive.stage, start, rest, data_version, runner.preallocation())
-                start, rest = start + done, rest[done:]
+                start += done
+                rest = rest[done:]
                 runner.cache.pages.wake_waiters(ino)
     return length
 
@@ -88,13 +95,15 @@ async def stage(call: Call, data_version: int, data: int, offset: int, length: i
 async def punch_offline(
     call: Call, offset: int, length: int, data_version: int, flags: int, even_if_retained: bool = False
 ) -> int:
-    """Turn offline extents into holes."""
+    """Turn the offline extents in a byte range of a file into holes."""
     if not length:
         return 0
-    runner, ino, end = await _open_for_writing(call), call.ino, offset + length
+    runner = await _open_for_writing(call)
+    ino = call.ino
+    end = offset + length
     await _check_file(call, Access.WRITE)
     check_flags(flags, 0)
-    # the version stays, so the copy would count as current with data that the file no longer has
+    # Punching keeps the data version, so the archived copy would look current although it still has the punched data.
     if not call.is_by_number and await runner.staging.has_archiver():
         raise NotPermitted("the volume has an archive, whose copy would keep this data: use fallocate --punch-hole")
     await _check_privileges(call, ino)
@@ -109,23 +118,25 @@ async def punch_offline(
 async def move(
     call: Call, from_fd: int, from_offset: int, length: int, offset: int, data_version: int, flags: int
 ) -> int:
-    """Move blocks from another file to this one."""
+    """Move the blocks of a byte range from the file open at `from_fd` to the file that the ioctl was called on."""
     if not length:
         return 0
     if max(from_offset, offset) + length - 1 > NUMBER_MAX:
         raise BadRange("a range exceeds the largest offset")
-    from_ino, ino, done = await call.thread.inode_of(from_fd), call.ino, 0
+    from_ino = await call.thread.inode_of(from_fd)
+    ino = call.ino
     check_flags(flags, 1)
     runner = call.writable()
     if not call.may_write:
         await call.thread.need_writable_mount()
     await _check_file(call, Access.WRITE)
-    # the original asks only for write permission, with which a user could read the blocks in a file of their own
+    # The kernel module requires only write permission, which lets users read a file by moving its blocks to their own.
     await call.inode(from_ino, Access.READ | Access.WRITE)
     for each in (from_ino, ino):
         await _check_privileges(call, each)
         await runner.cache.pages.drop(each)
         await runner.backed.end(each)
+    done = 0
     async with _changing(runner, from_ino, ino):
         while done < length:
             part = Move(from_ino, from_offset + done, length - done, ino, offset + done, bool(flags), data_version)
@@ -134,21 +145,24 @@ async def move(
                 runner.cache.moved(each)
                 runner.cache.pages.wake_waiters(each)
             await trio.lowlevel.checkpoint()
-    # after a crash before this commit the blocks would belong to the other file again
+    # Commit now.  Until then, a crash would return the blocks to the source file.
     await runner.client.sync()
     await runner.cache.growth.resized(ino)
     return 0
 
 
 async def data_waiting(call: Call, flags: int, ino: int, block: int, rows: int, room: int) -> int:
-    """List the requests that wait for staging, after a block of an inode."""
+    """List the requests that are waiting for offline data, starting after the position (`ino`, `block`)."""
     check_flags(flags, 0)
     found = islice(call.mount.relay.waiters.behind(ino, block), min(room, ROWS_MAX))
     return await call.put(rows, abi.WaitingEntry, (waiting._asdict() for waiting in found))
 
 
 async def data_wait_err(call: Call, ino: int, data_version: int, offset: int, count: int, ops: int, err: int) -> int:
-    """Fail requests that wait for data which will not be staged.  The original ignores the version too."""
+    """Fail the requests that are waiting for a byte range that will not be staged.
+
+    Like the kernel module, this ignores `data_version`.
+    """
     if not count:
         return 0
     check_flags(ops, Waits.OFFLINE.value)
@@ -162,12 +176,13 @@ async def data_wait_err(call: Call, ino: int, data_version: int, offset: int, co
         raise Stale(str(error)) from error
     if not inode.is_regular:
         raise WrongType(f"inode {ino} is not a regular file")
-    first, last = offset // BLOCK_SIZE, (offset + count - 1) // BLOCK_SIZE
+    first = offset // BLOCK_SIZE
+    last = (offset + count - 1) // BLOCK_SIZE
     return await call.writable().staging.fail(ino, first, last, Waits(ops), -err)
 
 
 async def listen(call: Call, serial: int, rows: int, room: int) -> int:
-    """List the requests that wait for an archiver, as soon as there is a new one."""
+    """List the requests that are waiting for an archiver.  If none is new since `serial`, wait briefly for one."""
     call.writable()
     found: list[tuple[WantedBlock, Waits]] = []
     with call.thread.waits_by_choice():
@@ -177,7 +192,7 @@ async def listen(call: Call, serial: int, rows: int, room: int) -> int:
 
 
 async def fail_waiters(call: Call, ino: int, ops: int, error: int) -> int:
-    """Fail the requests for a file that `listen` has listed."""
+    """Fail the waiting requests that `listen` reported for inode `ino`, with the errno `error`."""
     check_flags(ops, sum(Waits))
     if ops & Waits.REMOTE:
         call.mount.relay.fail_remote(ino, error)
@@ -186,11 +201,13 @@ async def fail_waiters(call: Call, ino: int, ops: int, error: int) -> int:
 
 @asynccontextmanager
 async def _changing(runner: OperationRunner, *inos: int, start: int = 0, end: int = SIZE_MAX) -> AsyncIterator[None]:
-    """Invalidate the kernel's attributes of changed files and their pages from byte `start` to `end`.
+    """Wrap a change to files, then invalidate their cached attributes and their pages from byte `start` to `end`.
 
-    This is done also if the change has failed halfway, or if the request is cancelled.
+    The kernel's caches are invalidated even if the change fails halfway or the request is cancelled.
     """
-    cache, start, end = runner.cache, min(start, SIZE_MAX), min(end, SIZE_MAX)
+    cache = runner.cache
+    start = min(start, SIZE_MAX)
+    end = min(end, SIZE_MAX)
     try:
         yield
         for ino in inos:
@@ -205,10 +222,11 @@ async def _changing(runner: OperationRunner, *inos: int, start: int = 0, end: in
 
 
 async def _open_for_writing(call: Call) -> OperationRunner:
-    """Return the runner for changes.  Raises EROFS, and then Refused if the descriptor is not open for writing.
+    """Check that the caller may modify the file, and return the operation runner.
 
-    Linux opens no running program for writing, not even one that waits for staging.  So write permission will do for a
-    request in an envelope.
+    Raises EROFS on a read-only mount, and otherwise Refused if the descriptor is not open for writing.  For a request
+    in an envelope, write permission is enough, because Linux refuses to open a running executable for writing even
+    while it is waiting to be staged.
     """
     runner = call.writable()
     if not call.may_write:
@@ -220,9 +238,10 @@ async def _open_for_writing(call: Call) -> OperationRunner:
 
 
 async def _check_file(call: Call, want: int = 0) -> None:
-    """Raise as `Call.inode` does for the file to change, and NotPermitted for users if it is retained or archived.
+    """Check that the caller has the access `want` to the file, and may alter its offline state.
 
-    They could release data that has no copy, or stage other data.
+    Raises the errors of `Call.inode`, and NotPermitted without CAP_SYS_ADMIN if the file is under retention or the
+    volume has an archive.  Ordinary users could otherwise release data that has no copy, or stage different data.
     """
     if not call.thread.has(Capability.SYS_ADMIN) and await call.writable().staging.has_archiver():
         call.thread.need(Capability.SYS_ADMIN, " on a volume with an archive: use scoutfs archive release FILE")
@@ -233,7 +252,7 @@ async def _check_file(call: Call, want: int = 0) -> None:
 async def _check_privileges(call: Call, ino: int) -> None:
     """Raise NotPermitted if a caller without CAP_FSETID would replace the contents of a privileged program.
 
-    To remove the privileges, as a write does, is not enough: these requests can also change a program that is running.
+    Clearing the set-ID bits, as a write does, is not enough: these ioctls can also modify a program while it runs.
     """
     if await call.ask(ino, has_privileges, ino, call.volume.fmt_vers):
         call.thread.need(Capability.FSETID, " for a file with set-id bits or capabilities")

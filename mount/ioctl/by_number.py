@@ -1,7 +1,7 @@
-"""Requests of archivers, which name a file by its inode number (spec 06 §11.3).
+"""Ioctls for archivers, which address a file by its inode number (spec 06 §11.3).
 
-They need no descriptor of that file.  So they take none of the kernel's locks, which a waiting writer holds, and they
-neither keep a program from being executed nor wake inotify.
+Because the file is never opened, these ioctls take none of the kernel's locks, which a writer that is waiting for
+offline data may hold.  Nor do they prevent a program from being executed, or trigger inotify events.
 """
 
 from __future__ import annotations
@@ -24,25 +24,29 @@ from scoutfs.mount.ioctl.call import Call, check_flags
 
 
 def for_inode(serve: Callable[..., Awaitable[int]]) -> Callable[..., Awaitable[int]]:
-    """Return a handler that runs `serve` as if the file `ino` of its argument were open for writing."""
+    """Wrap the handler `serve` so that it acts on the inode named in the argument, as if it were open for writing."""
 
     async def handler(call: Call, ino: int, **fields: int) -> int:
         with call.in_use(ino) as cached:
-            # an orphan that is not open here may be half deleted
-            if not (await call.inode(ino)).nlink and not cached.opens:
+            # An orphan that is not open on this node may already be partly deleted.
+            inode = await call.inode(ino)
+            if not inode.nlink and not cached.opens:
                 raise NotFound(f"inode {ino} was deleted")
-            call.ino, call.may_write, call.is_by_number = ino, True, True
+            call.ino = ino
+            call.may_write = True
+            call.is_by_number = True
             return await serve(call, **fields)
 
     return handler
 
 
 async def get_items(call: Call, ino: int, flags: int, rows: int, room: int, after: bytes, last_type: int) -> int:
-    """Return the items of an inode after a key, without directory entries."""
+    """Copy an inode's items that follow the key `after` to the caller, except directory entries.  Return the size."""
     check_flags(flags, abi.ITEMS_COMMITTED | abi.ITEMS_LASTING)
     if last_type not in tuple(FsType):
         raise Refused(f"there are no items of type {last_type}")
-    arguments, lasting = (ino, after, FsType(last_type), min(room, abi.ENVELOPE_SIZE)), None
+    arguments = (ino, after, FsType(last_type), min(room, abi.ENVELOPE_SIZE))
+    lasting = None
     if flags & abi.ITEMS_LASTING and after < fs_key(ino, FsType.INODE):
         with suppress(NotFound):
             lasting = await call.inode_with_version(ino)
@@ -52,12 +56,16 @@ async def get_items(call: Call, ino: int, flags: int, rows: int, room: int, afte
         found = await call.ask(ino, _items, *arguments)
     if lasting is not None:
         found[:1] = [(fs_key(ino, FsType.INODE), lasting.encode(call.volume.fmt_vers))]
-    await call.write(rows, data := abi.build_pairs(found))
+    data = abi.build_pairs(found)
+    await call.write(rows, data)
     return len(data)
 
 
 async def get_many_items(call: Call, count: int, rows: int, room: int) -> int:
-    """Return the committed items of as many of the inodes as fit as a whole, without directory entries."""
+    """Copy the committed items of several inodes to the caller, except directory entries.  Return the size in bytes.
+
+    The result stops before the first inode whose items do not all fit in the buffer.
+    """
     if count > abi.MANY_INODES_MAX:
         raise Refused(f"{count} inodes are more than {abi.MANY_INODES_MAX}")
     inos = struct.unpack(f"<{count}Q", await call.read(rows, 8 * count))
@@ -67,7 +75,7 @@ async def get_many_items(call: Call, count: int, rows: int, room: int) -> int:
 
 
 async def set_hidden(call: Call, data_version: int, rows: int, room: int) -> int:
-    """Set and remove hidden attributes in one step, which leaves the ctime as it is."""
+    """Set and remove several hidden xattrs of a file atomically, without changing its ctime."""
     try:
         changes = abi.parse_pairs(bytes(await call.read(rows, min(room, abi.ENVELOPE_SIZE))))
     except FormatError as error:
@@ -79,14 +87,15 @@ async def set_hidden(call: Call, data_version: int, rows: int, room: int) -> int
 
 
 def _items(items: Items, ino: int, after: bytes, last_type: FsType, room: int) -> list[tuple[bytes, bytes | None]]:
-    """Return the items that fit `room` bytes; a last one without a value says that there are more."""
+    """Return as many of an inode's items as fit in `room` bytes.  A final item with no value means that more remain."""
     ranges = (
         (max(fs_key(ino, first), after), fs_range(ino, min(last, last_type))[1])
         for first, last in ((FsType.INODE, FsType.XATTR), (FsType.LINK_BACKREF, FsType.DATA_EXTENT))
     )
     found: list[tuple[bytes, bytes | None]] = []
     for key, value in chain.from_iterable(items.items(low, high) for low, high in ranges if low <= high):
-        if (room := room - len(key) - len(value) - 2 * abi.PAIR_HEAD.size) < 0:
+        room -= len(key) + len(value) + 2 * abi.PAIR_HEAD.size
+        if room < 0:
             return [*found, (b"", None)]
         if key != after:
             found.append((key, value))
@@ -94,7 +103,7 @@ def _items(items: Items, ino: int, after: bytes, last_type: FsType, room: int) -
 
 
 def _many_items(items: Items, inos: Sequence[int], room: int) -> bytes:
-    """Return the pairs of the first inodes that fit `room` bytes; a pair without a value follows each inode."""
+    """Encode the items of as many inodes as fit in `room` bytes.  A pair with no value terminates each inode."""
     parts = []
     for pairs in _items_of_each(items, inos):
         found: list[tuple[bytes, bytes | None]] = []
@@ -111,7 +120,10 @@ def _many_items(items: Items, inos: Sequence[int], room: int) -> bytes:
 
 
 def _items_of_each(items: Items, inos: Sequence[int]) -> Iterator[Iterable[tuple[bytes, bytes]]]:
-    """Yield the items of each inode.  A search costs more than the items of a file, so neighbours share one."""
+    """Yield the items of each inode in `inos`.
+
+    A tree search costs more than reading one file's items, so each run of consecutive inode numbers shares one search.
+    """
     for _, numbered in groupby(enumerate(inos), lambda each: each[1] - each[0]):
         run = [ino for _, ino in numbered]
         following = run[0]

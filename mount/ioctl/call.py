@@ -1,4 +1,4 @@
-"""A call of ioctl(2): its descriptor is the proof of access, and its caller's memory has the buffers (spec 06 §6)."""
+"""The context of one ioctl(2) call: the open file that authorizes it, and the caller's buffers (spec 06 §6)."""
 
 from __future__ import annotations
 
@@ -31,25 +31,25 @@ from scoutfs.mount.readwrite.lookup import read_lock
 from scoutfs.mount.readwrite.runner import OperationRunner
 
 ROWS_MAX = 1000
-"""Maximum number of rows in one result of a query under a lock; programs go on until there is none."""
+"""Maximum number of rows returned by one query under a cluster lock.  Programs repeat a query until it returns none."""
 
 
 class Cluster(ExtendedServer, Protocol):
-    """Requests of a mount to the server."""
+    """The requests that ioctl handlers can send to the server."""
 
     async def ask(self, command: Command, payload: bytes = b"") -> bytes:
-        """Return the payload of the server's response; waits without a timeout."""
+        """Send a request to the server and return the payload of its response.  There is no timeout."""
 
     async def statfs(self) -> Statfs:
-        """Return the free space."""
+        """Return the volume's size and free space."""
 
 
 class MountParts(NamedTuple):
-    """Parts of a mount that calls use.
+    """The components of a node that ioctl handlers use.
 
-    runner: None for a read-only mount
-    reader: committed trees
-    is_synced: the kernel passes on sync(2)
+    runner: runs operations that modify the volume; None on a read-only mount
+    reader: reads the committed trees
+    is_synced: the kernel forwards sync(2) to this node
     """
 
     runner: OperationRunner | None
@@ -62,60 +62,72 @@ class MountParts(NamedTuple):
 
 
 class Call:
-    """Call through a descriptor of the inode `ino` that was opened with `flags`; `address` is that of its argument.
+    """One ioctl(2) call in progress.
 
-    envelope: the argument of `abi.ENVELOPE`, which takes the place of the lowest addresses of the caller's memory
+    ino, flags: the inode and the open(2) flags of the descriptor that the ioctl was called on
+    address: address of the ioctl's argument in the caller's memory
+    envelope: the buffer of an `abi.ENVELOPE` call, otherwise empty.  It stands in for the caller's lowest addresses.
     """
 
     def __init__(
         self, mount: MountParts, thread: CallingThread, ino: int, flags: int, address: int, envelope: bytearray
     ) -> None:
-        self.mount, self.thread, self.ino, self.flags = mount, thread, ino, flags
-        self.address, self.envelope = address, envelope
+        self.mount = mount
+        self.thread = thread
+        self.ino = ino
+        self.flags = flags
+        self.address = address
+        self.envelope = envelope
         self.volume = mount.reader.files.volume
         self.may_read = flags & os.O_ACCMODE in (os.O_RDONLY, os.O_RDWR)
         self.may_write = flags & os.O_ACCMODE in (os.O_WRONLY, os.O_RDWR)
         self.is_by_number = False
+        """True if the caller named the file by its inode number instead of opening it."""
         self.output = b""
-        """Bytes that the kernel copies to the start of the argument, if the direction bits allow it."""
+        """Bytes that the kernel copies back to the start of the argument, if the ioctl's direction bits allow it."""
 
     async def change(self, operation: Callable[..., Any], *arguments: Any) -> Any:
-        """Run an operation on the file; it is upkeep unless the caller has a descriptor, which it may sync."""
+        """Run an operation that modifies the file, and return its result.
+
+        If the file was named by inode number, the caller has no descriptor to sync, so the change is made as
+        background maintenance (see `OperationRunner.upkeep`).
+        """
         runner = self.writable()
-        return await (runner.upkeep if self.is_by_number else runner.run)(operation, self.ino, *arguments)
+        run = runner.upkeep if self.is_by_number else runner.run
+        return await run(operation, self.ino, *arguments)
 
     def writable(self) -> OperationRunner:
-        """Return the runner for changes.  Raises ScoutfsError (EROFS) on a read-only mount."""
+        """Return the runner for modifying operations.  Raises ScoutfsError (EROFS) on a read-only mount."""
         if self.mount.runner is None:
             raise ScoutfsError("the volume is mounted read-only", errno.EROFS)
         return self.mount.runner
 
     @contextmanager
     def in_use(self, ino: int) -> Iterator[CachedInode]:
-        """Yield the state of an inode, which no node deletes meanwhile.  Raises as `writable` does."""
+        """Pin an inode so that no node deletes it, and yield its cached state.  Raises EROFS on a read-only mount."""
         cache = self.writable().cache
         try:
             yield cache.remember(ino)
         finally:
             cache.forget(ino, 1)
 
-    # -- memory of the caller; these raise as `CallingThread` does -----------------------------------------------------
+    # -- the caller's memory; these methods raise the same errors as `CallingThread` -----------------------------------
 
     async def read(self, address: int, size: int, refused_flags: int = 0) -> Buffer:
-        """Return up to 1 MiB, see `CallingThread.read`."""
+        """Read `size` bytes, at most 1 MiB, from the caller's memory or the envelope.  See `CallingThread.read`."""
         if address + size <= len(self.envelope):
             return bytes(self.envelope[address : address + size])
         return await self.thread.read(address, size, refused_flags)
 
     async def write(self, address: int, data: bytes) -> None:
-        """Write bytes."""
+        """Write `data` to `address` in the caller's memory or the envelope."""
         if address + len(data) <= len(self.envelope):
             self.envelope[address : address + len(data)] = data
         else:
             await self.thread.write(address, data)
 
     async def put(self, address: int, entry: FixedStruct, rows: Iterable[Mapping[str, Any]]) -> int:
-        """Write an array of entries; return their number."""
+        """Write `rows` to the caller's buffer as an array of `entry` structures.  Return the number of rows."""
         entries = [entry.build(row) for row in rows]
         await self.write(address, b"".join(entries))
         return len(entries)
@@ -123,15 +135,19 @@ class Call:
     # -- queries -------------------------------------------------------------------------------------------------------
 
     async def inode(self, ino: int, want: int = 0) -> InodeItem:
-        """Return an inode.  Raises NotFound, and ScoutfsError (EACCES) without the `Access` bits in `want`."""
+        """Read an inode.  Raises NotFound, or ScoutfsError (EACCES) if the caller lacks the `Access` bits in `want`."""
         return await self.ask(ino, self._permitted, ino, want)
 
     async def inode_with_version(self, ino: int) -> InodeItem:
-        """Return an inode whose version never stands for other contents (docs/design.md#data-versions)."""
+        """Read an inode, and ensure that the data version it reports will never be reused for different contents.
+
+        See docs/design.md#data-versions.
+        """
         inode = await self.inode(ino)
         if inode.is_regular and self.mount.runner is not None:
             return await self.mount.runner.client.with_lasting_version(inode)
-        if is_open(inode):  # a read-only mount cannot close it: this number matches nothing
+        if is_open(inode):
+            # A read-only mount cannot close an open version, so report a random one that will never match.
             return InodeItem(inode.frozen()._replace(data_version=1 << 62 | secrets.randbits(62)))
         return inode
 
@@ -140,20 +156,21 @@ class Call:
         return self.ask_under(read_lock(ino), question, *arguments)
 
     def ask_under(self, lock: LockRequest, question: Callable[..., Any], *arguments: Any) -> Awaitable[Any]:
-        """Return `question(items, *arguments)` under a lock; a read-only mount takes none."""
+        """Return `question(items, *arguments)` under a cluster lock.  A read-only mount reads the committed items."""
         if self.mount.runner is not None:
             return self.mount.runner.client.ask(lock, question, *arguments)
         return self.ask_committed(question, *arguments)
 
     def ask_committed(self, question: Callable[..., Any], *arguments: Any) -> Awaitable[Any]:
-        """Return `question(items, *arguments)` for the committed items, up to a second old; takes no lock."""
+        """Return `question(items, *arguments)` for the committed items, without a lock.  They may be a second old."""
         return self.mount.reader.ask(self.mount.reader.files.forest.run, lambda items: question(items, *arguments))
 
     async def last_seq(self) -> int:
-        """Return the seq up to which all transactions are committed."""
+        """Return the stable seq, up to which all transactions are committed."""
         if self.mount.runner is None:
             return await self.mount.reader.ask_in_thread(read_stable_seq, self.volume)
-        return int(parse_payload(NetSeq, await self.mount.cluster.ask(Command.GET_LAST_SEQ), "GET_LAST_SEQ").seq)
+        response = await self.mount.cluster.ask(Command.GET_LAST_SEQ)
+        return int(parse_payload(NetSeq, response, "GET_LAST_SEQ").seq)
 
     def _permitted(self, items: Items, ino: int, want: int) -> InodeItem:
         inode = read_inode_item(items, ino, self.volume.fmt_vers)
@@ -165,13 +182,16 @@ class Call:
 
 
 def check_flags(flags: int, known: int) -> None:
-    """Raise Refused for bits that are not `known`."""
+    """Raise Refused if `flags` has any bit set that is not in `known`."""
     if flags & ~known:
         raise Refused(f"unknown flags {flags:#x}")
 
 
 def entries_in(rows: int, room: int, entry: FixedStruct) -> int:
-    """Return the number of entries for which an aligned buffer of `room` bytes has room.  Raises Refused for none."""
+    """Return how many entries fit in the `room` bytes at address `rows`.
+
+    Raises Refused if the buffer is misaligned or too small for one entry.
+    """
     if rows % 8 or room < entry.sizeof():
         raise Refused("the buffer is too small, or not aligned")
     return room // entry.sizeof()

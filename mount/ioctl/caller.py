@@ -1,7 +1,7 @@
-"""Access to the thread that calls ioctl(2): its credentials, memory and descriptors (spec 06 §11.3).
+"""Access to the credentials, memory and descriptors of the thread that called ioctl(2) (spec 06 §11.3).
 
-The thread cannot end, run another program or change its credentials before the reply, so its number can be trusted
-until then.  The exception is an aborted connection, which releases all callers at once.
+Until it gets its reply, the thread cannot exit, exec or change its credentials, so its thread ID can be trusted.  The
+exception is an abort of the FUSE connection, which releases all callers immediately.
 """
 
 from __future__ import annotations
@@ -28,9 +28,12 @@ from scoutfs.mount.host.credentials import NO_CAPABILITIES, has_capability, prov
 from scoutfs.mount.ioctl.workers import Worker, Workers
 
 USER_REQUESTS_MAX = 16
-"""Maximum number of calls of a user that are processed at the same time; later ones wait."""
+"""Maximum number of concurrent ioctls per user.  Additional calls wait."""
 CALLS_MAX = 256
-"""The same for all users, since a container has thousands of uids; each may block a worker, and have 1 MiB of data."""
+"""Maximum number of concurrent ioctls for all unprivileged users together, since a container has thousands of uids.
+
+Each call can block a worker process and hold 1 MiB of data.
+"""
 
 _OUT_OF_REACH = (
     "an ioctl was refused because the calling process is inaccessible: the mount needs CAP_SYS_PTRACE, and a /proc"
@@ -39,30 +42,33 @@ _OUT_OF_REACH = (
 
 
 class Callers:
-    """Workers and limits for the calls of one mount.
+    """The worker processes and concurrency limits shared by all ioctl calls on a node.
 
-    fuse: descriptor of the connection
-    device: "MAJOR:MINOR" of the mount
+    fuse: descriptor of the FUSE connection
+    device: "MAJOR:MINOR" of the mounted filesystem
     """
 
     def __init__(self, fuse: int, device: str, log: Log) -> None:
-        self._fuse, self.device, self._log = fuse, device, log
+        self._fuse = fuse
+        self.device = device
+        self._log = log
         self._all = trio.Semaphore(CALLS_MAX)
         self._shares = WeakValueDictionary[int, trio.Semaphore]()
-        self._is_logged, self.workers = False, Workers()
+        self._is_logged = False
+        self.workers = Workers()
         self.has_proc = False
-        """True if /proc belongs to the pid namespace of the mount."""
+        """True if /proc belongs to the PID namespace of the mount process."""
         with suppress(OSError):
             self.has_proc = os.readlink("/proc/self") == str(os.getpid())
 
     def is_aborted(self) -> bool:
-        """Return True if the kernel has ended the connection."""
+        """Return True if the kernel has closed the FUSE connection."""
         poll = select.poll()
         poll.register(self._fuse, 0)
         return bool(poll.poll(0))
 
     def out_of_reach(self) -> NotPermitted:
-        """Return the error for a caller that cannot be examined; log the remedy once."""
+        """Return the error for a caller that cannot be inspected.  The first time, also log how to fix the problem."""
         if not self._is_logged:
             self._is_logged = True
             self._log(logging.WARNING, _OUT_OF_REACH)
@@ -70,8 +76,9 @@ class Callers:
 
     @asynccontextmanager
     async def calling(self, request: Request) -> AsyncIterator[CallingThread]:
-        """Admit a call when the share of its user has room; root has no limit."""
-        thread, permits = CallingThread(self, request), list[trio.Semaphore]()
+        """Wait until the concurrency limits admit a call, then yield its thread.  Root is exempt from the limits."""
+        thread = CallingThread(self, request)
+        permits: list[trio.Semaphore] = []
 
         def release() -> None:
             for permit in permits:
@@ -79,7 +86,8 @@ class Callers:
 
         try:
             if request.uid:
-                for permit in (self._shares.setdefault(request.uid, trio.Semaphore(USER_REQUESTS_MAX)), self._all):
+                user_share = self._shares.setdefault(request.uid, trio.Semaphore(USER_REQUESTS_MAX))
+                for permit in (user_share, self._all):
                     await permit.acquire()
                     permits.append(permit)
             yield thread
@@ -88,39 +96,42 @@ class Callers:
 
 
 class CallingThread:
-    """Thread that waits in ioctl(2).  The caller of a coroutine must hold no cluster lock: a page fault may need it.
+    """A thread that is blocked in ioctl(2), waiting for our reply.
 
-    Its coroutines raise OSError, and NotPermitted if the thread is out of reach.
+    Do not hold a cluster lock while awaiting these methods: they can cause a page fault that needs the same lock.  They
+    raise OSError, or NotPermitted if the thread is inaccessible.
     """
 
     def __init__(self, host: Callers, request: Request) -> None:
-        self._host, self._request = host, request
+        self._host = host
+        self._request = request
         self.tid = request.pid if host.has_proc else 0
         self._blocked: Worker | None = None
 
     @property
     def caller(self) -> Caller:
-        """Credentials.  A thread that /proc does not show has no capabilities, even with uid 0."""
+        """The thread's credentials.  If /proc does not show the thread, it has no capabilities, even with uid 0."""
         request = self._request
         return self._proven or Caller(request.uid, request.gid, {request.gid}, NO_CAPABILITIES)
 
     def waits_by_choice(self) -> trio.CancelScope:
-        """Return a scope for a wait that is no sign of a fault, and that any signal ends."""
-        self._request.interruptible = scope = trio.CancelScope()
+        """Return a cancel scope for a deliberate wait, which any signal interrupts and which never counts as a hang."""
+        scope = trio.CancelScope()
+        self._request.interruptible = scope
         return scope
 
     def is_in_group(self, gid: int | None) -> bool:
-        """Return True if it is a member of a group."""
+        """Return True if the thread is a member of the group `gid`."""
         return gid is not None and (gid == self._request.gid or gid in self.caller.groups)
 
     def has(self, capability: Capability) -> bool:
-        """Return True if it has a capability."""
+        """Return True if the thread has a capability."""
         found = self._host.has_proc and has_capability(self._request, capability)
         self._need_waiting()
         return found
 
     def need(self, capability: Capability, condition: str = "") -> None:
-        """Raise NotPermitted unless it has a capability; `condition` ends the text of that error."""
+        """Raise NotPermitted unless the thread has a capability.  `condition` is appended to the error message."""
         if self.has(capability):
             return
         if self._proven is None:
@@ -134,13 +145,13 @@ class CallingThread:
         return found
 
     async def read(self, address: int, size: int, refused_flags: int = 0) -> Buffer:
-        """Return up to 1 MiB of its memory.  Raises EINVAL if the descriptor of the call has one of `refused_flags`."""
+        """Read up to 1 MiB of the thread's memory.  Raises EINVAL if the ioctl's descriptor has any `refused_flags`."""
         async with self._worker() as worker:
             await worker.run("copy", self.tid, address, size, False, refused_flags)
             return worker.copied(size)
 
     async def write(self, address: int, data: bytes) -> None:
-        """Write into its memory."""
+        """Write `data` to `address` in the thread's memory."""
         for at in range(0, len(data), callers.SHARED_SIZE):
             async with self._worker() as worker:
                 size = min(callers.SHARED_SIZE, len(data) - at)
@@ -148,18 +159,22 @@ class CallingThread:
                 await worker.run("copy", self.tid, address + at, size, True, 0)
 
     async def need_writable_mount(self) -> None:
-        """Raise EROFS if the descriptor of the call is on a read-only bind mount, which the request does not show."""
+        """Raise EROFS if the ioctl's descriptor is on a read-only bind mount.  The FUSE request does not show this."""
         if await self._writable_inode(None) != self._request.ino:
             raise ScoutfsError("the descriptor was replaced during the call", errno.EBADF)
 
     async def inode_of(self, fd: int) -> int:
-        """Return the inode number of a descriptor of a file to change.  Raises EBADF, EXDEV and EROFS."""
-        if (ino := await self._writable_inode(fd)) is None:
+        """Return the inode number for the thread's descriptor `fd`, whose file is about to be modified.
+
+        Raises EBADF for an invalid descriptor, EXDEV for another filesystem, and EROFS for a read-only mount.
+        """
+        ino = await self._writable_inode(fd)
+        if ino is None:
             raise ScoutfsError("the files are on different mounts", errno.EXDEV)
         return ino
 
     def leave(self, release: Callable[[], None]) -> None:
-        """End the call before its reply; call `release` when no worker is blocked for it any more."""
+        """Clean up before the ioctl's reply.  Call `release` as soon as no worker is blocked on this thread."""
         if self._blocked is None:
             release()
         else:
@@ -167,7 +182,11 @@ class CallingThread:
 
     async def _writable_inode(self, fd: int | None) -> int | None:
         async with self._worker() as worker:
-            ino, is_read_only = await worker.run("describe", self.tid, fd, self._host.device) or (None, False)
+            description = await worker.run("describe", self.tid, fd, self._host.device)
+        if description is None:
+            return None
+        ino: int = description[0]
+        is_read_only = description[1]
         if is_read_only:
             raise ScoutfsError("the file is on a read-only mount", errno.EROFS)
         return ino
@@ -190,5 +209,6 @@ class CallingThread:
         self._need_waiting()
 
     def _need_waiting(self) -> None:
+        """Raise ECONNABORTED if the FUSE connection is gone, in which case the thread ID can no longer be trusted."""
         if self._host.is_aborted():
             raise OSError(errno.ECONNABORTED, os.strerror(errno.ECONNABORTED))

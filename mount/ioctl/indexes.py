@@ -1,4 +1,4 @@
-"""Queries of the indexes of the whole volume, from the committed trees and without locks (spec 06 §6.1, §8)."""
+"""Ioctls that query the volume-wide indexes.  They read the committed trees and take no locks (spec 06 §6.1, §8)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from scoutfs.metadata.forest import Forest
 from scoutfs.mount.ioctl.call import Call, entries_in
 
 ENTRIES_MAX = 8192
-"""Maximum number of entries in one result; programs go on until there is none."""
+"""Maximum number of entries returned by one call.  Programs repeat a call until it returns none."""
 
 _INDEXES = (InodeIndexType.META_SEQ, InodeIndexType.DATA_SEQ)
 
@@ -27,12 +27,13 @@ _Row = TypeVar("_Row")
 
 
 async def walk(call: Call, first: Mapping[str, int], last: Mapping[str, int], rows: int, room: int, index: int) -> int:
-    """List inodes in the order of their changes."""
+    """List the inodes from `first` to `last` in the meta_seq or data_seq index, which orders them by last change."""
     if index >= len(_INDEXES):
         raise Refused(f"there is no index {index}")
-    start, end = IndexedInode(first["seq"], first["ino"]), IndexedInode(last["seq"], last["ino"])
+    start = IndexedInode(first["seq"], first["ino"])
+    end = IndexedInode(last["seq"], last["ino"])
     await _sync_if_missed(call)
-    # before the roots are fetched: they then have every entry up to this seq
+    # Get the stable seq before fetching the roots, so that the roots contain every entry up to that seq.
     end = min(end, IndexedInode(await call.last_seq(), NUMBER_MAX))
     query = partial(walk_inodes, index=_INDEXES[index], first=start, last=end)
     found = await _committed(call, query, min(room, ENTRIES_MAX)) if start <= end else []
@@ -40,7 +41,7 @@ async def walk(call: Call, first: Mapping[str, int], last: Mapping[str, int], ro
 
 
 async def changes(call: Call, seq: int, ino: int, rows: int, room: int) -> int:
-    """List inodes by meta_seq as `walk` does, but also past the first open transaction; return the seq before that."""
+    """List inodes in meta_seq order like `walk`, but continue past the stable seq, and also report that seq."""
     call.output = abi.WALK_CHANGES.build({"seq": await call.last_seq()})
     query = partial(walk_inodes, index=InodeIndexType.META_SEQ, first=IndexedInode(seq, ino))
     found = await _committed(call, query, min(room, ENTRIES_MAX))
@@ -50,10 +51,11 @@ async def changes(call: Call, seq: int, ino: int, rows: int, room: int) -> int:
 async def search(
     call: Call, first: int, last: int, name: int, rows: int, is_end: int, room: int, name_bytes: int
 ) -> int:
-    """List the inodes that have a searchable attribute."""
+    """List the inodes numbered `first` to `last` that have a given searchable (`srch`) xattr."""
     if name_bytes > NAME_MAX:
         raise Refused("the name is too long")
-    if not (room := min(room, ENTRIES_MAX)) or last < first:
+    room = min(room, ENTRIES_MAX)
+    if not room or last < first:
         return 0
     wanted = bytes(await call.read(name, name_bytes))
 
@@ -63,12 +65,13 @@ async def search(
     await _sync_if_missed(call)
     found = await _committed(call, query, room + 1)
     count = await call.put(rows, abi.InoEntry, ({"ino": ino} for ino in found[:room]))
-    await call.write(call.address + abi.IS_END_OFFSET, (count == len(found)).to_bytes(8, "little"))
+    is_complete = count == len(found)
+    await call.write(call.address + abi.IS_END_OFFSET, is_complete.to_bytes(8, "little"))
     return count
 
 
 async def totals(call: Call, first: Sequence[int], rows: int, room: int) -> int:
-    """List the totals of attributes."""
+    """List the totals of the `totl` xattrs, starting at the name `first`."""
     most = min(entries_in(rows, room, abi.TotalEntry), ENTRIES_MAX)
     await _sync_if_missed(call)
     found = await _committed(call, partial(read_totals, first=(first[0], first[1], first[2])), most)
@@ -77,8 +80,9 @@ async def totals(call: Call, first: Sequence[int], rows: int, room: int) -> int:
 
 
 async def xattr_index(call: Call, first: Mapping[str, int], last: Mapping[str, int], rows: int, room: int) -> int:
-    """List the entries of indexed attributes."""
-    start, end = (IndxEntry(at["major"], at["minor"], at["ino"], id) for at, id in ((first, 0), (last, NUMBER_MAX)))
+    """List the entries of the `indx` xattr index from `first` to `last`."""
+    start = IndxEntry(first["major"], first["minor"], first["ino"], 0)
+    end = IndxEntry(last["major"], last["minor"], last["ino"], NUMBER_MAX)
     if start > end:
         raise Refused("the first position is after the last")
     await _sync_if_missed(call)
@@ -87,19 +91,22 @@ async def xattr_index(call: Call, first: Mapping[str, int], last: Mapping[str, i
 
 
 async def inject_total(call: Call, name: Sequence[int], total: int, count: int) -> int:
-    """Add to a total without an attribute, for tests."""
+    """Adjust a `totl` total directly, without setting an xattr.  This ioctl exists for tests."""
     await call.writable().run(WriteBatch.add_total, (name[0], name[1], name[2]), total, count)
     return 0
 
 
 async def _sync_if_missed(call: Call) -> None:
-    """Commit the changes of this mount if sync(2) does not: programs call that before they query an index."""
+    """Commit this node's changes if the kernel does not forward sync(2) to us.
+
+    Programs call sync(2) before they query an index, and expect it to commit their changes.
+    """
     if call.mount.runner is not None and not call.mount.is_synced:
         await call.mount.runner.client.sync()
 
 
 async def _committed(call: Call, query: Callable[[Forest], Iterator[_Row]], count: int) -> list[_Row]:
-    """Return the first `count` results of a query of the latest committed trees."""
+    """Run `query` on the latest committed trees, and return its first `count` results."""
     reader = call.mount.reader
     await reader.latest()
     return await reader.ask_in_thread(lambda: list(islice(query(reader.files.forest), count)))

@@ -1,4 +1,4 @@
-"""Requests answered from the items of an inode: fields, extents, hidden xattrs, names, numbers (spec 06 §6.1)."""
+"""Ioctls that read an inode's items: its fields, extents, hidden xattrs and paths (spec 06 §6.1)."""
 
 from __future__ import annotations
 
@@ -22,22 +22,28 @@ from scoutfs.mount.host.callers import SHARED_SIZE
 from scoutfs.mount.ioctl.call import ROWS_MAX, Call, entries_in
 
 PARENTS_MAX = 4096
-"""Maximum depth of directories that is followed: more than any path can have."""
+"""Maximum number of parent directories to follow when building a path.  No valid path is that deep."""
 
 
 async def whole_inode(call: Call, ino: int, rows: int) -> int:
-    """Return the item of an inode; that of another file than the open one as open_by_handle_at(2) would permit."""
+    """Copy an inode item to the caller, and return its size.
+
+    Like open_by_handle_at(2), this requires CAP_DAC_READ_SEARCH for any inode other than the open file.
+    """
     if ino != call.ino:
         call.thread.need(Capability.DAC_READ_SEARCH)
-    await call.write(rows, item := (await call.inode_with_version(ino)).encode(call.volume.fmt_vers))
+    inode = await call.inode_with_version(ino)
+    item = inode.encode(call.volume.fmt_vers)
+    await call.write(rows, item)
     return len(item)
 
 
 async def extents(call: Call, block: int, rows: int, room: int) -> int:
-    """List the extents of a file from a block on, as FS_IOC_FIEMAP does."""
+    """List a file's extents starting at `block`, like FS_IOC_FIEMAP."""
     if not (await call.inode(call.ino)).is_regular:
         raise WrongType(f"inode {call.ino} is not a regular file")
-    total, most = call.volume.data.size // SMALL_BLOCK_SIZE, min(room, ROWS_MAX)
+    total = call.volume.data.size // SMALL_BLOCK_SIZE
+    most = min(room, ROWS_MAX)
     found = await call.ask(call.ino, lambda items: list(islice(fiemap(items, call.ino, total, block), most)))
     return await call.put(rows, abi.ExtentEntry, (extent._asdict() for extent in found))
 
@@ -52,7 +58,10 @@ async def hidden_xattrs(call: Call, id: int, rows: int, room: int, hash: int) ->
 
 
 async def ino_path(call: Call, ino: int, dir_ino: int, pos: int, rows: int, room: int) -> int:
-    """Return the next path of an inode from the root, without a leading slash."""
+    """Copy an inode's next path to the caller, starting at the link (`dir_ino`, `pos`).
+
+    The path is relative to the root of the volume and has no leading slash.
+    """
     chain: list[Link] = await call.ask(ino, _links, ino, dir_ino, pos, 1)
     if not chain:
         raise NotFound("there is no further path")
@@ -69,13 +78,15 @@ async def ino_path(call: Call, ino: int, dir_ino: int, pos: int, rows: int, room
 
 
 async def referring_entries(call: Call, ino: int, dir_ino: int, pos: int, rows: int, room: int) -> int:
-    """List the directory entries of an inode."""
+    """List the directory entries that refer to an inode, starting at the link (`dir_ino`, `pos`)."""
     most = min(room // (2 * abi.LINK_ALIGNMENT), ROWS_MAX)
-    # one more than is returned tells whether the last one is the last of all
+    # Fetch one extra link, to find out whether the last one returned is the inode's final link.
     found: list[Link] = await call.ask(ino, _links, ino, dir_ino, pos, most + 1)
-    entries, count = b"", 0
+    entries = b""
+    count = 0
     for link in found[:most]:
-        size = -(-(abi.LinkHead.sizeof() + len(link.name) + 1) // abi.LINK_ALIGNMENT) * abi.LINK_ALIGNMENT
+        unpadded = abi.LinkHead.sizeof() + len(link.name) + 1
+        size = unpadded + (-unpadded % abi.LINK_ALIGNMENT)
         if len(entries) + size > room:
             break
         count += 1
@@ -89,18 +100,22 @@ async def referring_entries(call: Call, ino: int, dir_ino: int, pos: int, rows: 
 
 
 async def allocated_inos(call: Call, ino: int, rows: int, room: int) -> int:
-    """List the inodes that exist from `ino` on, up to the end of its lock."""
+    """List the allocated inode numbers from `ino` to the end of its inode group."""
     most = entries_in(rows, room, abi.InoEntry)
     found = await call.ask(ino, _allocated, ino)
     return await call.put(rows, abi.InoEntry, ({"ino": ino} for ino in found[:most]))
 
 
 def _hidden_names(items: Items, ino: int, position: tuple[int, int], room: int) -> tuple[bytes, tuple[int, int]]:
-    """Return the hidden names from a hash and id on that fit `room` bytes with a zero byte each, and where to go on."""
+    """Return the NUL-terminated hidden xattr names that fit in `room` bytes, and the position at which to resume.
+
+    A position is a pair (name hash, xattr ID).
+    """
     names = []
     for xattr in list_xattrs(items, ino, *position):
         if xattr.hidden:
-            if (room := room - len(xattr.name) - 1) < 0:
+            room -= len(xattr.name) + 1
+            if room < 0:
                 break
             names.append(xattr.name + b"\0")
         position = xattr.hash, xattr.id + 1
@@ -112,8 +127,14 @@ def _links(items: Items, ino: int, dir_ino: int, pos: int, most: int) -> list[Li
 
 
 def _allocated(items: Items, ino: int) -> list[int]:
-    inos, last, end = [], inode_request(ino // LOCK_GROUP).end, (ino // LOCK_GROUP + 1) * LOCK_GROUP
-    while ino < end and (found := items.next(key_of(Zone.FS, ino, 0, 0, 0, 0), last)) is not None:
+    group = ino // LOCK_GROUP
+    last_key = inode_request(group).end
+    end = (group + 1) * LOCK_GROUP
+    inos = []
+    while ino < end:
+        found = items.next(key_of(Zone.FS, ino, 0, 0, 0, 0), last_key)
+        if found is None:
+            break
         inos.append(key_fields(found[0])[1])
         ino = inos[-1] + 1
     return inos

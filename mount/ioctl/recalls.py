@@ -1,6 +1,6 @@
-"""Link between the requests that wait for an archiver and the archivers (spec 06 §11.3, spec 07 §3.8).
+"""The relay that tells archivers which requests are waiting for them (spec 06 §11.3, spec 07 §3.8).
 
-An archiver listens on a writable mount.  Any other mount passes its waiters on to one of those, through the server.
+An archiver listens on a read-write node.  Nodes without an archiver forward their waiters to it through the server.
 """
 
 from __future__ import annotations
@@ -23,38 +23,47 @@ from scoutfs.mount.readwrite.staging import StagingWaits
 from scoutfs.mount.readwrite.staging_waiters import DataWaiters, Waits
 
 INTERVAL = 0.2
-"""Seconds between two requests to the server."""
+"""Seconds between exchanges of waiters with the server."""
 LISTEN_TIMEOUT = 1.0
-"""Seconds after which a listener gets the waiters even if there is no new one."""
+"""Seconds after which a listening archiver receives the list of waiters even if none is new."""
 ABSENT_AFTER = 3.0
-"""Seconds without a listener after which an archiver counts as absent."""
+"""Seconds without a `listen` call after which the archiver is considered absent."""
 
 
 class ExtendedServer(Protocol):
-    """Server that may have extensions."""
+    """A connection to a server that may or may not support a given protocol extension."""
 
     async def ask_if_shared(self, extension: GreetingFlag, command: Command, payload: bytes = b"") -> bytes | None:
-        """Return the payload of the response, None without a server that has the extension."""
+        """Send a request and return the response's payload, or None if there is no server that supports `extension`."""
 
 
 class RecallRelay:
-    """Waiters of a mount, as archivers see them.  To be used in one event loop.
+    """The relay between a node's waiting requests and the archivers.  Use it from a single event loop.
 
-    pending: returns the requests in flight
+    pending: returns the FUSE requests in flight
     """
 
     def __init__(
         self, waiters: DataWaiters, server: ExtendedServer, pending: Callable[[], list[Request]], log: Log
     ) -> None:
-        self.waiters, self._server, self._pending, self._log = waiters, server, pending, log
-        self._serial, self._changed = 1, trio.Event()
+        self.waiters = waiters
+        self._server = server
+        self._pending = pending
+        self._log = log
+        self._serial = 1
+        """Counter that advances whenever there may be a new waiter."""
+        self._changed = trio.Event()
+        """Event that is set, and then replaced, whenever `_serial` advances."""
         self._remote: list[WantedBlock] = []
+        """Waiters on other nodes, as last fetched from the server."""
         self._failed: list[WantedBlock] = []
+        """Failed recalls for other nodes that have not been reported to the server yet."""
         waiters.on_wait = self._wake
 
     async def listen(self, serial: int) -> tuple[int, list[tuple[WantedBlock, Waits]]]:
-        """Wait briefly unless there is a new waiter since the result with `serial`; return a serial and all waiters."""
-        was_listening, self.waiters.listened_at = self._has_listener(), trio.current_time()
+        """Return a new serial number and all waiters.  If no waiter has arrived since `serial`, wait briefly first."""
+        was_listening = self._has_listener()
+        self.waiters.listened_at = trio.current_time()
         if not was_listening:
             self._wake()
         if serial == self._serial:
@@ -63,7 +72,7 @@ class RecallRelay:
         return self._serial, [*self._local(), *((entry, Waits.REMOTE) for entry in self._remote)]
 
     def fail_remote(self, ino: int, number: int) -> None:
-        """End the waits of other nodes for a file with an errno."""
+        """Fail the requests on other nodes that are waiting for inode `ino`, with the errno `number`."""
         if any(entry.ino == ino for entry in self._remote):
             self._remote = [entry for entry in self._remote if entry.ino != ino]
             self._failed.append(WantedBlock(ino, error=number))
@@ -72,24 +81,29 @@ class RecallRelay:
         """Exchange waiters with other nodes until cancelled; `staging` is None on a read-only mount."""
         posted: dict[int, WantedBlock] = {}
         while True:
-            wanted = {} if self._has_listener() else {e.ino: e for e, op in self._local() if op is not Waits.SPACE}
+            wanted: dict[int, WantedBlock] = {}
+            if not self._has_listener():
+                wanted = {entry.ino: entry for entry, op in self._local() if op is not Waits.SPACE}
             if not wanted.keys() & posted.keys():
                 served_at = trio.current_time()
             if wanted or posted:
                 for entry in await self._exchange(Command.POST_RECALLS, wanted.values()):
-                    served_at = self.waiters.relayed_at = trio.current_time()
+                    served_at = trio.current_time()
+                    self.waiters.relayed_at = served_at
                     if entry.error and staging:
                         await staging.fail(entry.ino, 0, NUMBER_MAX, Waits.OFFLINE, entry.error)
                     elif entry.error:
                         self.waiters.fail(entry.ino, 0, NUMBER_MAX, Waits.OFFLINE, entry.error)
-            if (posted := wanted) and trio.current_time() - served_at > ABSENT_AFTER:
-                served_at = float("inf")
+            posted = wanted
+            if posted and trio.current_time() - served_at > ABSENT_AFTER:
+                served_at = float("inf")  # warn only once for these waiters
                 text = (
                     "a request is blocked until the data is staged, and scoutfs-archive is not responding on any host"
                 )
                 self._log(logging.WARNING, f"inode {next(iter(wanted))} is offline: {text}")
             if self._has_listener():
-                failed, self._failed = self._failed, []
+                failed = self._failed
+                self._failed = []
                 self._remote = await self._exchange(Command.TAKE_RECALLS, failed)
                 if self._remote:
                     self._wake()
@@ -105,7 +119,10 @@ class RecallRelay:
         return []
 
     def _local(self) -> list[tuple[WantedBlock, Waits]]:
-        """Return the first waiter of each file and type; the users take turns, because lists are cut off."""
+        """Return this node's first waiter for each file and kind of wait.
+
+        The list may be truncated later, so it interleaves the waiters of different users for fairness.
+        """
         uids = {(request.ino, request.pid): request.uid for request in self._pending()}
         found: dict[tuple[int, Waits], tuple[int, WantedBlock, Waits]] = {}
         counts: dict[int, int] = {}

@@ -1,4 +1,4 @@
-"""Table of the requests of ioctl(2), with the callers who may make each (spec 06 §6, §11.3)."""
+"""The table of ioctls, with the handler and the permission check for each (spec 06 §6, §11.3)."""
 
 from __future__ import annotations
 
@@ -20,15 +20,18 @@ from scoutfs.mount.ioctl.caller import Callers
 from scoutfs.mount.readwrite.loss_reports import LOSS_TEXT, ChangesLost
 
 _TEXT_MAX = 1000
-"""Maximum length in bytes of the reason for a refusal."""
+"""Maximum length in bytes of an error message returned in an envelope."""
 
 
 def _anyone(call: Call) -> None:
-    """Admit every caller that has a descriptor."""
+    """Allow any caller that has an open descriptor."""
 
 
 def _archiver(call: Call) -> None:
-    """Admit the callers that the mount options name; the original admits anyone."""
+    """Allow administrators, and the users authorized by `archive_group` or `user_archive`.
+
+    The kernel module allows anyone.
+    """
     options, thread = call.mount.options, call.thread
     if not (options.user_archive or thread.has(Capability.SYS_ADMIN) or thread.is_in_group(options.archive_group)):
         thread.need(Capability.SYS_ADMIN, ", or the group of the mount option archive_group")
@@ -49,7 +52,7 @@ def _reading_administrator(call: Call) -> None:
 
 
 class _Row(NamedTuple):
-    """Request with its handler, and the function that refuses a caller before that runs."""
+    """An ioctl with its permission check (`admit`), which runs first, and its handler (`serve`)."""
 
     ioctl: abi.Ioctl
     admit: Callable[[Call], None]
@@ -63,7 +66,7 @@ _TABLE = (
     _Row(abi.STAGE, _archiver, archive.stage),
     _Row(abi.STAT_MORE, _anyone, attributes.stat_more),
     _Row(abi.DATA_WAITING, _archiver, archive.data_waiting),
-    _Row(abi.SETATTR_MORE, _anyone, attributes.setattr_more),  # CAP_SYS_ADMIN is not its first check
+    _Row(abi.SETATTR_MORE, _anyone, attributes.setattr_more),  # the handler checks CAP_SYS_ADMIN after other things
     _Row(abi.LISTXATTR_HIDDEN, _anyone, inodes.hidden_xattrs),
     _Row(abi.SEARCH_XATTRS, _reading_administrator, indexes.search),
     _Row(abi.STATFS_MORE, _anyone, volume.statfs_more),
@@ -75,7 +78,7 @@ _TABLE = (
     _Row(abi.GET_ALLOCATED_INOS, _reading_administrator, inodes.allocated_inos),
     _Row(abi.GET_REFERRING_ENTRIES, _searcher, inodes.referring_entries),
     _Row(abi.GET_ATTR_X, _anyone, attributes.get),
-    _Row(abi.SET_ATTR_X, _anyone, attributes.change),  # as SETATTR_MORE
+    _Row(abi.SET_ATTR_X, _anyone, attributes.change),  # see SETATTR_MORE
     _Row(abi.GET_QUOTA_RULES, _administrator, volume.quota_rules),
     _Row(abi.ADD_QUOTA_RULE, _administrator, volume.add_quota_rule),
     _Row(abi.DEL_QUOTA_RULE, _administrator, volume.delete_quota_rule),
@@ -104,7 +107,7 @@ _ROWS = MappingProxyType({row.ioctl.number: row for row in _TABLE})
 
 
 def handlers(mount: MountParts, callers: Callers) -> dict[int, Ioctl]:
-    """Return the handlers for the dispatcher, by request number."""
+    """Return {ioctl number: handler} for the FUSE dispatcher."""
     return {number: partial(_answer, mount, callers, number) for number in (*_ROWS, abi.ENVELOPE)}
 
 
@@ -117,7 +120,7 @@ async def _answer(
     argument: bytes,
     request: Request,
 ) -> tuple[int, bytes]:
-    # directories, and files of a read-only mount, are open for reading
+    # Directories, and files on a read-only mount, have no flags and are open for reading only.
     flags = getattr(file, "flags", os.O_RDONLY)
     async with callers.calling(request) as thread:
         if number == abi.ENVELOPE:
@@ -125,28 +128,30 @@ async def _answer(
             await _serve_envelope(call)
             return 0, bytes(call.envelope)
         call = Call(mount, thread, request.ino, flags, address, bytearray())
-        return await _serve(_ROWS[number], call, argument), call.output
+        result = await _serve(_ROWS[number], call, argument)
+        return result, call.output
 
 
 async def _serve_envelope(call: Call) -> None:
-    """Serve the request in an envelope, and put its result there, or the reason for its refusal."""
+    """Run the ioctl that is wrapped in an envelope, and store its result or error message in the envelope."""
     head = abi.EnvelopeHead.parse(bytes(call.envelope[: abi.ARGUMENT_AT]))
     try:
         if head.number not in _ROWS:
             raise ScoutfsError("unknown request: the mount process runs a different version", errno.ENOTTY)
-        head.result = await _serve(_ROWS[head.number], call, bytes(call.envelope[abi.ARGUMENT_AT : abi.BUFFER_AT]))
+        argument = bytes(call.envelope[abi.ARGUMENT_AT : abi.BUFFER_AT])
+        head.result = await _serve(_ROWS[head.number], call, argument)
         await call.write(abi.ARGUMENT_AT, call.output)
     except ChangesLost:
         head.result = await _refuse(call, errno.EIO, LOSS_TEXT)
     except ScoutfsError as error:
         if error.errno == errno.EIO:
-            raise  # the dispatcher counts and logs damage
+            raise  # the dispatcher counts and logs corruption
         head.result = await _refuse(call, error.errno, str(error))
     await call.write(0, abi.EnvelopeHead.build(head))
 
 
 async def _refuse(call: Call, number: int, reason: str) -> int:
-    """Put the reason for a refusal into the envelope, and return its result."""
+    """Store an error message in the envelope, and return the negated errno."""
     await call.write(abi.BUFFER_AT, reason.encode(errors="replace")[:_TEXT_MAX] + b"\0")
     return -number
 
@@ -154,7 +159,7 @@ async def _refuse(call: Call, number: int, reason: str) -> int:
 async def _serve(row: _Row, call: Call, argument: bytes) -> int:
     row.admit(call)
     if row.ioctl in (abi.GET_QUOTA_RULES, abi.READ_XATTR_INDEX):
-        # their numbers say that they have no input
+        # The direction bits of these ioctls wrongly declare no input, so the kernel has not copied their argument.
         argument = bytes(await call.read(call.address, row.ioctl.argument.sizeof()))
     elif not row.ioctl.number & abi.IN:
         return await row.serve(call)

@@ -1,4 +1,4 @@
-"""Requests for the whole volume: free space, size, sync, trim, quota rules (spec 06 §6.1, §9)."""
+"""Ioctls that act on the whole volume: free space, resizing, sync, trim and quota rules (spec 06 §6.1, §9)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from scoutfs.mount.readwrite.lost_changes import VOLUME
 
 
 async def statfs_more(call: Call) -> int:
-    """Return the identity of the mount, the latest committed transaction, and the size of the volume."""
+    """Report the fsid, this node's rid, the latest committed seq and the size of the volume."""
     found = {"fsid": call.volume.fsid, "rid": call.mount.rid, "committed_seq": await call.last_seq()}
     found |= asdict(await call.mount.cluster.statfs())
     call.output = abi.STATFS_MORE.build(found | {"reserved": abi.RESERVED_META_BLOCKS})
@@ -28,13 +28,13 @@ async def statfs_more(call: Call) -> int:
 
 
 async def space(call: Call) -> int:
-    """Return the block counts and the number of inodes."""
+    """Report the volume's total and free block counts, and its number of inodes."""
     call.output = abi.GET_SPACE.build(asdict(await call.mount.cluster.statfs()))
     return 0
 
 
 async def alloc_detail(call: Call, rows: int, room: int) -> int:
-    """List the free blocks, as if each device had one allocator."""
+    """Report the free block counts, as if each device had a single allocator."""
     free = await call.mount.cluster.statfs()
     entries = [
         {"id": 0, "blocks": free.free_meta_blocks, "flags": abi.ALLOC_META | abi.ALLOC_AVAIL},
@@ -46,7 +46,7 @@ async def alloc_detail(call: Call, rows: int, room: int) -> int:
 
 
 async def resize(call: Call, meta_blocks: int, data_blocks: int) -> int:
-    """Enlarge the volume to a number of 64 KiB metadata blocks and 4 KiB data blocks; 0 means no change."""
+    """Grow the volume to the given numbers of 64 KiB metadata blocks and 4 KiB data blocks.  0 means no change."""
     call.writable()
     wanted = {"new_total_meta_blocks": meta_blocks, "new_total_data_blocks": data_blocks}
     try:
@@ -60,20 +60,23 @@ async def resize(call: Call, meta_blocks: int, data_blocks: int) -> int:
 
 
 async def grow(call: Call) -> int:
-    """Enlarge the volume to all blocks that its devices have on this host."""
+    """Grow the volume to the full size of its devices, as this host sees them."""
     client = call.writable().client
     return await resize(call, client.total_meta_blocks, client.total_data_blocks)
 
 
 async def sync(call: Call) -> int:
-    """Commit, and fail as syncfs(2) does if a fence has discarded changes."""
+    """Commit this node's changes.  Like syncfs(2), fail if earlier changes were lost when the node was fenced."""
     await commit(call)
     await call.writable().report_loss(VOLUME, call.thread.tid)
     return 0
 
 
 async def commit(call: Call) -> int:
-    """Commit all changes of this mount, and those that the indexes of other mounts wait for."""
+    """Finish this node's pending deletions, commit its changes, and start a new transaction.
+
+    An old transaction that stays open, even an empty one, holds back the index listings of all nodes.
+    """
     client = call.writable().client
     await client.finish_deletions()
     await client.commit()
@@ -81,21 +84,26 @@ async def commit(call: Call) -> int:
 
 
 async def trim(call: Call, start: int, length: int, minimum: int) -> int:
-    """Discard the free blocks in a range of the data device, in free extents of at least `minimum` bytes."""
+    """Discard the free extents of at least `minimum` bytes in a byte range of the data device (FITRIM)."""
     client = call.writable().client
     if length < BLOCK_SIZE or start // BLOCK_SIZE >= client.total_data_blocks:
         raise Refused(f"{length} bytes at {start} contain no block of the data device")
-    blocks = await client.trim(-(-start // BLOCK_SIZE), (start + length) // BLOCK_SIZE, -(-minimum // BLOCK_SIZE))
+    first_block = (start + BLOCK_SIZE - 1) // BLOCK_SIZE
+    end_block = (start + length) // BLOCK_SIZE
+    minimum_blocks = (minimum + BLOCK_SIZE - 1) // BLOCK_SIZE
+    blocks = await client.trim(first_block, end_block, minimum_blocks)
     call.output = abi.FITRIM.build({"start": start, "length": blocks * BLOCK_SIZE, "minimum": minimum})
     return 0
 
 
 async def quota_rules(call: Call, hash: int, number: int, rows: int, room: int) -> int:
-    """List the quota rules from a position on."""
+    """List the quota rules, starting at the position (`hash`, `number`)."""
     if call.volume.fmt_vers < 2 and room:
         raise Unsupported("volumes of format version 1 have no quota rules")
-    first, most = (hash, number), min(room, ROWS_MAX)
-    if found := await call.ask_under(QUOTA_READ_LOCK, lambda items: list(islice(placed_rules(items, first), most))):
+    first = (hash, number)
+    most = min(room, ROWS_MAX)
+    found = await call.ask_under(QUOTA_READ_LOCK, lambda items: list(islice(placed_rules(items, first), most)))
+    if found:
         await call.write(rows, b"".join(encode_rule(rule) for _, rule in found))
         hash, number = found[-1][0]
         call.output = abi.GET_QUOTA_RULES.build({"hash": hash, "number": number + 1, "rows": rows, "room": room})

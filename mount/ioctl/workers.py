@@ -1,8 +1,8 @@
-"""Worker processes that reach into the callers of ioctl(2).
+"""Worker processes that access the memory and descriptors of ioctl(2) callers.
 
-A caller can stall the page fault of a copy for ever.  A thread of the mount could then neither be cancelled nor killed,
-and would keep the devices open, so that the mount could not be fenced.  A worker holds nothing of the mount, and copies
-nothing further once it has SIGKILL pending.
+A caller can stall a page fault during a copy forever.  If a thread of the mount process did the copy, it could be
+neither cancelled nor killed, and it would keep the devices open, so the node could not be fenced.  A worker holds none
+of the node's resources, and stops copying once SIGKILL is pending.
 """
 
 from __future__ import annotations
@@ -28,17 +28,17 @@ from scoutfs.mount.host.programs import reap, spawn
 from scoutfs.storage.device import ALIGNMENT
 
 SHORT_WAIT_MS = 1
-"""Time for which the event loop itself waits for a worker: most jobs take less time than suspending a request."""
+"""Milliseconds to block the event loop for a worker's reply.  Most jobs take less time than suspending a request."""
 BUSY_TIMEOUT = 0.01
-"""Seconds for which a job waits for a busy worker before it starts another one."""
+"""Seconds that a job waits for a busy worker before starting another worker."""
 IDLE_MAX = 2
-"""Number of workers that are kept without a job; each takes 10 MiB."""
+"""Maximum number of idle workers to keep.  Each one uses 10 MiB."""
 ALIGNED_MIN = 1 << 17
-"""Size in bytes from which an aligned copy is worth the memory that it wastes."""
+"""Minimum size in bytes at which an aligned copy is worth the memory wasted on padding."""
 
 
 class Worker:
-    """Process that runs `callers.serve`.  `shared` is the memory for copies.  Raises OSError."""
+    """A worker process that runs `callers.serve`.  Data is copied through the buffer `shared`.  Raises OSError."""
 
     def __init__(self) -> None:
         self._socket, other = socket.socketpair(type=socket.SOCK_SEQPACKET)
@@ -49,10 +49,10 @@ class Worker:
         self._answered = select.poll()
         self._answered.register(self._socket, select.POLLIN)
         self.is_ready = True
-        """False while a job has no answer."""
+        """False from the time a job is sent until its reply arrives."""
 
     async def run(self, *job: Any) -> Any:
-        """Return the result of a job, or raise its OSError; EIO if the worker ends."""
+        """Run a job in the worker and return its result.  Raises the job's OSError, or EIO if the worker exits."""
         self.is_ready = False
         try:
             self._socket.send(marshal.dumps(job))
@@ -60,7 +60,7 @@ class Worker:
                 await trio.lowlevel.wait_readable(self._socket)
             answer = self._socket.recv(callers.MESSAGE_MAX)
         except ConnectionError:
-            # it has ended before it read the job
+            # The worker exited before it read the job.
             answer = b""
         if not answer:
             raise OSError(errno.EIO, "an ioctl worker has exited")
@@ -71,7 +71,7 @@ class Worker:
         return result
 
     def copied(self, size: int) -> Buffer:
-        """Return a copy of the first `size` bytes of `shared`; a device can write a large one from where it is."""
+        """Return a copy of the first `size` bytes of the shared buffer.  Large copies are aligned for direct I/O."""
         if size < ALIGNED_MIN:
             return self.shared[:size]
         memory = bytearray(size + ALIGNMENT)
@@ -81,17 +81,17 @@ class Worker:
         return copy.toreadonly()
 
     def is_alive(self) -> bool:
-        """Return False if a worker without a job has ended."""
+        """Return True if the process is still running.  The worker must be idle."""
         return not self._answered.poll(0)
 
     def kill(self, when_ended: Callable[[], None] = lambda: None) -> None:
-        """Send SIGKILL, and call a function when the process has ended."""
+        """Send SIGKILL to the worker, and call `when_ended` once it has exited."""
         os.kill(self._pid, signal.SIGKILL)
         trio.lowlevel.spawn_system_task(self._reap, when_ended)
 
     async def _reap(self, when_ended: Callable[[], None]) -> None:
         with self._socket, self.shared:
-            # the socket ends with the process; an answer may precede that
+            # The socket closes when the process exits.  A late reply may arrive first.
             with suppress(OSError):
                 while True:
                     await trio.lowlevel.wait_readable(self._socket)
@@ -103,17 +103,18 @@ class Worker:
 
 
 class Workers:
-    """Workers of one mount, started when they are needed."""
+    """A node's pool of worker processes, which are started on demand."""
 
     def __init__(self) -> None:
         self._idle: list[Worker] = []
-        self._turn, self._returned = trio.Lock(), trio.lowlevel.ParkingLot()
+        self._turn = trio.Lock()
+        self._returned = trio.lowlevel.ParkingLot()
         self._busy = 0
 
     async def take(self) -> Worker:
-        """Return a worker for `give_back`.  Raises OSError."""
+        """Return an idle or newly started worker, which must later be passed to `give_back`.  Raises OSError."""
         if not self._idle and self._busy:
-            # a burst of short jobs must not start a process each
+            # Wait briefly for a busy worker, so that a burst of short jobs does not start one process per job.
             async with self._turn:
                 with trio.move_on_after(0 if self._idle else BUSY_TIMEOUT):
                     await self._returned.park()
@@ -124,7 +125,10 @@ class Workers:
         return worker
 
     def give_back(self, worker: Worker, when_free: Callable[[], None]) -> None:
-        """Take a worker back, and kill it if its job has not ended.  Call `when_free` once it is not blocked."""
+        """Return a worker to the pool, or kill it if its job is unfinished or the pool is full.
+
+        `when_free` is called once the worker is idle or has exited.
+        """
         self._busy -= 1
         if worker.is_ready and len(self._idle) < IDLE_MAX:
             self._idle.append(worker)
