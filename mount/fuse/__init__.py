@@ -1,1 +1,1 @@
-"""The FUSE protocol: requests, replies and their dispatch, notifications, and the interfaces of handlers."""
+"""The FUSE protocol layer: requests, replies, dispatching, notifications and the handler interfaces."""

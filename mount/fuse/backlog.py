@@ -1,7 +1,8 @@
-"""Reads that wait for their turn, so that one user's thousands of them delay nobody else (spec 05 §10.7).
+"""A fair queue for reads, which keeps one user's flood of reads from delaying everyone else (spec 05 §10.7).
 
-The kernel has one queue for all requests, and asynchronous I/O can put 65,535 reads into it at once.  So the dispatcher
-moves reads from there to here, which takes a fraction of the time for an answer, and reaches the requests behind them.
+The kernel has a single queue for all requests, and asynchronous I/O can add 65,535 reads to it in one go.  The
+dispatcher moves such reads into this backlog, which is much faster than answering them, and so quickly gets to the
+requests that were queued after them.
 """
 
 from __future__ import annotations
@@ -17,11 +18,11 @@ from scoutfs.mount.fuse.buffers import AT_ONCE, ReplyBuffers
 from scoutfs.mount.fuse.protocol import Request
 
 LONG = 256
-"""Number of waiting requests from which every further read waits here."""
+"""Backlog length at which every new read must be queued too."""
 BATCH = 8
-"""Number of requests that start together."""
+"""Number of requests that are started together."""
 PATIENCE = 0.05
-"""Seconds after which further requests start although the earlier ones are blocked, perhaps for long."""
+"""Seconds after which the next batch starts even if earlier requests are still blocked, as they may be for long."""
 
 
 class _Deferred(NamedTuple):
@@ -31,37 +32,40 @@ class _Deferred(NamedTuple):
 
 
 class Backlog:
-    """Requests that were read but not started.  Users take turns, and so do the threads of each user.
+    """Requests that were received but not yet started.  They are served round-robin by user, then by thread.
 
-    The queues behind this one have no turns, for example those for buffers and for the items.  So requests stay here
-    while many of the latest ones are unfinished, or all buffers are in use.
+    Later queues, such as those for buffers and items, are not fair.  Requests are therefore held here while many recent
+    ones are unfinished or all buffers are in use.
 
-    buffers: those of the reads
+    buffers: the reply buffers that the reads use
     """
 
     def __init__(self, buffers: ReplyBuffers) -> None:
         self._buffers = buffers
         self._users = OrderedDict[int, OrderedDict[int, deque[_Deferred]]]()
-        """Requests by user and thread; the first of each has the next turn."""
+        """Queued requests by uid and thread ID.  At each level, the first entry is served next."""
         self._by_inode: dict[int, OrderedDict[int, None]] = {}
-        """Numbers of the requests for each inode, ascending."""
-        self._numbers, self._length = count(), 0
+        """Sequence numbers of the queued requests for each inode, in ascending order."""
+        self._numbers = count()
+        self._length = 0
         self._is_running = False
         self._unfinished: set[int] = set()
-        """Numbers of the requests that have started since `PATIENCE` last ran out, and have not ended."""
+        """Sequence numbers of the unfinished requests that were started since `PATIENCE` last expired."""
         self._finished = trio.lowlevel.ParkingLot()
+        """Wait queue that is woken whenever a request finishes."""
         self._watchers = trio.lowlevel.ParkingLot()
+        """Wait queue that is woken whenever a request starts."""
 
     def is_congested(self) -> bool:
-        """Return True if a new read has to wait here: it would overtake many others, or find no buffer."""
+        """Return True if a new read must be queued, because it would overtake many others or find no free buffer."""
         return self._length >= LONG or self._buffers.are_awaited()
 
     def has_thread(self, request: Request) -> bool:
-        """Return True if an earlier request of the same thread waits."""
+        """Return True if an earlier request from the same thread is still queued."""
         return request.pid != 0 and request.pid in self._users.get(request.uid, ())
 
     def add(self, request: Request, serve: Callable[[], Awaitable[None]], nursery: trio.Nursery) -> None:
-        """Queue a request; `serve` runs in a task of `nursery` when it has its turn."""
+        """Queue a request.  When its turn comes, `serve` runs as a task in `nursery`."""
         deferred = _Deferred(next(self._numbers), request, serve)
         threads = self._users.setdefault(request.uid, OrderedDict())
         threads.setdefault(request.pid, deque()).append(deferred)
@@ -72,7 +76,7 @@ class Backlog:
             nursery.start_soon(self._run, nursery)
 
     async def wait_started(self, ino: int) -> None:
-        """Wait until the requests for an inode that are here now have reached their handlers."""
+        """Wait until all currently queued requests for inode `ino` have reached their handlers."""
         end = next(self._numbers)
         while ino in self._by_inode and next(iter(self._by_inode[ino])) < end:
             await self._watchers.park()
@@ -92,7 +96,7 @@ class Backlog:
         self._is_running = False
 
     async def _serve_next(self) -> None:
-        # New tasks run in any order, so each takes its request only now.
+        # New tasks start in arbitrary order, so each one picks its request only when it runs.
         if self._length:
             deferred = self._take_next()
             self._watchers.unpark_all()

@@ -7,22 +7,24 @@ import trio
 from scoutfs.host.waiting import Promptly
 from scoutfs.storage.device import AlignedBuffers
 
-LARGEST_KEPT, MOST_KEPT = 1 << 20, 16
-"""Size in bytes of the largest buffers that are kept for reuse, and the number kept of each size."""
+LARGEST_KEPT = 1 << 20
+"""Size in bytes of the largest buffer that is kept for reuse."""
+MOST_KEPT = 16
+"""Maximum number of buffers of each size that are kept for reuse."""
 
 AT_ONCE = 32
-"""Maximum number of reads with a buffer; further reads wait."""
+"""Maximum number of reads that hold a buffer at the same time.  Additional reads wait."""
 
 ZEROS = memoryview(bytes(LARGEST_KEPT))
 
 
 class ReplyBuffers:
-    """Buffers for replies to the kernel, which are reused.
+    """A pool of buffers for replies to the kernel.
 
-    The dispatcher writes a reply as soon as its handler returns, before any other task runs.  So a buffer that a
-    handler hands out in its last step is free again when the next handler takes one.
+    The dispatcher writes a reply as soon as its handler returns, before any other task runs.  A buffer that a handler
+    returns is therefore free again by the time the next handler needs one.
 
-    A handler holds `few` while it has a buffer.  This bounds the memory, however many requests are pending.
+    A handler holds the semaphore `few` while it has a buffer, which bounds memory use however many reads are pending.
     """
 
     def __init__(self) -> None:
@@ -32,7 +34,7 @@ class ReplyBuffers:
         self.few = Promptly(self._free)
 
     def are_awaited(self) -> bool:
-        """Return True if handlers wait for `few`."""
+        """Return True if any handler is waiting for a buffer."""
         return not self._free.value and self._free.statistics().tasks_waiting > 0
 
     def take(self, length: int) -> memoryview:

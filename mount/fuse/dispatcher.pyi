@@ -1,4 +1,4 @@
-"""Types of the compiled module `dispatcher.pyx`."""
+"""Type stubs for the compiled module `dispatcher.pyx`."""
 
 from collections.abc import Awaitable, Callable
 from typing import Any

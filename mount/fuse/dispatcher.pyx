@@ -1,12 +1,13 @@
 # cython: language_level=3, auto_pickle=False
-"""Dispatcher of FUSE requests: decodes each one, runs its handler once, and writes the reply.
+"""The FUSE request dispatcher, which decodes each request, runs its handler once, and writes the reply.
 
-A handler gets the arguments that `_decode` returns, and then the `Request`.  It returns its result, or a coroutine.
-That starts at once in the task that reads requests.  Only if it suspends is the request registered as in flight, and
-another task reads on.  No checkpoint lies between the end of a handler and its reply.
+A handler receives the arguments that `_decode` returns, followed by the `Request`.  It returns either its result or a
+coroutine, which starts immediately in the task that reads requests.  Only if the coroutine suspends is the request
+registered as in flight, and another task takes over reading.  There is no checkpoint between a handler and its reply.
 
-A read that suspends only for a fast device is parked instead, and needs no task (docs/design.md#speed).  Reads
-that pile up wait in the `Backlog` before they start.
+A read that suspends only to wait for a fast device is *parked* instead, and needs no task (docs/design.md#speed).  The
+dispatcher polls for parked reads during a short *turn*, in which no other task runs.  When reads pile up, they wait in
+the `Backlog` before they start.
 """
 
 cimport cython
@@ -66,18 +67,18 @@ cdef enum:
     INIT_EXT = 1 << 30  # FUSE_INIT_EXT: 32 more flags follow
     FSYNC_FDATASYNC = 1
     PAGE = 4096
-    ALIGNED_WRITE = 65536  # size from which the data of a write is aligned for direct I/O
-    ERRNO_END = 512  # the kernel rejects a reply with a higher error number, and its caller would wait for ever
+    ALIGNED_WRITE = 65536  # writes of at least this size have their data aligned for direct I/O
+    ERRNO_END = 512  # the kernel rejects replies with an errno this high, which would leave the caller blocked forever
     BUCKETS = 18
-    BATCH = 8  # requests whose transfers are submitted together
+    BATCH = 8  # number of requests whose transfers are submitted together
 
-cdef double TURN = 1e-3  # seconds in which requests are taken beside parked reads; these have as long again to end
-cdef double SPIN = 100e-6  # seconds of polling before a wait sleeps
-cdef double PAUSE = 10e-3  # seconds without parking after a request other than a read has suspended
-cdef double BACKOFF_MAX = 0.1  # the same after turns that leave parked reads behind
-cdef double LOOK_INTERVAL = 0.05  # seconds between two looks for reads that have piled up in the kernel's queue
+cdef double TURN = 1e-3  # seconds for which a turn accepts new requests; parked reads then get as long again to finish
+cdef double SPIN = 100e-6  # seconds to busy-poll before sleeping
+cdef double PAUSE = 10e-3  # seconds for which parking is disabled after a request other than a read suspends
+cdef double BACKOFF_MAX = 0.1  # maximum seconds for which parking is disabled after a turn ends with unfinished reads
+cdef double LOOK_INTERVAL = 0.05  # seconds between checks for reads piling up in the kernel's queue
 
-cdef enum Result:  # of a handler
+cdef enum Result:  # what a handler returns
     NO_REPLY
     NOTHING
     DATA  # bytes, or another buffer
@@ -134,12 +135,12 @@ TABLE = {
     FUSE_SETXATTR: ("setxattr", NOTHING),
     FUSE_REMOVEXATTR: ("removexattr", NOTHING),
 }
-"""Handler and its kind of result, by opcode.  Other requests get ENOSYS, after which the kernel does without them."""
+"""Handler name and result kind, by opcode.  Other opcodes get ENOSYS, after which the kernel stops sending them."""
 
 BOUNDS = (
     50e-6, 100e-6, 250e-6, 500e-6, 1e-3, 2.5e-3, 5e-3, 10e-3, 25e-3, 50e-3, 100e-3, 250e-3, 500e-3, 1.0, 2.5, 5.0, 10.0
 )
-"""Upper bounds in seconds of the buckets for latencies; the last bucket has none."""
+"""Upper bounds in seconds of the latency histogram's buckets.  The last bucket is unbounded."""
 
 cdef double[BUCKETS - 1] bounds = BOUNDS
 cdef object new_tuple = tuple.__new__, NANOSECONDS = 1_000_000_000
@@ -148,7 +149,7 @@ cdef object WOKEN = outcome.Value
 
 @cython.final
 cdef class _Row:
-    """Handlers of one kind of request, and the histogram of its latencies."""
+    """The handlers and the latency histogram for one kind of request."""
 
     cdef str name
     cdef Result result
@@ -160,7 +161,7 @@ cdef class _Row:
 @cython.final
 @cython.freelist(32)
 cdef class _Running:
-    """Request whose handler is a coroutine; `transfer` is the one that it is parked for."""
+    """A request whose handler coroutine is in progress.  If it is parked, `transfer` is the I/O it is waiting for."""
 
     cdef _Row row
     cdef Request request
@@ -170,7 +171,10 @@ cdef class _Running:
 
 @cython.final
 cdef class _Memory:
-    """Memory for a request, in which the data of a WRITE begins at a page boundary; or read-only just that data."""
+    """A request buffer, laid out so that the data of a WRITE is page-aligned.
+
+    Once a WRITE takes the buffer over, it exposes only that data, read-only.
+    """
 
     cdef char* base
     cdef size_t start, end
@@ -189,20 +193,20 @@ cdef class _Memory:
 
 @cython.final
 cdef class Dispatcher:
-    """Handler of raw requests for the binding, see `scripts/pyfuse3.patch`.
+    """The callback to which the patched pyfuse3 passes raw requests.  See `scripts/pyfuse3.patch`.
 
-    fd: descriptor of the connection
+    fd: descriptor of the FUSE connection
     max_write: maximum number of bytes in a WRITE
-    handlers: returns the two handlers for a name in `TABLE`: for inodes of the volume, and for control files
-    control: first inode number of the control files, and the name of their directory in the root
+    handlers: maps a name in `TABLE` to a pair of handlers, one for the volume's inodes and one for control files
+    control: the first inode number of the control files, and the name of their directory in the root
     inflight: `InflightRequests`
     errors: `RequestErrors`
     direct: `DirectReplies`
-    backlog: `Backlog`; None starts every request at once
-    mapped: is true while programs may have writable mappings of files, see `_is_direct`
+    backlog: `Backlog`, or None to start every request immediately
+    mapped: true while programs may have writable mappings of files; see `_is_direct`
     root_guard: `RootGuard`, or None
-    handles: open files and directories by their handles, which are never 0 and count up from `last_handle`
-    last_retired: last handle of the mount's earlier lives
+    handles: open files and directories by file handle.  Handles are never 0, and count up from `last_handle`.
+    last_retired: the last handle that was issued before the node most recently rejoined
     turn: see `TURN`
     parks_from: monotonic time in seconds before which no read is parked
     """
@@ -217,8 +221,8 @@ cdef class Dispatcher:
     cdef bytes _control_name
     cdef dict _rows, _named
     cdef object _inflight, _errors, _direct, _backlog
-    cdef double _next_look  # time from which reads go to the backlog, until the kernel's queue is empty
-    cdef char* _at  # the part of the request that is not decoded yet
+    cdef double _next_look  # after this time, reads go to the backlog until the kernel's queue is empty
+    cdef char* _at  # the part of the request that has not been decoded yet
     cdef size_t _left
     cdef public double turn, parks_from
     cdef double _backoff
@@ -239,7 +243,7 @@ cdef class Dispatcher:
             row.for_volume, row.for_control = handlers(name)
 
     def latencies(self):
-        """Return the histograms of the kinds of requests that were answered, for `.scoutfs/metrics`."""
+        """Return a latency histogram for each kind of request answered so far, for `.scoutfs/metrics`."""
         cdef _Row row
         kinds = {}
         for name, row in sorted(self._named.items()):
@@ -249,13 +253,13 @@ cdef class Dispatcher:
         return {"bounds_secs": BOUNDS, "kinds": kinds}
 
     def count(self, name):
-        """Return the number of answered requests with a name in `TABLE`."""
+        """Return how many requests of the kind `name` (see `TABLE`) have been answered."""
         return sum([count for count in (<_Row>self._named[name]).counts])
 
     def __call__(self, size_t size, scope):
-        """Start the request of `size` bytes in `buffer`, and further ones while reads are parked.
+        """Start the request of `size` bytes in `buffer`, and keep reading requests while any reads are parked.
 
-        Returns an awaitable if one of them has suspended as the current task, otherwise True.
+        Returns an awaitable if a handler has suspended and needs the current task, and True otherwise.
         """
         result = self._start(size, scope)
         if not self._parked:
@@ -303,7 +307,7 @@ cdef class Dispatcher:
         return _call(handler, request)
 
     cdef _step(self, _Running running, sent):
-        """Run a handler until it ends or suspends.  Return True, or an awaitable if it waits as the current task."""
+        """Run a handler until it finishes or suspends.  Return an awaitable if it needs the current task, else True."""
         cdef _Row row = running.row
         cdef Request request = running.request
         cdef PyObject* value
@@ -340,13 +344,14 @@ cdef class Dispatcher:
     # -- backlog -------------------------------------------------------------------------------------------------------
 
     cdef bint _has_to_wait(self, uint32_t opcode, Request request, double now) except -1:
-        """Return True if a request belongs into the backlog."""
+        """Return True if a request must be queued in the backlog."""
         cdef pollfd connection = pollfd(self._fd, POLLIN, 0)
         cdef timespec at_once = timespec(0, 0)
         if self._backlog is None or request.is_control:
             return False
         if opcode in (FUSE_SETATTR, FUSE_LINK, FUSE_FALLOCATE):
-            # A read shows that its thread has processed the size in an earlier reply, so it must not be overtaken.
+            # We take a read as proof that its thread has processed the file size in all earlier replies.  That holds
+            # only if the thread's later requests do not overtake the read.
             return self._backlog.has_thread(request)
         if opcode != FUSE_READ:
             return False
@@ -374,9 +379,9 @@ cdef class Dispatcher:
     # -- parked reads --------------------------------------------------------------------------------------------------
 
     cdef bint _park(self, _Running running) except -1:
-        """Take over the wait of a handler that has just suspended; return False if it has to keep its task."""
+        """Try to park a handler that has just suspended.  Return False if it needs to keep its task."""
         if running.row.name != "read":
-            # each of its task switches would wait for a turn
+            # Stop parking for a while, or each task switch of this request would have to wait for a turn to end.
             self.parks_from = max(self.parks_from, running.begun + PAUSE)
             return False
         task = current_task()
@@ -392,7 +397,7 @@ cdef class Dispatcher:
         return True
 
     cdef _run_turn(self, scope):
-        """Answer parked reads as the device completes them, and take further requests.  No other task runs."""
+        """Answer parked reads as the device completes them, and accept new requests.  No other task runs meanwhile."""
         queue = (<_Running>self._parked[0]).transfer.queue
         cdef pollfd[2] ready = [pollfd(queue.fileno(), POLLIN, 0), pollfd(self._fd, POLLIN, 0)]
         cdef double begun = _now()
@@ -414,7 +419,7 @@ cdef class Dispatcher:
         return result
 
     cdef bint _awaits_device(self) except -1:
-        """Return True if a parked read is in its first attempt; the second one needs the event loop."""
+        """Return True if any parked read is still on its first attempt.  A retry needs the event loop."""
         for running in self._parked:
             if (<_Running>running).transfer.queue is not None:
                 return True
@@ -438,14 +443,14 @@ cdef class Dispatcher:
             size = read_from(self._fd, self.buffer.base + self.buffer.start, self.buffer.end - self.buffer.start)
             if size <= 0:
                 if size == 0 or errno.errno != errno.EAGAIN:
-                    connection.fd = -1  # the binding gets the error again
+                    connection.fd = -1  # pyfuse3 will get the same error and handle it
                 break
             if (result := self._start(size, scope)) is not True:
                 return result
         return True
 
     cdef int _end_turn(self) except -1:
-        """Give each read that is still parked a task beside the current one, and so all rules of suspended requests."""
+        """Move each read that is still parked into its own task, where it becomes an ordinary in-flight request."""
         cdef _Running running
         if not self._parked:
             self._backoff = 0
@@ -467,7 +472,7 @@ cdef class Dispatcher:
     # -- requests ------------------------------------------------------------------------------------------------------
 
     cdef tuple _decode(self, uint32_t opcode, Request request):
-        """Return the arguments of a handler, and complete `request`.  Raises ValueError if the request is too short."""
+        """Return the handler's arguments, and fill in `request`.  Raises ValueError if the request is too short."""
         cdef uint64_t ino = request.ino, other
         if opcode in (FUSE_LOOKUP, FUSE_UNLINK, FUSE_RMDIR):
             return ino, self._name_in(ino, request)
@@ -502,7 +507,7 @@ cdef class Dispatcher:
             return ino, opening.flags
         elif opcode == FUSE_READ:
             read = <fuse_read_in*>self._take(sizeof(fuse_read_in))
-            # only reads that pass the page cache by have a lock owner
+            # Only reads that bypass the page cache have a lock owner.
             request.pages = not read.read_flags & FUSE_READ_LOCKOWNER
             return read.fh, read.offset, read.size
         elif opcode == FUSE_READDIRPLUS:
@@ -555,7 +560,7 @@ cdef class Dispatcher:
         return () if opcode in (FUSE_STATFS, FUSE_SYNCFS, FUSE_DESTROY, FUSE_NOTIFY_REPLY) else (ino,)
 
     cdef int _check_handle(self, uint64_t fh) except -1:
-        """Refuse a handle of an earlier life, in a request that Linux sends even for a bad inode."""
+        """Raise EIO for a file handle from before the node rejoined.  Linux sends some requests even for bad inodes."""
         if 0 < fh <= self.last_retired:
             raise OSError(errno.EIO, "the file was open when the node was fenced")
         return 0
@@ -566,7 +571,7 @@ cdef class Dispatcher:
         if write.write_flags & FUSE_WRITE_CACHE:
             request.pages, request.pid = True, 0
         else:
-            # without a lock owner the bytes are in the page cache, also if the file has O_DIRECT
+            # Without a lock owner, the write went through the page cache, even if the file has O_DIRECT.
             request.flags = write.flags if write.write_flags & FUSE_WRITE_LOCKOWNER else write.flags & ~O_DIRECT
             request.kills_set_ids = write.write_flags & FUSE_WRITE_KILL_SUIDGID != 0
         if write.size < ALIGNED_WRITE:
@@ -574,7 +579,8 @@ cdef class Dispatcher:
         if write.size > self._max_write // 2:
             memory, self.buffer = self.buffer, _Memory(self._max_write)
         else:
-            # most of the buffer would be wasted for as long as the data is dirty, and shrinking it fragments the heap
+            # Copy the data.  Keeping the big buffer would waste most of it until writeback, and shrinking it would
+            # fragment the heap.
             memory = _Memory(write.size)
             memcpy(memory.base + PAGE, data, write.size)
         memory.start, memory.end = PAGE, PAGE + write.size
@@ -596,7 +602,7 @@ cdef class Dispatcher:
         return self._take(size + 1)[:size]
 
     cdef bytes _name_in(self, uint64_t dir_ino, Request request):
-        """Take the name of a directory entry, and note if it belongs to the control files."""
+        """Decode the name of a directory entry, and mark the request if the name refers to a control file."""
         name = self._name()
         if dir_ino >= self._control_ino or dir_ino == ROOT and name == self._control_name:
             request.is_control = True
@@ -650,7 +656,7 @@ cdef class Dispatcher:
         return &reply.out
 
     cdef int _fail(self, _Row row, Request request, error) except -1:
-        """Reply with the number of an error.  Damage and unexpected exceptions are counted."""
+        """Reply with the errno of an exception.  Corruption and unexpected exceptions are also counted."""
         number = errno.EIO
         if not isinstance(error, (OSError, ScoutfsError)):
             self._errors.unexpected(str(request), error)
@@ -669,22 +675,23 @@ cdef class Dispatcher:
             data = PyMemoryView_FromMemory(<char*>first, size, PyBUF_READ) if size else b""
             self._direct.send(_owner(request), request, (<char*>&header)[: sizeof(header)], data)
             return 0
-        # the kernel knows no request any more once the connection has ended
+        # ENOENT and ENODEV are expected: the kernel forgets all requests when the connection ends.
         if writev(self._fd, parts, 3) < 0 and errno.errno not in (errno.ENOENT, errno.ENODEV):
             failure = OSError(errno.errno, "the kernel has rejected the reply")
             self._errors.unexpected(str(request), failure)
         return 0
 
     cdef bint _is_direct(self, Request request) except -1:
-        """Return True if the reply may wait for a page of the caller, so that `DirectReplies` has to write it.
+        """Return True if writing the reply could block on one of the caller's pages, so `DirectReplies` must write it.
 
-        Root is trusted, but the lock of a page of this mount may be held until another request is answered.
+        Root is trusted not to block deliberately.  But if its buffer maps one of our files, a page may stay locked
+        until we answer another request.
         """
         return request.name == "read" and not request.pages and (request.uid != 0 or bool(self.mapped))
 
 
 async def _woken(coroutine):
-    """Await a coroutine that was parked."""
+    """Resume a parked coroutine and await its result."""
     try:
         trap = coroutine.send(WOKEN(None))
     except StopIteration as end:
@@ -693,7 +700,7 @@ async def _woken(coroutine):
 
 
 cdef bint _is_innermost(scope, task) except -1:
-    """Return True if a task is in no cancel scope or nursery within `scope`: those cannot move to another task."""
+    """Return True if `scope` is the task's innermost cancel scope.  Nested scopes cannot be moved to another task."""
     # trio has no public interface for this; without these attributes, no read is parked
     return getattr(task, "_cancel_status", False) is getattr(scope, "_cancel_status", True)
 
@@ -715,7 +722,7 @@ cdef bint _wait(pollfd* fds, int count, double deadline) noexcept:
 
 
 cdef bint _is_for_root(Request request) except -1:
-    """Return True if a request is for the root directory, or for a name in it other than that of the control files."""
+    """Return True if a request concerns the root directory or a name in it, other than the control directory."""
     if request.is_control:
         return False
     return request.ino == ROOT or request.name == "rename" and request.arguments[0].new_dir == ROOT
@@ -726,7 +733,7 @@ cdef tuple _owner(Request request):
 
 
 cdef tuple _decode_setattr(fuse_setattr_in* new, Request request):
-    """Return the inode, its `NewAttributes`, and its new size or None."""
+    """Decode a SETATTR request into (inode number, `NewAttributes`, new size or None)."""
     cdef bint resizes = new.valid & FATTR_SIZE != 0
     request.kills_set_ids = resizes and new.valid & FATTR_KILL_SUIDGID != 0
     values = (
@@ -734,14 +741,14 @@ cdef tuple _decode_setattr(fuse_setattr_in* new, Request request):
         new.uid if new.valid & FATTR_UID else None,
         new.gid if new.valid & FATTR_GID else None,
         <int64_t>new.atime * NANOSECONDS + new.atimensec if new.valid & FATTR_ATIME else None,
-        # a new size sets the time itself
+        # A size change updates the mtime by itself.
         <int64_t>new.mtime * NANOSECONDS + new.mtimensec if new.valid & FATTR_MTIME and not resizes else None,
     )
     return request.ino, new_tuple(NewAttributes, values), new.size if resizes else None
 
 
 cdef object _call(handler, Request request):
-    """Return `handler(*request.arguments, request)`, without another tuple."""
+    """Return `handler(*request.arguments, request)`, without allocating an argument tuple."""
     cdef PyObject* arguments[8]
     cdef size_t count = 0
     for argument in request.arguments:

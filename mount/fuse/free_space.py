@@ -1,4 +1,4 @@
-"""Free space of the volume for statfs(2), which must not block without a server: `df` would hang, and umount fail."""
+"""Cached free space for statfs(2).  It must not block while there is no server, or `df` would hang and umount fail."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.mount.fuse.statfs import ReportedSpace
 
 FRESH = 0.2
-"""Seconds for which the numbers of the server are reused."""
+"""Seconds for which the server's figures are reused without asking again."""
 SOON = 0.2
-"""Seconds in which a working server answers.  After them the last known numbers are the answer."""
+"""Seconds to wait for the server's reply before falling back on the last known figures."""
 
 
 @dataclass(frozen=True, slots=True)
 class SpaceNow:
-    """Free space as this mount knows it; `writable_data_blocks` is the part of the free data that it can write to."""
+    """Free space as this node sees it.  `writable_data_blocks` is the part of the free data space that it can use."""
 
     free_meta_blocks: int
     total_meta_blocks: int
@@ -30,12 +30,12 @@ class SpaceNow:
 
 
 class OwnSpace(Protocol):
-    """Changes of the free space by this mount, which the server counts only after the next commit.
+    """This node's own changes to the free space, which the server does not see until they are committed.
 
     commits: number of committed transactions
-    freed_data_blocks: data blocks freed since the mount began, less those allocated
-    committed_data_blocks: the same for committed transactions only
-    writable_data_blocks: data blocks that can still be written, None if the server can give the mount more
+    freed_data_blocks: data blocks freed minus data blocks allocated since the node mounted
+    committed_data_blocks: the same figure for committed transactions only
+    writable_data_blocks: data blocks that the node can still write, or None if the server can give it more
     """
 
     @property
@@ -49,17 +49,19 @@ class OwnSpace(Protocol):
 
 
 class NoChanges:
-    """Own changes of a mount that writes nothing."""
+    """The `OwnSpace` of a node that never writes."""
 
-    commits = freed_data_blocks = committed_data_blocks = 0
+    commits = 0
+    freed_data_blocks = 0
+    committed_data_blocks = 0
     writable_data_blocks = None
 
 
 class FreeSpace:
-    """Last known free space, refreshed by `run`.
+    """A cache of the volume's free space, which `run` keeps up to date.
 
-    ask: requests the numbers from the server; may block for as long as there is none
-    read: reads them from the devices
+    ask: requests the figures from the server, and may block for as long as there is no server
+    read: reads the figures from the devices
     is_connected: returns True if there is a server
     """
 
@@ -70,15 +72,24 @@ class FreeSpace:
         is_connected: Callable[[], bool],
         own: OwnSpace,
     ) -> None:
-        self._ask, self._read, self._is_connected, self._own = ask, read, is_connected, own
+        self._ask = ask
+        self._read = read
+        self._is_connected = is_connected
+        self._own = own
         self._known: ReportedSpace | None = None
         self._freed_before = 0
-        """`freed_data_blocks` that the known numbers contain already."""
+        """The part of `OwnSpace.freed_data_blocks` that the cached figures already include."""
         self._asked_at = float("-inf")
-        self._wanted, self._answered, self._found = trio.Event(), trio.Event(), trio.Event()
+        """Time at which the cached figures were requested from the server."""
+        self._wanted = trio.Event()
+        """Event that `statfs` sets to request a refresh."""
+        self._answered = trio.Event()
+        """Event that is set when the next refresh to start has finished."""
+        self._found = trio.Event()
+        """Event that is set once the first figures are available."""
 
     async def statfs(self) -> SpaceNow:
-        """Return the free space, without blocking on a server for longer than `SOON`."""
+        """Return the free space, waiting at most `SOON` seconds for the server."""
         if trio.current_time() - self._asked_at > FRESH:
             self._wanted.set()
             if self._is_connected():
@@ -86,10 +97,11 @@ class FreeSpace:
                 with trio.move_on_after(SOON):
                     await answered.wait()
         await self._found.wait()
-        known, own = self._known, self._own
+        known = self._known
         assert known is not None
-        free = min(max(known.free_data_blocks + own.freed_data_blocks - self._freed_before, 0), known.total_data_blocks)
-        writable = own.writable_data_blocks
+        freed_since = self._own.freed_data_blocks - self._freed_before
+        free = min(max(known.free_data_blocks + freed_since, 0), known.total_data_blocks)
+        writable = self._own.writable_data_blocks
         return SpaceNow(
             known.free_meta_blocks,
             known.total_meta_blocks,
@@ -100,29 +112,33 @@ class FreeSpace:
         )
 
     async def run(self) -> None:
-        """Read the numbers from the devices, then refresh them from the server whenever `statfs` wants that."""
+        """Read the initial figures from the devices, then refresh them from the server whenever `statfs` asks."""
         self._learn(await self._read(), 0)
         while True:
             await self._wanted.wait()
             self._wanted = trio.Event()
-            # a request that arrives from now on needs a later answer
-            answered, self._answered = self._answered, trio.Event()
+            # A statfs that arrives from now on must wait for the next refresh, since this one may be too old for it.
+            answered = self._answered
+            self._answered = trio.Event()
             try:
                 await self._refresh()
             except ScoutfsError:
-                await trio.sleep(SOON)  # the last known numbers stay
+                await trio.sleep(SOON)  # keep the last known figures
             answered.set()
 
     async def _refresh(self) -> None:
         while True:
-            asked_at, commits = trio.current_time(), self._own.commits
-            found, freed = await self._ask(), self._own.committed_data_blocks
+            asked_at = trio.current_time()
+            commits = self._own.commits
+            found = await self._ask()
+            freed = self._own.committed_data_blocks
             if commits == self._own.commits:
                 break
-            # the answer may or may not contain the commit
+            # We committed during the request, and cannot tell whether the reply includes that commit.  Ask again.
         self._learn(found, freed)
         self._asked_at = asked_at
 
     def _learn(self, found: ReportedSpace, freed: int) -> None:
-        self._known, self._freed_before = found, freed
+        self._known = found
+        self._freed_before = freed
         self._found.set()

@@ -15,13 +15,13 @@ from scoutfs.format.checksum import Buffer
 from scoutfs.mount.fuse.protocol import DirectoryReply, Entry, OpenReply, Request
 
 Report = Callable[[str, ScoutfsError], None]
-"""Callback for damage that does not end a request, with the interrupted step and the error."""
+"""Callback that reports corruption which does not fail the request.  It receives the affected step and the error."""
 
 Ioctl = Callable[["OpenedFile | None", int, bytes, Request], Awaitable[tuple[int, bytes]]]
-"""Handler of one request number of ioctl(2).
+"""The handler for one ioctl number.
 
-It gets the open file (None for a directory), the address of the argument, and the argument if the number says that it
-is input.  It returns the result, and bytes for the start of the argument if the number says that it is output.
+It receives the open file (None for a directory), the argument's address, the argument's bytes (for an input ioctl) and
+the request.  It returns the result of ioctl(2), and the bytes to copy back to the argument (for an output ioctl).
 """
 
 
@@ -31,13 +31,14 @@ class OpenedFile(Protocol):
     ino: int
 
     async def read(self, offset: int, size: int, *, pages: bool = False, pid: int = 0, uid: int = 0) -> Buffer:
-        """Return up to `size` bytes, fewer only at the end of the file.
+        """Read `size` bytes at `offset`, or fewer at EOF.  The buffer is valid only until the next call on any file.
 
-        They are valid until the next call for any file.  `pages`: they are for the page cache; `pid` is the caller.
+        pages: the read fills the page cache
+        pid, uid: the calling thread and its user
         """
 
     def write(self, offset: int, data: Buffer, request: Request) -> Awaitable[int]:
-        """Write bytes and return their number."""
+        """Write `data` at `offset`, and return the number of bytes written."""
 
     def close(self) -> None:
         """Release the file handle."""
@@ -47,11 +48,11 @@ class OpenedDirectory(Protocol):
     """An open directory."""
 
     async def readdir(self, start: int, reply: DirectoryReply) -> None:
-        """Add the entries from position `start` on to the reply, until it is full."""
+        """Add entries to the reply, beginning at position `start`, until the reply is full."""
 
 
 class GuardedRoot(Protocol):
-    """Checks of the requests for the root directory, see `scoutfs.mount.control.root_guard`."""
+    """Permission checks for requests on the root directory.  See `scoutfs.mount.control.root_guard`."""
 
     def inherit_doubt(self) -> None: ...
     def applies_to(self, request: Request) -> bool: ...
@@ -59,14 +60,14 @@ class GuardedRoot(Protocol):
 
 
 class Reading(Protocol):
-    """Requests that change nothing."""
+    """Handlers for the requests that do not modify the volume."""
 
     @property
     def root(self) -> GuardedRoot: ...
 
     async def lookup(self, dir_ino: int, name: bytes, request: Request) -> Entry: ...
     async def lookup_probed(self, request: Request) -> Entry | None:
-        """Return the file whose size the caller probes, if that is a thread of this process; otherwise None."""
+        """If the request is a size probe by one of our own threads, return the probed file's entry; otherwise None."""
 
     def forget(self, ino: int, count: int) -> None: ...
     async def getattr(self, ino: int, request: Request) -> Entry: ...
@@ -78,16 +79,16 @@ class Reading(Protocol):
         """Return the offset of the next data at or after `offset`, None if there is none (SEEK_DATA)."""
 
     async def find_hole(self, ino: int, offset: int, request: Request) -> int | None:
-        """Return the offset of the next hole at or after `offset`, None beyond the end of the file (SEEK_HOLE)."""
+        """Return the offset of the next hole at or after `offset`, or None if `offset` is past EOF (SEEK_HOLE)."""
 
     async def opendir(self, ino: int, request: Request) -> OpenedDirectory: ...
     @property
     def keeps_listings(self) -> bool:
-        """True if the kernel may open directories without a request, and cache their listings; constant."""
+        """True if the kernel may open directories without a request and cache their listings.  It never changes."""
 
 
 class Changing(Protocol):
-    """Requests that change the volume; names of the control directory do not reach them."""
+    """Handlers for the requests that modify the volume.  They are never called for names in the control directory."""
 
     async def setattr(self, ino: int, new: NewAttributes, size: int | None, request: Request) -> Entry: ...
     async def mknod(self, dir_ino: int, name: bytes, mode: int, device: int, request: Request) -> Entry: ...
@@ -112,4 +113,4 @@ class Changing(Protocol):
 
 
 class Files(Reading, Changing, Protocol):
-    """Handlers of all requests for files of a volume."""
+    """The complete set of request handlers for the files of a volume."""

@@ -1,4 +1,4 @@
-"""Reply to FUSE_INIT, the first request of the kernel, which enables features."""
+"""The reply to FUSE_INIT, the kernel's first request, in which we choose the protocol features."""
 
 from __future__ import annotations
 
@@ -6,66 +6,77 @@ import errno
 import struct
 from mmap import PAGESIZE
 
-ASYNC_READ, BIG_WRITES, DO_READDIRPLUS, MAX_PAGES = 1 << 0, 1 << 5, 1 << 13, 1 << 22
+ASYNC_READ = 1 << 0
+BIG_WRITES = 1 << 5
+DO_READDIRPLUS = 1 << 13
+MAX_PAGES = 1 << 22
 LOCKS = 1 << 1 | 1 << 10
-"""The kernel passes on the locks of fcntl(2) and flock(2)."""
+"""The kernel forwards fcntl(2) and flock(2) locks to us."""
 EXPORT_SUPPORT = 1 << 4
-"""The kernel may look up `.` and `..`, for file handles."""
+"""The kernel may look up `.` and `..` in order to resolve file handles."""
 DONT_MASK = 1 << 6
-"""The kernel does not apply the umask: it must be ignored where a directory has a default ACL."""
+"""The kernel leaves the umask to us, because it must be ignored in a directory with a default ACL."""
 AUTO_INVAL_DATA = 1 << 12
 """The kernel requests attributes before a read that follows a write, and drops the pages if the mtime has changed.
 
-Useless if the kernel is told which pages to drop: when the lock of the file is revoked.
+This is unnecessary if we invalidate the pages explicitly when the file's cluster lock is revoked.
 """
 ASYNC_DIO = 1 << 15
 """The kernel sends asynchronous direct I/O without blocking the caller."""
 PARALLEL_DIROPS = 1 << 18
 """The kernel may send several lookups and listings of one directory at the same time.
 
-Otherwise one lookup that waits for a lock blocks all others in its directory, `.scoutfs` in the root among them, and
-the blocked ones cannot be interrupted.
+Without this flag, one lookup that waits for a cluster lock blocks all other lookups in its directory uninterruptibly.
+In the root directory, that includes `.scoutfs`.
 """
 POSIX_ACL = 1 << 20
-"""The kernel requests access control lists, and checks permissions by them."""
+"""The kernel fetches POSIX ACLs and enforces them."""
 HANDLE_KILLPRIV_V2 = 1 << 28
-"""This filesystem clears set-id bits and capabilities of a file when it is changed.
+"""We, rather than the kernel, clear a file's set-ID bits and capabilities when it is modified.
 
-Otherwise the kernel requests the capabilities before each write into its pages.
+Without this flag, the kernel requests the file's capabilities before every buffered write.
 """
 INIT_EXT = 1 << 30
-"""The flags have 64 bits."""
+"""The INIT flags are 64 bits wide instead of 32."""
 HAS_EXPIRE_ONLY = 1 << 35
-"""The kernel can expire a dentry.  Otherwise it removes it, which detaches mounts on it and makes getcwd(2) fail."""
+"""The kernel can expire a dentry instead of removing it.  Removal detaches any mounts on it and breaks getcwd(2)."""
 DIRECT_IO_ALLOW_MMAP = 1 << 36
-"""Files that are opened for direct I/O can be mapped with MAP_SHARED; Linux offers it from 6.6 on."""
+"""Files opened for direct I/O can be mapped with MAP_SHARED.  Available since Linux 6.6."""
 
-MAJOR, MINOR = 7, 31
+MAJOR = 7
+MINOR = 31
 MINOR_OF_6_16 = 44
 """Minor version of the protocol that Linux 6.16 offers."""
 MAX_WRITE = 1 << 20
 """Maximum number of bytes in a READ or a WRITE."""
 MAX_BACKGROUND = 0xFFFF
-"""Limit of background requests: the kernel sends all readahead and write-back immediately, not 12 requests at a time.
+"""Limit on background requests, high enough that the kernel sends all readahead and writeback immediately.
 
-Requests in the kernel's queue have their pages locked too.  A revoked lock would block on them without a sign of it.
+By default it sends 12 at a time.  The requests that it holds back keep their pages locked too, so revoking a cluster
+lock would block on requests that we cannot see.
 """
 
 _INIT_OUT = struct.Struct("=IIIIHHIIH2xI28x")
 
 
 def init_reply(major: int, readahead: int, offered: int, *, acl: bool, keeps_pages: bool, locks: bool = False) -> bytes:
-    """Return the struct fuse_init_out for the kernel's offer.  Raises OSError (EPROTO) for another protocol.
+    """Return the struct fuse_init_out that answers the kernel's offer.  Raises OSError (EPROTO) if it is incompatible.
 
-    keeps_pages: the kernel may cache pages until it is told to drop them
-    locks: the mount handles file locks
+    keeps_pages: the kernel may cache pages until we invalidate them
+    locks: we handle file locks, instead of the kernel
     """
     if major != MAJOR or not offered & DO_READDIRPLUS:
         raise OSError(errno.EPROTO, "the kernel has an unknown version of FUSE")
-    # not ATOMIC_O_TRUNC: the kernel would set its size to 0 later, without a request and without the inode lock
+    # ATOMIC_O_TRUNC is left out: the kernel would later set its cached size to 0, with no request and no inode lock.
     wanted = ASYNC_READ | BIG_WRITES | DO_READDIRPLUS | MAX_PAGES | EXPORT_SUPPORT | DONT_MASK
     wanted |= ASYNC_DIO | PARALLEL_DIROPS | HANDLE_KILLPRIV_V2 | INIT_EXT | DIRECT_IO_ALLOW_MMAP
-    wanted |= (POSIX_ACL if acl else 0) | (0 if keeps_pages else AUTO_INVAL_DATA) | (LOCKS if locks else 0)
-    limits = MAX_BACKGROUND, MAX_BACKGROUND, MAX_WRITE, 1, MAX_WRITE // PAGESIZE  # 1: times have nanoseconds
+    if acl:
+        wanted |= POSIX_ACL
+    if not keeps_pages:
+        wanted |= AUTO_INVAL_DATA
+    if locks:
+        wanted |= LOCKS
+    time_granularity_ns = 1
+    limits = MAX_BACKGROUND, MAX_BACKGROUND, MAX_WRITE, time_granularity_ns, MAX_WRITE // PAGESIZE
     high, low = divmod(offered & wanted, 1 << 32)
     return _INIT_OUT.pack(MAJOR, MINOR, readahead, low, *limits, high)

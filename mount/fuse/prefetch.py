@@ -1,7 +1,7 @@
-"""Prefetch of file data for the READ requests that a sequential reader is about to cause.
+"""Prefetching of file data for sequential readers.
 
-The kernel's readahead sends requests of at most 1 MiB, and each of them would suspend until the device has answered.
-Here the data of future requests is read in advance, so they are answered at once.  See docs/design.md#speed.
+The kernel's readahead sends requests of at most 1 MiB, and each would have to wait for the device.  This module reads
+the data for upcoming requests in advance, so that they can be answered immediately.  See docs/design.md#speed.
 """
 
 from __future__ import annotations
@@ -21,16 +21,18 @@ from scoutfs.mount.fuse.buffers import LARGEST_KEPT, ReplyBuffers
 from scoutfs.storage.device import DeviceError
 from scoutfs.storage.transfers import Transfer
 
-SMALLEST, LARGEST = (128 << 10) // BLOCK_SIZE, LARGEST_KEPT // BLOCK_SIZE
-"""Sizes in blocks of the requests that are prefetched; the first is the default readahead of the kernel."""
+SMALLEST = (128 << 10) // BLOCK_SIZE
+"""Size in blocks of the smallest request that is prefetched.  It equals the kernel's default readahead."""
+LARGEST = LARGEST_KEPT // BLOCK_SIZE
+"""Size in blocks of the largest request that is prefetched."""
 WARM_UP = 8
-"""Number of consecutive requests after which prefetch begins."""
+"""Number of sequential requests after which prefetching starts."""
 AHEAD = 12
-"""Maximum number of prefetched requests of one open file."""
+"""Maximum number of requests to prefetch for one open file."""
 STREAMS = 4
-"""Maximum number of open files with prefetched data, which takes up to 48 MiB then."""
+"""Maximum number of open files with prefetched data.  Together they use up to 48 MiB."""
 IDLE = 1.0
-"""Seconds without a request after which an open file loses its prefetch to another one."""
+"""Seconds without a request after which a file's prefetched data may be dropped to make room for another file."""
 
 ReadPieces = Callable[[Sequence[Piece], memoryview], Transfer]
 
@@ -38,8 +40,8 @@ ReadPieces = Callable[[Sequence[Piece], memoryview], Transfer]
 class FileView(NamedTuple):
     """State of a file at the time of a request.
 
-    version: equal for two requests only if the data of the file cannot have changed between them
-    extents: map that covers the request
+    version: a token that is equal for two requests only if the file's data cannot have changed in between
+    extents: an extent map that covers the request
     size: size of the file in bytes
     """
 
@@ -49,25 +51,26 @@ class FileView(NamedTuple):
 
 
 class Prefetcher:
-    """Prefetched data of the open files of a mount.  To be used in one event loop.
+    """The prefetched data for a node's open files.  Use it from a single event loop.
 
-    read: starts to fill a buffer with consecutive pieces of a file, without any lock
+    read: starts reading consecutive pieces of a file into a buffer, without taking any lock
     """
 
     def __init__(self, buffers: ReplyBuffers, read: ReadPieces) -> None:
         self._buffers, self._read = buffers, read
         self._streams: dict[object, _Stream] = {}
         self._admitted: list[_Stream] = []
-        """Streams that may have chunks."""
+        """The streams that are currently allowed to hold prefetched data."""
 
     async def take(self, file: object, view: FileView, first: int, pieces: Sequence[Piece]) -> memoryview | None:
-        """Record a request, and return a buffer of `ReplyBuffers` that begins with its blocks.
+        """Record a read request.  If its blocks were prefetched, return a `ReplyBuffers` buffer that begins with them.
 
-        Returns None if the caller has to read them, also after an error of the device: the caller then gets its own.
-        Does not suspend unless the blocks are being read.
+        Returns None if the caller must read the blocks itself.  That includes a failed prefetch, so that the caller
+        gets the error from its own read.  Suspends only if the prefetch is still in progress.
 
         file: identifies the open file
-        first, pieces: first block of the request in the file, and the device locations of all its blocks
+        first: the request's first block in the file
+        pieces: the device locations of the request's blocks
         """
         count = sum(piece.length for piece in pieces)
         stream = self._streams.get(file)
@@ -75,9 +78,12 @@ class Prefetcher:
             self.forget(file)
             if not SMALLEST <= count <= LARGEST:
                 return None
-            stream = self._streams[file] = _Stream(view.version)
+            stream = _Stream(view.version)
+            self._streams[file] = stream
         chunk = stream.chunks.popleft() if stream.chunks else None
-        stream.next_block, stream.requests, stream.used_at = first + count, stream.requests + 1, trio.current_time()
+        stream.next_block = first + count
+        stream.requests += 1
+        stream.used_at = trio.current_time()
         if stream.requests >= WARM_UP and SMALLEST <= count <= LARGEST and self._admit(stream):
             self._fill(stream, view, count)
         if chunk is None:
@@ -85,18 +91,19 @@ class Prefetcher:
         try:
             await chunk.transfer.wait()
         except DeviceError:
-            # a failing disk takes long for each attempt, so it only gets the requests of programs from now on
+            # Each read of a failing disk is slow, so stop prefetching and read only what programs ask for.
             stream.has_failed = True
             return None
         return chunk.buffer
 
     def forget(self, file: object) -> None:
-        """Drop the data of a file that is closed."""
-        if (stream := self._streams.pop(file, None)) is not None:
+        """Drop a file's prefetched data, for example when the file is closed."""
+        stream = self._streams.pop(file, None)
+        if stream is not None:
             stream.drop()
 
     def _admit(self, stream: _Stream) -> bool:
-        """Return True if a stream may have prefetched data; idle streams lose theirs to make room."""
+        """Return True if a stream may hold prefetched data.  Idle streams are evicted to make room for it."""
         if stream not in self._admitted:
             for other in self._admitted:
                 if stream.used_at - other.used_at >= IDLE:
@@ -108,20 +115,23 @@ class Prefetcher:
         return True
 
     def _fill(self, stream: _Stream, view: FileView, count: int) -> None:
-        """Begin to read the next requests of `count` blocks each, as far as the limits allow."""
+        """Start prefetching a stream's upcoming requests of `count` blocks each, up to the limit `AHEAD`."""
         if stream.has_failed:
             return
         first = stream.chunks[-1].end if stream.chunks else stream.next_block
         for pieces, end in islice(_requests(view, first, count), AHEAD - len(stream.chunks)):
             buffer = self._buffers.take(count * BLOCK_SIZE)
-            stream.chunks.append(_Chunk(pieces, end, buffer, self._read(pieces, buffer[: (end - first) * BLOCK_SIZE])))
+            transfer = self._read(pieces, buffer[: (end - first) * BLOCK_SIZE])
+            stream.chunks.append(_Chunk(pieces, end, buffer, transfer))
             first = end
 
 
 class _Chunk(NamedTuple):
-    """Data of one future request.  The buffer of a dropped chunk is not reused: the device may still write into it.
+    """Prefetched data for one upcoming request.
 
-    end: first block of the file behind the request
+    If a chunk is dropped, its buffer is not reused, because the device may still be writing to it.
+
+    end: the first file block after the request
     """
 
     pieces: Sequence[Piece]
@@ -132,7 +142,7 @@ class _Chunk(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class _Stream:
-    """Consecutive requests for one version of a file; `chunks` follow each other from `next_block` on."""
+    """A run of sequential requests for one version of a file.  `chunks` are contiguous and start at `next_block`."""
 
     version: object
     next_block: int = 0
@@ -142,18 +152,18 @@ class _Stream:
     chunks: deque[_Chunk] = field(default_factory=deque)
 
     def continues(self, version: object, first: int, pieces: Sequence[Piece]) -> bool:
-        """Return True for the request that is expected next."""
+        """Return True if a request is the one that this stream expects next."""
         is_next = first == self.next_block and version == self.version
         return is_next and (not self.chunks or self.chunks[0].pieces == pieces)
 
     def drop(self) -> None:
-        """Drop all chunks."""
+        """Cancel and discard all prefetched chunks."""
         while self.chunks:
             self.chunks.pop().transfer.cancel()
 
 
 def _requests(view: FileView, first: int, count: int) -> Iterator[tuple[list[Piece], int]]:
-    """Yield pieces and end of consecutive requests, up to a hole, offline data, or the end of the file or the map."""
+    """Yield (pieces, end block) for each upcoming request.  Stop at a hole, offline data, EOF or the end of the map."""
     blocks = -(-view.size // BLOCK_SIZE)
     while (end := min(first + count, blocks)) > first and view.extents.covers(first, end - 1):
         try:

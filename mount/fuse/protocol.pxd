@@ -1,4 +1,4 @@
-"""Structures of <linux/fuse.h>, as far as version 7.37 has them, and the declarations of `protocol.pyx`."""
+"""Declarations for `protocol.pyx`, and the structures of <linux/fuse.h> up to protocol version 7.37."""
 
 cimport cython
 from libc.stdint cimport int64_t, uint32_t, uint64_t

@@ -1,4 +1,4 @@
-"""Types of the compiled module `protocol.pyx`."""
+"""Type stubs for the compiled module `protocol.pyx`."""
 
 from typing import Any
 
@@ -7,29 +7,29 @@ import trio
 from scoutfs.files.inode import AnyInode
 
 def node_of(ino: int) -> int:
-    """Return the node id by which the kernel knows an inode; 0 for 0.
+    """Return the FUSE node ID for an inode number.  0 maps to 0.
 
-    It is the inode number with its halves exchanged, so that the kernel understands the original's file handles (spec
-    06 §3.7).  The root must have node id 1, so inode 2**32 gets 2**64 - 1.
+    The node ID is the inode number with its 32-bit halves swapped, which makes file handles compatible with the kernel
+    module's (spec 06 §3.7).  The root must have node ID 1, so inode 2**32 gets 2**64 - 1 instead.
     """
 
 def ino_of(node: int) -> int:
-    """Return the inode number of a node id; 2**64 - 1, which no inode has, for the unused node id 2**32."""
+    """Return the inode number for a FUSE node ID.  The unused node ID 2**32 maps to 2**64 - 1, which no inode has."""
 
 class Request:
-    """Request of the kernel.  Its text for the log leaves out written data, which may be confidential.
+    """A FUSE request from the kernel.  Its string form, used in the log, omits written data, which may be confidential.
 
-    unique: number by which the kernel interrupts it
-    ino: inode that it is sent to; the directory, if it has a name
-    uid, gid, pid: the calling thread; `pid` is 0 if there is none, or this pid namespace cannot see it
-    umask: that of the caller, for requests that create
-    flags: for a WRITE, the flags of open(2) as fcntl(2) and pwritev2(2) have changed them.  O_DIRECT is set only if the
-        bytes pass the page cache by.
-    pages: a READ fills the page cache; a WRITE has dirty pages of a mapping, and neither caller nor flags
-    kills_set_ids: the caller of a write or a truncation lacks CAP_FSETID
-    name, arguments: its handler, and what that gets before the request itself
-    scope: is cancelled when the caller is killed or the connection ends, once the request has suspended
-    interruptible: scope that any signal cancels, for the wait for a file lock
+    unique: the request's ID, by which the kernel can interrupt it
+    ino: the target inode, or the parent directory if the request carries a name
+    uid, gid, pid: the calling thread.  `pid` is 0 if there is none, or if it is outside our PID namespace.
+    umask: the caller's umask, for requests that create a file
+    flags: for a WRITE, the open(2) flags as modified by fcntl(2) and pwritev2(2).  O_DIRECT is set only if the write
+        really bypasses the page cache.
+    pages: the READ fills the page cache, or the WRITE writes back dirty mapped pages (and so has no caller or flags)
+    kills_set_ids: the caller of a write or truncate lacks CAP_FSETID
+    name, arguments: the name of the handler, and the arguments that it receives before the request itself
+    scope: once the request has suspended, this is cancelled if the caller is killed or the connection ends
+    interruptible: a scope that any signal cancels, used for waits such as for a file lock
     """
 
     unique: int
@@ -50,9 +50,9 @@ class Request:
     ) -> None: ...
 
 class Entry:
-    """Reply with the attributes of an inode, and with its dentry if the request has a name; inode 0 does not exist.
+    """A reply with an inode's attributes, plus its dentry if the request carries a name.  Inode 0 means "not found".
 
-    Timeouts are in seconds, times in nanoseconds, blocks have 512 bytes.  Raises OverflowError.
+    Timeouts are in seconds, times in nanoseconds, and blocks in 512-byte units.  Raises OverflowError.
     """
 
     entry_timeout: float
@@ -70,11 +70,11 @@ class Entry:
 def attributes_of(inode: AnyInode, timeout: float) -> Entry:
     """Return the attributes of an inode, which the kernel may cache for `timeout` seconds.
 
-    Raises OSError (EOVERFLOW) for a size that stat(2) cannot show.
+    Raises OSError (EOVERFLOW) if the size is too large for stat(2).
     """
 
 class OpenReply:
-    """Reply that opens a file, with the flags FOPEN_*; the dispatcher adds the handle."""
+    """The reply to an open request, with its FOPEN_* flags.  The dispatcher fills in the file handle."""
 
     def __init__(self, direct_io: bool = False, keep_cache: bool = False, noflush: bool = False) -> None: ...
 
@@ -86,9 +86,9 @@ class DirectoryReply:
         """Add an entry with its attributes; return False if there is no room for it."""
 
     def add_names(self, encoded: list[bytes], start: int, end: int) -> int:
-        """Add `encoded[start:end]`, each a padded struct fuse_dirent; return the index of the first without room."""
+        """Add the padded fuse_dirent structures `encoded[start:end]`.  Return the index of the first one not added."""
 
     def contents(self) -> memoryview: ...
 
 def send_each(fd: int, messages: bytes) -> None:
-    """Write each of the concatenated messages, which start with their size, without the GIL; errors are ignored."""
+    """Write concatenated, size-prefixed messages to `fd` one at a time, with the GIL released.  Errors are ignored."""

@@ -1,5 +1,5 @@
 # cython: language_level=3, auto_pickle=False
-"""Requests and replies of FUSE, as handlers see them.  `protocol.pyi` describes the fields."""
+"""FUSE requests and replies as the handlers see them.  The fields are documented in `protocol.pyi`."""
 
 cimport cython
 from libc.stdint cimport INT64_MAX, UINT64_MAX
@@ -15,7 +15,7 @@ cdef object NANOSECONDS = 1_000_000_000
 
 
 cpdef uint64_t node_of(uint64_t ino) noexcept:
-    cdef uint64_t displaced = <uint64_t>1 << 32  # by the root
+    cdef uint64_t displaced = <uint64_t>1 << 32  # this inode would get node ID 1, which the root needs
     if ino == displaced or ino == UINT64_MAX:
         return displaced if ino == UINT64_MAX else UINT64_MAX
     return 1 if ino == 1 else ino << 32 | ino >> 32
@@ -85,7 +85,7 @@ cdef class Entry:
         self.out.generation = generation
 
     cdef fuse_entry_out* encoded(self) noexcept:
-        """Return `out`, completed with node id, block size and timeouts."""
+        """Fill in the node ID, block size and timeouts, and return the finished struct fuse_entry_out."""
         cdef fuse_entry_out* out = &self.out
         out.nodeid, out.attr.blksize = node_of(out.attr.ino), 4096
         out.entry_valid, out.attr_valid = <uint64_t>max(self.entry_timeout, 0), <uint64_t>max(self.attr_timeout, 0)
@@ -146,7 +146,7 @@ cdef class DirectoryReply:
             at = self._room(len(dirent))
             if at == NULL:
                 break
-            # the node id in front of it stays 0, which stands for no attributes
+            # The node ID in the preceding fuse_entry_out stays 0, which means that the entry has no attributes.
             memcpy(at, <char*>dirent, len(dirent))
             start += 1
         return start
@@ -155,7 +155,7 @@ cdef class DirectoryReply:
         return memoryview(self._data)[: self._used]
 
     cdef char* _room(self, Py_ssize_t size) noexcept:
-        """Append a struct fuse_entry_out and `size` bytes; return the latter, NULL if they do not fit."""
+        """Reserve a struct fuse_entry_out plus `size` bytes.  Return a pointer to those bytes, or NULL if full."""
         cdef Py_ssize_t end = self._used + <Py_ssize_t>sizeof(fuse_entry_out) + size
         if end > len(self._data):
             return NULL

@@ -1,4 +1,4 @@
-"""Root directory of a volume, needed by mount(2) and the first FUSE requests."""
+"""Reading a volume's root directory, whose attributes are needed for mount(2) and the first FUSE requests."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from scoutfs.storage.volume import Volume
 
 @dataclass(frozen=True, slots=True)
 class RootDirectory:
-    """Snapshot of the root directory; `acl` is its stored access control list, None if it has none."""
+    """A snapshot of the root directory.  `acl` is its access ACL in the stored format, or None if it has none."""
 
     inode: AnyInode
     acl: bytes | None = None
@@ -29,7 +29,7 @@ def read_root(volume: Volume, report_damage: Report | None = None) -> RootDirect
 
     report_damage: see `Filesystem`
 
-    Raises ScoutfsError: of the device, of the tree, or (EIO) if the volume has no root directory.
+    Raises ScoutfsError for a device error or a corrupt tree, or with EIO if the volume has no root directory.
     """
     what = f"{volume.metadata_path}: root inode"
     try:
@@ -42,7 +42,7 @@ def read_root(volume: Volume, report_damage: Report | None = None) -> RootDirect
 
 
 def root_directory(files: Filesystem) -> RootDirectory:
-    """Return the present root directory.  Blocks; raises as `Filesystem.inode` does."""
+    """Return a snapshot of the current root directory.  Blocks, and raises the same errors as `Filesystem.inode`."""
     root = files.inode(ROOT_INO)
     try:
         return RootDirectory(root, files.getxattr(ROOT_INO, ACCESS_NAME))
@@ -51,5 +51,5 @@ def root_directory(files: Filesystem) -> RootDirectory:
     except DamagedBlock:
         if files.damage is None:
             raise
-        # the permissions of the mode remain
+        # The ACL is unreadable, so fall back on the mode bits.
         return RootDirectory(root)

@@ -1,4 +1,4 @@
-"""Free space as the reply for statfs(2)."""
+"""Encoding of the reply to statfs(2)."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ class ReportedSpace(Protocol):
 
 
 def statvfs_of(answer: ReportedSpace, project: Account | None = None) -> bytes:
-    """Return the struct fuse_kstatfs for statfs(2); a metadata block counts as 16 blocks (spec 01 §8.8).
+    """Return the struct fuse_kstatfs for statfs(2).  One metadata block counts as 16 data blocks (spec 01 §8.8).
 
-    Free metadata blocks do not count as available: no file data can be written there.
+    Free metadata blocks do not count as available, because they cannot hold file data.
 
-    project: its limits take the place of the volume's size, but no more is available than the volume has
+    project: a project whose quota limits replace the volume's size.  Available space is still capped by the volume's.
     """
     blocks = answer.total_meta_blocks * 16 + answer.total_data_blocks
     free = answer.free_meta_blocks * 16 + answer.free_data_blocks
