@@ -1,1 +1,1 @@
-"""Deterministic simulation of elections and fencing in one thread; the seed determines every run."""
+"""A deterministic, single-threaded simulator for elections and fencing.  A seed determines the whole run."""

@@ -1,7 +1,7 @@
-"""Commands that change the members of a simulated cluster, with the decisions of real servers (spec 07 §4, §5).
+"""Membership changes in a simulated cluster, using the real server's decision logic (spec 07 §4, §5).
 
-A command is a generator that yields the time at which it goes on.  It makes the reads and writes of
-`scoutfs.mount.cluster.membership` and `scoutfs.server.membership` in their order, each as a step of its own.
+Each command is a generator that yields the time at which it wants to resume.  It performs the same reads and writes as
+`scoutfs.mount.cluster.membership` and `scoutfs.server.membership`, in the same order, one per step.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ TIMEOUT = 40.0
 
 _RETRY_INTERVAL = 0.1
 _LAPSE = 2.0
-"""Seconds for which a server takes a mount that it hears no more for connected."""
+"""Seconds for which a server still considers a node connected after last hearing from it."""
 
 Command: TypeAlias = Generator[float, None, MembersReply]
 
 
 class MemberChanges:
-    """Commands of one cluster; idle unless `ClusterConfig.spares` is set.
+    """The membership commands of one simulated cluster.  Inactive unless `ClusterConfig.spares` is set.
 
-    running: number of commands that have not ended
+    running: number of commands in progress
     """
 
     def __init__(self, cluster: World[SimulatedMember]) -> None:
@@ -43,39 +43,40 @@ class MemberChanges:
         self.running = 0
         self._interrupted_at = -math.inf
         self._heard_at: dict[SimulatedMember, float] = {}
-        # servers, as member and term, that answer a request or hand over
+        # The servers, as (member, term), that are busy with a request or a hand-over.
         self._busy: set[tuple[SimulatedMember, int]] = set()
         if cluster.config.spares is not None:
             self._listen(None, None)
 
     @property
     def mounted(self) -> set[int]:
-        """Members that a server has accepted, and that have neither left nor been fenced."""
+        """The rids of the members that a server has accepted and that have neither left nor been fenced."""
         is_fenced = self._cluster.invariants.is_fenced
         return {member.rid for member in self._heard_at if not member.has_left and not is_fenced(member.rid)}
 
     def start(self, command: Command, then: Callable[[MembersReply], object] = lambda reply: None) -> None:
-        """Run a command; `then` gets its result, which is AGAIN if it has given up."""
+        """Start a command.  The callback `then` receives its result, which is AGAIN if the command gave up."""
         self.running += 1
         self._go_on(command, then)
 
     def interrupt(self) -> None:
-        """Let the running commands give up; a server completes the step that it has begun."""
+        """Make all running commands give up.  A server still completes the step that it is in."""
         self._interrupted_at = self._cluster.now
 
     # -- commands ----------------------------------------------------------------------------------------------------
 
     def change(self, slots: Slots, *, force: bool = False) -> Command:
-        """Ask for other slots, and check that they are on disk after the answer: C2."""
-        cluster, first = self._cluster, self._cluster.disk.config
+        """Request a new set of quorum slots, and check that it is on disk once the server confirms it (C2)."""
+        cluster = self._cluster
+        first = cluster.disk.config
         request = MembersRequest(Wish.SLOTS, QuorumConfig(first.version, slots), force)
         halfway = QuorumConfig(first.version + 1, without_moved(first.slots, slots))
         for pause in self._attempts():
             reply = yield from self._ask(0, request)
             if reply.outcome is MembersOutcome.DONE and cluster.disk.config.slots != slots:
                 raise Violation("C2", cluster.now, -1, "a change is answered, but the superblock has other slots")
-            goes_on = request.config.version == first.version and cluster.disk.config == halfway
-            if reply.outcome is not MembersOutcome.DONE and goes_on:
+            is_halfway = request.config.version == first.version and cluster.disk.config == halfway
+            if reply.outcome is not MembersOutcome.DONE and is_halfway:
                 request = replace(request, config=QuorumConfig(halfway.version, slots), force=True)
             elif reply.outcome is not MembersOutcome.AGAIN:
                 break
@@ -83,23 +84,28 @@ class MemberChanges:
         return reply
 
     def lead(self, slot: int) -> Command:
-        """Ask for another leader."""
+        """Request that the member in `slot` become the leader."""
         return self._ask_until_answered(0, MembersRequest(Wish.LEAD, slot=slot))
 
     def resign(self, member: SimulatedMember) -> Command:
-        """Let a member give up its slot when the server agrees."""
+        """Ask the server to let a member give up its slot, and unmount the member if it agrees."""
         reply = yield from self._ask_until_answered(member.rid, MembersRequest(Wish.RESIGN))
         if reply.outcome is MembersOutcome.DONE:
             member.unmount()
         return reply
 
     def take_over(self, member: SimulatedMember) -> Command:
-        """Make a member the leader unless one lives, and remove the slots without a running member."""
-        cluster, began, evidence = self._cluster, member.now, "it is this node" * (member.role is Role.LEADER)
+        """Force a member's election unless a leader is alive, then remove the slots that have no running member."""
+        cluster = self._cluster
+        began = member.now
+        evidence = "it is this node" if member.role is Role.LEADER else ""
         if not evidence:
             member.take_over(True)
             for pause in self._attempts():
-                if member.role is Role.LEADER or not member.participates or (evidence := _leader_lives(member, began)):
+                if member.role is Role.LEADER or not member.participates:
+                    break
+                evidence = _leader_lives(member, began)
+                if evidence:
                     break
                 yield pause
             member.take_over(False)
@@ -115,14 +121,16 @@ class MemberChanges:
 
     def _ask_until_answered(self, rid: int, request: MembersRequest) -> Command:
         for pause in self._attempts():
-            if (reply := (yield from self._ask(rid, request))).outcome is not MembersOutcome.AGAIN:
+            reply = yield from self._ask(rid, request)
+            if reply.outcome is not MembersOutcome.AGAIN:
                 break
             yield pause
         return reply
 
     def _attempts(self) -> Iterator[float]:
-        """Yield the time of the following attempt, at least once."""
-        cluster, began = self._cluster, self._cluster.now
+        """Yield the time of each retry until the command times out or is interrupted.  Yields at least once."""
+        cluster = self._cluster
+        began = cluster.now
         yield began + _RETRY_INTERVAL
         while self._interrupted_at <= began and cluster.now < began + TIMEOUT:
             yield cluster.now + _RETRY_INTERVAL
@@ -134,9 +142,12 @@ class MemberChanges:
         except StopIteration as end:
             self.running -= 1
             outcome, text = end.value
-            result = {MembersOutcome.DONE: "is done", MembersOutcome.REFUSED: f"is refused: {text}"}.get(
-                outcome, f"gives up: {text}"
-            )
+            if outcome is MembersOutcome.DONE:
+                result = "is done"
+            elif outcome is MembersOutcome.REFUSED:
+                result = f"is refused: {text}"
+            else:
+                result = f"gives up: {text}"
             cluster.tell(None, "change", f"the command {result}")
             then(end.value)
 
@@ -152,12 +163,14 @@ class MemberChanges:
                     self._heard_at[member] = cluster.now
 
     def _ask(self, rid: int, request: MembersRequest) -> Command:
-        """Let a server take one step for a request, unless it ends before."""
+        """Send a request to an idle server and return its reply, or AGAIN if there is none or it stops first."""
         cluster = self._cluster
         leader = next((each for each in cluster.servers if (each, each.server.term) not in self._busy), None)
         if leader is None:
             return MembersReply(MembersOutcome.AGAIN, "no server is responding")
-        server, term, steps = leader.server, leader.server.term, self._answer(leader, rid, request)
+        server = leader.server
+        term = server.term
+        steps = self._answer(leader, rid, request)
         self._busy.add((leader, term))
         while server.status is not ServerStatus.DOWN and server.term == term:
             try:
@@ -168,10 +181,13 @@ class MemberChanges:
         return MembersReply(MembersOutcome.AGAIN, "the server has stopped")
 
     def _answer(self, leader: SimulatedMember, rid: int, request: MembersRequest) -> Command:
-        cluster, server = self._cluster, leader.server
-        early, mounted = dict(cluster.disk.blocks), self.mounted
+        cluster = self._cluster
+        server = leader.server
+        early = dict(cluster.disk.blocks)
+        mounted = self.mounted
         yield cluster.read_time(leader.slot)
-        blocks, dead = cluster.read_blocks(leader.slot, early), cluster.disk.confirmed | server.fenced
+        blocks = cluster.read_blocks(leader.slot, early)
+        dead = cluster.disk.confirmed | server.fenced
         connected = {each.rid for each, at in self._heard_at.items() if cluster.now < at + _LAPSE and not each.leaving}
         situation = Situation(server.config, leader.slot, server.term, blocks, connected, mounted, dead)
         step = next_step(situation, rid, request)
@@ -197,7 +213,8 @@ class MemberChanges:
         return step
 
     def _writes(self, leader: SimulatedMember, step: Commit) -> Iterator[Callable[[], None]]:
-        cluster, disk = self._cluster, self._cluster.disk
+        cluster = self._cluster
+        disk = cluster.disk
 
         def empty(slot: int) -> None:
             cluster.tell(leader, "write", f"writes an empty block for slot {slot}")
@@ -207,7 +224,8 @@ class MemberChanges:
         def commit() -> None:
             listed = ", ".join(f"{slot} at {address.address}" for slot, address in sorted(step.config.slots.items()))
             cluster.tell(leader, "write", f"commits version {step.config.version} with slots {listed}")
-            old, disk.config = disk.config, step.config
+            old = disk.config
+            disk.config = step.config
             cluster.invariants.committed(leader, old)
 
         if step.dead:
@@ -217,7 +235,7 @@ class MemberChanges:
 
 
 def _leader_lives(member: SimulatedMember, since: float) -> str:
-    """Return the evidence that a member has of a living leader, empty if it has none."""
+    """Describe the member's evidence that a leader is still alive, or return "" if it has none."""
     assert member.election is not None
     status = member.election.status
     if any(heard.type == MessageType.HEARTBEAT and heard.time > since for heard in status.last_recv.values()):

@@ -1,4 +1,4 @@
-"""Simulated cluster: members, network, disk and fencing in one thread and one virtual time."""
+"""A simulated cluster, whose members, network, disk and fence agents share one thread and one virtual clock."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from scoutfs.simulation.world import Fencing, Tell, World
 
 
 class SimulatedCluster(World[SimulatedMember]):
-    """World with members that it starts, runs and heals, and the commands and unmounts that they get."""
+    """A simulated world plus the controls to start members, advance time and heal faults."""
 
     def __init__(self, config: ClusterConfig, seed: int, tell: Tell | None = None) -> None:
         super().__init__(config, seed, tell)
@@ -36,10 +36,10 @@ class SimulatedCluster(World[SimulatedMember]):
         if config.forger:
             self._forge(Random(f"forger {seed}"), None)
 
-    # -- mounts ------------------------------------------------------------------------------------------------------
+    # -- nodes -------------------------------------------------------------------------------------------------------
 
     def start(self, slot: int, *, random: Random | None = None, rules: Rules | None = None) -> SimulatedMember:
-        """Mount with `slot`; an existing mount of the slot loses its address, which violates assumption A1."""
+        """Start a member in `slot`.  If the slot is in use, its node loses the address, violating assumption A1."""
         self._incarnations += 1
         original = slot in self.config.originals
         if self.config.varies and not original and self.random.random() < 0.15:
@@ -61,20 +61,20 @@ class SimulatedCluster(World[SimulatedMember]):
         return member
 
     def reboot(self, slot: int) -> None:
-        """End the mount of `slot` like a crash, but leave its host the proof of that."""
+        """Crash the node in `slot` by rebooting its host, which afterwards has proof that the node is dead."""
         member = self.members.get(slot)
         if member is not None:
             member.crash("is rebooted")
             self.proofs[slot].add(member.rid)
 
     def start_all(self) -> None:
-        """Mount every configured slot that is not mounted."""
+        """Start a member in every configured slot that has none."""
         for slot in self.disk.config.slots:
             if slot not in self.members and self.rejoins.of(slot) is None:
                 self.start(slot)
 
     def fenced(self, member: SimulatedMember) -> None:
-        """Let a fenced member rejoin, unless it is being unmounted."""
+        """Begin rejoining a fenced member, if rejoins are enabled and the member is not being unmounted."""
         if self.config.rejoins and not member.leaving and member.rid not in self.departures.waiting:
             self.rejoins.begin(member)
 
@@ -84,7 +84,7 @@ class SimulatedCluster(World[SimulatedMember]):
             self.schedule.at(self.now + self.random.expovariate(0.1), self._vary_timeout, member)
 
     def _forge(self, random: Random, _: None) -> None:
-        """Send a message in the name of each slot that has never been mounted or was unmounted cleanly."""
+        """Send a forged message on behalf of each slot that was never mounted or was unmounted cleanly."""
         known = max(block.greatest_term for block in self.disk.blocks.values())
         for slot, block in self.disk.blocks.items():
             if slot not in self.members and not block.agent_may_run:
@@ -98,15 +98,16 @@ class SimulatedCluster(World[SimulatedMember]):
 
     @property
     def is_whole(self) -> bool:
-        """True if the agent of every configured slot is running and knows the configuration, and no other one."""
-        config, members = self.disk.config, self.members
+        """True if exactly the configured slots have running agents, and all of them know the current configuration."""
+        config = self.disk.config
+        members = self.members
         return members.keys() == config.slots.keys() and all(
             member.participates and member.config is config for member in members.values()
         )
 
     @property
     def recorded_mounts(self) -> set[int]:
-        """Rids of the members that the volume records as mounted."""
+        """The rids of the members that the volume records as mounted."""
         return self.departures.recorded_members | self.changes.mounted
 
     # -- running -----------------------------------------------------------------------------------------------------
@@ -116,11 +117,11 @@ class SimulatedCluster(World[SimulatedMember]):
         self.schedule.run(self.now + seconds)
 
     def run_until(self, condition: Callable[[], bool], seconds: float) -> bool:
-        """Advance time until `condition()` holds, at most `seconds`; returns True if it does."""
+        """Advance virtual time until `condition()` holds, for at most `seconds`.  Return True if it then holds."""
         return self.schedule.run_while(lambda: not condition(), self.now + seconds)
 
     def heal(self) -> None:
-        """End every fault, and remount every slot whose mount is gone or has failed."""
+        """End all faults, and restart every member that has exited or failed."""
         self.tell(None, "fault", "all faults end")
         self.departures.disturb(0.0)
         self.changes.interrupt()
@@ -135,7 +136,7 @@ class SimulatedCluster(World[SimulatedMember]):
             member.actions_to_crash = -1
             member.resume()
             gave_up = member.election is not None and member.election.finished
-            # of several mounts of one slot (assumption A1), only the one that wrote BEGIN last may stay
+            # If several nodes use one slot (against assumption A1), only the one that wrote BEGIN last may stay.
             replaced = self.members.get(member.slot) is not member
             taken = self.disk.blocks[member.slot].event(Event.BEGIN).rid != member.rid
             if member.leaving or gave_up or replaced or taken:
@@ -143,26 +144,30 @@ class SimulatedCluster(World[SimulatedMember]):
         self.start_all()
 
     def settle(self, *, calm: float = 5.0) -> float:
-        """Heal, and assert I17: a leader is elected in time, all members follow it, and it leads for `calm` seconds.
+        """Heal all faults and assert I17: a leader is elected in time, and leads all members for `calm` seconds.
 
-        Returns the seconds until the leader served.
+        Returns the number of seconds that passed until that leader began to serve.
         """
         delayed_until = max([self.disk_busy_until, *(member.paused_until for member in self.alive.values())])
         self.heal()
         if delayed_until > self.now:
-            # Pending operations of a stalled disk, and steps of a paused server, complete only now.  A write among them
-            # may still fail, so its mount must be healed once more.
+            # Wait for the pending I/O of stalled disks and the pending steps of paused servers.  One of those writes
+            # may still fail and stop its node, so heal again afterwards.
             self.run(delayed_until - self.now)
             self.heal()
-        # two heartbeat timeouts for dead leaders, one fence wait, and elections in between
-        begun, limit = self.now, 3 * self.config.heartbeat_timeout + 30.0 + REJOIN_LIMIT * self.config.rejoins
+        begun = self.now
+        # Allow two heartbeat timeouts for dead leaders, one wait for a fence, and the elections in between.
+        limit = 3 * self.config.heartbeat_timeout + 30.0
+        if self.config.rejoins:
+            limit += REJOIN_LIMIT
         leader: SimulatedMember | None = None
         since = begun
         while self.now - begun < limit + calm:
             is_idle = not self.departures.waiting and not self.changes.running
             serving = self.serving_leader if self.is_whole and is_idle else None
             if serving is not leader:
-                leader, since = serving, self.now
+                leader = serving
+                since = self.now
             elif leader is not None and self.now - since >= calm:
                 return since - begun
             self.run(0.25)
@@ -172,16 +177,13 @@ class SimulatedCluster(World[SimulatedMember]):
     def shrink(self) -> None:
         """Assert C6 after `settle`: all slots but one can be removed within 10 s, and their members leave."""
         slot, address = self.random.choice(list(self.disk.config.slots.items()))
-        members, replies = list(self.members.values()), list[MembersReply]()
+        members = list(self.members.values())
+        replies: list[MembersReply] = []
         self.changes.start(self.changes.change({slot: address}), replies.append)
         self.run(10.0)
         left = all(member.has_left or member.slot == slot for member in members)
-        if (
-            replies != [MembersReply(MembersOutcome.DONE)]
-            or not left
-            or not self.is_whole
-            or self.serving_leader is None
-        ):
+        is_done = replies == [MembersReply(MembersOutcome.DONE)]
+        if not (is_done and left and self.is_whole and self.serving_leader is not None):
             raise Violation("C6", self.now, slot, f"does not serve alone; the command has ended with {replies}")
 
 

@@ -1,4 +1,4 @@
-"""Commands of transcripts, which control or inspect a simulated cluster."""
+"""The commands that transcripts use to control and inspect a simulated cluster."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _MEMBERS_MAX = 15
 
 
 def perform(console: Console, line: str) -> None:
-    """Run one command; raises CommandError, or Violation if no rule of the cluster is switched off."""
+    """Run one transcript command.  Raises CommandError, or Violation if an invariant fails with all rules enabled."""
     name, *rest = line.split()
     words = [word for word in rest if word not in _FILLERS]
     command = _COMMANDS.get(name)
@@ -55,18 +55,19 @@ def _duration(word: str) -> float:
 
 
 def _for(words: list[str]) -> tuple[list[str], float | None]:
-    """Split off the end `for 3s`."""
+    """Split off a trailing duration such as `for 3s`.  Return the remaining words, and the seconds or None."""
     if len(words) >= 2 and words[-2] == "for":
         return words[:-2], _duration(words[-1])
     return words, None
 
 
 def _link(words: Sequence[str], console: Console) -> list[tuple[int, int]]:
-    """Return the links of `0 -> 1`, `0 <-> 1` or `all`."""
+    """Parse `0 -> 1`, `0 <-> 1` or `all` into a list of (source, destination) links."""
     if list(words) == ["all"]:
         return links_between(console.cluster.slots, console.cluster.slots)
     left, arrow, right = words
-    (source,), (destination,) = console.slots([left]), console.slots([right])
+    (source,) = console.slots([left])
+    (destination,) = console.slots([right])
     if arrow == "<->":
         return [(source, destination), (destination, source)]
     if arrow != "->":
@@ -84,7 +85,8 @@ def _cluster(console: Console, words: list[str]) -> None:
         raise CommandError(f"{members} members are not between 1 and {_MEMBERS_MAX}")
     originals = [int(slot) for slot in given.pop("originals", "").split(",") if slot]
     without = tuple(rule for rule in given.pop("without", "").split(",") if rule)
-    rules, server_rules = STRICT_RULES, STRICT_SERVER_RULES
+    rules = STRICT_RULES
+    server_rules = STRICT_SERVER_RULES
     for rule in without:
         if rule in Rules._fields:
             rules = rules._replace(**{rule: False})
@@ -128,7 +130,7 @@ _CONDITIONS: Mapping[str, Callable[[SimulatedCluster], Callable[[], bool]]] = Ma
 )
 
 
-# -- mounts ----------------------------------------------------------------------------------------------------------
+# -- nodes -----------------------------------------------------------------------------------------------------------
 
 
 def _mount(console: Console, words: list[str]) -> None:
@@ -161,7 +163,8 @@ def _crash(console: Console, words: list[str]) -> None:
         after, count = words[-3:-1]
         if after != "after":
             raise ValueError(after)
-        words, actions_to_crash = words[:-3], int(count)
+        words = words[:-3]
+        actions_to_crash = int(count)
     for member in console.members(words):
         if actions_to_crash is None:
             member.crash()
@@ -192,11 +195,14 @@ def _heartbeat_timeout(console: Console, words: list[str]) -> None:
 
 
 def _member(console: Console, words: list[str]) -> None:
-    """Start a change of the members: `add 3`, `remove 1 2`, `replace 1`, `lead 1`, `resign 1` or `take-over 1`."""
-    cluster, changes, (verb, *names) = console.cluster, console.cluster.changes, words
+    """Start a membership change: `add 3`, `remove 1 2`, `replace 1`, `lead 1`, `resign 1` or `take-over 1`."""
+    cluster = console.cluster
+    changes = cluster.changes
+    verb, *names = words
     if cluster.config.spares is None:
         raise CommandError("only a cluster with 'spares' can change its members")
-    config, named = cluster.disk.config, console.slots(names)
+    config = cluster.disk.config
+    named = console.slots(names)
     if verb == "remove":
         changes.start(changes.change({slot: config.slots[slot] for slot in config.slots if slot not in named}))
     elif verb in ("add", "replace"):
@@ -206,7 +212,8 @@ def _member(console: Console, words: list[str]) -> None:
         changes.start(changes.lead(slot))
     else:
         for member in console.members(names):
-            changes.start({"resign": changes.resign, "take-over": changes.take_over}[verb](member))
+            command = {"resign": changes.resign, "take-over": changes.take_over}[verb]
+            changes.start(command(member))
 
 
 # -- the network -----------------------------------------------------------------------------------------------------
@@ -236,7 +243,7 @@ def _split(console: Console, words: list[str]) -> None:
 
 
 def _network(console: Console, words: list[str]) -> None:
-    """Set the probabilities `loss 0.3 duplication 0.1`; all others become zero."""
+    """Set the network's fault probabilities, as in `loss 0.3 duplication 0.1`.  Any that are omitted become zero."""
     words, seconds = _for(words)
     names = ("loss", "corruption", "duplication", "reordering")
     chances = {name: float(value) for name, value in zip(words[::2], words[1::2], strict=True)}
@@ -275,7 +282,7 @@ def _drop(console: Console, words: list[str]) -> None:
 
 
 def _take_held(console: Console, words: list[str]) -> list[tuple[int, int, Message]]:
-    """Remove and return the held datagrams of `[TYPE] 0 -> 1` or `[TYPE] all`."""
+    """Remove and return the held datagrams that match `[TYPE] 0 -> 1` or `[TYPE] all`."""
     kind = MessageType[words[0]] if words[0].isupper() else None
     links = _link(words if kind is None else words[1:], console)
     network = console.cluster.network
@@ -287,7 +294,7 @@ def _take_held(console: Console, words: list[str]) -> list[tuple[int, int, Messa
 
 
 def _forge(console: Console, words: list[str]) -> None:
-    """Deliver the datagram `HEARTBEAT 9 from 1 to 0`, which has the source address of slot 1."""
+    """Deliver a forged datagram, such as `HEARTBEAT 9 from 1 to 0`, with the source address of the named sender."""
     kind, term, of, sender, to, *destinations = words
     if (of, to) != ("from", "to"):
         raise ValueError(words)
@@ -301,7 +308,7 @@ def _forge(console: Console, words: list[str]) -> None:
 
 
 def _disk(console: Console, words: list[str]) -> None:
-    """Set a disk fault: `1 slow 50`, `1 stalled for 3s`, `1 cannot read 0`, `1 cannot write`, each with `for 3s`."""
+    """Inject a disk fault: `1 slow 50`, `1 stalled for 3s`, `1 cannot read 0` or `1 cannot write`."""
     words, seconds = _for(words)
     slot_word, fault, *rest = words
     cluster = console.cluster

@@ -10,20 +10,20 @@ from scoutfs.quorum.actions import STRICT_RULES, Rules
 
 
 class ServerRules(NamedTuple):
-    """Deviations of the server from the original; with all of them off it behaves like the original."""
+    """The ways in which our server differs from the kernel module's.  With all of them off, the two behave alike."""
 
     yield_to_later_leader: bool = True
-    """Stop when a block shows a leader of a greater term, at the start and after fencing (remedy W2)."""
+    """Stop if a quorum block shows a leader with a higher term.  Checked at startup and after fencing (remedy W2)."""
     fence_error_is_failure: bool = True
-    """A failed fence request ends the start (remedy W3)."""
+    """Abort the server's startup if a fence request fails (remedy W3)."""
     await_stop: bool = True
-    """Give a leader that may be alive time to record STOP before it is fenced."""
+    """Before fencing a leader that may still be alive, give it time to record STOP."""
     yield_to_rival: bool = True
-    """Stop when another slot was elected in the same term (spec 07 §5)."""
+    """Stop if another slot was elected in the same term (spec 07 §5)."""
     check_version_before_fencing: bool = True
-    """Read the super block if the blocks name a previous leader; stop if the slots have changed since the election."""
+    """Before fencing a previous leader, read the superblock, and stop if the slots changed since the election."""
     check_version: bool = True
-    """The same once more after all fencing (rule R1 of spec 07 §4)."""
+    """After all fencing, read the superblock, and stop if the slots changed since the election (spec 07 §4, R1)."""
 
 
 STRICT_SERVER_RULES = ServerRules()
@@ -32,17 +32,17 @@ ORIGINAL_SERVER_RULES = ServerRules(*(False for _ in ServerRules._fields))
 
 @dataclass(frozen=True, slots=True)
 class ClusterConfig:
-    """Parameters of a cluster; times are in seconds.
+    """The parameters of a simulated cluster.  Times are in seconds.
 
-    originals: slots whose mounts follow the rules of the original
+    originals: slots whose nodes follow the kernel module's rules
     clock_drift: maximum relative error of a host's clock
-    forger: True if a program uses the port of each slot that is not mounted, and sends messages in its name
-    evicts: True if servers fence silent members, as if other mounts always waited for their locks
-    writers: number of mounts without a slot, which write all the time; None if members leave without a farewell
-    spares: number of further slots that may be added; None if the slots never change
-    leases: True if servers grant leases
-    rejoins: True if a fenced member rejoins by itself; it waits to be reclaimed only if `writers` is set
-    varies: True if each mount has its own heartbeat timeout, which changes, and some are of a version without doubts
+    forger: a rogue program sends messages from the port of every slot that is not mounted
+    evicts: servers fence silent members, as if other nodes were always waiting for their locks
+    writers: number of nodes without a slot, which write constantly; None if members leave without a farewell
+    spares: number of additional slots that may be added; None if the slots never change
+    leases: servers grant leases
+    rejoins: fenced members rejoin automatically; they wait to be reclaimed only if `writers` is set
+    varies: each node has its own, changing heartbeat timeout, and some run a version that records no doubts
     """
 
     members: int = 3
@@ -64,10 +64,12 @@ class ClusterConfig:
 
     @property
     def present(self) -> tuple[int, ...]:
-        """Slots that are present at the start, ascending."""
+        """The slots that are configured at the start, in ascending order."""
         return tuple(sorted(self.slots)) or tuple(range(self.members))
 
     @property
     def possible(self) -> tuple[int, ...]:
-        """Present slots, then the spare ones."""
-        return (*self.present, *[nr for nr in range(QUORUM_MAX_SLOTS) if nr not in self.present][: self.spares or 0])
+        """All slots that may ever be used: the initial ones, followed by the spares."""
+        present = self.present
+        unused = [nr for nr in range(QUORUM_MAX_SLOTS) if nr not in present]
+        return (*present, *unused[: self.spares or 0])

@@ -1,4 +1,4 @@
-"""Console of a simulated cluster: it runs the commands of a transcript and collects their output."""
+"""The console on which transcript commands run.  It holds the simulated cluster and collects the output."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ _SENDS = re.compile(r"((?:\(node \w+\) )?sends \w+ \d+ to )(\d+)")
 
 
 class CommandError(ScoutfsError):
-    """Unknown command, or a command that is not possible in the current state."""
+    """The error for a command that is unknown, or impossible in the current state."""
 
 
 class _Entry(NamedTuple):
-    """Line of output.
+    """One line of output.
 
-    time: virtual seconds, None for a line that is no event
-    source: name of the slot, empty for an event of no slot
+    time: virtual time in seconds, or None if the line is not an event
+    source: the slot's name, or "" if the line does not belong to a slot
     """
 
     time: float | None
@@ -32,14 +32,14 @@ class _Entry(NamedTuple):
 
 
 class _Beats(NamedTuple):
-    """Repetitions of a heartbeat: times and destinations, in order."""
+    """The times and destinations of a repeated heartbeat.  Both dicts serve as ordered sets."""
 
     times: dict[float, None]
     destinations: dict[str, None]
 
 
 class Console:
-    """Simulated cluster with the output of its commands."""
+    """A simulated cluster together with the output of the commands that were run on it."""
 
     def __init__(self) -> None:
         self._cluster: SimulatedCluster | None = None
@@ -52,24 +52,25 @@ class Console:
 
     @property
     def has_cluster(self) -> bool:
-        """True if the cluster exists."""
+        """True if the cluster has been created."""
         return self._cluster is not None
 
     def violated(self, violation: Violation) -> None:
-        """Output a violation and accept no more commands if a rule is switched off; otherwise raise it."""
+        """Handle a violated invariant.  Raise it, unless a rule was disabled: then print it and end the transcript."""
         if not self._without:
             raise violation
         self.ended = True
         self.output(str(violation))
 
     def take_output(self) -> list[str]:
-        """Return the output since the last call, without newlines."""
+        """Return the lines of output since the previous call, without newlines."""
         self._count_beats()
-        lines, self._lines = [_format(entry) for entry in self._lines], []
+        lines = [_format(entry) for entry in self._lines]
+        self._lines = []
         return lines
 
     def output(self, text: str) -> None:
-        """Output a line that is no event."""
+        """Add a line of plain text, without a timestamp, to the output."""
         self._count_beats()
         self._lines.append(_Entry(None, "", text))
 
@@ -77,19 +78,19 @@ class Console:
 
     @property
     def cluster(self) -> SimulatedCluster:
-        """Simulated cluster; the command `cluster` creates it."""
+        """The simulated cluster, which the `cluster` command must have created."""
         assert self._cluster is not None
         return self._cluster
 
     def make(self, config: ClusterConfig, seed: int, without: tuple[str, ...]) -> None:
-        """Create the cluster, once."""
+        """Create the cluster.  `without` names the disabled rules.  Raises CommandError if it already exists."""
         if self._cluster is not None:
             raise CommandError("the cluster already exists")
         self._without = without
         self._cluster = SimulatedCluster(config, seed, self._tell)
 
     def slots(self, words: Sequence[str]) -> list[int]:
-        """Return the slots of numbers, `all`, `leader` or `followers`; raises ValueError if there is none."""
+        """Resolve slot numbers, `all`, `leader` and `followers` to a list of slots.  Raises ValueError if empty."""
         cluster = self.cluster
         found: list[int] = []
         names = [name for name in ",".join(words).split(",") if name]
@@ -110,7 +111,7 @@ class Console:
         return found
 
     def members(self, words: Sequence[str]) -> list[SimulatedMember]:
-        """Return the mounts of the given slots."""
+        """Return the members in the named slots.  Raises CommandError if a slot is not mounted."""
         found = []
         for slot in self.slots(words):
             member = self.cluster.members.get(slot)
@@ -120,7 +121,7 @@ class Console:
         return found
 
     def later(self, seconds: float | None, undo: Callable[[], object]) -> None:
-        """End a fault after `seconds`, unless all faults are healed before; None keeps it."""
+        """Schedule `undo` to end a fault after `seconds`, unless `heal` comes first.  With None, the fault stays."""
         if seconds is None:
             return
         heals = self._heals
@@ -162,7 +163,7 @@ class Console:
         self._lines.append(_Entry(time, source, text))
 
     def _count_beats(self) -> None:
-        """Output the number of repetitions of each heartbeat since the last count."""
+        """Add a summary line for each heartbeat that was repeated since the previous summary."""
         for (slot, start), beats in self._beats.items():
             times = "once" if len(beats.times) == 1 else f"{len(beats.times)} times"
             text = f"{start.replace('sends', 'repeats')}{', '.join(beats.destinations)} {times}"
@@ -170,7 +171,7 @@ class Console:
         self._beats = {}
 
     def _continues(self, time: float, source: str, start: str) -> bool:
-        """Return True if the last line is the same message to another slot."""
+        """Return True if the last line of output reports the same message being sent to another slot."""
         last = self._lines[-1] if self._lines else None
         return last is not None and last.time == time and last.source == source and last.text.startswith(start)
 

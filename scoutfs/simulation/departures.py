@@ -1,12 +1,13 @@
-"""Unmounts that wait for the response to a farewell (spec 07 §3.1), and their invariants.
+"""Simulated unmounts that wait for the reply to their farewell (spec 07 §3.1), and the invariants for them.
 
-They apply to an unmount that begins while a leader serves, and until the next fault.  Members may have died before.
+The invariants apply to an unmount that begins while a leader is serving, and only until the next fault.  Some members
+may already be dead.
 
-* L1: the member is gone within 10 s, with END recorded, unless the leader must fence first: it is neither the only live
-  member nor one of a live majority.
-* L2: the last member leaves no writer with changes, except one that is stuck.
-* L3: if members stay when a leader leaves, one of them serves within 5 s.  A member that mounts in that time ends
-  the check: it needs a majority of all slots, and each of its candidacies restarts the timeouts of the others.
+* L1: the member records END and exits within 10 s.  The exception is a leader that has to fence first, because it is
+  neither the only live member nor part of a live majority.
+* L2: when the last member leaves, no writer has uncommitted changes, unless that writer is stuck.
+* L3: if a leader leaves and other members stay, one of them serves within 5 s.  The check is dropped if a member mounts
+  in that time, because it needs a majority of all slots, and each of its candidacies resets the others' timeouts.
 """
 
 from __future__ import annotations
@@ -21,18 +22,18 @@ from scoutfs.simulation.service import SimulatedMount, SimulatedService
 from scoutfs.simulation.world import World
 
 UNMOUNT_LIMIT = 10.0
-"""Seconds of L1."""
+"""Seconds within which an unmounting member must have left (invariant L1)."""
 
 HAND_OVER_LIMIT = 5.0
-"""Seconds of L3."""
+"""Seconds within which another member must be serving after the leader leaves (invariant L3)."""
 
 _STEP_INTERVAL = 0.1
 
 
 class Departures:
-    """Mounts of a cluster as clients of its latest server; idle unless `ClusterConfig.writers` is set.
+    """A model of the nodes as clients of the newest server.  Inactive unless `ClusterConfig.writers` is set.
 
-    writers: mounts without a slot
+    writers: the nodes without a quorum slot
     """
 
     def __init__(self, cluster: World[SimulatedMember]) -> None:
@@ -43,7 +44,7 @@ class Departures:
         self._service: SimulatedService | None = None
         self._calm_from = -math.inf
         self._checked: set[SimulatedMember] = set()
-        """Members to whose unmount the invariants apply."""
+        """The members whose unmounts are subject to the invariants."""
         self._deadlines: dict[SimulatedMember, float] = {}
         self._successor_due = math.inf
         if cluster.config.writers is not None:
@@ -51,17 +52,18 @@ class Departures:
 
     @property
     def waiting(self) -> set[int]:
-        """Members that wait for the response to their farewell."""
+        """The rids of the members that are waiting for the reply to their farewell."""
         return {mount.rid for mount in self._mounts.values() if mount.leaves_since is not None}
 
     @property
     def recorded_members(self) -> set[int]:
-        """Members that the volume records as mounted."""
+        """The rids of the members that the volume records as mounted."""
         return {rid for rid, mount in self._recorded.items() if mount.member}
 
     def unmount(self, member: SimulatedMember) -> None:
-        """Send the farewell of a member, which leaves after the response; at once if no server has accepted it."""
-        cluster, mount = self._cluster, self._mounts.get(member)
+        """Unmount a member once its farewell is answered, or immediately if no server has ever accepted it."""
+        cluster = self._cluster
+        mount = self._mounts.get(member)
         if mount is None or mount.server_term == 0:
             member.unmount()
         elif mount.leaves_since is None:
@@ -69,12 +71,13 @@ class Departures:
             mount.leaves_since = cluster.now
             if cluster.now >= self._calm_from and cluster.serving_leader is not None:
                 self._checked.add(member)
-                roster, live = Roster.of(cluster.disk.blocks), [each.rid for each in self._mounts if each.participates]
+                roster = Roster.of(cluster.disk.blocks)
+                live = [each.rid for each in self._mounts if each.participates]
                 if member is not cluster.serving_leader or len(live) == 1 or roster.can_elect(live):
                     self._deadlines[member] = cluster.now + UNMOUNT_LIMIT
 
     def disturb(self, seconds: float) -> None:
-        """Note a fault that begins now and lasts `seconds`."""
+        """Suspend the invariants because of a fault that begins now and lasts `seconds`."""
         self._calm_from = max(self._calm_from, self._cluster.now + seconds)
         self._checked.clear()
         self._deadlines.clear()
@@ -88,7 +91,7 @@ class Departures:
             if member.participates and not member.leaving and member not in self._mounts:
                 self._mounts[member] = SimulatedMount(member.rid, member)
                 self._successor_due = math.inf
-        # the server makes one more step before these mounts have noticed the response
+        # The server takes one more step before these nodes notice its reply.
         released = [member for member in self._mounts if member.rid in self.waiting - self._recorded.keys()]
         self._serve()
         for member in released:
@@ -100,21 +103,23 @@ class Departures:
         self._check_deadlines()
 
     def _serve(self) -> None:
-        """Let the latest server make a step, if it runs and can write."""
-        cluster, service = self._cluster, self._service
+        """Advance the newest server by one step, if it is running and can write."""
+        cluster = self._cluster
+        service = self._service
         leader = max(cluster.servers, key=lambda member: member.server.term, default=None)
-        # two servers of one term are not simulated: the second one refuses the mounts that the first has accepted
+        # Two servers in one term are not simulated: the second would refuse the nodes that the first had accepted.
         if leader is None or any(other is not leader and other.term == leader.term for other in cluster.leaders):
             return
         if service is None or (service.leader, service.clients.term) != (leader, leader.server.term):
-            service = self._service = SimulatedService(leader, self._recorded)
+            service = SimulatedService(leader, self._recorded)
+            self._service = service
             self._successor_due = math.inf
         path = cluster.paths[leader.slot]
         if cluster.now >= max(leader.paused_until, path.stalled_until) and not path.unwritable:
             service.step([*self._mounts.values(), *self.writers])
 
     def _check_what_stays(self, leader: SimulatedMember) -> None:
-        """Check L2 for a leader that leaves now, or start the time of L3."""
+        """Handle a leader's departure: start the L3 deadline if other members remain, and otherwise check L2."""
         if any(mount.server_term for mount in self._mounts.values()):
             self._successor_due = self._cluster.now + HAND_OVER_LIMIT
         elif any(writer.has_transaction and not writer.is_stuck for writer in self.writers):

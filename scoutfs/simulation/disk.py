@@ -1,4 +1,4 @@
-"""Simulated metadata device: the slots, one quorum block per slot, and the path of each host to the device."""
+"""The simulated metadata device, with its slot configuration and quorum blocks, and each host's path to it."""
 
 from __future__ import annotations
 
@@ -8,25 +8,25 @@ from random import Random
 from scoutfs.format.quorum import QuorumBlock, QuorumConfig, SlotAddress
 
 SUPER = -1
-"""Number that stands for the super block in place of a slot."""
+"""Pseudo slot number that refers to the superblock."""
 
 READ_LATENCY = (0.001, 0.003)
-"""Range of seconds for reading the blocks of all slots."""
+"""Minimum and maximum seconds to read the quorum blocks of all slots."""
 
 UPDATE_LATENCY = (0.002, 0.010)
-"""Range of seconds for one update of a block, including its read (spec 02 §12.1)."""
+"""Minimum and maximum seconds for one read-modify-write of a quorum block (spec 02 §12.1)."""
 
 
 def address_of(slot: int, host: int = 0) -> SlotAddress:
-    """Return the address of one of the hosts that may have a slot."""
+    """Return the address of a slot.  `host` distinguishes the hosts that may hold the slot over time."""
     return SlotAddress(f"10.0.{host}.{slot + 1}", 5000)
 
 
 class Disk:
-    """Quorum configuration, blocks of the present and the spare `slots`, and confirmed deaths on the device.
+    """The device's contents: the quorum configuration, a quorum block for each slot, and the confirmed deaths.
 
-    A block is written completely or not at all (assumption A4 of spec 02 §13.1).  If a host dies during a write, the
-    cluster draws which of the two happens.
+    Block writes are atomic (assumption A4 of spec 02 §13.1).  If a host dies during a write, the simulator decides at
+    random whether the write took place.
     """
 
     __slots__ = ("blocks", "config", "confirmed")
@@ -38,18 +38,18 @@ class Disk:
 
     @property
     def used_blocks(self) -> dict[int, QuorumBlock]:
-        """Blocks of the configured slots."""
+        """The quorum blocks of the currently configured slots."""
         return {slot: self.blocks[slot] for slot in self.config.slots}
 
 
 @dataclass(slots=True)
 class DiskPath:
-    """Path of one host to the disk, with its current faults.
+    """One host's path to the disk, with its current faults.
 
-    slowness: factor for every latency
+    slowness: factor by which every latency is multiplied
     stalled_until: earliest time at which an operation may complete
     unreadable: slots whose blocks the host cannot read
-    flakiness: probability that a read of a block fails
+    flakiness: probability that reading a block fails
     unwritable: True if updates fail
     """
 
@@ -60,13 +60,13 @@ class DiskPath:
     unwritable: bool = False
 
     def read_time(self, now: float, random: Random) -> float:
-        """Return the time at which a read of all blocks is complete if it starts now."""
+        """Return the completion time of a read of all quorum blocks that starts now."""
         return max(now + random.uniform(*READ_LATENCY) * self.slowness, self.stalled_until)
 
     def fails_to_read(self, slot: int, random: Random) -> bool:
-        """Return True if this read of the block of `slot` fails."""
+        """Decide whether a read of the quorum block of `slot` fails."""
         return slot in self.unreadable or (self.flakiness > 0.0 and random.random() < self.flakiness)
 
     def update_time(self, now: float, random: Random) -> float:
-        """Return the time at which an update is complete if it starts now."""
+        """Return the completion time of a quorum block update that starts now."""
         return max(now + random.uniform(*UPDATE_LATENCY) * self.slowness, self.stalled_until)

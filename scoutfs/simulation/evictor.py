@@ -1,4 +1,4 @@
-"""Eviction of silent members by a simulated server, with the decisions of real servers."""
+"""Eviction of silent members by a simulated server, using the real server's decision logic."""
 
 from __future__ import annotations
 
@@ -14,31 +14,37 @@ _STEP_INTERVAL = 0.25
 
 
 class Evictor:
-    """Watch of one server over the other members.  It hears a member that is alive and whose links are not cut.
+    """One server's monitor of the other members.  A member counts as responsive if it is alive and its links are up.
 
-    lost: returns the previous leader, if its host was lost when the server started
+    lost: returns the rid of the previous leader if its host was unreachable when the server started
     serves: returns False once the server has begun to stop
     """
 
     def __init__(
         self, member: MemberView, cluster: World[Any], lost: Callable[[], int | None], serves: Callable[[], bool]
     ) -> None:
-        self._member, self._cluster, self._serves = member, cluster, serves
+        self._member = member
+        self._cluster = cluster
+        self._serves = serves
         self._eviction = Eviction(member.rid, member.now)
         self._heard_at: dict[int, float] = {}
         self._requested: set[int] = set()
-        self._lost, self._answered = lost, set[int]()
+        self._lost = lost
+        self._answered: set[int] = set()
 
     def step(self, _: None = None, __: None = None) -> None:
-        """Decide now, and again after a quarter of a second."""
-        member, cluster = self._member, self._cluster
+        """Fence any members that are due for eviction, and schedule the next check in a quarter of a second."""
+        member = self._member
+        cluster = self._cluster
         if not self._serves():
             return
         cluster.schedule.at(cluster.now + _STEP_INTERVAL, self.step, None)
         if cluster.now < member.paused_until:
             return
         assert member.election is not None
-        watch, now, path = member.election.watch, member.now, cluster.paths[member.slot]
+        watch = member.election.watch
+        now = member.now
+        path = cluster.paths[member.slot]
         heard = {other.rid for other in cluster.members.values() if cluster.network.connects(member.slot, other.slot)}
         watched = sorted(watch.roster.rids | cluster.recorded_mounts)
         self._heard_at = {rid: now if rid in heard else self._heard_at.get(rid, now) for rid in watched}

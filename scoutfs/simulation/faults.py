@@ -1,4 +1,4 @@
-"""Faults of a simulated cluster.  A schedule of faults is plain data, which can be replayed and reduced."""
+"""Fault injection for a simulated cluster.  A fault schedule is plain data, so it can be replayed and minimized."""
 
 from __future__ import annotations
 
@@ -17,75 +17,77 @@ from scoutfs.simulation.world import Fencing
 
 
 class FaultKind(StrEnum):
-    """Kinds of faults, with the meaning of the fields `slot`, `peer`, `seconds` and `amount` (0 to 1) of a Fault."""
+    """The kinds of faults.  Each one documents how it uses `slot`, `peer`, `seconds` and `amount` (0 to 1)."""
 
     CRASH = "crash"
-    """The mount of `slot` crashes; it is mounted again after `seconds`."""
+    """The node in `slot` crashes, and is restarted after `seconds`."""
     CRASH_AFTER = "crash after"
-    """The mount of `slot` crashes after at most 12·`amount` actions or 5 s; it is mounted again `seconds` later."""
+    """The node in `slot` crashes after 12·`amount` actions, or at most 5 s, and is restarted `seconds` later."""
     REBOOT = "reboot"
-    """Like CRASH, but the next mount of `slot` has proof that this one is dead."""
+    """The node in `slot` crashes as with CRASH, but its successor has proof that it is dead."""
     UNMOUNT = "unmount"
-    """`slot` is unmounted; it is mounted again once it has left, after `seconds` at the earliest."""
+    """The node in `slot` is unmounted, and is restarted once it has left and `seconds` have passed."""
     FORCE_UNMOUNT = "forced unmount"
-    """`slot` is force-unmounted; it is mounted again after `seconds`."""
+    """The node in `slot` is force-unmounted, and is restarted after `seconds`."""
     PAUSE = "pause"
-    """The process of `slot` is paused for `seconds`."""
+    """The process in `slot` is paused for `seconds`."""
     CUT = "cut"
-    """No datagram gets from `slot` to `peer` for `seconds`."""
+    """All datagrams from `slot` to `peer` are dropped for `seconds`."""
     ISOLATE = "isolate"
-    """No datagram gets to or from `slot` for `seconds`."""
+    """All datagrams to and from `slot` are dropped for `seconds`."""
     MUTE = "mute"
-    """No datagram gets from `slot` to any other slot for `seconds`."""
+    """All datagrams from `slot` are dropped for `seconds`."""
     SPLIT = "split"
-    """The slots below `slot` and the others cannot reach each other for `seconds`."""
+    """The slots numbered below `slot` are partitioned from the rest for `seconds`."""
     OUTAGE = "outage"
-    """No datagram arrives for `seconds`, as when a switch reboots."""
+    """All datagrams are dropped for `seconds`, as when a switch reboots."""
     LOSS = "loss"
-    """A datagram is lost with probability `amount`, for `seconds`."""
+    """Each datagram is lost with probability `amount`, for `seconds`."""
     CORRUPTION = "corruption"
+    """Each datagram is corrupted with probability `amount`, for `seconds`."""
     DUPLICATION = "duplication"
+    """Each datagram is duplicated with probability `amount`, for `seconds`."""
     REORDERING = "reordering"
-    """The same for a datagram that arrives corrupted, twice, or late."""
+    """Each datagram is delayed and may be overtaken, with probability `amount`, for `seconds`."""
     DELAY = "delay"
-    """Datagrams take up to 0.2·`amount` seconds, for `seconds`."""
+    """Datagrams are delayed by up to 0.2·`amount` seconds, for `seconds`."""
     SLOW_DISK = "slow disk"
-    """Disk operations of `slot` take up to 200·`amount` times longer, for `seconds`."""
+    """Disk I/O from `slot` is slower by a factor of 1 + 200·`amount`, for `seconds`."""
     STALLED_DISK = "stalled disk"
-    """Disk operations of `slot` do not complete for `seconds`."""
+    """Disk I/O from `slot` hangs for `seconds`."""
     READ_ERROR = "read error"
-    """`slot` cannot read the block of `peer` for `seconds`."""
+    """The node in `slot` cannot read the quorum block of `peer` for `seconds`."""
     FLAKY_READS = "flaky reads"
-    """Each read of a block by `slot` fails with probability `amount`, for `seconds`."""
+    """Each block read by the node in `slot` fails with probability `amount`, for `seconds`."""
     WRITE_ERROR = "write error"
-    """Updates of `slot` fail for `seconds`."""
+    """Disk writes from `slot` fail for `seconds`."""
     STORAGE_FAILS = "storage fails"
-    """Updates of all slots fail for `seconds`, and so do servers; reads fail too if `amount` is above a quarter."""
+    """All hosts' disk writes fail for `seconds`, which stops the servers.  Reads fail too if `amount` exceeds 0.25."""
     STORAGE_HANGS = "storage hangs"
-    """Disk operations of all slots do not complete for `seconds`."""
+    """Disk I/O from all hosts hangs for `seconds`."""
     SERVER_FAILURE = "server failure"
-    """The server of `slot` fails."""
+    """The server running in `slot` fails."""
     FENCE_ERROR = "fence error"
-    """The fence agent of `slot` reports errors for `seconds`."""
+    """The fence agent on the host of `slot` reports errors for `seconds`."""
     FENCE_ABSENT = "fence agent absent"
-    """The fence agent of `slot` is not running for `seconds`."""
+    """The fence agent on the host of `slot` is down for `seconds`."""
     REPLACE = "replace"
-    """`slot` is mounted elsewhere while its mount is paused for `seconds`, which violates assumption A1."""
+    """The node in `slot` is paused for `seconds` while a second node takes the slot, violating assumption A1."""
     ADD = "add"
-    """`slot` is added for, or moved to, its host number `peer`, and mounted `seconds` after the command."""
+    """Host number `peer` is given `slot` (by force if `amount` exceeds 0.5), and mounts `seconds` after the command."""
     REMOVE = "remove"
-    """`slot` is removed, and `peer` too if `amount` is below a quarter.  Both kinds use force above a half."""
+    """The slot `slot` is removed, along with `peer` if `amount` is below 0.25, and by force if it exceeds 0.5."""
     LEAD = "lead"
-    """The leadership is handed over to `slot`."""
+    """Leadership is handed over to the member in `slot`."""
     RESIGN = "resign"
-    """The member of `slot` gives up its slot; it is mounted again `seconds` after the command."""
+    """The member in `slot` gives up its slot, and is restarted `seconds` after the command."""
     TAKE_OVER = "take over"
-    """The member of `slot` takes over."""
+    """The member in `slot` forces its own election."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """Fault that starts at `at` seconds; `kind` determines the meaning of the other fields."""
+    """A fault that starts at time `at`, in seconds.  `kind` determines the meaning of the other fields."""
 
     at: float
     kind: FaultKind
@@ -139,13 +141,13 @@ _TEXT: Mapping[FaultKind, str] = MappingProxyType(
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """Mix of random faults.
+    """A recipe for generating random faults.
 
-    weights: relative frequency of each kind
-    gap: mean seconds between two faults
-    originals: number of members that follow the rules of the original
+    weights: relative frequency of each kind of fault
+    gap: mean time between faults, in seconds
+    originals: number of members that follow the kernel module's rules
     evicts, writers, spares, rejoins: see `ClusterConfig`
-    leases: sets `leases` and `varies` there
+    leases: sets both `leases` and `varies` in `ClusterConfig`
     """
 
     text: str
@@ -196,7 +198,7 @@ CHANGES = {
     FaultKind.RESIGN: 3.0,
     FaultKind.TAKE_OVER: 4.0,
 }
-"""Commands among the kinds, with their weights; they need a cluster with `spares`."""
+"""Weights of the fault kinds that are membership commands.  They require a cluster with `spares`."""
 
 SCENARIOS: Mapping[str, Scenario] = MappingProxyType(
     {
@@ -284,30 +286,27 @@ SCENARIOS: Mapping[str, Scenario] = MappingProxyType(
 
 
 def random_faults(random: Random, scenario: Scenario, slots: Sequence[int], seconds: float) -> list[Fault]:
-    """Return random faults for a run of `seconds`, in order of time."""
+    """Generate random faults for a run that lasts `seconds`, in chronological order."""
     faults: list[Fault] = []
     if not scenario.weights:
         return faults
-    kinds, weights = list(scenario.weights), list(scenario.weights.values())
+    kinds = list(scenario.weights)
+    weights = list(scenario.weights.values())
     time = random.expovariate(1.0 / scenario.gap)
     while time < seconds:
-        long = random.random() < 0.3
-        faults.append(
-            Fault(
-                round(time, 6),
-                random.choices(kinds, weights)[0],
-                random.choice(slots),
-                random.choice(slots),
-                round(random.uniform(5.0, 40.0) if long else random.expovariate(1.0), 6),
-                round(random.random() ** 2, 4),
-            )
-        )
+        is_long = random.random() < 0.3
+        kind = random.choices(kinds, weights)[0]
+        slot = random.choice(slots)
+        peer = random.choice(slots)
+        duration = random.uniform(5.0, 40.0) if is_long else random.expovariate(1.0)
+        amount = random.random() ** 2
+        faults.append(Fault(round(time, 6), kind, slot, peer, round(duration, 6), round(amount, 4)))
         time += random.expovariate(1.0 / scenario.gap)
     return faults
 
 
 def inject(cluster: SimulatedCluster, faults: Sequence[Fault]) -> None:
-    """Schedule the faults; their times count from now."""
+    """Schedule faults in a cluster.  Their start times are relative to the current time."""
     for fault in faults:
         if fault.slot in cluster.slots and fault.peer in cluster.slots:
             cluster.schedule.at(cluster.now + fault.at, _apply, cluster, fault)
@@ -402,7 +401,9 @@ def _fault_between_lives(cluster: SimulatedCluster, fault: Fault) -> None:
 
 
 def _change(cluster: SimulatedCluster, fault: Fault) -> None:
-    changes, slots, member = cluster.changes, cluster.disk.config.slots, cluster.members.get(fault.slot)
+    changes = cluster.changes
+    slots = cluster.disk.config.slots
+    member = cluster.members.get(fault.slot)
     force = fault.amount > 0.5
     if fault.kind is FaultKind.ADD:
         command = changes.change({**slots, fault.slot: address_of(fault.slot, fault.peer)}, force=force)
@@ -432,7 +433,8 @@ def _disk_fault(cluster: SimulatedCluster, fault: Fault) -> None:
         case FaultKind.WRITE_ERROR:
             path.unwritable = True
         case FaultKind.STORAGE_FAILS:
-            path.unwritable, path.flakiness = True, float(fault.amount > 0.25)
+            path.unwritable = True
+            path.flakiness = 1.0 if fault.amount > 0.25 else 0.0
             if fault.slot in cluster.members:
                 cluster.members[fault.slot].server.fail()
     _later(cluster, fault, lambda: _mend_disk(cluster, fault))
@@ -444,8 +446,9 @@ def _mend_disk(cluster: SimulatedCluster, fault: Fault) -> None:
 
 
 def _mount_again(cluster: SimulatedCluster, fault: Fault, _: object = None) -> None:
-    """Mount a configured slot if its mount is gone, has failed or has its old address; wait for one that leaves."""
-    member, address = cluster.members.get(fault.slot), cluster.disk.config.slots.get(fault.slot)
+    """Restart a configured slot's node if it has exited, failed or has a stale address.  Wait if it is leaving."""
+    member = cluster.members.get(fault.slot)
+    address = cluster.disk.config.slots.get(fault.slot)
     if member is not None and (member.leaving or member.rid in cluster.departures.waiting):
         cluster.schedule.at(cluster.now + 1.0, _mount_again, cluster, fault)
         return

@@ -1,28 +1,28 @@
-"""Invariants of spec 02 §13.1, asserted after every step for the state that the step changed.
+"""The invariants of spec 02 §13.1.  After every step, those that cover the changed state are checked.
 
-The rules of this project change some of them:
+Our additional election rules relax some of them:
 
-* I9: the votes of a majority of the members that have neither left nor been fenced are enough, too.
-* I10 does not apply to such an election: as with two slots, only fencing separates two leaders of one term.
-* I14: a candidate may use a term above all terms that it knows or finds on the disk.  It needs no expired
-  timeout to challenge a leader of the original.
-* I15: stale heartbeats of a leader extend the timeout of a follower that defers to it.
-* I11: a leader with a valid lease may decline a REQUEST_VOTE of a greater term; every agent refuses an absurd term and
-  a message that names its own slot.
+* I9: it is also enough to have the votes of a majority of the members that have neither left nor been fenced.
+* I10 does not apply to such an election.  As with two slots, only fencing then separates two leaders of one term.
+* I11: a leader with a valid lease may decline a REQUEST_VOTE with a higher term.  Every agent rejects an absurdly high
+  term, and any message that claims to come from its own slot.
+* I14: a candidate may choose a term above all the terms that it knows or finds on disk.  It may challenge a leader that
+  runs the kernel module without waiting for a timeout.
+* I15: a leader's stale heartbeats extend the timeout of a follower that defers to it.
 
-I17 requires a cluster without faults; `Cluster.settle` asserts it.
+I17 only holds without faults, so `SimulatedCluster.settle` checks it.
 
-If the slots change, I9 and I10 apply within one configuration, and not to a member that takes over.  In addition:
+If the slots can change, I9 and I10 apply within each configuration, and not to a take-over.  In addition:
 
-* C1: each commit increases the version by one.
-* C2: a change that is answered is on disk; `Changes` asserts it.
-* C3: the greatest FENCE of the configured blocks never falls.
-* C4: a fence request for a previous leader has the address of that mount.
-* C5: a server whose configuration was replaced before its start has no leader fenced.
-* C6: a change is possible after all faults have ended; `Cluster.shrink` asserts it.
-* C7: a block is not emptied while the mount that has recorded BEGIN in it may still write it.
+* C1: each commit increases the configuration's version by one.
+* C2: a confirmed change is on disk.  `MemberChanges` checks this.
+* C3: the highest FENCE term in the configured slots' blocks never decreases.
+* C4: a fence request for a previous leader carries that node's address.
+* C5: a server fences no leader if the configuration was replaced before the server started.
+* C6: a change is possible once all faults have ended.  `SimulatedCluster.shrink` checks this.
+* C7: a block is not cleared while the node that recorded BEGIN in it may still write to it.
 
-`scoutfs.simulation.leases` explains L1, and `scoutfs.simulation.rejoining` J1 and J2.
+See `scoutfs.simulation.leases` for L1, and `scoutfs.simulation.rejoining` for J1 and J2.
 """
 
 from __future__ import annotations
@@ -43,11 +43,11 @@ _HARMLESS = (Count, Publish, LogLine)
 
 
 class Violation(AssertionError):
-    """Violated invariant.
+    """The error raised when an invariant is violated.
 
-    invariant: its id
+    invariant: the invariant's ID, such as "I5"
     time: virtual time in seconds
-    slot: slot of the member that violates it
+    slot: slot of the offending member, or -1 for none
     """
 
     def __init__(self, invariant: str, time: float, slot: int, text: str) -> None:
@@ -58,49 +58,67 @@ class Violation(AssertionError):
 
 
 class Invariants:
-    """Checker of the invariants of one cluster.
+    """The invariant checker for one simulated cluster.
 
-    proofs: by slot, the earlier mounts that its host knows to be dead
-    alive: mounts whose processes run, by rid
+    proofs: for each slot, the rids of earlier nodes that its host knows to be dead
+    alive: the members whose processes are running, by rid
     """
 
     def __init__(
         self, schedule: Schedule, disk: Disk, proofs: Mapping[int, set[int]], alive: Mapping[int, MemberView]
     ) -> None:
-        self._schedule, self._disk, self._proofs, self._alive = schedule, disk, proofs, alive
+        self._schedule = schedule
+        self._disk = disk
+        self._proofs = proofs
+        self._alive = alive
         self._granted: dict[tuple[int, int], int] = {}
+        """Bit mask of the slots that have voted for a candidate, by (term, candidate's slot)."""
         self._leaders: dict[tuple[int, int], MemberView] = {}
+        """The elected member, by (configuration version, term)."""
         self._excused_terms: set[int] = set()
+        """Terms in which the rules in force allow a double vote (I4) or a second leader (I10)."""
         self._serving: dict[int, MemberView] = {}
+        """The members whose servers have come up and not yet stopped, by rid."""
         self._shared_slots: set[int] = set()
-        # by rid: the last term for which the mount itself wrote ELECT, not a later mount of its slot
+        """Slots that two nodes have used at the same time.  Most checks of their blocks are skipped."""
         self._led: dict[int, int] = {}
-        # by rid: the terms in which the mount was elected
+        """The last term for which a node wrote its own ELECT event, by rid."""
         self._won: set[tuple[int, int]] = set()
-        # by rid: the mounts that were running, by the disk, when it last began to read the blocks
+        """All elections that were won, as (rid, term)."""
         self._running: dict[int, set[int]] = {}
+        """For each rid, the nodes that the disk showed as running when that node last began to read the blocks."""
         self._fenced: set[int] = set()
+        """The rids that a fence agent has reported as fenced."""
         self._addresses: dict[int, SlotAddress] = {}
-        self._last_blocks: dict[int, QuorumBlock] = {}  # by rid: the block before it was emptied
-        self._outdated: set[tuple[int, int]] = set()  # servers of C5, as rid and term
-        self._greatest_term = self._greatest_fence = 0
+        """The address with which each node started, by rid."""
+        self._last_blocks: dict[int, QuorumBlock] = {}
+        """A node's quorum block as it was just before a server cleared it, by rid."""
+        self._outdated: set[tuple[int, int]] = set()
+        """The servers that started with an outdated configuration (C5), as (rid, term)."""
+        self._greatest_term = 0
+        """The highest term that was ever written to disk."""
+        self._greatest_fence = 0
+        """The highest FENCE term in the configured blocks as of the last configuration change (C3)."""
         self.lease_ends: dict[int, float] = {}
-        """By term: the end of the last lease that its server has granted."""
-        self._lease_limits: dict[int, float] = {}  # by term: the time by which those of smaller terms had to end
+        """The latest expiry time of any lease granted in a term, by term."""
+        self._lease_limits: dict[int, float] = {}
+        """For each term, the time by which all leases from earlier terms must have expired."""
 
     # -- the agent ---------------------------------------------------------------------------------------------------
 
     def started(self, member: MemberView) -> None:
-        """Note an agent that starts with the blocks it has read."""
+        """Record that an agent has started, after its first read of the quorum blocks."""
         self._addresses[member.rid] = member.address
         if not member.rules.abstain_in_start_term:
             self._excused_terms.add(member.term)
 
     def changed(self, member: MemberView) -> None:
-        """Check a new term or role of an agent: I1, I9, I10, I14."""
+        """Check an agent whose term or role has changed (I1, I9, I10, I14)."""
         election = member.election
         assert election is not None
-        term, old_term, old_role = election.term, member.term, member.role
+        term = election.term
+        old_term = member.term
+        old_role = member.role
         if term < old_term:
             self._fail("I1", member, f"term went from {old_term} to {term}")
         if term > old_term and term > member.heard_term:
@@ -119,7 +137,7 @@ class Invariants:
             self._excused_terms.add(term)
 
     def before_receiving(self, member: MemberView, message: Message) -> tuple[int, Role, int, int, float]:
-        """Return the state that I11 and I15 compare, before a message of another term is handled."""
+        """Capture an agent's state before it handles a message from a different term, for `after_receiving`."""
         election = member.election
         assert election is not None
         if message.term > election.term:
@@ -130,35 +148,40 @@ class Invariants:
     def after_receiving(
         self, member: MemberView, message: Message, before: tuple[int, Role, int, int, float], actions: list[Action]
     ) -> None:
-        """Check I11 after a message of a greater term, and I15 after a stale one."""
+        """Check how an agent reacted to a message with a higher term (I11) or a lower term (I15)."""
         election = member.election
         assert election is not None
-        if message.term > before[0]:
-            if before[1] is not Role.LEADER or member.abandoned or election.finished:
+        old_term = before[0]
+        old_role = before[1]
+        if message.term > old_term:
+            if old_role is not Role.LEADER or member.abandoned or election.finished:
                 return
-            declined = election.role is Role.LEADER and election.term == before[0]
+            declined = election.role is Role.LEADER and election.term == old_term
             if declined:
                 lease = member.rules.decline_while_led and message.type is MessageType.REQUEST_VOTE
-                absurd = member.rules.refuse_absurd_terms and message.term > before[0] + ABSURD_TERM_STEP
+                absurd = member.rules.refuse_absurd_terms and message.term > old_term + ABSURD_TERM_STEP
                 echo = member.rules.ignore_own_slot and message.sender == member.slot
                 if lease or absurd or echo:
                     return
-                self._fail("I11", member, f"still leads term {before[0]} after a message of term {message.term}")
+                self._fail("I11", member, f"still leads term {old_term} after a message of term {message.term}")
             if member.server.status not in (ServerStatus.STOPPING, ServerStatus.DOWN):
                 self._fail("I11", member, f"its server still runs after a message of term {message.term}")
             return
         status = election.status
         after = (status.term, status.role, status.vote_for, status.votes, status.timeout)
-        if after[:4] != before[:4] or (after[4] != before[4] and not member.rules.defer_to_heard_leader):
+        state_changed = after[:4] != before[:4]
+        timeout_changed = after[4] != before[4]
+        if state_changed or (timeout_changed and not member.rules.defer_to_heard_leader):
             self._fail("I15", member, f"a stale {message.type.name} of term {message.term} changed {before} to {after}")
         if any(not isinstance(action, _HARMLESS) for action in actions) and not election.finished:
             self._fail("I15", member, f"a stale {message.type.name} of term {message.term} made it act: {actions}")
 
     def sending(self, member: MemberView, to: int, message: Message) -> None:
-        """Check a message that is about to be sent: I3, I4, I16."""
+        """Check a message that is about to be sent (I3, I4, I16)."""
         if member.abandoned or not member.alive:
             self._fail("I16", member, f"sends {message.type.name} {message.term} after a forced unmount")
-        kind, term = message.type, message.term
+        kind = message.type
+        term = message.term
         if term > member.durable_term and (kind is not MessageType.REQUEST_VOTE or member.rules.persist_before_sending):
             self._fail("I3", member, f"sends {kind.name} {term}, its block has term {member.durable_term}")
         if kind is MessageType.VOTE:
@@ -174,7 +197,8 @@ class Invariants:
         member.vote = (term, slot)
 
     def _elected(self, member: MemberView) -> None:
-        config, term = member.config, member.term
+        config = member.config
+        term = member.term
         if member.takes_over:
             self._excused_terms.add(term)
         elif len(config.slots) >= 3:
@@ -193,14 +217,14 @@ class Invariants:
     # -- the disk ----------------------------------------------------------------------------------------------------
 
     def reading(self, member: MemberView) -> None:
-        """Check a read of the blocks that is about to start: I16."""
+        """Check a read of the quorum blocks that is about to start (I16)."""
         if member.abandoned:
             self._fail("I16", member, "reads blocks after a forced unmount")
         if member.election is not None and member.role is not Role.LEADER:
             self._running[member.rid] = self._running_now()
 
     def writing(self, member: MemberView, action: WriteEvent, *, busy: bool) -> None:
-        """Check a block update that is about to start: I6, I7, I16, and one update at a time."""
+        """Check a quorum block update that is about to start (I6, I7, I16).  No other update may be in progress."""
         if member.abandoned or not member.alive:
             self._fail("I16", member, f"writes {action.event.name} {action.term} after a forced unmount")
         if busy:
@@ -219,12 +243,12 @@ class Invariants:
                 self._fail("I7", member, f"writes STOP {action.term} while its server is {server.status.name}")
             elected = self._own_block(member).event(Event.ELECT).term
             elect_failed = action.term > elected and (member.rid, action.term) in self._won
-            begins_late = action.rid != 0 and self._is_removed(member)  # its block may have been emptied
+            begins_late = action.rid != 0 and self._is_removed(member)  # its block may have been cleared
             if action.term != elected and not (elect_failed or begins_late or self._is_shared(member)):
                 self._fail("I7", member, f"writes STOP {action.term}, which is not the term of its server")
 
     def written(self, member: MemberView, old: QuorumBlock, new: QuorumBlock) -> None:
-        """Check an update that reaches the disk: I2, I5."""
+        """Check a quorum block update as it reaches the disk (I2, I5)."""
         event = next(e for e, record in new.events.items() if record.write_nr == new.write_nr)
         record = new.event(event)
         self._greatest_term = max(self._greatest_term, record.term)
@@ -232,7 +256,8 @@ class Invariants:
         if event is Event.ELECT and record.rid == member.rid:
             self._led[record.rid] = record.term
         takes_slot = event is Event.BEGIN or (event is Event.STOP and record.rid != member.rid)
-        # an END that is reported as failed may be on disk, so the slot may have a new host before it is repeated
+        # A write of END that reported an error may still have reached the disk.  The slot can then be given to another
+        # host before the node retries that write.
         is_late = (takes_slot or (event is Event.END and member.rid in self._last_blocks)) and self._is_removed(member)
         if is_late or (takes_slot and self._has_other_incarnation(member)):
             self._shared_slots.add(member.slot)
@@ -247,14 +272,15 @@ class Invariants:
         self._check_leader_is_kept(member, old.leader, new.leader)
 
     def emptying(self, leader: MemberView, slot: int) -> None:
-        """Check an empty block that is about to reach the disk: C7."""
-        rid = (block := self._disk.blocks[slot]).event(Event.BEGIN).rid
+        """Check that a server may clear the quorum block of `slot` (C7)."""
+        block = self._disk.blocks[slot]
+        rid = block.event(Event.BEGIN).rid
         self._last_blocks[rid] = block
         if block.agent_may_run and rid in self._alive and slot not in self._shared_slots:
             self._fail("C7", leader, f"empties the block of slot {slot}, which node {rid:x} still uses")
 
     def committed(self, leader: MemberView, old: QuorumConfig) -> None:
-        """Check a configuration that has replaced `old` on the disk: C1, C3."""
+        """Check a configuration that has just replaced `old` on disk (C1, C3)."""
         disk = self._disk
         if disk.config.version != old.version + 1:
             self._fail("C1", leader, f"the version went from {old.version} to {disk.config.version}")
@@ -264,7 +290,7 @@ class Invariants:
             self._fail("C3", leader, f"the greatest FENCE went from {before} to {self._greatest_fence}")
 
     def _check_leader_is_kept(self, member: MemberView, old: EventRecord | None, new: EventRecord | None) -> None:
-        """Check I5: a block keeps naming a leader until that has stopped, is fenced, or is proved dead."""
+        """Check that a quorum block keeps naming a leader until it has stopped, been fenced or is proven dead (I5)."""
         if old is None or old.rid == member.rid or not member.rules.remember_overwritten_leader:
             return
         fenced_below = self._fenced_below(self._disk.blocks)
@@ -275,7 +301,7 @@ class Invariants:
             )
 
     def left(self, member: MemberView, error: str | None) -> None:
-        """Check an agent that has ended: I8."""
+        """Check that an agent which exits without an error has shut down cleanly (I8)."""
         if error is not None or self._is_shared(member):
             return
         block = self._last_blocks.get(member.rid) or self._own_block(member)
@@ -291,7 +317,7 @@ class Invariants:
     # -- the server --------------------------------------------------------------------------------------------------
 
     def starting_server(self, member: MemberView, action: StartServer) -> None:
-        """Check the start of a server: I5, I16."""
+        """Check a server that is about to start (I5, I16)."""
         if member.abandoned:
             self._fail("I16", member, "starts its server after a forced unmount")
         if member.server.status is not ServerStatus.DOWN:
@@ -305,9 +331,9 @@ class Invariants:
             self._fail("I5", member, f"starts the server of term {term}, its block shows ELECT {elect.term}")
 
     def server_up(self, member: MemberView, blocks: Mapping[int, QuorumBlock | None]) -> None:
-        """Check a server that becomes UP: I5, I6, I12, I13.
+        """Check a server that has just come up (I5, I6, I12, I13).
 
-        blocks: result of its last read
+        blocks: the quorum blocks as the server last read them
         """
         server = member.server
         own = blocks[member.slot]
@@ -328,36 +354,37 @@ class Invariants:
         self._serving[member.rid] = member
 
     def fencing(self, member: MemberView, rid: int, address: SlotAddress) -> None:
-        """Check a fence request for a previous leader: C4, C5."""
+        """Check a request to fence a previous leader (C4, C5)."""
         if address != self._addresses.get(rid, address):
             self._fail("C4", member, f"has {address} fenced for node {rid:x} at {self._addresses[rid]}")
         if (member.rid, member.server.term) in self._outdated:
             self._fail("C5", member, f"has leader {rid:x} fenced, although the slots have changed since its election")
 
     def fenced(self, rid: int) -> None:
-        """Note a mount that a fence agent has reported as fenced."""
+        """Record that a fence agent has reported the node `rid` as fenced."""
         self._fenced.add(rid)
 
     def is_fenced(self, rid: int) -> bool:
-        """Return True if a fence agent has reported a mount as fenced."""
+        """Return True if a fence agent has reported the node `rid` as fenced."""
         return rid in self._fenced
 
     def leased(self, member: MemberView, term: int, end: float) -> None:
-        """Check a lease that the server of `term` grants: L1."""
+        """Check a lease that the server of `term` grants, and that expires at `end` (L1)."""
         self.lease_ends[term] = max(end, self.lease_ends.get(term, end))
         for later, limit in self._lease_limits.items():
             if later > term and end > limit:
                 self._fail("L1", member, f"grants a lease in term {term} after a reclaim in term {later}")
 
     def reclaiming(self, member: MemberView, term: int, grace: float) -> None:
-        """Check a server that may now reclaim mounts whose leases have to be over for `grace` seconds: L1."""
-        limit = self._lease_limits[term] = self._schedule.now - grace
+        """Check that all leases from earlier terms expired at least `grace` seconds before a server reclaims (L1)."""
+        limit = self._schedule.now - grace
+        self._lease_limits[term] = limit
         for earlier, end in self.lease_ends.items():
             if earlier < term and end > limit:
                 self._fail("L1", member, f"may reclaim a node {end - limit:.3f} s too early for term {earlier}")
 
     def server_ended(self, member: MemberView) -> None:
-        """Note a server that is down, or whose process is gone."""
+        """Record that a member's server has stopped or its process has exited."""
         self._serving.pop(member.rid, None)
 
     # -- helpers -----------------------------------------------------------------------------------------------------
@@ -369,7 +396,7 @@ class Invariants:
     def _to_be_fenced(
         self, member: MemberView, blocks: Mapping[int, QuorumBlock | None]
     ) -> list[tuple[int, EventRecord]]:
-        """Return the leaders of steps 2 and 3 of spec 02 §5.5, derived independently of `previous_leaders`."""
+        """Return the leaders to fence under spec 02 §5.5, steps 2 and 3, computed without using `previous_leaders`."""
         term = member.server.term
         fenced_below = self._fenced_below(blocks)
         found = []
@@ -402,7 +429,7 @@ class Invariants:
         return self._disk.config.slots.get(member.slot) != member.address
 
     def _is_shared(self, member: MemberView) -> bool:
-        """Return True if the slot had several mounts, which violates assumption A1 on purpose."""
+        """Return True if several nodes have used the member's slot at once, a deliberate violation of assumption A1."""
         return member.slot in self._shared_slots
 
     def _fail(self, invariant: str, member: MemberView, text: str) -> None:

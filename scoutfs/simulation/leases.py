@@ -1,9 +1,10 @@
-"""Leases of simulated servers, with the rules of real ones, and their invariant (docs/design.md#leases).
+"""Leases granted by simulated servers under the real rules, and the invariant for them (docs/design.md#leases).
 
-L1: when a server may reclaim a mount that has never asked it, the leases of all earlier servers have ended.
+L1: by the time a server may reclaim a node that never asked it for a lease, all earlier servers' leases have expired.
 
-The model takes the worst case.  A server goes on reading for a while after its process has ended, like one that is
-fenced and alive.  After each read, a mount with the slowest clock gets all of its authority.
+The model assumes the worst case.  A server keeps reading the quorum blocks for a while after its process has ended, as
+if it were fenced but still alive.  After each read, it grants the longest possible lease to a node with the slowest
+possible clock.
 """
 
 from __future__ import annotations
@@ -19,31 +20,37 @@ from scoutfs.simulation.member_view import MemberView
 from scoutfs.simulation.world import World
 
 AFTERLIFE = 10.0
-"""Maximum seconds for which a server reads on after its end."""
+"""Maximum seconds for which a server keeps reading the quorum blocks after it has ended."""
 
-_MOUNT, _LOST_MOUNT = 1, 2
+_MOUNT = 1
+_LOST_MOUNT = 2
 
 
 class SimulatedAuthority:
-    """Leases of the server of `member`, which has just come up.
+    """The lease state of a member's server, created when that server comes up.
 
-    blocks: quorum blocks after all fencing
+    blocks: the quorum blocks as read after all fencing
     earlier_end: see `Grants`
     """
 
     def __init__(self, member: MemberView, cluster: World[Any], blocks: Blocks, earlier_end: float) -> None:
-        self._member, self._cluster, self._term = member, cluster, member.server.term
+        self._member = member
+        self._cluster = cluster
+        self._term = member.server.term
         self._grants = Grants(lease_length(blocks[member.slot], self._term), earlier_end)
         self._doubts = DoubtCheck(member.slot, self._term)
         self._slots = set(member.config.slots)
-        self._checked, self._ends = member.now, float("inf")
+        self._checked = member.now
+        """Start time, on the host's clock, of the last successful read that showed no later leader."""
+        self._ends = float("inf")
+        """Virtual time at which the server stops reading.  It is infinite until the server ends."""
         if not member.original:
             wait = max(self._grants.revoke(_LOST_MOUNT) - member.now, 0.0) / member.rate
             cluster.schedule.at(cluster.now + wait, self._reclaim)
         self._begin_read(None, None)
 
     def end(self) -> None:
-        """Note the end of the server."""
+        """Record that the server has ended.  It keeps reading for a random time of up to `AFTERLIFE` seconds."""
         self._ends = min(self._ends, self._cluster.now + AFTERLIFE * self._cluster.random.random())
 
     def _reclaim(self, _: None, __: None) -> None:
@@ -52,7 +59,8 @@ class SimulatedAuthority:
             self._cluster.invariants.reclaiming(self._member, self._term, GRACE / (1 + DRIFT) - 1e-6)
 
     def _begin_read(self, _: None, __: None) -> None:
-        member, cluster = self._member, self._cluster
+        member = self._member
+        cluster = self._cluster
         if self._ends == float("inf"):
             self._slots = set(cluster.disk.config.slots)
         if cluster.now < self._ends:
@@ -61,7 +69,9 @@ class SimulatedAuthority:
             cluster.schedule.at(done, self._end_read, early, member.now)
 
     def _end_read(self, early: dict[int, QuorumBlock], began: float) -> None:
-        member, cluster, grants = self._member, self._cluster, self._grants
+        member = self._member
+        cluster = self._cluster
+        grants = self._grants
         blocks = cluster.read_blocks(member.slot, early)
         if None in blocks.values() or later_leader(blocks, self._term) is not None:
             if member.now >= self._checked + LENGTH:
@@ -70,7 +80,8 @@ class SimulatedAuthority:
             self._checked = began
             if self._doubts.passes(blocks) or not member.rules.doubt_silent_leader:
                 grants.confirmed(began)
-        if seconds := grants.grant(_MOUNT, member.now):
+        seconds = grants.grant(_MOUNT, member.now)
+        if seconds:
             slowest = 1 - cluster.config.clock_drift
             cluster.invariants.leased(member, self._term, cluster.now + lease_end(0.0, seconds) / slowest)
         cluster.schedule.at(cluster.now + grants.length / CHECKS_PER_LEASE, self._begin_read)

@@ -1,4 +1,4 @@
-"""Simulated mount with a quorum slot: an election machine on a host that can pause, stall and crash."""
+"""A simulated quorum member: the real election state machine on a host that can pause, stall and crash."""
 
 from __future__ import annotations
 
@@ -38,19 +38,19 @@ SOCKET_QUEUE = 256
 """Maximum number of datagrams queued for a paused agent; later ones are lost."""
 
 TIMER_LATENESS = 0.001
-"""Maximum seconds by which a timer is late on an idle host."""
+"""Maximum seconds by which a timer fires late on an idle host."""
 
 _NEVER = float("inf")
 _STRANGER = "two nodes are using the same slot"
 
 
 class SimulatedMember:
-    """One mount, from its start to its unmount or crash.
+    """One simulated member, from its start until it is unmounted or crashes.
 
-    clock: (rate, offset) of the host's monotonic clock, which shows `rate * time + offset`
-    alive: True until the process has ended; the agent has ended earlier if `election` is finished
-    config: latest configuration that the agent knows
-    actions_to_crash: number of actions before a crash, -1 for none
+    clock: (rate, offset) of the host's monotonic clock, which reads `rate * time + offset`
+    alive: True until the process exits.  The agent can stop earlier, in which case `election` is finished.
+    config: the latest quorum configuration that the agent knows
+    actions_to_crash: number of actions left before an injected crash, or -1 for none
     """
 
     __slots__ = (
@@ -115,44 +115,62 @@ class SimulatedMember:
         self.election: Election | None = None
         self.server = SimulatedServer(self, cluster, server_rules)
         self.alive = True
-        self.leaving = self.has_left = False
+        self.leaving = False
+        """True once a clean unmount has begun."""
+        self.has_left = False
+        """True once a clean unmount has completed."""
         self.abandoned = False
+        """True after a forced unmount."""
         self.paused_until = 0.0
         self.actions_to_crash = -1
-        # state that the invariants keep for each mount
+        self.rate, self._offset = clock
+        self._parameters = (heartbeat_timeout, random)
+
+        # State for the invariant checker.
         self.role = Role.FOLLOWER
         self.term = 0
         self.vote = (0, -1)
+        """The most recent vote, as (term, slot voted for)."""
         self.durable_term = -1
+        """The highest term that this member has written to disk."""
         self.heard_term = 0
-        self.timer_credit = self.takes_over = False
-        self.rate, self._offset = clock
-        self._parameters = (heartbeat_timeout, random)
+        """The highest term received in a message whose term differed from the agent's own."""
+        self.timer_credit = False
+        """True if an expired timeout entitles the agent to raise its term once (I14)."""
+        self.takes_over = False
+        """True if this member was ever told to take over."""
+
         self._inbox: list[Message | None] = []
+        """Datagrams that arrived during a pause, or before the agent started."""
         self._completions: list[tuple[Any, Any]] = []
+        """Calls that were deferred during a pause, as (callback, argument)."""
         self._pending: QuorumBlock | None = None
+        """The quorum block that is being written."""
         self._last_write: WriteEvent | None = None
         self._committed = False
+        """True if the pending block has reached the disk."""
         self._postponed = False
+        """True if the completion of the pending write is held back until the sender filter has read the blocks."""
         self._senders: SenderFilter | None = None
         self._timer_at = _NEVER
+        """Virtual time of the current timer.  Timer events scheduled for any other time are stale."""
 
     # -- administration and faults --------------------------------------------------------------------------------
 
     def boot(self) -> None:
-        """Mount: bind the socket and read the blocks."""
+        """Start the member: read the quorum blocks, then start its agent."""
         self.cluster.tell(self, "mount", f"mounts with rid {self.rid:x}")
         self._read(self._begin)
 
     def unmount(self) -> None:
-        """Leave cleanly; does nothing if the agent has ended."""
+        """Begin a clean unmount.  Does nothing if the member is already leaving or has exited."""
         if self.alive and not self.leaving:
             self.leaving = True
             self.cluster.tell(self, "mount", "is being unmounted")
             self._after_pause(self._leave, None)
 
     def force_unmount(self) -> None:
-        """Leave immediately, without another datagram or write."""
+        """Shut down immediately, without sending or writing anything more."""
         if not self.alive:
             return
         self.cluster.tell(self, "mount", "is force-unmounted")
@@ -162,13 +180,13 @@ class SimulatedMember:
         self._die()
 
     def crash(self, reason: str = "crashes") -> None:
-        """End the process between two of its actions."""
+        """Kill the process between two of its actions."""
         if self.alive:
             self.cluster.tell(self, "mount", reason)
             self._die()
 
     def pause(self, seconds: float) -> None:
-        """Pause the process for a while; its pending disk operations continue."""
+        """Pause the process for `seconds`.  Disk I/O that is already in flight continues."""
         if not self.alive:
             return
         until = self.cluster.now + seconds
@@ -178,13 +196,13 @@ class SimulatedMember:
             self.cluster.schedule.at(until, self._resume, until)
 
     def resume(self) -> None:
-        """End a pause."""
+        """Resume a paused process early."""
         if self.alive and self.paused_until > self.cluster.now:
             self.paused_until = self.cluster.now
             self._resume(self.cluster.now, None)
 
     def set_heartbeat_timeout(self, seconds: float) -> None:
-        """Change the option while mounted."""
+        """Change the heartbeat timeout of the running agent."""
         if self.election is not None and self.alive:
             self._perform(self.election.set_heartbeat_timeout(seconds, self.now))
 
@@ -192,7 +210,7 @@ class SimulatedMember:
 
     @property
     def now(self) -> float:
-        """Current time of this host's clock."""
+        """The current time according to this host's clock."""
         return self.cluster.schedule.now * self.rate + self._offset
 
     @property
@@ -201,7 +219,7 @@ class SimulatedMember:
         return self.alive and self.election is not None and not self.election.finished
 
     def deliver(self, message: Message | None) -> None:
-        """Receive a datagram; None stands for a corrupted one."""
+        """Deliver a datagram to this member.  None represents a corrupted datagram."""
         schedule = self.cluster.schedule
         election = self.election
         if schedule.now < self.paused_until or election is None:
@@ -219,7 +237,7 @@ class SimulatedMember:
         self._receive(message, election)
 
     def _is_expected(self, datagram: Datagram) -> bool:
-        """Return True if a datagram has the addresses of its slots; read the slots soon if they may have changed."""
+        """Return True if a datagram's addresses match its slots.  Reread the slots soon if they may have changed."""
         if datagram.destination != self.address:
             return False
         is_known = datagram.source == self._addresses.get(datagram.sender)
@@ -247,35 +265,35 @@ class SimulatedMember:
         self._stepped()
 
     def server_is(self, status: ServerStatus) -> None:
-        """Report a new status of the server to the agent."""
+        """Notify the agent that its server's status has changed."""
         self._after_pause(self._input, lambda election: election.server_changed(status, self.now))
 
     def has_fenced(self, rid: int) -> None:
-        """Report to the agent that its server has fenced a mount."""
+        """Notify the agent that its server has fenced the node `rid`."""
         self._after_pause(self._mount_fenced, rid)
 
     def hand_over(self, successor: int) -> None:
-        """Ask the agent to hand the leadership over to the member of a slot."""
+        """Ask the agent to hand leadership over to the member in the slot `successor`."""
         self._after_pause(self._input, lambda election: election.hand_over(successor, self.now))
 
     def take_over(self, is_wanted: bool) -> None:
-        """Let the own vote of the member elect it once, or withdraw that."""
+        """Allow the member to win one election with only its own vote, or withdraw that permission."""
         self.takes_over |= is_wanted
         self._after_pause(self._input, lambda election: election.take_over(is_wanted, self.now))
 
     def reconfigure(self, config: QuorumConfig) -> None:
-        """Report to the agent a configuration that its server has committed."""
+        """Notify the agent of a configuration that its server has committed."""
         self._after_pause(self._reconfigured, config)
 
     def report_unreachable_server(self) -> None:
-        """Report to the agent that the mount cannot connect to the server of the leader."""
+        """Notify the agent that its node cannot connect to the leader's server."""
         self._after_pause(self._input, lambda election: election.report_unreachable_server(self.now))
 
     # -- inputs of the machine -------------------------------------------------------------------------------------
 
     def _begin(self, blocks: Blocks) -> None:
         heartbeat_timeout, random = self._parameters
-        self.election = election = Election(
+        election = Election(
             slot=self.slot,
             present=self._addresses,
             rid=self.rid,
@@ -286,6 +304,7 @@ class SimulatedMember:
             rules=self.rules,
             dead=() if self.original else self.cluster.proofs[self.slot],
         )
+        self.election = election
         if self.rules.check_senders:
             self._senders = SenderFilter(blocks, self.now)
         self.term = election.term
@@ -316,15 +335,17 @@ class SimulatedMember:
 
     def _reconfigured(self, config: QuorumConfig) -> None:
         if config.version > self.config.version:
-            self.config, stays = config, config.slots.get(self.slot) == self.address
+            self.config = config
+            stays = config.slots.get(self.slot) == self.address
             self.cluster.tell(self, "mount", f"knows version {config.version} of the slots")
             if stays:
                 self._addresses = config.slots
             self._input(lambda election: election.reconfigured(config.slots if stays else (), self.now))
 
     def _read_senders(self) -> None:
-        """Read the blocks for the filter if that is due, or set a timer."""
-        senders, schedule = self._senders, self.cluster.schedule
+        """Read the quorum blocks for the sender filter if a read is due, or else set a timer for it."""
+        senders = self._senders
+        schedule = self.cluster.schedule
         if senders is None or senders.deadline == _NEVER or not self.participates:
             return
         if self.now >= senders.deadline:
@@ -341,7 +362,8 @@ class SimulatedMember:
         assert self._senders is not None
         assert self.election is not None
         admitted = self._senders.end_read(blocks, self.now).admitted
-        if actions := self.election.senders_read(blocks, self.now):
+        actions = self.election.senders_read(blocks, self.now)
+        if actions:
             self.timer_credit = True
             self.cluster.invariants.reading(self)
             self._perform(actions)
@@ -392,11 +414,12 @@ class SimulatedMember:
         self._stepped()
 
     def _deadline(self, election: Election) -> float:
-        senders, deadline = self._senders, election.deadline
-        return deadline if senders is None or election.role is Role.LEADER else senders.timer(deadline)
+        if self._senders is None or election.role is Role.LEADER:
+            return election.deadline
+        return self._senders.timer(election.deadline)
 
     def _stepped(self) -> None:
-        """Check the new state after an input, and set the timer."""
+        """Check the invariants after the agent has handled an input, and rearm its timer."""
         if not self.alive:
             return
         election = self.election
@@ -472,9 +495,11 @@ class SimulatedMember:
         unreadable = path.fails_to_read(self.slot, cluster.random)
         self._committed = False
         assert self.election is not None
-        named, mark = action.rid or self.rid, self.election.mark
-        self._pending = replace(block.updated(action.event, named, action.term, int(self.now * 1e9)), mark=mark)
-        is_repeated, self._last_write = action == self._last_write, action
+        named = action.rid or self.rid
+        updated = block.updated(action.event, named, action.term, int(self.now * 1e9))
+        self._pending = replace(updated, mark=self.election.mark)
+        is_repeated = action == self._last_write
+        self._last_write = action
         cluster.tell(self, "beat" if is_repeated else "write", f"writes {action.event.name} {action.term}")
         if stranger or unreadable:
             cluster.schedule.at(done, self._complete, None, _STRANGER if stranger else "read error")
@@ -483,7 +508,7 @@ class SimulatedMember:
         cluster.schedule.at(done, self._complete, None, "write error" if path.unwritable else None)
 
     def _commit(self, block: QuorumBlock, _: None) -> None:
-        """Put a write on the disk; a failing one may reach it as well."""
+        """Apply the pending write to the disk.  Even a write that reports an error may get this far."""
         if self._pending is not block:
             return
         cluster = self.cluster
@@ -503,8 +528,9 @@ class SimulatedMember:
         self._after_pause(self._wrote, error)
 
     def _read(self, answer: Callable[[Blocks], None]) -> None:
-        """Read the slots now, and each of their blocks at its own time between now and the end."""
-        cluster, config = self.cluster, self.config
+        """Start reading the configuration and the quorum blocks.  Each block is sampled at the start or at the end."""
+        cluster = self.cluster
+        config = self.config
         if cluster.disk.config is not config and not cluster.paths[self.slot].fails_to_read(SUPER, cluster.random):
             config = cluster.disk.config
         early = {slot: cluster.disk.blocks[slot] for slot in (*config.slots, self.slot)}
@@ -517,7 +543,7 @@ class SimulatedMember:
             self._after_pause(answer, self.cluster.read_blocks(self.slot, early))
 
     def _got(self, config: QuorumConfig, answer: Callable[[Blocks], None], blocks: Blocks) -> None:
-        """Pass a change of the slots to the machine before the blocks, or right after its start."""
+        """Deliver the configuration and then the blocks of a finished read.  A starting agent gets the blocks first."""
         if self.election is not None:
             self._reconfigured(config)
         if self.alive:
@@ -535,7 +561,7 @@ class SimulatedMember:
             cluster.tell(self, "mount", f"has failed: {action.error}")
 
     def _die(self) -> None:
-        """End the process; a write in flight may or may not reach the disk."""
+        """Terminate the process.  A write in flight may or may not reach the disk."""
         cluster = self.cluster
         if self._pending is not None and not self._committed and cluster.random.random() < 0.5:
             self._commit(self._pending, None)
@@ -547,7 +573,7 @@ class SimulatedMember:
     # -- pauses ----------------------------------------------------------------------------------------------------
 
     def _after_pause(self, callback: Any, value: Any) -> None:
-        """Call `callback(value)`, now or when the process runs again."""
+        """Call `callback(value)` now, or when the process resumes if it is paused."""
         if self.cluster.schedule.now < self.paused_until:
             self._completions.append((callback, value))
         else:
@@ -561,12 +587,14 @@ class SimulatedMember:
         self._drain()
 
     def _drain(self) -> None:
-        """Handle pending datagrams and completions in random order, then the timer."""
+        """Handle the queued datagrams and completions, randomly interleaved, and then rearm the timer."""
         random = self.cluster.random.random
-        completions, self._completions = self._completions, []
+        completions = self._completions
+        self._completions = []
         inbox: list[Message | None] = []
         if self.election is not None:
-            inbox, self._inbox = self._inbox, []
+            inbox = self._inbox
+            self._inbox = []
         while completions or inbox:
             if not self.alive:
                 return
@@ -574,7 +602,8 @@ class SimulatedMember:
                 callback, value = completions.pop(0)
                 callback(value)
                 if self.election is not None and self._inbox:
-                    inbox, self._inbox = inbox + self._inbox, []
+                    inbox = inbox + self._inbox
+                    self._inbox = []
             else:
                 self.deliver(inbox.pop(0))
         if self.election is not None:

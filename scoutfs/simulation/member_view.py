@@ -1,4 +1,4 @@
-"""Interface of a simulated mount, for the parts that it uses itself: its world, its server and the invariants."""
+"""The interface of a simulated member, as seen by the modules that it imports: the world, server and invariants."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from scoutfs.simulation.config import ServerRules
 
 
 class ServerState(Protocol):
-    """State of a `scoutfs.simulation.server.SimulatedServer`."""
+    """The visible state of a `scoutfs.simulation.server.SimulatedServer`."""
 
     rules: ServerRules
     status: ServerStatus
@@ -24,7 +24,7 @@ class ServerState(Protocol):
 
 
 class MemberView(Protocol):
-    """State and inputs of a `scoutfs.simulation.member.SimulatedMember`, which describes them."""
+    """The visible state and inputs of a `scoutfs.simulation.member.SimulatedMember`, where they are documented."""
 
     slot: int
     rid: int
@@ -37,7 +37,7 @@ class MemberView(Protocol):
     abandoned: bool
     paused_until: float
     rate: float
-    # kept by the invariants
+    # state for the invariant checker
     role: Role
     term: int
     vote: tuple[int, int]

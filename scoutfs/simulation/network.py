@@ -1,4 +1,4 @@
-"""Simulated network that loses, delays, repeats, reorders and corrupts datagrams, separately for each direction."""
+"""A simulated network that can lose, delay, duplicate, reorder and corrupt datagrams, and cut links one way."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from scoutfs.format.quorum import SlotAddress
 from scoutfs.simulation.schedule import Schedule
 
 Deliver = Callable[[int, Message | None], None]
-"""Callback `deliver(destination, message)` for a datagram that arrives; None stands for one with a bad checksum."""
+"""Callback `deliver(destination, message)` for each arriving datagram.  The message is None if its checksum is bad."""
 
 REORDERING_DELAY = 0.05
 """Maximum delay in seconds of a reordered datagram."""
@@ -19,14 +19,14 @@ REORDERING_DELAY = 0.05
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Datagram(Message):
-    """Message with its addresses, for a cluster whose slots change."""
+    """A message with source and destination addresses, used in clusters whose slots can change."""
 
     source: SlotAddress
     destination: SlotAddress
 
 
 class Network:
-    """Network between the addresses of the slots.
+    """The simulated network that connects the quorum slots.
 
     delay: range of one-way latencies in seconds
     """
@@ -73,23 +73,23 @@ class Network:
         self._faulty = self._reordering > 0.0
 
     def cut(self, links: Iterable[tuple[int, int]]) -> None:
-        """Block the direction from the first to the second slot of each pair, until every such cut is mended."""
+        """Block each (source, destination) link.  Cuts nest: a link stays down until all of its cuts are mended."""
         for link in links:
             self._blocked[link] = self._blocked.get(link, 0) + 1
 
     def mend(self, links: Iterable[tuple[int, int]]) -> None:
-        """Undo one `cut` of each pair; pairs that are not cut are ignored."""
+        """Undo one `cut` of each link.  Links that are not cut are ignored."""
         for link in links:
             cuts = self._blocked.pop(link, 0) - 1
             if cuts > 0:
                 self._blocked[link] = cuts
 
     def connects(self, one: int, other: int) -> bool:
-        """Return True if neither direction between two slots is cut."""
+        """Return True if datagrams can pass between two slots in both directions."""
         return (one, other) not in self._blocked and (other, one) not in self._blocked
 
     def hold(self, links: Iterable[tuple[int, int]]) -> None:
-        """Hold datagrams from the first to the second slot of each of these pairs, and no others.
+        """Hold back datagrams on these (source, destination) links, replacing any previous set of held links.
 
         They are kept in `waiting` as (source, destination, message), until the caller removes them and calls `arrive`.
         """
@@ -109,7 +109,7 @@ class Network:
         return (source, destination) not in self._blocked
 
     def send(self, source: int, destination: int, message: Message) -> None:
-        """Send one datagram."""
+        """Send a datagram, subject to the current cuts, delays and faults."""
         if self._blocked and (source, destination) in self._blocked:
             return
         if self._held and (source, destination) in self._held:

@@ -1,4 +1,4 @@
-"""Runs of a cluster with random faults; a failed run is repeated to show its timeline."""
+"""Simulator runs with random faults.  A failed run is replayed in order to show its timeline."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from scoutfs.simulation.timeline import Line, format_line
 from scoutfs.simulation.world import Tell
 
 CONTEXT_LINES = 60
-"""Number of timeline lines that a failure shows."""
+"""Number of timeline lines shown with a failure."""
 
 
 @dataclass(frozen=True, slots=True)
 class RunResult:
-    """Result of a run.
+    """The result of a successful run.
 
-    seconds: virtual seconds with faults, of `total_seconds`
+    seconds: virtual seconds during which faults were injected, out of `total_seconds`
     elections: number of elections won
-    settled: seconds from the end of the last fault until a leader served
+    settled: seconds from the end of the last fault until a leader was serving
     """
 
     seed: int
@@ -37,7 +37,7 @@ class RunResult:
 
 
 class SimulationFailure(AssertionError):
-    """Violated invariant, with the seed and the end of the timeline."""
+    """The error for a failed run.  It shows the violated invariant, the seed and the end of the timeline."""
 
     def __init__(self, violation: Violation, origin: str, lines: Sequence[Line]) -> None:
         self.violation = violation
@@ -54,7 +54,7 @@ def configure(
     rules: Rules = STRICT_RULES,
     heartbeat_timeout: float | None = None,
 ) -> ClusterConfig:
-    """Return the cluster for a seed; parameters that the scenario leaves open are random."""
+    """Return the cluster configuration for a seed, choosing at random whatever the scenario leaves open."""
     random = Random(f"cluster {seed}")
     timeout = random.choice(scenario.heartbeat_timeouts)
     return ClusterConfig(
@@ -81,9 +81,9 @@ def run_seed(
     rules: Rules = STRICT_RULES,
     tell: Tell | None = None,
 ) -> RunResult:
-    """Run one seed of a scenario of `SCENARIOS`; raises SimulationFailure with the end of the timeline.
+    """Run one of the `SCENARIOS` with the given seed.  Raises SimulationFailure if an invariant is violated.
 
-    tell: receives the whole timeline; the run then raises the plain Violation
+    tell: callback that receives the whole timeline.  If it is given, a failure raises the bare Violation instead.
     """
     chosen = SCENARIOS[scenario]
     config = configure(seed, chosen, members=members, rules=rules)

@@ -1,4 +1,4 @@
-"""Event queue of the simulation, in virtual time."""
+"""The simulator's event queue, which runs in virtual time."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 
 class Schedule:
-    """Callbacks by virtual time in seconds; those of the same time run in the order in which they were added."""
+    """A queue of callbacks ordered by virtual time in seconds.  Ties run in the order in which they were added."""
 
     __slots__ = ("_heap", "_sequence", "events", "now")
 
@@ -24,7 +24,7 @@ class Schedule:
         heappush(self._heap, (time, self._sequence, callback, first, second))
 
     def run(self, until: float) -> None:
-        """Run all callbacks up to `until`; `now` is `until` afterwards."""
+        """Run all callbacks that are due by the time `until`, and advance the clock to that time."""
         heap = self._heap
         events = 0
         try:
@@ -38,7 +38,7 @@ class Schedule:
         self.now = until
 
     def run_while(self, condition: Callable[[], bool], until: float) -> bool:
-        """Run one callback after another while `condition()` holds; returns True if it ended before `until`."""
+        """Run callbacks while `condition()` holds.  Return True if it became false by the time `until`."""
         heap = self._heap
         while condition():
             if not heap or heap[0][0] > until:

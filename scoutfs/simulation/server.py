@@ -1,4 +1,4 @@
-"""Simulated metadata server: it fences previous leaders, serves, and stops (spec 02 §7)."""
+"""A simulated metadata server, which fences previous leaders, serves, and stops (spec 02 §7)."""
 
 from __future__ import annotations
 
@@ -33,17 +33,17 @@ FENCE_WAIT = 15.0
 _STOPPING_POLL = 0.05
 
 START_TIME = (0.005, 0.050)
-"""Range of seconds from the last fence to UP, for listening, reading the super block, and recovery."""
+"""Minimum and maximum seconds from the last fence to UP, spent on listening, reading the superblock and recovery."""
 
 STOP_TIME = (0.001, 0.200)
-"""Range of seconds from a stop request to DOWN."""
+"""Minimum and maximum seconds from a stop request to DOWN."""
 
 REPORT_DELAY = 0.0002
-"""Seconds until the agent receives a new status."""
+"""Seconds that it takes for a status change to reach the agent."""
 
 
 class SimulatedServer:
-    """Server in the process of a member; it reports to its agent through `member.server_is`."""
+    """The server in a simulated member's process.  It reports its status to the agent through `member.server_is`."""
 
     __slots__ = (
         "_authority",
@@ -68,47 +68,64 @@ class SimulatedServer:
     )
 
     def __init__(self, member: MemberView, cluster: World[Any], rules: ServerRules) -> None:
-        self._member, self._cluster = member, cluster
+        self._member = member
+        self._cluster = cluster
         self.rules = rules
         self.config = member.config
         self.status = ServerStatus.DOWN
         self.term: int = 0
         self.served = False
+        """True if the server has come up since it was last started."""
         self.fenced: set[int] = set()
+        """The rids that the server has fenced since it was last started."""
         self._stopping = False
+        """True if a stop was requested during startup.  The next startup step acts on it."""
         self._run = 0
+        """Counter that advances on every start and shutdown, which invalidates the steps scheduled before."""
         self._started = 0.0
+        """Virtual time of the last start."""
         self._requests: dict[int, FenceResult] = {}
+        """The state of each fence request, by rid, in order of creation."""
         self._confirm = False
+        """True if startup must pause in the status FENCED until the agent calls `go_on`."""
         self._seen: Blocks = {}
-        self._began = self._elected = 0.0  # by the clock of the host
+        """The quorum blocks as last read."""
+        self._began = 0.0
+        """Time of the last start, on the host's clock."""
+        self._elected = 0.0
+        """Time of the last start or `go_on`, on the host's clock."""
         self._doubt: DurableDoubt | None = None
         self._lost: int | None = None
+        """The rid of the previous leader, if its host was found to be unreachable."""
         self._authority: SimulatedAuthority | None = None
 
     def start(self, action: StartServer) -> None:
-        """Start without blocking."""
+        """Begin starting the server, without waiting for it to come up."""
         self._run += 1
-        self.term, self.config = action.term, self._member.config
+        self.term = action.term
+        self.config = self._member.config
         self.served = False
         self.fenced = set()
         self._stopping = False
         self._requests = {}
         self._started = self._cluster.now
-        self._confirm, self._doubt, self._lost = action.confirm, action.doubt, None
-        self._began = self._elected = self._member.now
+        self._confirm = action.confirm
+        self._doubt = action.doubt
+        self._lost = None
+        self._began = self._member.now
+        self._elected = self._began
         self._check_predecessor()
         self._become(ServerStatus.STARTING)
         self._read()
 
     def go_on(self) -> None:
-        """Continue a start in the status FENCED: the own block names our mount, so check all blocks again."""
+        """Resume a startup that paused in the status FENCED.  Our block now names this node, so recheck all blocks."""
         if self.status is ServerStatus.FENCED:
             self._elected = self._member.now
             self._read()
 
     def stop(self) -> None:
-        """Request the stop without blocking; a start in progress notices it after the fence wait."""
+        """Ask the server to stop, without waiting.  A server that is starting stops after any pending fence wait."""
         if self.status in (ServerStatus.FENCED, ServerStatus.UP):
             self._shut_down("is asked to stop")
         elif self.status is ServerStatus.STARTING:
@@ -121,7 +138,7 @@ class SimulatedServer:
             self._shut_down(reason)
 
     def die(self) -> None:
-        """End with the process."""
+        """Stop the server abruptly, because its process has exited."""
         self._end_run()
         self.status = ServerStatus.DOWN
         self._cluster.invariants.server_ended(self._member)
@@ -129,8 +146,9 @@ class SimulatedServer:
     # -- the start -------------------------------------------------------------------------------------------------
 
     def _check_predecessor(self) -> None:
-        """Take the host of a silent predecessor for lost if it has no mount, or is cut off, now and later."""
-        member, cluster = self._member, self._cluster
+        """Consider a silent previous leader lost if its host is unreachable both now and after the knock timeouts."""
+        member = self._member
+        cluster = self._cluster
         assert member.election is not None
         blocks = {nr: cluster.disk.blocks[nr] for nr in self.config.slots}
         leader = silent_predecessor(blocks, self.term, member.election.status.last_recv)
@@ -142,7 +160,10 @@ class SimulatedServer:
             self._lost = leader.rid
 
     def _reaches(self, leader: Leader) -> bool:
-        """Return True if the host of a leader answers.  Without evictions and leases, a cut stops only datagrams."""
+        """Return True if a leader's host accepts connections.
+
+        A cut link blocks connections only in clusters with evictions or leases.  Otherwise it only drops datagrams.
+        """
         cluster = self._cluster
         cuts_connections = cluster.config.evicts or cluster.config.leases
         is_cut = cuts_connections and not cluster.network.connects(self._member.slot, leader.slot)
@@ -164,7 +185,7 @@ class SimulatedServer:
             self._read_super(may_fence and self.rules.check_version_before_fencing, self._check_blocks)
 
     def _read_super(self, is_wanted: bool, then: Callable[[], None]) -> None:
-        """Continue with `then` if the configuration is still that of the election."""
+        """Call `then`.  If `is_wanted`, first read the superblock, and shut down instead if the slots have changed."""
         cluster = self._cluster
         if is_wanted and cluster.config.spares is not None:
             check = partial(self._check_version, cluster.disk.config.version)
@@ -196,7 +217,7 @@ class SimulatedServer:
         self._check_and_fence(blocks)
 
     def _check_and_fence(self, blocks: Blocks) -> None:
-        """Fence the leaders that the blocks name; continue once there is no new one and all requests have succeeded."""
+        """Fence the previous leaders named in the blocks, or continue the startup if all of them are already fenced."""
         victims = self._previous_leaders(blocks)
         new = [leader for leader in victims if leader.rid not in self._requests]
         if self._gives_time_to_stop(new, blocks):
@@ -212,7 +233,7 @@ class SimulatedServer:
         self._all_are_fenced()
 
     def _gives_time_to_stop(self, leaders: list[Leader], blocks: Blocks) -> bool:
-        """Return True if one of the leaders may still record STOP."""
+        """Return True if fencing should wait, because one of these leaders may still record STOP by itself."""
         waited = self._cluster.now - self._started
         reachable = (leader for leader in leaders if leader.rid != self._lost)
         return self.rules.await_stop and any(waited < time_to_stop(blocks, leader) for leader in reachable)
@@ -249,7 +270,7 @@ class SimulatedServer:
         self._continue_if_all_fenced()
 
     def _continue_if_all_fenced(self) -> None:
-        """Check the requests in order of creation (spec 02 §6.2)."""
+        """Continue the startup once all fence requests are done, examining them in creation order (spec 02 §6.2)."""
         for result in self._requests.values():
             if result is FenceResult.PENDING:
                 return
@@ -295,7 +316,10 @@ class SimulatedServer:
     # -- the end ---------------------------------------------------------------------------------------------------
 
     def _is_over(self, run: int, callback: object, argument: object) -> bool:
-        """Return True if a step of the start must not continue: process gone or paused, or stop requested."""
+        """Return True if a scheduled step must not run now: it is stale, the process is paused, or a stop is pending.
+
+        If the process is paused, the step is rescheduled.  If a stop is pending, the shutdown begins.
+        """
         if run != self._run:
             return True
         member = self._member

@@ -1,4 +1,4 @@
-"""Simulated mounts as clients, and the part of a server that lets them leave, with the decisions of real servers."""
+"""Simulated nodes as clients, and the part of a server that lets them leave, using the real server's decision logic."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from scoutfs.server.trees.mounted_clients import RecordedMount
 from scoutfs.simulation.member import SimulatedMember
 
 RENEWAL_INTERVAL = 1.0
-"""Seconds between two messages of a mount that only renews its lease."""
+"""Seconds between messages from an idle node, which only renews its lease."""
 
 COMMIT_TIME = (0.01, 1.0)
-"""Range of seconds from the request for a commit to its end."""
+"""Minimum and maximum seconds that a commit takes."""
 
 _ADDRESS = SlotAddress("127.0.0.1", 1)
 _FORMAT_VERSION = 2
@@ -24,12 +24,12 @@ _FORMAT_VERSION = 2
 
 @dataclass(slots=True, eq=False)
 class SimulatedMount:
-    """Mount as a client.  Times are virtual seconds.
+    """A simulated node in its role as a client of the server.  Times are in virtual seconds.
 
-    member: None for a writer, which has no slot, is always reachable, and has changes while it has a transaction
-    server_term: term of the last server that has accepted the mount, 0 for none
-    leaves_since: start of the unmount
-    is_stuck: True if its commits never end
+    member: None for a writer, which has no slot, is always reachable, and has changes whenever it has a transaction
+    server_term: term of the last server that accepted the node, or 0 for none
+    leaves_since: time at which the unmount began, or None
+    is_stuck: True if the node's commits never finish
     """
 
     rid: int
@@ -43,15 +43,17 @@ class SimulatedMount:
 
 
 class SimulatedService:
-    """Clients of the server of `leader`.  A connection outlasts the host of its mount, as after a power failure.
+    """The client handling of the leader's server.  A connection outlives its client's host, as after a power failure.
 
-    recorded: mounts that the volume records, by rid; the service changes them
+    recorded: the nodes that the volume records as mounted, by rid.  The service updates this dict.
     """
 
     def __init__(self, leader: SimulatedMember, recorded: dict[int, RecordedMount]) -> None:
-        election, cluster = leader.election, leader.cluster
+        election = leader.election
+        cluster = leader.cluster
         assert election is not None
-        self.leader, self._recorded = leader, recorded
+        self.leader = leader
+        self._recorded = recorded
         self._may_fence = lambda heard: election.watch.may_fence(heard, leader.now)
         self.clients = Clients(
             cluster.disk.blocks[leader.slot].fsid,
@@ -67,8 +69,10 @@ class SimulatedService:
         self._farewells: set[int] = set()
 
     def step(self, mounts: list[SimulatedMount]) -> None:
-        """Receive the messages of `mounts`, and remove the records of those that may leave or are fenced."""
-        leader, clients, cluster = self.leader, self.clients, self.leader.cluster
+        """Receive messages from the nodes in `mounts`, and remove the records of nodes that may leave or are fenced."""
+        leader = self.leader
+        clients = self.clients
+        cluster = leader.cluster
         proved = {rid for slot in cluster.members for rid in cluster.proofs[slot]}
         for rid in [rid for rid in self._recorded if rid in proved or cluster.invariants.is_fenced(rid)]:
             clients.fenced(rid)
@@ -86,13 +90,15 @@ class SimulatedService:
             leader.server.fail("steps down to leave as a follower")
 
     def _reaches(self, mount: SimulatedMount) -> bool:
-        member, cluster = mount.member, self.leader.cluster
+        member = mount.member
+        cluster = self.leader.cluster
         if member is None:
             return True
         return cluster.now >= member.paused_until and cluster.network.connects(member.slot, self.leader.slot)
 
     def _receive(self, mount: SimulatedMount) -> None:
-        rid, now = mount.rid, self.leader.cluster.now
+        rid = mount.rid
+        now = self.leader.cluster.now
         if rid not in self._sessions:
             self._sessions[rid] = self._greet(mount)
         session = self._sessions[rid]
@@ -106,7 +112,8 @@ class SimulatedService:
             self.clients.heard(rid)
 
     def _greet(self, mount: SimulatedMount) -> ServerSession | None:
-        clients, is_member = self.clients, mount.member is not None
+        clients = self.clients
+        is_member = mount.member is not None
         flags = EXTENSIONS | (GreetingFlag.QUORUM if is_member else GreetingFlag.NONE)
         if mount.leaves_since is not None:
             flags |= GreetingFlag.FAREWELL
@@ -118,11 +125,13 @@ class SimulatedService:
         return clients.greet(header, payload, _ADDRESS, recorded=mount.rid in self._recorded).session
 
     def _transact(self, writer: SimulatedMount) -> None:
-        """Commit if the server closes; begin a transaction unless it closes or recovers locks."""
-        cluster, is_closing = self.leader.cluster, self.clients.is_closing
+        """Advance a writer: commit if the server is closing, or else open a transaction once recovery is over."""
+        cluster = self.leader.cluster
+        is_closing = self.clients.is_closing
         if not writer.has_transaction:
             writer.has_transaction = not is_closing and not self.clients.recorded
         elif cluster.now >= writer.commit_ends:
-            writer.has_transaction, writer.commit_ends = False, math.inf
+            writer.has_transaction = False
+            writer.commit_ends = math.inf
         elif is_closing and writer.commit_ends == math.inf and not writer.is_stuck:
             writer.commit_ends = cluster.now + cluster.random.uniform(*COMMIT_TIME)

@@ -1,4 +1,4 @@
-"""Text lines of the timeline of a run."""
+"""Formatting of a run's timeline as text."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 
 class Line(NamedTuple):
-    """Event: virtual time in seconds, slot (-1 for none), kind and text."""
+    """One event in the timeline: its virtual time in seconds, slot (-1 for none), kind and description."""
 
     time: float
     slot: int
@@ -15,7 +15,7 @@ class Line(NamedTuple):
 
 
 def format_line(line: Line) -> str:
-    """Return one line of text without newline."""
+    """Format an event as one line of text, without a newline."""
     source = "" if line.slot < 0 else f"slot {line.slot}"
     mark = "*" if line.kind == "fault" else " "
     return f"{line.time:12.6f} s {mark} {source:<8}{line.text}"

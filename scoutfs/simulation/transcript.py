@@ -1,7 +1,7 @@
-"""Transcripts: text files with the commands of a scenario, each group followed by its expected output.
+"""Transcripts, which are text files of simulator commands, each group followed by its expected output.
 
-CONTRIBUTING.md#transcripts describes the format; `scoutfs.simulation.commands` has the commands.  A replay returns the
-text with the actual output, which differs from the file exactly where an expectation fails.
+The format is described in CONTRIBUTING.md#transcripts, and the commands are in `scoutfs.simulation.commands`.
+Replaying a transcript produces the same text with the actual output filled in, so a diff shows which expectations fail.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ SEPARATOR = "----"
 
 
 class TranscriptError(ScoutfsError):
-    """Transcript that cannot be replayed, with file and line."""
+    """The error for a transcript that cannot be replayed.  The message names the file and line."""
 
     def __init__(self, name: str, line: int, text: str) -> None:
         self.line = line
@@ -26,17 +26,17 @@ class TranscriptError(ScoutfsError):
 
 
 class TranscriptCommand(NamedTuple):
-    """Command with its line number, from 1."""
+    """A command and its 1-based line number."""
 
     line: int
     text: str
 
 
 class Step(NamedTuple):
-    """Group of commands with their common expected output.
+    """A group of commands and their combined expected output.
 
-    source: lines of the file up to the separator, including comments and blank lines
-    commands: empty for the text after the last step
+    source: the file's lines up to the separator, including comments and blank lines
+    commands: the commands in `source`; empty for any text that follows the last step
     """
 
     source: tuple[str, ...]
@@ -45,7 +45,7 @@ class Step(NamedTuple):
 
 
 def parse(text: str, name: str) -> list[Step]:
-    """Return the steps of a transcript; raises TranscriptError."""
+    """Parse a transcript into steps.  Raises TranscriptError."""
     steps: list[Step] = []
     source: list[str] = []
     commands: list[TranscriptCommand] = []
@@ -66,7 +66,9 @@ def parse(text: str, name: str) -> list[Step]:
             end += 1
         expected = tuple(line.rstrip() for line in lines[position:end])
         steps.append(Step(tuple(source), tuple(commands), expected))
-        source, commands, position = [], [], end
+        source = []
+        commands = []
+        position = end
     if commands:
         raise TranscriptError(name, commands[-1].line, f"no '{SEPARATOR}' after the last command")
     if any(source):
@@ -75,10 +77,10 @@ def parse(text: str, name: str) -> list[Step]:
 
 
 def replay(text: str, name: str) -> str:
-    """Return the transcript with the actual output of its commands; raises TranscriptError.
+    """Run a transcript, and return its text with the actual output in place of the expected.  Raises TranscriptError.
 
-    A violated invariant is an error too.  If the cluster has a rule switched off, the violation is the last output
-    instead, and no command may follow it.
+    A violated invariant is also an error, unless the transcript disables a rule.  In that case the violation becomes
+    the last line of output, and no command may follow it.
     """
     console = Console()
     lines: list[str] = []

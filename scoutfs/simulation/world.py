@@ -1,4 +1,4 @@
-"""Surroundings of simulated mounts: virtual time, network, disk, fence agents, and the timeline."""
+"""The environment that simulated members run in: virtual time, network, disk, fence agents and the timeline."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ FSID = 0x5C0077F5
 _Member = TypeVar("_Member", bound=MemberView)
 
 Tell = Callable[[float, int, str, str], None]
-"""Callback for events of the timeline: `tell(time, slot, kind, text)`, with the virtual time in seconds.
+"""Callback `tell(time, slot, kind, text)` that receives each timeline event.  `time` is in virtual seconds.
 
-Kinds are mount, log, write, send, beat, server, role, change and fault; `slot` is -1 for an event of no slot.
+The kinds are mount, log, write, send, beat, server, role, change and fault.  `slot` is -1 if no slot is involved.
 """
 
 
 class Fencing(Enum):
-    """Behaviour of the fence agent of a host."""
+    """The possible behaviors of a host's fence agent."""
 
     WORKS = "works"
     FAILS = "reports errors"
@@ -47,9 +47,11 @@ class FenceResult(Enum):
 
 
 class World(Generic[_Member]):
-    """Shared parts of a simulated cluster.  Hosts that have a slot one after the other share its links and disk path.
+    """The shared infrastructure of a simulated cluster.
 
-    tell: called for every event of the timeline; None is faster
+    Network links and disk paths belong to slots, so successive hosts in one slot share them.
+
+    tell: callback for every timeline event.  The simulation runs faster without one.
     """
 
     def __init__(self, config: ClusterConfig, seed: int, tell: Tell | None = None) -> None:
@@ -64,7 +66,7 @@ class World(Generic[_Member]):
         self.disk_busy_until = 0.0
         self.members: dict[int, _Member] = {}
         self.proofs: dict[int, set[int]] = {slot: set() for slot in self.slots}
-        """By slot: earlier mounts for which its host has proof that they are dead."""
+        """For each slot, the rids of earlier nodes that its host can prove to be dead."""
         self.tracing = tell is not None
         self._tell = tell
         self.alive: dict[int, _Member] = {}
@@ -72,25 +74,29 @@ class World(Generic[_Member]):
         self.invariants = Invariants(self.schedule, self.disk, self.proofs, self.alive)
 
     def add(self, member: _Member) -> None:
-        """Add a member that starts; an existing mount of its slot loses its address."""
-        self.members[member.slot] = self.alive[member.rid] = member
+        """Add a newly started member.  Any existing member in its slot stops receiving datagrams."""
+        self.members[member.slot] = member
+        self.alive[member.rid] = member
 
     def gone(self, member: MemberView) -> None:
-        """Remove a member whose process has ended."""
+        """Remove a member whose process has exited."""
         self.alive.pop(member.rid, None)
         if self.members.get(member.slot) is member:
             del self.members[member.slot]
             self.role_changed(member)
 
     def fenced(self, member: _Member) -> None:
-        """Handle a member that a fence has ended; it stays down unless a subclass lets it rejoin."""
+        """Handle a member that was killed by a fence.  It stays down unless a subclass makes it rejoin."""
 
     def read_time(self, slot: int) -> float:
-        """Return the time at which a read of all blocks by the host of `slot` is complete, if it starts now."""
+        """Return the completion time of a read of all quorum blocks that the host of `slot` starts now."""
         return self._busy_until(self.paths[slot].read_time(self.now, self.random))
 
     def read_blocks(self, slot: int, early: Mapping[int, QuorumBlock]) -> Blocks:
-        """Return what the host of `slot` has read of blocks that were `early` at the start; each has its own time."""
+        """Complete a read of the quorum blocks by the host of `slot`.  `early` is their contents when the read began.
+
+        Each block in the result is randomly its old or its current contents, or None if reading it failed.
+        """
         blocks: dict[int, QuorumBlock | None] = {}
         for nr, old in early.items():
             if self.paths[slot].fails_to_read(nr, self.random):
@@ -101,11 +107,11 @@ class World(Generic[_Member]):
         return blocks
 
     def update_time(self, slot: int) -> float:
-        """Return the time at which an update by the host of `slot` is complete, if it starts now."""
+        """Return the completion time of a quorum block update that the host of `slot` starts now."""
         return self._busy_until(self.paths[slot].update_time(self.now, self.random))
 
     def fence(self, requester: MemberView, rid: int, reply: Callable[[FenceResult], None]) -> None:
-        """Ask the fence agent of the requester's host to kill the mount `rid`; `reply` gets the result."""
+        """Ask the fence agent on the requester's host to kill the node `rid`.  `reply` is called with the result."""
         mode = self.fencing[requester.slot]
         if mode is Fencing.ABSENT:
             return
@@ -127,17 +133,17 @@ class World(Generic[_Member]):
 
     @property
     def leaders(self) -> list[_Member]:
-        """Members whose agents are leaders."""
+        """The members that currently consider themselves the leader."""
         return [member for member in self.members.values() if member.participates and member.role is Role.LEADER]
 
     @property
     def servers(self) -> list[_Member]:
-        """Members whose servers are UP."""
+        """The members whose servers are up."""
         return [m for m in self.alive.values() if m.server.status is ServerStatus.UP]
 
     @property
     def serving_leader(self) -> _Member | None:
-        """The only leader, if its server is up in its term; else None."""
+        """The leader, if there is exactly one and its server is up for its current term; otherwise None."""
         leaders = self.leaders
         if len(leaders) != 1:
             return None
@@ -147,16 +153,16 @@ class World(Generic[_Member]):
 
     @property
     def votes_needed(self) -> int:
-        """Votes that elect a leader among all configured slots."""
+        """The number of votes needed to win an election among all configured slots."""
         return self.disk.config.votes_needed
 
     @property
     def recorded_mounts(self) -> set[int]:
-        """Rids of the members that the volume records as mounted; none unless a subclass simulates clients."""
+        """The rids of the members that the volume records as mounted.  Empty unless a subclass simulates clients."""
         return set()
 
     def tell(self, member: MemberView | None, kind: str, text: str) -> None:
-        """Add an event to the timeline; a mount whose slot was reused is named by its rid."""
+        """Add an event to the timeline.  If another node has taken the member's slot, the text includes its rid."""
         if self._tell is None:
             return
         if member is not None and self.members.get(member.slot) is not member:
@@ -164,7 +170,7 @@ class World(Generic[_Member]):
         self._tell(self.now, -1 if member is None else member.slot, kind, text)
 
     def role_changed(self, member: MemberView) -> None:
-        """Count and report a new role or term of a member."""
+        """Log a member's new role or term in the timeline, and count it if the member has won an election."""
         if member.alive and member.role is Role.LEADER:
             self.elections += 1
         if self.tracing and member.alive:
