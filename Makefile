@@ -18,8 +18,8 @@ export PYTHONDONTWRITEBYTECODE :=
 bin := .venv/bin
 pytest := $(bin)/pytest --dist loadfile --no-loadscope-reorder
 installed := .venv/.setup-done
-quick := .venv/.quick-done
-recipes := pyproject.toml scripts/constraints.txt scripts/setup scripts/install-binding scripts/pyfuse3.patch
+for_demo := .venv/.demo-done
+recipes := pyproject.toml scripts/constraints.txt scripts/setup scripts/compile scripts/install-binding scripts/pyfuse3.patch
 ready := .venv/.compiled
 sources := format scoutfs mount tests scripts/compile scripts/site_hooks.py $(wildcard scripts/bench/*)
 cython := $(shell find format scoutfs mount -name '*.pyx' -o -name '*.pxd')
@@ -32,8 +32,8 @@ help: ## Show this list
 setup: $(ready) ## Install missing Debian packages (as root) and create .venv
 	@echo "setup: done; the commands are in $(bin)"
 
-$(quick): $(recipes) $(compiled)
-	@PYTHON="$(PYTHON)" scripts/setup --quick
+$(for_demo): $(recipes) $(compiled)
+	@PYTHON="$(PYTHON)" scripts/setup --demo
 
 $(installed): $(recipes)
 	@PYTHON="$(PYTHON)" scripts/setup
@@ -42,7 +42,7 @@ $(ready): $(installed) $(compiled)
 	@$(bin)/python scripts/compile
 	@touch $@
 
-demo: $(if $(wildcard $(installed)),$(ready),$(quick)) ## Mount a three-node cluster on this host, kill its leader, and replace it (root)
+demo: $(if $(wildcard $(installed)),$(ready),$(for_demo)) ## Mount a three-node cluster on this host, kill its leader, and replace it (root)
 	@scripts/demo
 
 test: $(ready) ## Run all but the slow tests (those that mount need root); ARGS="-k quorum" selects tests
