@@ -13,11 +13,12 @@ import pytest
 
 from scoutfs import cli
 from scoutfs.errors import ScoutfsError
+from scoutfs.host.isolated import NoAnswer
 from scoutfs.quorum.status import Exchange, Role
 from scoutfs.tools.quorum.as_json import mount_fields
 from scoutfs.tools.quorum.control import ControlError, control_directory, mount_point, mounts_of, read_mount
 from scoutfs.tools.quorum.live import FenceRequest
-from scoutfs.tools.quorum.watcher import Poller, ReadTimeout
+from scoutfs.tools.quorum.watcher import Poller
 from tests.tools.control_directories import CLIENT, FOLLOWERS, LEADER, add_fence, recreate
 
 FSID = 0xE55DD1F5F7AFAA8E
@@ -134,7 +135,7 @@ def test_errors_of_a_read_are_raised(error: Exception) -> None:
         raise error
 
     poller = Poller("m", fail)
-    with pytest.raises(type(error), match="broken"):
+    with pytest.raises(ScoutfsError, match="broken"):
         poller.result(time.monotonic() + 30)
 
 
@@ -149,7 +150,7 @@ def test_a_read_that_times_out() -> None:
 
     poller = Poller("/mnt", read)
     for _ in range(3):
-        with pytest.raises(ReadTimeout, match=r"^/mnt: no response for 0\.\d s; its process may be stopped"):
+        with pytest.raises(NoAnswer, match=r"^/mnt: no response for 0\.\d s$"):
             poller.result(time.monotonic() + 0.01)
     # The late result belongs to the first read: no other read was started meanwhile.
     may_return.set()

@@ -15,6 +15,7 @@ import signal
 import subprocess
 import sys
 import termios
+import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -58,8 +59,8 @@ def device(tmp_path: Path, mount: Path) -> Path:
 
 
 @pytest.fixture
-def run(tmp_path: Path, mount: Path) -> Path:
-    """Run directory with links to three members and a client of the volume, and to a mount of another volume."""
+def run(tmp_path: Path, mount: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Run directory of a host that has mounted three members and a client of the volume, and another volume."""
     directory = tmp_path / "run"
     directory.mkdir()
     controls = {LEADER: mount / ".scoutfs"}
@@ -72,11 +73,16 @@ def run(tmp_path: Path, mount: Path) -> Path:
     # The part of the fsid in the names is equal.
     (other / "fsid").write_text("e55dd10000000000\n")
     (directory / "f.e55dd1.r.aaaaaa").symlink_to(other)
+    sources = {control.parent: "/dev/data" for control in controls.values()} | {other.parent: "/dev/other"}
+    table = tmp_path / "mountinfo"
+    table.write_text("".join(f"40 28 0:50 / {at} rw - fuseblk.scoutfs {source} rw\n" for at, source in sources.items()))
+    monkeypatch.setattr("scoutfs.host.mount_table.PATH", table)
+    monkeypatch.setenv("SCOUTFS_RUN_DIR", str(directory))
     return directory
 
 
 def test_a_mount(mount: Path) -> None:
-    watcher = Watcher(str(mount), ())
+    watcher = Watcher(str(mount))
     for snapshot in (watcher.first(), watcher.next()):
         assert snapshot.volume is None
         assert [view.slot for view in snapshot.mounts] == [0]
@@ -86,7 +92,7 @@ def test_a_mount(mount: Path) -> None:
 
 def test_a_mount_with_its_device_and_the_other_mounts(device: Path, run: Path, mount: Path) -> None:
     (mount / ".scoutfs/mount_options/metadev_path").write_text(f"{device}\n")
-    watcher = Watcher(str(mount), (run,))
+    watcher = Watcher(str(mount))
     for snapshot in (watcher.first(), watcher.next()):
         assert snapshot.volume is not None
         assert [view.slot for view in snapshot.mounts] == [0, 1, 2, -1]
@@ -95,7 +101,7 @@ def test_a_mount_with_its_device_and_the_other_mounts(device: Path, run: Path, m
 
 
 def test_a_device_and_the_mounts_of_its_volume(device: Path, run: Path, mount: Path) -> None:
-    watcher = Watcher(str(device), (run,))
+    watcher = Watcher(str(device))
     first, second = watcher.first(), watcher.next()
     for snapshot in (first, second):
         assert snapshot.volume is not None
@@ -106,37 +112,71 @@ def test_a_device_and_the_mounts_of_its_volume(device: Path, run: Path, mount: P
 
 
 def test_mounts_that_disappear_and_return(device: Path, run: Path, mount: Path) -> None:
-    of_device, of_mount = Watcher(str(device), (run,)), Watcher(str(mount), ())
+    of_device, of_mount = Watcher(str(device)), Watcher(str(mount))
     of_device.first()
     of_mount.first()
     kept = mount.with_name("kept")
     mount.rename(kept)
     snapshot = of_mount.next()
-    assert snapshot.mounts == ()
-    assert snapshot.problems == (f"{mount}/.scoutfs: the mount no longer exists",)
+    assert [view.slot for view in snapshot.mounts] == [1, 2, -1]
+    assert snapshot.problems == (f"{mount}: the mount no longer exists",)
     snapshot = of_device.next()
     assert [view.slot for view in snapshot.mounts] == [1, 2, -1]
     assert len(snapshot.problems) == 1
     kept.rename(mount)
-    assert [view.slot for view in of_mount.next().mounts] == [0]
+    assert [view.slot for view in of_mount.next().mounts] == [0, 1, 2, -1]
     device.unlink()
     snapshot = of_device.next()
     assert snapshot.volume is None
     assert [view.slot for view in snapshot.mounts] == [0, 1, 2, -1]
     assert snapshot.problems == (f"{device}: opening: No such file or directory",)
-    # A new mount appears; an unmounted one disappears.
-    shutil.rmtree(run)
+    # Unmounted nodes disappear, and new ones appear.
+    table = run.with_name("mountinfo")
+    mounted = table.read_text()
+    table.write_text("")
     assert of_device.next().mounts == ()
+    table.write_text(mounted)
+    assert len(of_device.next().mounts) == 4
+
+
+def test_a_mount_that_is_not_in_the_mount_table_is_reported_when_it_disappears(mount: Path) -> None:
+    watcher = Watcher(str(mount))
+    watcher.first()
+    shutil.rmtree(mount)
+    snapshot = watcher.next()
+    assert (snapshot.mounts, snapshot.problems) == ((), (f"{mount}: the mount no longer exists",))
+
+
+def test_a_hung_device_has_one_read_in_flight_and_hides_no_mount(
+    device: Path, run: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    watcher = Watcher(str(device))
+    watcher.first()
+    reads = []
+    may_return = threading.Event()
+
+    def hanging(path: str) -> None:
+        reads.append(path)
+        may_return.wait(DEADLINE)
+
+    monkeypatch.setattr("scoutfs.tools.status.collector.read_quorum", hanging)
+    try:
+        for snapshot in (watcher.next(), watcher.next()):
+            assert len(snapshot.mounts) == 4
+            assert snapshot.problems[0].startswith(f"{device}: no response for ")
+    finally:
+        may_return.set()
+    assert reads == [str(device)]
 
 
 def test_refusals(tmp_path: Path) -> None:
     with pytest.raises(ScoutfsError, match=r"no ScoutFS volume is mounted here"):
-        Watcher(str(tmp_path), ()).first()
+        Watcher(str(tmp_path)).first()
     with pytest.raises(ScoutfsError, match=r"absent: opening: No such file or directory"):
-        Watcher(str(tmp_path / "absent"), ()).first()
+        Watcher(str(tmp_path / "absent")).first()
     data = images.unpack("v2-1slot", "data", tmp_path / "d")
     with pytest.raises(ScoutfsError, match=r"is the data device of a volume"):
-        Watcher(str(data), ()).first()
+        Watcher(str(data)).first()
 
 
 def test_a_mount_that_does_not_respond(device: Path, run: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -145,10 +185,10 @@ def test_a_mount_that_does_not_respond(device: Path, run: Path, monkeypatch: pyt
     (stuck / "rid").unlink()
     os.mkfifo(stuck / "rid")
     monkeypatch.setattr("scoutfs.tools.quorum.watcher.FIRST_ANSWER", 1.0)
-    snapshot = Watcher(str(device), (run,)).first()
+    snapshot = Watcher(str(device)).first()
     assert len(snapshot.mounts) == 3
     [problem] = snapshot.problems
-    assert re.search(r": no response for \d\.\d s; its process may be stopped, or a device may be hung$", problem)
+    assert re.search(r": no response for \d\.\d s: this host may be busy, the mount process stopped", problem)
     # Let the blocked thread continue.
     with (stuck / "rid").open("wb"):
         pass

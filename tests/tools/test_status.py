@@ -117,7 +117,7 @@ def test_a_kernel_mount(status: Status, tmp_path: Path, monkeypatch: pytest.Monk
     device = (control / "data_device_maj_min").read_text().strip()
     with (tmp_path / "mountinfo").open("a") as table:
         table.write(f"40 28 {device} / /mnt/k rw - scoutfs /dev/d0 rw\n")
-    monkeypatch.setattr("scoutfs.tools.status.gather.KERNEL_DIRECTORY", tmp_path / "sys")
+    monkeypatch.setattr("scoutfs.tools.status.collector.KERNEL_DIRECTORY", tmp_path / "sys")
     (control / "mount_options" / "metadev_path").write_text(f"{tmp_path}/none\n")
     add_fence(control, 0x17)
     assert status(control)[0] == 1
@@ -182,7 +182,7 @@ def test_dead_mounts_of_devices_that_are_gone(status: Status, tmp_path: Path) ->
 def test_a_dead_mount_whose_device_hangs(status: Status, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     mount = add_dead_mount(tmp_path, "a", tmp_path / "device")
     for function in ("identify", "read_volume"):
-        monkeypatch.setattr(f"scoutfs.tools.status.gather.{function}", lambda path: time.sleep(3600))
+        monkeypatch.setattr(f"scoutfs.tools.status.collector.{function}", lambda path: time.sleep(3600))
     number, view = status("-t", "5", mount)
     assert (number, view["fsid"]) == (2, None), "a dead mount counts more than a missing answer"
     assert view["problems"][1]["text"].startswith(f"{tmp_path}/device: no response for ")
@@ -342,7 +342,7 @@ def test_the_leader_is_unknown_without_the_device_and_without_a_server() -> None
 
 def test_a_timeout_is_no_outage(status: Status, busy: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     mount = add_dead_mount(tmp_path, "a", busy)
-    monkeypatch.setattr("scoutfs.tools.status.gather.read_state", lambda *_: time.sleep(3600))
+    monkeypatch.setattr("scoutfs.tools.status.collector.read_state", lambda *_: time.sleep(3600))
     number, view = status("-t", "0.5", mount)
     assert (number, view["state"]) == (3, "unknown")
 

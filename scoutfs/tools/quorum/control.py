@@ -135,11 +135,6 @@ def mount_point(control: Path) -> str:
     return str(path.parent if path.name == NAME else path)
 
 
-def metadata_device(control: Path) -> str:
-    """Return the path of the metadata device of a mount, empty if it is unknown.  May block."""
-    return optional_text(control / "mount_options" / "metadev_path").strip()
-
-
 def _fences(directory: Path) -> Iterator[FenceRequest]:
     """Yield the fence requests; skip a request that disappears while it is read."""
     try:

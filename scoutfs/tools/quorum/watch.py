@@ -9,7 +9,6 @@ import time
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 
-from scoutfs.host.paths import KERNEL_DIRECTORY, run_directory
 from scoutfs.tools.arguments import CommandParser
 from scoutfs.tools.quorum import terminal
 from scoutfs.tools.quorum.watcher import Watcher
@@ -43,7 +42,7 @@ examples:
 def main(argv: Sequence[str]) -> int:
     """Run the command; return the exit status. Raises ScoutfsError or FormatError if the target cannot be read."""
     args = _parser().parse_args(argv)
-    watcher = Watcher(args.target, (run_directory(), KERNEL_DIRECTORY))
+    watcher = Watcher(args.target)
     display, is_full_screen = _display(args)
     try:
         begun = time.monotonic()

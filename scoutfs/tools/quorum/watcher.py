@@ -1,45 +1,73 @@
-"""Polling of a cluster: of the control directory of a mount, or of a device and all local mounts of its volume.
+"""Snapshots for `scoutfs quorum watch`: the collector of `scoutfs status`, called repeatedly.
 
-Reads run in threads with a timeout, because the process of a mount may be stopped, and a device may hang.
+The reads run in threads rather than in child processes, with at most one in flight for each mount or device.  Otherwise
+a hung device would leave one more unkillable process behind at every poll.
 """
 
 from __future__ import annotations
 
 import errno
-import os
 import queue
 import threading
 import time
-from collections.abc import Callable, Iterable
-from pathlib import Path
-from typing import Generic, TypeVar
+from collections.abc import Callable, Hashable
+from dataclasses import replace
+from functools import partial
+from typing import Any, Generic, TypeVar
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import FormatError
-from scoutfs.quorum.overview import Overview
-from scoutfs.storage.device import Device
-from scoutfs.tools.quorum.control import (
-    control_directory,
-    control_path,
-    metadata_device,
-    mount_point,
-    mounts_of,
-    read_mount,
-)
-from scoutfs.tools.quorum.live import LiveCluster, LiveMount
-from scoutfs.tools.quorum.volume import read_overview
+from scoutfs.host.isolated import NoAnswer
+from scoutfs.tools.quorum.live import LiveCluster
+from scoutfs.tools.status.collector import CollectedVolume, StateCollector
 
 _Result = TypeVar("_Result")
-_Error = ScoutfsError | FormatError | OSError
 
-FIRST_ANSWER = 5.0
-"""Timeout in seconds of the first read of a mount or device."""
+FIRST_ANSWER = 8.0
+"""Timeout in seconds of the first snapshot."""
 LATER_ANSWERS = 1.0
 """Timeout in seconds of each later snapshot."""
 
 
-class ReadTimeout(ScoutfsError):
-    """Raised if a read times out."""
+class Watcher:
+    """Source of snapshots of one volume; `target` is its mount point or its metadata device."""
+
+    def __init__(self, target: str) -> None:
+        self._target = target
+        self._pollers: dict[Hashable, Poller[Any]] = {}
+        """Reads by function and arguments.  Those that timed out stay here, and the next snapshot waits for them."""
+        self._collector = StateCollector(self._start_read, quorum_only=True)
+        self._latest: CollectedVolume | None = None
+
+    def first(self) -> LiveCluster:
+        """Return the first snapshot.  Raises ScoutfsError if the target is neither a mount nor a readable device."""
+        collected = self._collector.collect(self._target, FIRST_ANSWER)[0]
+        error = collected.device_error
+        if error is not None and not isinstance(error, NoAnswer):
+            # Show only the mounts from now on, for example to a user who may not read the device.
+            collected = replace(collected, device="", device_error=None)
+        self._latest = collected
+        return self._snapshot(collected)
+
+    def next(self) -> LiveCluster:
+        """Return the next snapshot, after `first`; failed reads are listed in its problems."""
+        assert self._latest is not None
+        self._pollers = {key: poller for key, poller in self._pollers.items() if poller.is_in_flight}
+        self._latest = self._collector.refresh(self._latest, LATER_ANSWERS)
+        return self._snapshot(self._latest)
+
+    def _snapshot(self, collected: CollectedVolume) -> LiveCluster:
+        problems = [] if collected.device_error is None else [str(collected.device_error)]
+        problems += [mount.error for mount in collected.mounts if mount.error]
+        views = [mount.view for mount in collected.mounts if mount.view is not None]
+        views.sort(key=lambda view: (view.slot < 0, view.slot, view.rid))  # members by slot, then clients
+        quorum = None if collected.volume is None else collected.volume.quorum
+        return LiveCluster(self._target, time.time_ns(), quorum, tuple(views), tuple(problems), collected.device)
+
+    def _start_read(self, name: str, function: Callable[..., Any], *arguments: Hashable) -> Poller[Any]:
+        poller = self._pollers.setdefault((function, arguments), Poller(name, partial(function, *arguments)))
+        poller.start()
+        return poller
 
 
 class Poller(Generic[_Result]):
@@ -52,8 +80,14 @@ class Poller(Generic[_Result]):
     def __init__(self, name: str, read: Callable[[], _Result]) -> None:
         self._name = name
         self._read = read
-        self._outcomes: queue.SimpleQueue[_Result | _Error | None] = queue.SimpleQueue()
+        self._outcomes: queue.SimpleQueue[_Result | ScoutfsError] = queue.SimpleQueue()
         self._started: float | None = None
+        """`time.monotonic` at the start of the read in flight, None without one."""
+
+    @property
+    def is_in_flight(self) -> bool:
+        """True from the start of a read until `result` delivers its outcome."""
+        return self._started is not None
 
     def start(self) -> None:
         """Start a read unless one is in flight."""
@@ -66,103 +100,30 @@ class Poller(Generic[_Result]):
 
         deadline: `time.monotonic` seconds
 
-        Raises ReadTimeout, or the ScoutfsError, FormatError or OSError of the read.
+        Raises NoAnswer at the deadline, and ScoutfsError if the read fails.
         """
         self.start()
-        started = self._started or 0.0
+        assert self._started is not None
         try:
             outcome = self._outcomes.get(timeout=max(0.0, deadline - time.monotonic()))
         except queue.Empty:
-            waited = time.monotonic() - started
-            text = f"{self._name}: no response for {waited:.1f} s; its process may be stopped, or a device may be hung"
-            raise ReadTimeout(text, errno.ETIMEDOUT) from None
+            waited = time.monotonic() - self._started
+            raise NoAnswer(f"{self._name}: no response for {waited:.1f} s", errno.ETIMEDOUT) from None
         self._started = None
-        if outcome is None:
-            raise ReadTimeout(f"{self._name}: the read failed", errno.EIO)
-        if isinstance(outcome, ScoutfsError | FormatError | OSError):
+        if isinstance(outcome, ScoutfsError):
             raise outcome
         return outcome
 
     def _run(self) -> None:
-        outcome: _Result | _Error | None = None
+        # This outcome remains after an unexpected exception, so that `result` does not wait in vain.
+        outcome: _Result | ScoutfsError = ScoutfsError(f"{self._name}: the read failed", errno.EIO)
         try:
             outcome = self._read()
-        except (ScoutfsError, FormatError, OSError) as error:
+        except ScoutfsError as error:
             outcome = error
+        except FormatError as error:
+            outcome = ScoutfsError(str(error), errno.EIO)
+        except OSError as error:
+            outcome = ScoutfsError(f"{self._name}: {error.strerror or error}", error.errno or errno.EIO)
         finally:
             self._outcomes.put(outcome)
-
-
-class Watcher:
-    """Source of snapshots.
-
-    target: mount point of a volume, or its metadata device
-    directories: directories with the control directories of mounts, or links to them
-    """
-
-    def __init__(self, target: str, directories: Iterable[Path]) -> None:
-        self._target = self._device = target
-        self._directories = tuple(directories)
-        self._volume: Poller[Overview] | None = None
-        self._own: dict[Path, Poller[LiveMount]] = {}
-        """The mount that the target names, which is read even if the directories do not have it."""
-        self._mounts: dict[Path, Poller[LiveMount]] = {}
-        self._fsid: int | None = None
-
-    def first(self) -> LiveCluster:
-        """Return the first snapshot; raises ScoutfsError, FormatError or OSError if the target cannot be read."""
-        deadline = time.monotonic() + FIRST_ANSWER
-        target = Path(self._target)
-        if Poller(self._target, target.is_dir).result(deadline):
-            control = Poller(self._target, lambda: control_directory(target)).result(deadline)
-            self._own[control] = self._poller(control, self._target)
-            self._fsid = self._own[control].result(deadline).fsid
-            self._device = Poller(self._target, lambda: metadata_device(control)).result(deadline)
-        self._volume = Poller(self._device, self._read_volume)
-        try:
-            volume: Overview | None = self._volume.result(deadline)
-        except (ScoutfsError, FormatError, OSError):
-            # Users who may not read the device see the mounts.
-            if not self._own:
-                raise
-            self._volume = volume = None
-        if volume is not None:
-            self._fsid = volume.fsid
-        return self._with_mounts(volume, [], deadline)
-
-    def next(self) -> LiveCluster:
-        """Return the next snapshot; failed reads are listed in its problems."""
-        deadline = time.monotonic() + LATER_ANSWERS
-        problems: list[str] = []
-        volume = _result(self._volume, deadline, problems) if self._volume else None
-        return self._with_mounts(volume, problems, deadline)
-
-    def _with_mounts(self, volume: Overview | None, problems: list[str], deadline: float) -> LiveCluster:
-        assert self._fsid is not None
-        own = {os.path.abspath(control) for control in self._own}
-        found = [path for path in mounts_of(self._fsid, self._directories) if control_path(path) not in own]
-        others = {path: self._mounts.get(path) or self._poller(path, mount_point(path)) for path in found}
-        self._mounts = self._own | others
-        for poller in self._mounts.values():
-            poller.start()
-        views = [_result(poller, deadline, problems) for poller in self._mounts.values()]
-        ours = [view for view in views if view is not None and view.fsid == self._fsid]
-        ours.sort(key=lambda view: (view.slot < 0, view.slot, view.rid))
-        return LiveCluster(self._target, time.time_ns(), volume, tuple(ours), tuple(problems), self._device)
-
-    def _read_volume(self) -> Overview:
-        with Device.open(self._device) as device:
-            return read_overview(device)
-
-    @staticmethod
-    def _poller(path: Path, shown_as: str) -> Poller[LiveMount]:
-        return Poller(shown_as, lambda: read_mount(path, shown_as))
-
-
-def _result(poller: Poller[_Result], deadline: float, problems: list[str]) -> _Result | None:
-    """Return the result of a read, or None after adding its error to `problems`."""
-    try:
-        return poller.result(deadline)
-    except (ScoutfsError, FormatError, OSError) as error:
-        problems.append(str(error))
-        return None

@@ -27,6 +27,7 @@ class Place:
     source: device that was mounted, empty if it is unknown: the data device of a volume on two devices
     metadata: path of the metadata device, empty if it is unknown
     is_offline: True for a mount that is known to read the devices without a cluster
+    is_named: True for a mount that is not in the mount table, and is known only because the command line names it
     """
 
     directory: str
@@ -35,6 +36,7 @@ class Place:
     source: str = ""
     metadata: str = ""
     is_offline: bool = False
+    is_named: bool = False
 
     def shares_volume(self, other: Place) -> bool:
         """Return True if both mounts are known to be of the same volume."""
@@ -169,11 +171,23 @@ def read_state(control: Path, directory: str) -> MountState:
         return _state(opened, directory, view)
 
 
+def read_quorum_state(control: Path, directory: str) -> MountState:
+    """Read only the election state of a mount and the path of its metadata device.  Blocks; raises ControlError."""
+    view = read_mount(control, directory)
+    with reading(control) as opened:
+        return MountState(directory, view=view, metadata=_metadata_device(opened))
+
+
+def _metadata_device(control: Path) -> str:
+    try:
+        return os.fsdecode((control / "mount_options" / "metadev_path").read_bytes()).strip()
+    except FileNotFoundError:
+        return ""  # the options disappear early during an unmount
+
+
 def _state(control: Path, directory: str, view: LiveMount) -> MountState:
     server, _, term = optional_text(control / "connection").partition("\n")
-    requests, metadata = "", ""
-    with contextlib.suppress(FileNotFoundError):  # a mount that leaves has no options any more
-        metadata = os.fsdecode((control / "mount_options" / "metadev_path").read_bytes()).strip()
+    requests = ""
     with contextlib.suppress(PermissionError):
         requests = optional_text(control / "requests")
     metrics = {}
@@ -187,7 +201,7 @@ def _state(control: Path, directory: str, view: LiveMount) -> MountState:
         term=int(term.removeprefix("term ").strip() or 0),
         waiting=optional_text(control / "waiting").strip(),
         is_offline="norecovery" in optional_text(control / "options").strip().split(","),
-        metadata=metadata,
+        metadata=_metadata_device(control),
         requests=tuple(requests.splitlines()),
         metrics=metrics if isinstance(metrics, dict) else {},
         read_at=time.time(),

@@ -64,6 +64,15 @@ def identify(path: str) -> tuple[int, bool]:
     return super_block.fsid, super_block.is_meta
 
 
+def read_quorum(path: str) -> VolumeState:
+    """Read only the superblock and the quorum blocks of a metadata device; `trees` is None and `dead` is empty.
+
+    Blocks; raises ScoutfsError or FormatError.
+    """
+    with Device.open(path) as device:
+        return VolumeState(path, read_overview(device), frozenset(), None)
+
+
 def read_volume(path: str) -> VolumeState:
     """Read a metadata device.  Blocks; raises ScoutfsError or FormatError."""
     with Device.open(path) as device:
