@@ -14,11 +14,11 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import BlockError
 
 
-def test_a_missing_command_lists_all_and_fails(capsys):
+def test_a_missing_command_prints_the_help_and_fails(capsys):
     assert cli.main([]) == 1
     out, err = capsys.readouterr()
     assert out == ""
-    assert all(f"\n  {name} " in err for name in cli.COMMANDS)
+    assert err == run_main(capsys, "--help")[1]
 
 
 @pytest.mark.parametrize(
@@ -37,7 +37,7 @@ def test_a_missing_command_lists_all_and_fails(capsys):
 def test_an_unknown_command_names_similar_ones(capsys, word, meant):
     assert cli.main([word, "/dev/sda"]) == 1
     text = f"scoutfs: there is no command '{word}', did you mean {meant}?\n"
-    assert capsys.readouterr() == ("", f"{text}Try `scoutfs --help' for a list of all commands.\n")
+    assert capsys.readouterr() == ("", f"{text}Try `scoutfs help --all' for a list of all commands.\n")
 
 
 def test_an_unknown_command_without_similar_ones(capsys):
@@ -46,11 +46,23 @@ def test_an_unknown_command_without_similar_ones(capsys):
 
 
 @pytest.mark.parametrize("option", ["help", "-h", "--help"])
-def test_help_shows_examples_and_succeeds(capsys, option):
-    assert cli.main([option]) == 0
+def test_the_full_help_shows_examples_and_succeeds(capsys, option):
+    assert cli.main([option, "--all"]) == 0
     out, err = capsys.readouterr()
     assert "examples:\n  scoutfs mkfs -Q 0," in out
     assert err == ""
+
+
+@pytest.mark.parametrize("option", ["help", "-h", "--help"])
+def test_the_help_fits_one_screen_and_names_only_existing_commands(capsys, option):
+    status, out, errors = run_main(capsys, option)
+    assert (status, errors) == (0, "")
+    lines = out.splitlines()
+    assert len(lines) <= 23, "the prompt needs the 24th line"
+    assert max(map(len, lines)) <= 80
+    names = {name for row in out.split("\n\n")[1].splitlines() for name in row[9:25].replace(",", "").split()}
+    assert {"mkfs", "status", "member", "fsck", "cp"} < names < cli.COMMANDS.keys()
+    assert "scoutfs help --all" in out
 
 
 @pytest.mark.parametrize("option", ["version", "-V", "--version"])
@@ -66,12 +78,11 @@ def test_help_imports_no_declarations():
 
 @pytest.fixture
 def command(monkeypatch):
-    """Replace the module of `simulate` by a module whose `run` is the given function."""
+    """Replace the module of `simulate` by a module whose `main` is the given function."""
 
     def replace(run):
         module = types.ModuleType("scoutfs.tools.simulate")
-        module.add_parser = lambda subparsers: subparsers.add_parser("simulate").add_argument("--seed", type=int)
-        module.run = run
+        module.main = run
         monkeypatch.setitem(sys.modules, "scoutfs.tools.simulate", module)
 
     return replace
@@ -79,9 +90,9 @@ def command(monkeypatch):
 
 def test_status_and_arguments_of_a_command(command):
     seen = []
-    command(lambda args: seen.append(args.seed) or 7)
+    command(lambda args: seen.append(args) or 7)
     assert cli.main(["simulate", "--seed", "3"]) == 7
-    assert seen == [3]
+    assert seen == [["--seed", "3"]]
 
 
 @pytest.mark.parametrize(
@@ -190,8 +201,8 @@ def test_help_with_an_unknown_command_or_with_itself(capsys):
     assert run_main(capsys, "help", "help") == run_main(capsys, "help", "--help") == run_main(capsys, "help")
 
 
-def test_help_lists_each_command_once_in_a_short_group(capsys):
-    groups = [part.splitlines() for part in run_main(capsys, "help")[1].split("\n\n")[1:-2]]
+def test_the_full_help_lists_each_command_once_in_a_short_group(capsys):
+    groups = [part.splitlines() for part in run_main(capsys, "help", "--all")[1].split("\n\n")[1:-2]]
     assert sorted(line.split()[0] for group in groups for line in group[1:]) == sorted(cli.COMMANDS)
     assert all(group[0].endswith(":") and len(group) <= 12 for group in groups)
 

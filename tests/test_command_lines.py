@@ -14,7 +14,7 @@ import pytest
 from scoutfs import cli
 from scoutfs.mount.commands.mount import parse_command_line
 from scoutfs.mount.options import parse_options
-from scoutfs.tools import fsck, member
+from scoutfs.tools import fsck
 from scoutfs.tools.arguments import expand_devices
 from scoutfs.tools.offline import change_format_version, change_quorum_config, mkfs, prepare_empty_data_device
 
@@ -76,19 +76,18 @@ def accepts(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[[str], 
 
     def accepts(line: str) -> bool:
         try:
-            cli.main(re.sub(r"^(\w+)\.scoutfs", r"scoutfs \1", line).split()[1:])
+            status = cli.main(re.sub(r"^(\w+)\.scoutfs", r"scoutfs \1", line).split()[1:])
         except Parsed:
             return True
         except SystemExit as end:
             return not end.code
-        return False
+        return line.startswith("scoutfs help ") and status == 0  # it needs no parser
 
     monkeypatch.chdir(tmp_path)
     for name in ("parse_args", "parse_intermixed_args"):
         monkeypatch.setattr(argparse.ArgumentParser, name, stop_after(getattr(argparse.ArgumentParser, name)))
     for module in (fsck, mkfs, change_format_version, change_quorum_config, prepare_empty_data_device):
         monkeypatch.setattr(module, "_parse", stop_after(module._parse))
-    monkeypatch.setattr(member, "_report", stop_after(str))
     return accepts
 
 

@@ -241,6 +241,7 @@ def test_the_manual_describes_every_option_of_a_command(command: str, capsys: py
     entries = re.findall(rf"^\.It Cm {command}(?! watch)[ \n].*?(?=^\.It|^\.El)", page, re.MULTILINE | re.DOTALL)
     assert entries
     common = page.partition(".Sh READING VOLUMES")[2].partition(".Sh ")[0]
+    common += page.partition(".Ss Specifying a mount")[2].partition(".Ss ")[0]
     with contextlib.suppress(SystemExit):
         cli.main([*command.split(), "--help"])
     _assert_described(capsys.readouterr().out, common + "".join(entries))

@@ -1,11 +1,12 @@
-"""Command-line parsing with the messages and exit codes of the original (spec 01 §6.1, §6.2).
+"""Options, numbers and errors with the messages and exit statuses of the kernel module's tool (spec 01 §6.1, §6.2).
 
-Options and operands can be mixed, and long options abbreviated. A wrong command line raises `UsageError`.
+`scan` serves the commands whose messages argparse cannot reproduce, such as mkfs; the others use
+`scoutfs.tools.parser`.  Options and operands can be mixed, and long options abbreviated.  A wrong command line raises
+`UsageError`.
 """
 
 from __future__ import annotations
 
-import argparse
 import os
 import re
 import sys
@@ -13,7 +14,6 @@ import textwrap
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import takewhile
-from typing import NoReturn
 
 from scoutfs.errors import ScoutfsError, UsageError
 
@@ -31,24 +31,16 @@ _SHIFTS = {"K": 10, "M": 20, "G": 30, "T": 40, "P": 50}
 _USAGE_WIDTH = 79
 
 
-class CommandParser(argparse.ArgumentParser):
-    """Parser that exits with status 64 and a hint at --help if the command line is wrong."""
-
-    def error(self, message: str) -> NoReturn:
-        """Print the message and a hint at --help, and exit."""
-        self.exit(EXIT_USAGE, f"{self.prog}: {message}\nTry `{self.prog} --help' for more information.\n")
-
-
 class BadValue(UsageError):
     """Invalid value of an option."""
 
 
 class Information(Exception):
-    """End of a command line at an option like --help: the text is printed instead of running the command."""
+    """Signal raised at an option like --help; its text is printed, and the command does not run."""
 
 
 class Refusal(ScoutfsError):
-    """Error whose text goes to standard output, as in the original."""
+    """Error whose text goes to standard output, as in the kernel module's tool."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +75,7 @@ def scan(argv: Sequence[str], options: Sequence[Option]) -> Iterator[tuple[Optio
 
 
 def scan_names(argv: Sequence[str], options: Sequence[Option], usage: str, help: str) -> Iterator[tuple[str, str]]:
-    """Yield like `scan`, but the names of the options, and "" for an operand.
+    """Yield the long name of each option with its value, then each operand with "" as its name.
 
     Raises Information at the options --usage and --help, which every command has, and UsageError.
     """
@@ -95,10 +87,9 @@ def scan_names(argv: Sequence[str], options: Sequence[Option], usage: str, help:
 
 
 def expand_devices(argv: Sequence[str], form: str = "META DATA", *, ambiguous: bool = False) -> list[str]:
-    """Return `argv` with the words `-m META DATA` replaced by `form`, the way a command's parser takes its devices.
+    """Return `argv` with the first occurrence of the words `-m META DATA` replaced by `form`.
 
-    DATA is optional if `form` does not use it.
-
+    form: words with which the command's parser takes its devices; DATA is optional in `argv` if `form` does not use it
     ambiguous: the words can have another meaning, such as `-m SIZE DEVICE`; replace them only if they are paths
     """
     words = list(argv)
@@ -107,11 +98,15 @@ def expand_devices(argv: Sequence[str], form: str = "META DATA", *, ambiguous: b
     def is_device(word: str) -> bool:
         return not word.startswith("-") and (not ambiguous or _is_path(word))
 
-    for at in (at for at in range(end) if words[at] == "-m"):
-        given = dict(zip(("META", "DATA"), takewhile(is_device, words[at + 1 : end]), strict=False))
+    needed = 2 if "DATA" in form else 1
+    for at in range(end):
+        if words[at] != "-m":
+            continue
+        following = takewhile(is_device, words[at + 1 : end])
+        given = dict(zip(("META", "DATA"), following, strict=False))
         if "DATA" not in form and not _is_path(given.get("DATA", "")):
-            given.pop("DATA", None)  # the next operand
-        if len(given) >= (2 if "DATA" in form else 1):
+            given.pop("DATA", None)  # that word is an ordinary operand
+        if len(given) >= needed:
             words[at : at + 1 + len(given)] = [given.get(word, word) for word in form.split()]
             break
     return words
@@ -181,7 +176,7 @@ def run_command(command: str, program: str, body: Callable[[], int]) -> int:
 
 
 def output_lost(program: str, error: OSError) -> None:
-    """Print an error of standard output, unless the reader closed the pipe.
+    """Report that a write to standard output failed, unless the reader closed the pipe.
 
     Raises the error again if it belongs to a named file.
     """
@@ -194,6 +189,7 @@ def output_lost(program: str, error: OSError) -> None:
 
 
 def _long(word: str, words: list[str], options: Sequence[Option]) -> tuple[Option, str]:
+    """Return the long option that `word` names or abbreviates, and its value, which may be popped from `words`."""
     name, equals, value = word.partition("=")
     found = [option for option in options if option.name.startswith(name)]
     exact = [option for option in found if option.name == name]
@@ -213,8 +209,10 @@ def _long(word: str, words: list[str], options: Sequence[Option]) -> tuple[Optio
 
 
 def _short(cluster: str, words: list[str], options: Sequence[Option]) -> Iterator[tuple[Option, str]]:
+    """Yield the options of a word of letters with their values; the last value may be popped from `words`."""
     while cluster:
-        letter, cluster = cluster[0], cluster[1:]
+        letter = cluster[0]
+        cluster = cluster[1:]
         option = next((option for option in options if option.letter == letter), None)
         if option is None:
             raise UsageError(f"invalid option -- '{letter}'")

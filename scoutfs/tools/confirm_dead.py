@@ -9,15 +9,17 @@ import sys
 from collections.abc import Collection, Sequence
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.fencing.registration import Host, live_mounts
-from scoutfs.host.paths import mounts_directory
+from scoutfs.fencing.registration import Host, MountRecord, live_mounts
+from scoutfs.host.paths import absolute, mounts_directory
 from scoutfs.storage import Device, DeviceError, Sharing
 from scoutfs.storage.confirmations import confirm
-from scoutfs.tools.arguments import BadValue, CommandParser
+from scoutfs.tools.arguments import BadValue
 from scoutfs.tools.host_names import is_name, literal_address, resolve
 from scoutfs.tools.json_output import json_id, json_line, json_name
 from scoutfs.tools.offline.super_blocks import read_meta_super
+from scoutfs.tools.parser import CommandParser, Omitted
 from scoutfs.tools.status.volume import VolumeState, read_volume
+from scoutfs.tools.wrong_paths import refuse_directory
 
 _DESCRIPTION = """\
 Confirm that failed nodes are dead when fencing does not work.  The volume then continues without them.
@@ -41,11 +43,9 @@ examples:
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command and return its exit status.  Raises ScoutfsError."""
-    args = _parser().parse_args(sys.argv[1:] if argv is None else argv)
+    args = _parser().parse(argv)
     here = list(live_mounts(mounts_directory(), Host.current().boot_id))
-    paths = [args.meta] if args.meta else {record.fsid: record.devices[0] for record in here if record.devices}.values()
-    if not paths:
-        raise ScoutfsError("no volume is mounted on this host: name its metadata device with -m", errno.ENOENT)
+    paths = _metadata_devices(args, here)
     found = [(volume, _in_removed_slots(volume, args.mounts) | _mounts(volume)) for volume in map(read_volume, paths)]
     if args.force:
         given = dict.fromkeys((name for name in args.mounts if isinstance(name, int)), "an unknown address")
@@ -78,6 +78,25 @@ def main(argv: Sequence[str] | None = None) -> int:
     return 0
 
 
+def _metadata_devices(args: argparse.Namespace, here: Sequence[MountRecord]) -> list[str]:
+    """Return the metadata device of each volume that the command covers.  Raises ScoutfsError.
+
+    A mount point is looked up in the registrations of this host, `here`, because the mount itself may be blocked.
+    """
+    if args.meta and args.path:
+        raise ScoutfsError("give either a mount point or -m, not both", errno.EINVAL)
+    target = args.meta or args.path
+    records = [record for record in here if record.devices]
+    if target:
+        records = [record for record in records if record.mount_point == absolute(target)]
+        if not records:
+            refuse_directory(target)
+            return [target]
+    if not records:
+        raise ScoutfsError("no volume is mounted on this host: name its metadata device with -m", errno.ENOENT)
+    return list({record.fsid: record.devices[0] for record in records}.values())
+
+
 def _confirm(path: str, rids: Collection[int], sharing: Sharing = Sharing.NONE) -> None:
     try:
         with Device.open(path, writable=True, sharing=sharing) as device:
@@ -106,19 +125,16 @@ def _in_removed_slots(volume: VolumeState, named: Collection[int | str]) -> dict
     return {rid: f"the removed slot {slot}" for slot, rid in volume.quorum.unfinished.items() if rid in named}
 
 
-def _parser() -> argparse.ArgumentParser:
-    parser = CommandParser(
-        prog="scoutfs confirm-dead",
-        description=_DESCRIPTION,
-        epilog=_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
+def _parser() -> CommandParser:
+    parser = CommandParser(prog="scoutfs confirm-dead", description=_DESCRIPTION, epilog=_EPILOG)
     parser.add_argument("-m", "--meta", metavar="DEV", help="metadata device of the volume, or its only device")
     parser.add_argument(
         "-f", "--force", action="store_true", help="accept a rid that is not listed, such as a fenced one"
     )
     parser.add_argument("--json", action="store_true", help="print one JSON object for each node")
-    parser.add_argument("mounts", metavar="NODE", nargs="*", type=_mount, help="rid of a node, or a host")
+    where = "mount point of the volume; as an operand it needs a slash"
+    parser.add_mount("path", "DIR", where, omitted=Omitted.ALL, accepts_device=True, recognize=lambda word: "/" in word)
+    parser.add_argument("mounts", metavar="NODE", nargs="*", default=[], type=_mount, help="rid of a node, or a host")
     return parser
 
 

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from scoutfs.tools.json_output import json_line
+from scoutfs.tools.parser import Omitted
 from scoutfs.tools.quorum.control import control_above, read_counters
 from scoutfs.tools.reading.arguments import Parser, add_json
 
@@ -16,7 +17,7 @@ Print the statistics counters of a mount, one per line, sorted by name.  They co
 names are the same as in the kernel module.
 """
 _WHERE = """\
-DIRECTORY is any directory on a ScoutFS mount, user-space or kernel.
+DIR is any directory on a ScoutFS mount, user-space or kernel.
 """
 _EXAMPLES = """\
   scoutfs counters /mnt/scoutfs
@@ -33,7 +34,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("-t", "--table", action="store_true", help="fill the width of the terminal with columns")
     parser.add_argument("-n", "--nonzero", action="store_true", help="omit counters that are 0")
     add_json(parser)
-    parser.add_argument("directory", metavar="DIRECTORY", nargs="?", default=".", help="default: the current directory")
+    parser.add_mount("directory", "DIR", "any directory on the mount", omitted=Omitted.CURRENT)
     return parser.run(argv, _run)
 
 

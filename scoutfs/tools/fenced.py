@@ -6,7 +6,6 @@ in user space publish their requests in `/run/scoutfs/*/fence/*`.
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import errno
 import ipaddress
@@ -34,9 +33,10 @@ from scoutfs.host.standard_streams import open_missing_streams
 from scoutfs.host.threads import NoThread, start_thread
 from scoutfs.storage import Device
 from scoutfs.storage.confirmations import confirm
-from scoutfs.tools.arguments import BadValue, CommandParser
+from scoutfs.tools.arguments import BadValue
 from scoutfs.tools.host_names import resolve
 from scoutfs.tools.offline.super_blocks import read_meta_super
+from scoutfs.tools.parser import CommandParser
 
 CONFIG_FILE = "/etc/scoutfs/scoutfs-fenced.conf"
 DELAY = 2.0
@@ -106,7 +106,7 @@ class PendingFence:
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the daemon and return its exit status: 1 if the configuration is missing or invalid."""
     open_missing_streams()
-    arguments = _parser().parse_args(sys.argv[1:] if argv is None else argv)
+    arguments = _parser().parse(argv)
     path = os.environ.get(_PREFIX + "CONFIG_FILE") or CONFIG_FILE
     try:
         _log(f"reading config file {path}")
@@ -270,12 +270,11 @@ def notify_ready() -> None:
         sock.sendto(b"READY=1", address)
 
 
-def _parser() -> argparse.ArgumentParser:
+def _parser() -> CommandParser:
     parser = CommandParser(
         prog="scoutfs-fenced",
         description="Run a fence command for each node that a ScoutFS server on this host needs fenced.",
         epilog=_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     group = parser.add_mutually_exclusive_group()
     group.add_argument("--check", action="store_true", help="check the configuration and exit")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import errno
 import sys
 from collections.abc import Sequence
@@ -11,8 +10,8 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.format.quorum import KEYS_MAX
 from scoutfs.keys.files import new_key, read_key_file, write_key_file
 from scoutfs.keys.ring import KeyRing
-from scoutfs.tools.arguments import CommandParser
 from scoutfs.tools.json_output import json_id, json_line
+from scoutfs.tools.parser import CommandParser
 
 _DESCRIPTION = """\
 Create or change the file for the key_file mount option.  Only nodes that hold a key from this file can join the
@@ -41,7 +40,7 @@ examples:
 
 def main(argv: Sequence[str]) -> int:
     """Run the command and return its exit status.  Raises ScoutfsError."""
-    args = _parser().parse_args(argv)
+    args = _parser().parse(argv)
     keys = () if args.action == "new" else read_key_file(args.file).keys
     if args.action == "add" and len(keys) == KEYS_MAX:
         text = "already has a new key: remount with it on all hosts, then run 'scoutfs key drop-old FILE'"
@@ -56,13 +55,8 @@ def main(argv: Sequence[str]) -> int:
     return 0
 
 
-def _parser() -> argparse.ArgumentParser:
-    parser = CommandParser(
-        prog="scoutfs key",
-        description=_DESCRIPTION,
-        epilog=_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
+def _parser() -> CommandParser:
+    parser = CommandParser(prog="scoutfs key", description=_DESCRIPTION, epilog=_EPILOG)
     parser.add_argument("--json", action="store_true", help="print one JSON object for each key")
     parser.add_argument("action", choices=("new", "add", "drop-old", "list"), help="what to do")
     parser.add_argument("file", metavar="FILE", help="key file")

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.tools.json_output import json_line
+from scoutfs.tools.parser import Omitted
 from scoutfs.tools.quorum.control import control_above, reading
 from scoutfs.tools.reading.arguments import Parser, add_json
 
@@ -19,7 +20,7 @@ List the locks of flock(2) and fcntl(2) that programs hold or wait for on all no
 Only root and the owner of the mount may do that.  `scoutfs ino-path -p DIR INO` prints the paths of an inode.
 """
 _WHERE = """\
-DIRECTORY is any directory on a user-space mount.  The kernel module keeps file locks local to each host.
+DIR is any directory on a user-space mount.  The kernel module keeps file locks local to each host.
 """
 _EXAMPLES = """\
   scoutfs locks /mnt/scoutfs
@@ -32,7 +33,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     status = "0 on success, 1 if the list cannot be read or is incomplete, 64 for a usage error"
     parser = Parser("scoutfs locks", description=_DESCRIPTION, examples=_EXAMPLES, status=status, where=_WHERE)
     add_json(parser)
-    parser.add_argument("directory", metavar="DIRECTORY", nargs="?", default=".", help="default: the current directory")
+    parser.add_mount("directory", "DIR", "any directory on the mount", omitted=Omitted.CURRENT)
     return parser.run(argv, _run)
 
 

@@ -14,8 +14,9 @@ from scoutfs.format.quorum import MemberFeature, QuorumConfig, SlotAddress
 from scoutfs.member.orders import TIMEOUT_DEFAULT, Order, Verb, send_order
 from scoutfs.quorum.overview import Overview
 from scoutfs.quorum.slots import check_slots, usable_slots
-from scoutfs.tools.arguments import BadValue, CommandParser
+from scoutfs.tools.arguments import BadValue
 from scoutfs.tools.json_output import json_id, json_line
+from scoutfs.tools.parser import CommandParser, Omitted
 from scoutfs.tools.quorum.control import NAME
 from scoutfs.tools.quorum_slots import parse_address
 from scoutfs.tools.status.gather import read_reports
@@ -59,16 +60,10 @@ _ACTIONS = {
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command and return its exit status.  Raises ScoutfsError."""
     parser = _parser()
-    args, rest = parser.parse_known_args(sys.argv[1:] if argv is None else argv)
-    # argparse does not find an optional operand behind an option
-    if len(rest) == 1 and args.path is None and not rest[0].startswith("-"):
-        args.path = rest.pop()
-    if rest:
-        parser.error(f"unrecognized arguments: {' '.join(rest)}")
-    if args.action == "remove" and args.path is None and not args.slots[-1].isdigit() and len(args.slots) > 1:
-        args.path = args.slots.pop()
-    target = args.path or args.option_path
-    report, added = _report(target), None
+    args = parser.parse(argv)
+    target = args.path
+    report = _report(target)
+    added = None
     try:
         if args.action == "take-over":
             _take_over(report, args)
@@ -218,9 +213,8 @@ def _print(report: StatusReport, added: int | None, *, as_json: bool) -> None:
         print(f"change in progress: {quorum.change}")
 
 
-def _parser() -> argparse.ArgumentParser:
-    raw = argparse.RawDescriptionHelpFormatter
-    parser = CommandParser(prog="scoutfs member", description=_DESCRIPTION, epilog=_EPILOG, formatter_class=raw)
+def _parser() -> CommandParser:
+    parser = CommandParser(prog="scoutfs member", description=_DESCRIPTION, epilog=_EPILOG)
     actions = parser.add_subparsers(dest="action", metavar="ACTION", required=True)
     for name, text in _ACTIONS.items():
         action = actions.add_parser(name, help=text, description=text, prog=f"scoutfs member {name}")
@@ -231,8 +225,11 @@ def _parser() -> argparse.ArgumentParser:
         if name in ("add", "replace"):
             action.add_argument("address", metavar="ADDRESS", help="HOST[:PORT] or [IPV6]:PORT")
         where = "mount point or metadata device; needed only if this host has several volumes mounted"
-        action.add_argument("path", metavar="PATH", nargs="?", help=where)
-        action.add_argument("-p", "--path", dest="option_path", metavar="PATH", help="same as the PATH operand")
+        # `remove` takes any number of slots, so only a word that is not a number can be the mount.
+        recognize = (lambda word: not word.isdigit()) if name == "remove" else None
+        action.add_mount(
+            "path", "PATH", where, omitted=Omitted.ALL, accepts_device=True, recognize=recognize, is_last=True
+        )
         action.add_argument("--json", action="store_true", help="print one JSON object")
         if name in ("add", "remove", "replace"):
             action.add_argument(

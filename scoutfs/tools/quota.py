@@ -24,6 +24,7 @@ from scoutfs.tools.progress import shown_progress
 from scoutfs.tools.quorum.report import Table, plain_lines
 from scoutfs.tools.reading.arguments import add_json
 from scoutfs.tools.sizes import size_text
+from scoutfs.tools.wrong_paths import refuse_device
 
 _DESCRIPTION = """\
 Limit the space and the inodes of users, groups, projects and directory trees.  Each node counts what it writes itself
@@ -41,6 +42,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run the command and return its exit status.  Raises ScoutfsError."""
     actions = Actions("scoutfs quota", _DESCRIPTION)
     parser = actions.add("set", "set limits; 0 removes one", _EXAMPLES, _set, _SET, has_mount=False)
+    # Only an operand, unlike in the other commands: -p is the project.
     parser.add_argument(
         "mount", metavar="DIR", nargs="?", help="mount point of the volume; not needed with --directory"
     )
@@ -58,6 +60,8 @@ def _set(args: argparse.Namespace) -> int:
     mount, size = args.mount, args.size
     if args.directory is not None and size is None and mount is not None and mount[:1].isdecimal():
         mount, size = None, mount
+    if mount is not None:
+        refuse_device(mount)
     given = {QuotaOp.DATA: size, QuotaOp.INODE: args.inodes}
     if not (limits := {op: parse_amount(text, SIZE) for op, text in given.items() if text is not None}):
         raise UsageError("give a SIZE, --inodes, or both")

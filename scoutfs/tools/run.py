@@ -15,7 +15,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.host.linux import mount, unshare_mounts
 from scoutfs.host.mount_table import mount_of, mount_table
 from scoutfs.host.paths import KERNEL_DIRECTORY, sysfs_directory, walked_once
-from scoutfs.tools.arguments import CommandParser
+from scoutfs.tools.parser import CommandParser
 
 FAILED, NOT_EXECUTABLE, NOT_FOUND = 125, 126, 127
 """Exit statuses of env(1)."""
@@ -36,12 +36,11 @@ _MS_NOSUID_NODEV_NOEXEC, _MS_BIND, _MS_REC, _MS_SLAVE = 14, 1 << 12, 1 << 14, 1 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Replace this process by the program; return an exit status only if that fails."""
-    layout = argparse.RawDescriptionHelpFormatter
-    parser = CommandParser(
-        "scoutfs run", "%(prog)s [-h] [--if-possible] [--] PROGRAM [ARGUMENT...]", _DESCRIPTION, _EPILOG, [], layout
-    )
+    usage = "%(prog)s [-h] [--if-possible] [--] PROGRAM [ARGUMENT...]"
+    parser = CommandParser("scoutfs run", usage=usage, description=_DESCRIPTION, epilog=_EPILOG)
     parser.add_argument("--if-possible", action="store_true", help="run the program even without /sys/fs/scoutfs")
     parser.add_argument("words", nargs=argparse.REMAINDER, help=argparse.SUPPRESS)
+    # Not `parse`, which would take the options of the program for our own.
     args = parser.parse_args(argv)
     words = args.words[1:] if args.words[:1] == ["--"] else args.words
     if not words or not words[0]:

@@ -6,6 +6,7 @@ import argparse
 import errno
 import os
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from scoutfs.simulation.invariants import Violation
 from scoutfs.simulation.runs import RunResult, SimulationFailure, run_seed
 from scoutfs.simulation.timeline import Line, format_line
 from scoutfs.simulation.transcript import difference, replay
+from scoutfs.tools.parser import CommandParser
 
 MEMBERS_MAX = 15
 
@@ -27,20 +29,27 @@ _EXAMPLES = (
 )
 
 
-def add_parser(subparsers: Any) -> None:
-    """Add the command to the dispatcher's parsers."""
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run the command; return 1 if an invariant was violated or the output differs from the transcript."""
+    args = _parser().parse(argv)
+    if args.transcript is not None:
+        return _rewrite_transcript(args.transcript) if args.rewrite else _check_transcript(args.transcript)
+    if args.rewrite:
+        raise ScoutfsError("--rewrite needs --transcript FILE")
+    return _run_one(args) if args.seeds is None else _run_many(args)
+
+
+def _parser() -> CommandParser:
     scenarios = "\n".join(f"  {name:<10} {scenario.text}" for name, scenario in SCENARIOS.items())
     examples = "\n".join(f"  scoutfs simulate {words}" for words in _EXAMPLES)
-    parser = subparsers.add_parser(
-        "simulate",
-        help="run a simulated cluster from a seed and print a timeline",
+    parser = CommandParser(
+        "scoutfs simulate",
         description="Simulate the elections and the fencing of a cluster in virtual time, with random faults\n"
         "from a seed, and check the invariants of the protocol after each step.  The same seed gives the same run.",
         epilog=(
             f"scenarios:\n{scenarios}\n\nexit status: 0 if all invariants held and the output matches the"
             f" transcript,\n1 if not, 64 for a usage error\n\nexamples:\n{examples}"
         ),
-        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument(
         "--seed", type=_natural, default=0, metavar="N", help="seed, or first seed with --seeds (default 0)"
@@ -63,15 +72,7 @@ def add_parser(subparsers: Any) -> None:
     parser.add_argument(
         "--rewrite", action="store_true", help="with --transcript: write the actual output into the file (not in CI)"
     )
-
-
-def run(args: argparse.Namespace) -> int:
-    """Run the command; return 1 if an invariant was violated or the output differs from the transcript."""
-    if args.transcript is not None:
-        return _rewrite_transcript(args.transcript) if args.rewrite else _check_transcript(args.transcript)
-    if args.rewrite:
-        raise ScoutfsError("--rewrite needs --transcript FILE")
-    return _run_one(args) if args.seeds is None else _run_many(args)
+    return parser
 
 
 def _check_transcript(path: Path) -> int:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import hashlib
 import io
 import itertools
@@ -43,9 +42,17 @@ def storage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Storage
     storage.reset()
 
 
-def check(storage: Storage, host: SystemIO, sleep: Callable[[float], None], **options: object) -> int:
-    arguments = {"devices": storage.paths, "restart": False, "timeout": 20.0, "json": True} | options
-    return check_fencing.run(argparse.Namespace(**arguments), host, sleep)
+def check(
+    storage: Storage,
+    host: SystemIO,
+    sleep: Callable[[float], None],
+    *,
+    restart: bool = False,
+    timeout: float = 20.0,
+    json: bool = True,
+) -> int:
+    words = [*storage.paths, f"--timeout={timeout}", *["--restart"] * restart, *["--json"] * json]
+    return check_fencing.main(words, io=host, sleep=sleep)
 
 
 def on_two_hosts(

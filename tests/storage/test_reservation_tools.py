@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import errno
 import os
 from collections.abc import Callable
@@ -85,8 +84,7 @@ def test_mkfs_removes_keys_only_if_forced_twice(storage: Storage, capsys: pytest
 
 
 def change(storage: Storage, method: str) -> int:
-    arguments = argparse.Namespace(method=method, device=storage.paths[1], other=storage.paths[0], force=False)
-    return change_fencing.run(arguments, Initiator(storage.target, "tool"))
+    return change_fencing.main([method, storage.paths[1], storage.paths[0]], io=Initiator(storage.target, "tool"))
 
 
 @pytest.mark.parametrize("tool", [lambda storage: storage.mkfs("-ff"), lambda storage: change(storage, "daemon")])

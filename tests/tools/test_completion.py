@@ -15,6 +15,9 @@ SCRIPT = Path(__file__).parents[2] / "scripts" / "completion"
 CASES = [
     ("scoutfs qu", {"quorum", "quota", "quota-add", "quota-del", "quota-list", "quota-wipe", "quota-restore"}),
     ("scoutfs quorum wat", {"watch"}),
+    ("scoutfs quota-list /etc/os-rel", {"/etc/os-release"}),
+    ("scoutfs archive status /etc/os-rel", {"/etc/os-release"}),
+    ("scoutfs help --a", {"--all"}),
     ("scoutfs cluster u", {"up"}),
     ("scoutfs fsck --j", {"--json"}),
     ("scoutfs stat --d", {"--dereference"}),

@@ -65,6 +65,19 @@ def test_live_and_unknown_mounts_are_refused(
     assert start_of(meta) == before
 
 
+def test_a_mount_point_selects_its_volume(meta: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    chosen = Registration.create(fsid=FSID, rid=LEADER, mount_point="/no/a", devices=[str(meta)])
+    other = Registration.create(fsid=1, rid=1, mount_point="/no/b", devices=["/no/device"])
+    try:
+        assert cli.main(["confirm-dead", "/no/a"]) == 0
+        assert capsys.readouterr().out.count(f"{meta}: node ") == 3
+        assert cli.main(["confirm-dead", "-p", str(tmp_path), f"{LEADER:016x}"]) == 1
+        assert "is a directory" in capsys.readouterr().err
+    finally:
+        chosen.release(clean=True)
+        other.release(clean=True)
+
+
 def test_a_name_stands_for_its_address_of_the_family_of_the_slots(
     meta: Path, capsys: pytest.CaptureFixture[str], names: dict[str, list[str]]
 ) -> None:

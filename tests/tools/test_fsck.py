@@ -13,8 +13,9 @@ from scoutfs.fsck.kinds import Kind
 from scoutfs.quorum.leaders import previous_leaders
 from scoutfs.storage import Volume
 from scoutfs.tools import fsck
-from scoutfs.tools.fsck.devices import mount_points, open_devices
+from scoutfs.tools.fsck.devices import open_devices
 from scoutfs.tools.offline.mkfs import main as mkfs
+from scoutfs.tools.wrong_paths import mount_points
 from tests import images, kernel_images
 from tests.fsck.corruption import SUPER, Corruption
 from tests.fsck.damage import DAMAGE

@@ -14,6 +14,7 @@ from scoutfs.storage.device import Device
 from scoutfs.storage.volume import Volume
 from tests import images, kernel_images
 from tests.loops import loop_device, needs_loop_devices
+from tests.tools.control_directories import LEADER, recreate
 
 M2_KILLED = """\
 ScoutFS volume 8a9e71ae9a3e07db, uuid 87c05cfe-4980-47cd-9f8f-df74ef760ec0, on {path}
@@ -139,7 +140,24 @@ def test_help(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert "examples:" in capsys.readouterr().out
 
 
-def test_a_directory_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_directory_without_a_mount_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.main(["quorum", str(tmp_path)]) == 1
-    text = "is a directory: use `scoutfs quorum watch DIR` for a mount, or give the metadata device"
-    assert capsys.readouterr() == ("", f"scoutfs: quorum: {tmp_path}: {text}\n")
+    assert capsys.readouterr() == ("", f"scoutfs: quorum: {tmp_path}: no ScoutFS volume is mounted here\n")
+
+
+def test_a_mount_stands_for_its_metadata_device(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    image = small_part("multi3-M2_killed", tmp_path)
+    control = recreate(LEADER, tmp_path / "mnt" / ".scoutfs")
+    (control / "mount_options" / "metadev_path").write_text(f"{image}\n")
+    assert cli.main(["quorum", str(tmp_path / "mnt")]) == 0
+    assert capsys.readouterr() == (M2_KILLED.format(path=image), "")
+
+
+def test_an_image_that_is_stored_on_a_mount_is_read_itself(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    image = small_part("multi3-M2_killed", tmp_path)
+    (tmp_path / "mountinfo").write_text(f"40 28 0:50 / {tmp_path} rw - fuseblk.scoutfs /dev/other rw\n")
+    monkeypatch.setattr("scoutfs.host.mount_table.PATH", tmp_path / "mountinfo")
+    assert cli.main(["quorum", str(image)]) == 0
+    assert capsys.readouterr() == (M2_KILLED.format(path=image), "")

@@ -15,6 +15,7 @@ from scoutfs.tools.archive import files, restoring
 from scoutfs.tools.archive.mounts import Actions, as_root, mount_point, opened
 from scoutfs.tools.json_output import json_line
 from scoutfs.tools.mounted.many_files import add_list
+from scoutfs.tools.parser import Omitted
 from scoutfs.tools.reading.arguments import add_json
 from scoutfs.tools.reading.problems import Problems
 from scoutfs.tools.status.archive import archive_rows
@@ -88,7 +89,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     either.add_argument("--end-hold", action="store_true", help="treat the files that the volume lacks as deleted")
     add_json(parser)
     parser = actions.add("serve", "run the archive service in the foreground", "", _serve, has_mount=False)
-    parser.add_argument("mounts", metavar="DIR", nargs="*", default=[], help="serve only these mounts")
+    parser.add_mount("mounts", "DIR", "serve only the given mounts", omitted=Omitted.ALL, is_repeated=True)
     return actions.run(argv)
 
 
@@ -174,6 +175,6 @@ def _serve(args: argparse.Namespace) -> int:
     log = logging.getLogger("scoutfs.archive")
     log.addHandler(logging.StreamHandler())
     log.setLevel(logging.INFO)
-    directories = [os.path.realpath(path) for path in args.mounts]
+    directories = [os.path.realpath(path) for path in args.mounts or ()]
     os.chdir("/")
     service.serve(directories)

@@ -15,13 +15,13 @@ from typing import NoReturn
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import QUORUM_MAX_SLOTS
-from scoutfs.tools.arguments import CommandParser
 from scoutfs.tools.cluster.hosts import SeparateHost
 from scoutfs.tools.cluster.local import CLIENTS_MAX, IMAGE_SIZE, LocalCluster, reported
 from scoutfs.tools.cluster.status import leader_of, read_state, state_fields, state_text
 from scoutfs.tools.cluster.storage import StorageFault
 from scoutfs.tools.json_output import json_line
 from scoutfs.tools.mounted.arguments import size
+from scoutfs.tools.parser import CommandParser
 
 _SUMMARIES = MappingProxyType(
     {
@@ -77,6 +77,7 @@ _LEADER, _ALL, _WORKS = "leader", "all", "works"
 
 def main(argv: Sequence[str]) -> int:
     """Run the command; return the exit status.  Raises ScoutfsError."""
+    # Not `parse`, which would take the options of the program of `cluster run` for our own.
     args = _parser().parse_args(argv)
     if os.geteuid() != 0:
         raise ScoutfsError("clusters need root: use sudo", errno.EPERM)
@@ -230,7 +231,7 @@ def _terminated_by_exception() -> Iterator[None]:
             signal.signal(number, handler)
 
 
-def _parser() -> argparse.ArgumentParser:
+def _parser() -> CommandParser:
     parser = CommandParser(
         prog="scoutfs cluster",
         usage="scoutfs cluster up [--isolated | --one-host] [--ipv6] [--clients N] [-o OPTIONS] [--json] N DIR\n"
@@ -241,7 +242,6 @@ def _parser() -> argparse.ArgumentParser:
         "       scoutfs cluster down DIR",
         description=_DESCRIPTION.format(summaries="\n".join(f"  {n:12}{text}" for n, text in _SUMMARIES.items())),
         epilog=_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     actions = parser.add_subparsers(
         dest="action", required=True, metavar="COMMAND", help=argparse.SUPPRESS, prog=parser.prog

@@ -22,8 +22,9 @@ from scoutfs.storage import SystemIO, read_super_block
 from scoutfs.storage.identity import DataDeviceOnly
 from scoutfs.storage.reservations import exclude_mounts
 from scoutfs.tools.arguments import Option, expand_devices, output_lost, scan
-from scoutfs.tools.fsck.devices import mount_points, open_devices, reason_not_to_accept, reason_not_to_repair
+from scoutfs.tools.fsck.devices import open_devices, reason_not_to_accept, reason_not_to_repair
 from scoutfs.tools.fsck.output import ProgressBar, json_text, repair_lines, text
+from scoutfs.tools.wrong_paths import mount_points
 
 CLEAN, CORRECTED, UNCORRECTED, OPERATIONAL, USAGE, CANCELLED = 0, 1, 4, 8, 16, 32
 """Exit statuses of fsck(8); CORRECTED and UNCORRECTED may be added."""

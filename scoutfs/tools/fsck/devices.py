@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 
 from scoutfs.fencing.registration import LocalFencer
 from scoutfs.fsck.check import Outcome
 from scoutfs.fsck.kinds import Kind
-from scoutfs.host.mount_table import metadata_path, mount_table, recorded_options
 from scoutfs.storage import Device, Sharing, SystemIO
 from scoutfs.storage.identity import Identity, Proof, identify
 from scoutfs.tools.offline.contents import identify_for_writing
+from scoutfs.tools.wrong_paths import refuse_directory
 
 
 @contextmanager
@@ -24,6 +23,8 @@ def open_devices(
     Raises ScoutfsError: as `identify` and `identify_for_writing` do, and with EBUSY if a device is to be writable and
     anything on this host uses it.
     """
+    for path in paths:
+        refuse_directory(path)
     sharing = Sharing.EXCLUSIVE if writable else Sharing.NONE
     with ExitStack() as stack:
         devices = [stack.enter_context(Device.open(path, writable=writable, sharing=sharing, io=io)) for path in paths]
@@ -62,21 +63,3 @@ def reason_not_to_repair(outcome: Outcome) -> str:
         elif finding.where == "mounted_clients":
             return "the records of mounted nodes are damaged: if no host has the volume mounted, use --offline"
     return ""
-
-
-def mount_points(paths: Sequence[str]) -> list[str]:
-    """Return the mount points on this host of volumes that use one of the devices."""
-    wanted = {os.path.realpath(path) for path in paths}
-    try:
-        table = mount_table()
-    except OSError:
-        return []
-    points, recorded = [], recorded_options()
-    for entry in table:
-        if not entry.type.endswith("scoutfs"):
-            continue
-        options = (entry.options, recorded.get(entry.target, ""))
-        devices = (entry.source, *map(metadata_path, options))
-        if any(os.path.realpath(device) in wanted for device in devices if device):
-            points.append(entry.target)
-    return points

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import errno
 import functools
+import re
 from collections.abc import Sequence
 
 from scoutfs.errors import ScoutfsError
@@ -28,7 +29,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run the command; return the exit status."""
     parser = Parser("scoutfs read-xattr-index", description=_DESCRIPTION, examples=_EXAMPLES)
     add_json(parser)
-    add_path_option(parser)
+    add_path_option(parser, _is_volume)
     position = functools.partial(numbers, count=3, what="position in the index")
     parser.add_argument("first", metavar="FIRST", nargs="?", type=position, help="first position")
     parser.add_argument("last", metavar="LAST", nargs="?", type=position, help="last position")
@@ -37,6 +38,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         if given and given[0] > 255 and given[0] != NUMBER_MAX:
             parser.error(f"major is {given[0]}, but must be at most 255")
     return run_command("read-xattr-index", parser.prog, lambda: _run(args))
+
+
+def _is_volume(word: str) -> bool:
+    """Return True for an operand that names the volume; a position begins with a number and has no slash."""
+    return "/" in word or not re.match(r" *[-+]?[0-9]", word)
 
 
 def _run(args: argparse.Namespace) -> int:

@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.tools.arguments import BadValue, CommandParser
+from scoutfs.tools.arguments import BadValue
 from scoutfs.tools.host_names import resolve, split_port
+from scoutfs.tools.parser import CommandParser, Omitted
 from scoutfs.tools.status.gather import read_reports
 from scoutfs.tools.status.report import Thresholds
 
@@ -89,7 +90,7 @@ class _Server6(_Server):
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command and return its exit status.  Raises ScoutfsError."""
-    args = _parser().parse_args(sys.argv[1:] if argv is None else argv)
+    args = _parser().parse(argv)
     try:
         import prometheus_client as client
     except ImportError:
@@ -125,13 +126,8 @@ def _serve(place: tuple[str, int], collector: Collector) -> int:
     return 0
 
 
-def _parser() -> argparse.ArgumentParser:
-    parser = CommandParser(
-        prog="scoutfs metrics",
-        description=_DESCRIPTION,
-        epilog=_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
+def _parser() -> CommandParser:
+    parser = CommandParser(prog="scoutfs metrics", description=_DESCRIPTION, epilog=_EPILOG)
     how = parser.add_mutually_exclusive_group()
     how.add_argument(
         "-o", "--output", metavar="FILE", help="replace a file atomically, for the textfile collector of node_exporter"
@@ -145,7 +141,7 @@ def _parser() -> argparse.ArgumentParser:
         metavar="SECONDS",
         help="maximum time to read all mounts (default 5)",
     )
-    parser.add_argument("directory", metavar="DIR", nargs="?", help="mount point of a volume")
+    parser.add_mount("directory", "DIR", "mount point of a volume", omitted=Omitted.ALL, accepts_device=True)
     return parser
 
 

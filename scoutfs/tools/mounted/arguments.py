@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import argparse
-import os
 from collections.abc import Callable, Mapping
 from types import MappingProxyType
 from typing import TypeVar
 
 from scoutfs.tools.arguments import BadValue, parse_number, parse_size
-from scoutfs.tools.reading.arguments import Parser, add_operand
+from scoutfs.tools.parser import CommandParser, Omitted
+from scoutfs.tools.reading.arguments import Parser
 
 MOUNT_HELP = """\
 The volume must be mounted on this host, by mount.scoutfs or by the kernel module.
@@ -31,24 +31,13 @@ def mount_parser(
     return Parser(program, description=description, examples=examples, status=status, where=MOUNT_HELP, usage=usage)
 
 
-def add_mount(parser: argparse.ArgumentParser, *, operand: bool = False) -> None:
-    """Add the option `-p`: any path on the mount.
-
-    operand: also accept the path as an operand
-    """
-    parser.add_argument(
-        "-p",
-        "--path",
-        metavar="PATH",
-        default=os.environ.get("SCOUTFS_MOUNT_PATH") or ".",
-        help="any path on the mount; $SCOUTFS_MOUNT_PATH or the current directory by default",
-    )
-    if operand:
-        add_operand(parser, "path", "PATH", "like -p PATH")
+def add_mount(parser: CommandParser) -> None:
+    """Add the mount argument, `args.path`: any path on the mount, by default the current directory."""
+    parser.add_mount("path", "PATH", "any path on the mount", omitted=Omitted.CURRENT)
 
 
 def add_version(parser: argparse.ArgumentParser, *, required: bool = True) -> None:
-    """Add the option `-V`."""
+    """Add the option `-V`, the data version that the file must have."""
     text = "expected data version; see get-attr-x -v"
     parser.add_argument("-V", "--data-version", metavar="VERSION", type=_version, required=required, help=text)
 
@@ -72,17 +61,19 @@ def size(text: str) -> int:
 
 
 def time(text: str) -> int:
-    """Return nanoseconds of `SECONDS.NANOSECONDS`, for argparse.
+    """Convert `SECONDS.NANOSECONDS` to nanoseconds, for argparse.
 
-    The original parses both parts as integers. With nine digits, as stat prints them, the second part equals decimals.
-    With fewer digits a leading zero is ambiguous: decimals, an integer, or an octal number.
+    The kernel module's tool parses both parts as integers.  If the second part has nine digits, as stat prints it, that
+    is the same as a decimal fraction.  With fewer digits, a leading zero could mean a fraction, a decimal integer or an
+    octal one, so it is refused.
     """
     seconds, _, nanoseconds = text.partition(".")
-    if len(nanoseconds) < _DECIMALS and len(nanoseconds) > 1 and nanoseconds.startswith("0"):
+    if 1 < len(nanoseconds) < _DECIMALS and nanoseconds.startswith("0"):
         raise argparse.ArgumentTypeError(f"'{text}' is ambiguous: write all nine decimals, or no leading zeros")
-    if len(nanoseconds) > _DECIMALS or nanoseconds.strip("0123456789") or (whole := number(seconds)) >= 1 << 33:
+    is_malformed = len(nanoseconds) > _DECIMALS or bool(nanoseconds.strip("0123456789"))
+    if is_malformed or number(seconds) >= 1 << 33:
         raise argparse.ArgumentTypeError(f"'{text}' is not a time in the form SECONDS.NANOSECONDS")
-    return whole * _NANOSECONDS + int(nanoseconds or "0")
+    return number(seconds) * _NANOSECONDS + int(nanoseconds or "0")
 
 
 def _version(text: str) -> int:
@@ -100,3 +91,4 @@ def _for_argparse(parse: Callable[[str], _Value], text: str) -> _Value:
 
 
 OPERATIONS: Mapping[str, int] = MappingProxyType({"read": 1, "write": 2, "change_size": 4})
+"""Bit of each kind of operation that can wait for offline data, by name (spec 06 §5.8)."""

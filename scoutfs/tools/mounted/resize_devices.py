@@ -18,8 +18,8 @@ Grow a mounted volume.  Without a size it takes all space on its devices.  Requi
 hosts first: a host blocks until it sees the new size.  A volume cannot shrink.
 """
 _EXAMPLES = """\
-  scoutfs resize-devices -p /mnt/scoutfs
-  scoutfs resize-devices -p /mnt/scoutfs -d 20T"""
+  scoutfs resize-devices /mnt/scoutfs
+  scoutfs resize-devices /mnt/scoutfs -d 20T"""
 
 
 def main(argv: Sequence[str] | None = None) -> int:

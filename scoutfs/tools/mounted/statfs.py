@@ -30,7 +30,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         "-s", "--single-field", metavar="FIELD", choices=FIELDS, help="print only the value of this field"
     )
     add_json(parser)
-    add_mount(parser, operand=True)
+    add_mount(parser)
     return parser.run(argv, _run)
 
 

@@ -19,7 +19,7 @@ _EXAMPLES = """\
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command; return the exit status."""
     parser = mount_parser("scoutfs sync", description=_DESCRIPTION, examples=_EXAMPLES)
-    add_mount(parser, operand=True)
+    add_mount(parser)
     return parser.run(argv, _run)
 
 

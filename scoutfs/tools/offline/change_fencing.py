@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import argparse
 import errno
-from typing import Any
+from collections.abc import Sequence
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.superblock import SuperFlag
@@ -14,6 +13,7 @@ from scoutfs.storage.volume import SUPER_OFFSET
 from scoutfs.tools.fsck.devices import open_devices
 from scoutfs.tools.offline.fencing_method import DAEMON, RESERVATIONS, no_reservations, try_reservations
 from scoutfs.tools.offline.super_blocks import changed_super, check_unused, is_dead_here, read_super
+from scoutfs.tools.parser import CommandParser
 
 _DESCRIPTION = """\
 Choose how the hosts of an unmounted volume are fenced: by the persistent reservations of its devices, or by
@@ -25,22 +25,9 @@ examples:
   scoutfs change-fencing --force daemon /dev/vg/snapshot-meta /dev/vg/snapshot-data"""
 
 
-def add_parser(subparsers: Any) -> None:
-    """Add the parser of the command."""
-    parser: argparse.ArgumentParser = subparsers.add_parser(
-        "change-fencing",
-        description=_DESCRIPTION,
-        epilog=_EXAMPLES,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
-    parser.add_argument("method", choices=(RESERVATIONS, DAEMON), help="fencing method")
-    parser.add_argument("device", metavar="DEVICE", help="device of the volume")
-    parser.add_argument("other", metavar="DEVICE", nargs="?", help="its second device, if it has two")
-    parser.add_argument("-f", "--force", action="store_true", help="ignore the records of crashed nodes")
-
-
-def run(args: argparse.Namespace, io: SystemIO | None = None) -> int:
+def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None) -> int:
     """Run the command and return its exit status; raises ScoutfsError."""
+    args = _parser().parse(argv)
     paths = [args.device] if args.other is None else [args.device, args.other]
     with open_devices(paths, io, writable=True, accept_outdated=args.force) as found:
         meta, data = found.meta, found.data
@@ -68,3 +55,12 @@ def run(args: argparse.Namespace, io: SystemIO | None = None) -> int:
     by = "persistent reservations" if args.method == RESERVATIONS else "scoutfs-fenced"
     print(f"{meta.path}: the hosts of the volume are now fenced by {by}")
     return 0
+
+
+def _parser() -> CommandParser:
+    parser = CommandParser("scoutfs change-fencing", description=_DESCRIPTION, epilog=_EXAMPLES)
+    parser.add_argument("method", choices=(RESERVATIONS, DAEMON), help="fencing method")
+    parser.add_argument("device", metavar="DEVICE", help="device of the volume")
+    parser.add_argument("other", metavar="DEVICE", nargs="?", help="its second device, if it has two")
+    parser.add_argument("-f", "--force", action="store_true", help="ignore the records of crashed nodes")
+    return parser

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import argparse
 import errno
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from types import MappingProxyType
-from typing import Any
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import SMALL_BLOCK_SIZE
@@ -25,6 +23,7 @@ from scoutfs.tools.offline.super_blocks import (
     open_device,
     read_meta_super,
 )
+from scoutfs.tools.parser import CommandParser
 
 _DESCRIPTION = """\
 Record whether hosts running the kernel module share a volume, which must be unmounted.
@@ -52,20 +51,9 @@ _RESULTS = MappingProxyType(
 )
 
 
-def add_parser(subparsers: Any) -> None:
-    """Add the parser of the command."""
-    parser: argparse.ArgumentParser = subparsers.add_parser(
-        "change-kernel-hosts",
-        description=_DESCRIPTION,
-        epilog=_EXAMPLES,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
-    parser.add_argument("answer", choices=tuple(_RESULTS), help="whether such hosts share the volume")
-    parser.add_argument("device", metavar="DEVICE", help="metadata device of the volume, or its only device")
-
-
-def run(args: argparse.Namespace, io: SystemIO | None = None) -> int:
+def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None) -> int:
     """Run the command and return its exit status; raises ScoutfsError."""
+    args = _parser().parse(argv)
     belong = args.answer == "yes"
     with open_device(args.device, "meta", io or SystemIO()) as meta:
         old = read_meta_super(meta)
@@ -85,6 +73,13 @@ def run(args: argparse.Namespace, io: SystemIO | None = None) -> int:
         meta.write(SUPER_OFFSET, changed_super(old, {"flags": flags, "fmt_vers": fmt_vers}), durable=True)
     print(f"{meta.path}: {_RESULTS[args.answer]}")
     return 0
+
+
+def _parser() -> CommandParser:
+    parser = CommandParser("scoutfs change-kernel-hosts", description=_DESCRIPTION, epilog=_EXAMPLES)
+    parser.add_argument("answer", choices=tuple(_RESULTS), help="whether such hosts share the volume")
+    parser.add_argument("device", metavar="DEVICE", help="metadata device of the volume, or its only device")
+    return parser
 
 
 def module_obstacle(slots: Mapping[int, SlotAddress], *, uses_reservations: bool) -> str:

@@ -35,6 +35,7 @@ _OPTIONS = (
     Option("quorum-slot", "Q", takes_value=True),
     Option("dry-run", "n"),
     Option("force"),
+    Option("path", "p", takes_value=True),
 )
 
 _USAGE = "usage: scoutfs change-quorum-config [-F|--offline] -Q NR,ADDRESS,PORT... META-DEVICE"
@@ -50,6 +51,7 @@ point, and the change is made online, as by the member command.
   -Q, --quorum-slot NR,ADDRESS,PORT  a slot, 0 to 14, and the address and port of its member; ADDRESS
                                      is IPv4, IPv6, or a host name that is resolved now
   -n, --dry-run                      with --offline: check and print the result, but change nothing
+  -p, --path META-DEVICE             same as the operand
   -h, --help                         print this help
 
 With --offline, the command fails if a node may still be running, or has crashed and was not
@@ -87,7 +89,7 @@ def _parse(arguments: Sequence[str]) -> _Request:
                 request.dry_run = True
             case "force":
                 request.force = True
-            case _:
+            case _:  # an operand, or -p
                 if request.paths:
                     raise UsageError("more than one metadata device argument given")
                 request.paths.append(value)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import errno
 import secrets
@@ -11,7 +10,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum
-from typing import Any, cast
+from typing import cast
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.reservation_rules import ReservationError, Reserved
@@ -21,6 +20,8 @@ from scoutfs.storage.logical_units import NoReservations
 from scoutfs.tools.json_output import json_line
 from scoutfs.tools.offline.contents import refuse_signatures
 from scoutfs.tools.offline.live_mounts import refuse_mounted
+from scoutfs.tools.parser import CommandParser
+from scoutfs.tools.wrong_paths import refuse_directory
 
 _POLL = 0.1
 
@@ -50,21 +51,13 @@ class _Verdict(IntEnum):
     LOSES_KEYS = 3
 
 
-def add_parser(subparsers: Any) -> None:
-    """Add the parser of the command."""
-    parser: argparse.ArgumentParser = subparsers.add_parser(
-        "check-fencing", description=_DESCRIPTION, epilog=_EPILOG, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("devices", metavar="DEVICE", nargs="+", help="whole SCSI, NVMe or multipath device")
-    parser.add_argument("--restart", action="store_true", help="prompt you to restart the storage, then check the keys")
-    parser.add_argument(
-        "--timeout", type=float, default=300.0, metavar="SECONDS", help="time to wait for the other host (default 300)"
-    )
-    parser.add_argument("--json", action="store_true", help="print the result as JSON")
-
-
-def run(args: argparse.Namespace, io: SystemIO | None = None, sleep: Callable[[float], None] = time.sleep) -> int:
+def main(
+    argv: Sequence[str] | None = None, *, io: SystemIO | None = None, sleep: Callable[[float], None] = time.sleep
+) -> int:
     """Run the command and return its exit status; raises ScoutfsError if it refuses the devices."""
+    args = _parser().parse(argv)
+    for path in args.devices:
+        refuse_directory(path)
     steps: list[str] = []
     deadline = time.monotonic() + args.timeout
     interruptions = _Interruptions()
@@ -113,6 +106,17 @@ def run(args: argparse.Namespace, io: SystemIO | None = None, sleep: Callable[[f
     else:
         print(text)
     return int(verdict)
+
+
+def _parser() -> CommandParser:
+    parser = CommandParser("scoutfs check-fencing", description=_DESCRIPTION, epilog=_EPILOG)
+    parser.add_argument("devices", metavar="DEVICE", nargs="+", help="whole SCSI, NVMe or multipath device")
+    parser.add_argument("--restart", action="store_true", help="prompt you to restart the storage, then check the keys")
+    parser.add_argument(
+        "--timeout", type=float, default=300.0, metavar="SECONDS", help="time to wait for the other host (default 300)"
+    )
+    parser.add_argument("--json", action="store_true", help="print the result as JSON")
+    return parser
 
 
 def _refuse_used(devices: Sequence[Device], units: Sequence[TrialUnit]) -> None:

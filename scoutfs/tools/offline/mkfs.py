@@ -41,6 +41,7 @@ from scoutfs.tools.offline.live_mounts import refuse_mounted
 from scoutfs.tools.offline.super_blocks import parse_format_version
 from scoutfs.tools.quorum_slots import add_slot, resolve_slots, slot_lines, slot_warnings
 from scoutfs.tools.sizes import size_text
+from scoutfs.tools.wrong_paths import refuse_directory
 
 SIZE_MIN = 64 << 30
 """Minimum size of each device in bytes, unless -A is given."""
@@ -353,6 +354,7 @@ def _is_same(path: str, other: str) -> bool:
 
 
 def _open(name: str, path: str, io: SystemIO) -> Device:
+    refuse_directory(path)
     try:
         return Device.open(path, writable=True, sharing=Sharing.EXCLUSIVE, io=io)
     except DeviceError as error:

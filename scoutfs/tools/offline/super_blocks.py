@@ -18,6 +18,7 @@ from scoutfs.storage import Device, DeviceError, Sharing, SystemIO, read_quorum_
 from scoutfs.storage.volume import QUORUM_OFFSET, SUPER_OFFSET
 from scoutfs.tools.arguments import parse_number, run_command
 from scoutfs.tools.offline.contents import has_super_block
+from scoutfs.tools.wrong_paths import refuse_directory
 
 IsDead = Callable[[int, int], bool]
 """Function that returns True if the mount with an fsid and a rid is known to be dead."""
@@ -64,6 +65,7 @@ def open_device(path: str, role: str, io: SystemIO, *, read_only: bool = False) 
     role: "meta" or "data", for messages
     read_only: do not claim the device, because nothing will be written
     """
+    refuse_directory(path)
     sharing = Sharing.NONE if read_only else Sharing.EXCLUSIVE
     try:
         return Device.open(path, writable=not read_only, sharing=sharing, io=io)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import errno
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
@@ -27,7 +27,9 @@ from scoutfs.tools.fsck.devices import open_devices
 from scoutfs.tools.fsck.output import ProgressBar
 from scoutfs.tools.json_output import json_line, json_name
 from scoutfs.tools.offline.super_blocks import check_unused, is_dead_here
+from scoutfs.tools.parser import CommandParser
 from scoutfs.tools.sizes import size_text
+from scoutfs.tools.wrong_paths import refuse_directory
 
 _DESCRIPTION = """\
 Discard the free blocks of a volume that is not mounted on any host, so that image files and thin devices shrink.  The
@@ -88,11 +90,27 @@ class _Unmounted:
             self._state, self._is_marked = block + self._state[SMALL_BLOCK_SIZE:], True
 
 
-def add_parser(subparsers: Any) -> None:
-    """Add the parser of the command."""
-    parser: argparse.ArgumentParser = subparsers.add_parser(
-        "trim", description=_DESCRIPTION, epilog=_EPILOG, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None) -> int:
+    """Run the command and return its exit status; raises ScoutfsError."""
+    args = _parser().parse(argv)
+    paths = [args.device] if args.other is None else [args.device, args.other]
+    try:
+        refuse_directory(args.device)
+    except ScoutfsError as error:
+        raise ScoutfsError(f"{error}; to trim a mounted volume, run fstrim {args.device}", error.errno) from error
+    with open_devices(paths, io, writable=not args.dry_run) as found:
+        unmounted = _Unmounted(found)
+        with _progress(args, f"checking {found.meta.path}") as progress:
+            parts = _free_space(found, progress)
+        for part in parts:
+            with _progress(args, f"trimming the {part.role} of {part.device.path}") as progress:
+                _trim(part, args, unmounted, progress)
+    _report(parts, args)
+    return 0 if any(part.is_supported for part in parts) else 1
+
+
+def _parser() -> CommandParser:
+    parser = CommandParser("scoutfs trim", description=_DESCRIPTION, epilog=_EPILOG)
     parser.add_argument("device", metavar="DEVICE", help="device or image file of the volume")
     parser.add_argument("other", metavar="DEVICE", nargs="?", help="second device, if the volume has two")
     parser.add_argument("-n", "--dry-run", action="store_true", help="check and count, but discard nothing")
@@ -104,20 +122,7 @@ def add_parser(subparsers: Any) -> None:
     output.add_argument("-v", "--verbose", action="store_true", help="print each range too")
     output.add_argument("-q", "--quiet", action="store_true", help="print only errors and warnings")
     output.add_argument("--json", action="store_true", help="print one JSON object")
-
-
-def run(args: argparse.Namespace, io: SystemIO | None = None) -> int:
-    """Run the command and return its exit status; raises ScoutfsError."""
-    paths = [args.device] if args.other is None else [args.device, args.other]
-    with open_devices(paths, io, writable=not args.dry_run) as found:
-        unmounted = _Unmounted(found)
-        with _progress(args, f"checking {found.meta.path}") as progress:
-            parts = _free_space(found, progress)
-        for part in parts:
-            with _progress(args, f"trimming the {part.role} of {part.device.path}") as progress:
-                _trim(part, args, unmounted, progress)
-    _report(parts, args)
-    return 0 if any(part.is_supported for part in parts) else 1
+    return parser
 
 
 @contextmanager

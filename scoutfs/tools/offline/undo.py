@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import argparse
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.repair.transaction import read_undo, take_back
 from scoutfs.storage import SystemIO
 from scoutfs.tools.fsck.devices import open_devices
+from scoutfs.tools.parser import CommandParser
 
 _DESCRIPTION = """\
 Undo a repair, using the file saved by the --undo option of fsck.scoutfs(8).  This works as long as nothing else has
@@ -21,20 +21,9 @@ examples:
   scoutfs undo /var/tmp/undo /dev/meta /dev/data"""
 
 
-def add_parser(subparsers: Any) -> None:
-    """Add the parser of the command."""
-    parser: argparse.ArgumentParser = subparsers.add_parser(
-        "undo",
-        description=_DESCRIPTION,
-        epilog=_EXAMPLES,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
-    parser.add_argument("file", metavar="FILE", type=Path, help="file saved by --undo")
-    parser.add_argument("devices", metavar="DEVICE", nargs="+", help="devices of the volume, one or two")
-
-
-def run(args: argparse.Namespace, io: SystemIO | None = None) -> int:
+def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None) -> int:
     """Run the command and return its exit status; raises ScoutfsError."""
+    args = _parser().parse(argv)
     writes = read_undo(args.file)
     if len(args.devices) > 2:
         raise ScoutfsError("a volume has at most two devices")
@@ -46,3 +35,10 @@ def run(args: argparse.Namespace, io: SystemIO | None = None) -> int:
         take_back({"meta": meta, "data": data}, writes)
     print(f"{meta.path}: the repair was undone")
     return 0
+
+
+def _parser() -> CommandParser:
+    parser = CommandParser("scoutfs undo", description=_DESCRIPTION, epilog=_EXAMPLES)
+    parser.add_argument("file", metavar="FILE", type=Path, help="file saved by --undo")
+    parser.add_argument("devices", metavar="DEVICE", nargs="+", help="devices of the volume, one or two")
+    return parser

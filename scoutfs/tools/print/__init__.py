@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import argparse
 import sys
-from typing import Any
+from collections.abc import Sequence
 
 from scoutfs.storage.device import Device
+from scoutfs.tools.parser import CommandParser
 from scoutfs.tools.print.output import Output
 from scoutfs.tools.print.volume import print_volume
+from scoutfs.tools.wrong_paths import refuse_directory
 
-__all__ = ["Output", "add_parser", "print_volume", "run"]
+__all__ = ["Output", "main", "print_volume"]
 
 _DESCRIPTION = """\
 Print the superblock, the quorum blocks, and all lists, trees and search files of a metadata device, or of a volume on
@@ -27,15 +28,18 @@ examples:
 """
 
 
-def add_parser(subparsers: Any) -> None:
-    """Add the parser of the command."""
-    parser = subparsers.add_parser(
-        "print",
-        help="print the structures on a metadata device",
-        description=_DESCRIPTION,
-        epilog=_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run the command; return 1 if parts are missing in the output. Raises ScoutfsError."""
+    args = _parser().parse(argv)
+    refuse_directory(args.device)
+    output = Output(sys.stdout.write, lambda text: print(f"scoutfs: print: {text}", file=sys.stderr))
+    with Device.open(args.device) as device:
+        print_volume(device, output, skip_likely_huge=args.skip_likely_huge)
+    return 1 if output.problems else 0
+
+
+def _parser() -> CommandParser:
+    parser = CommandParser("scoutfs print", description=_DESCRIPTION, epilog=_EPILOG)
     parser.add_argument(
         "-S",
         "--skip-likely-huge",
@@ -43,11 +47,4 @@ def add_parser(subparsers: Any) -> None:
         help="omit the parts that are large on a large volume: free extents, search files, the tree of all files",
     )
     parser.add_argument("device", metavar="META-DEV", help="metadata device or image file")
-
-
-def run(args: argparse.Namespace) -> int:
-    """Run the command; return 1 if parts are missing in the output. Raises ScoutfsError."""
-    output = Output(sys.stdout.write, lambda text: print(f"scoutfs: print: {text}", file=sys.stderr))
-    with Device.open(args.device) as device:
-        print_volume(device, output, skip_likely_huge=args.skip_likely_huge)
-    return 1 if output.problems else 0
+    return parser

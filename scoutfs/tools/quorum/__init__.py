@@ -1,23 +1,18 @@
-"""`scoutfs quorum DEV` and `scoutfs quorum watch DIR|DEV`: recorded and live state of the quorum of a volume."""
+"""`scoutfs quorum DIR|DEV` and `scoutfs quorum watch DIR|DEV`: recorded and live state of the quorum of a volume."""
 
 from __future__ import annotations
 
-import argparse
-import os
 import sys
 from collections.abc import Sequence
 
-from scoutfs.errors import ScoutfsError
-from scoutfs.storage.device import Device
-from scoutfs.tools.arguments import CommandParser
 from scoutfs.tools.json_output import json_line
+from scoutfs.tools.parser import CommandParser, Omitted
 from scoutfs.tools.quorum.as_json import overview_fields
 from scoutfs.tools.quorum.report import report
-from scoutfs.tools.quorum.volume import read_overview
 
 _DESCRIPTION = """\
 Print the quorum slots of a volume, the last recorded state of each member, the server, and problems.
-The command only reads the metadata device, and works while the volume is mounted on any host.
+The command only reads the metadata device, DEV or that of the mount at DIR.  The volume may be mounted on any host.
 
 The recorded state may be out of date: a member that lost power looks like one that is running.  On a host that has the
 volume mounted, `scoutfs quorum watch DIR` shows the live state.
@@ -30,6 +25,9 @@ examples:
   scoutfs quorum --json /dev/meta | jq .server
   scoutfs quorum watch /mnt             see scoutfs quorum watch --help
 """
+
+_TIMEOUT = 60.0
+"""Seconds after which the command gives up on a hung device or mount."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -45,22 +43,20 @@ def main(argv: Sequence[str] | None = None) -> int:
         return watch(arguments[1:])
     parser = CommandParser(
         prog="scoutfs quorum",
-        usage="scoutfs quorum [--json] META-DEV\n       scoutfs quorum watch [OPTION...] DIR|META-DEV",
+        usage="scoutfs quorum [--json] [-p] DIR|DEV\n       scoutfs quorum watch [OPTION...] [-p] DIR|DEV",
         description=_DESCRIPTION,
         epilog=_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--json", action="store_true", help="print one JSON object")
-    parser.add_argument("device", metavar="META-DEV", help="metadata device, only device of a volume, or image file")
-    args = parser.parse_args(arguments)
-    if os.path.isdir(args.device):
-        raise ScoutfsError(
-            f"{args.device}: is a directory: use `scoutfs quorum watch DIR` for a mount, or give the metadata device"
-        )
-    with Device.open(args.device) as device:
-        view = read_overview(device)
+    where = "mount point of the volume, or its metadata device"
+    parser.add_mount("target", "DIR|DEV", where, omitted=Omitted.ERROR, accepts_device=True)
+    args = parser.parse(arguments)
+    # Imported late, because the collector itself imports modules of this package.
+    from scoutfs.tools.status.collector import StateCollector
+
+    volume = StateCollector(quorum_only=True).collect_device(args.target, _TIMEOUT)
     if args.json:
-        print(json_line(overview_fields(args.device, view)), end="")
+        print(json_line(overview_fields(volume.path, volume.quorum)), end="")
     else:
-        sys.stdout.write(report(view, args.device))
-    return 1 if view.unreadable else 0
+        sys.stdout.write(report(volume.quorum, volume.path))
+    return 1 if volume.quorum.unreadable else 0

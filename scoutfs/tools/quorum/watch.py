@@ -9,7 +9,7 @@ import time
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 
-from scoutfs.tools.arguments import CommandParser
+from scoutfs.tools.parser import CommandParser, Omitted
 from scoutfs.tools.quorum import terminal
 from scoutfs.tools.quorum.watcher import Watcher
 
@@ -40,8 +40,8 @@ examples:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the command; return the exit status. Raises ScoutfsError or FormatError if the target cannot be read."""
-    args = _parser().parse_args(argv)
+    """Run the command; return the exit status. Raises ScoutfsError if the target cannot be read."""
+    args = _parser().parse(argv)
     watcher = Watcher(args.target)
     display, is_full_screen = _display(args)
     try:
@@ -60,13 +60,8 @@ def main(argv: Sequence[str]) -> int:
     return 1 if snapshot.problems else 0
 
 
-def _parser() -> argparse.ArgumentParser:
-    parser = CommandParser(
-        prog="scoutfs quorum watch",
-        description=_DESCRIPTION,
-        epilog=_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
+def _parser() -> CommandParser:
+    parser = CommandParser(prog="scoutfs quorum watch", description=_DESCRIPTION, epilog=_EPILOG)
     parser.add_argument(
         "--interval", type=_interval, default=1.0, metavar="SECONDS", help="polling interval (default 1)"
     )
@@ -75,7 +70,8 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--no-color", action="store_true", help="print the snapshots as plain text, one after the other"
     )
-    parser.add_argument("target", metavar="DIR|DEV", help="mount point of the volume, or its metadata device")
+    where = "mount point of the volume, or its metadata device"
+    parser.add_mount("target", "DIR|DEV", where, omitted=Omitted.ERROR, accepts_device=True)
     return parser
 
 

@@ -38,7 +38,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("-h", "--human-readable", action="store_true", help="print sizes instead of blocks")
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     parser.add_argument("--help", action="help", help="print this help")
-    add_path_option(parser, operand=True)
+    add_path_option(parser)
     args = parser.parse(argv)
 
     def body() -> int:

@@ -38,7 +38,7 @@ tests, as in find(1); N is N, +N (more) or -N (less):
 operators: ( )  ! -not  -a -and  -o -or
 actions: -print (the default); -print0, which ends all paths with zero bytes"""
 _OPTIONS = ("--json", "--help", "-h", "-N", "--literal")
-_WITH_VALUE = ("-m", "--metadev")
+_WITH_VALUE = ("-m", "--metadev", "-p", "--path")
 _BATCH = 1000
 
 
@@ -48,7 +48,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         "scoutfs find",
         description=_DESCRIPTION,
         examples=_EXAMPLES,
-        usage="scoutfs find [--json] [-N] [-m DEVICE] DEVICE [PATH ...] [EXPRESSION]",
+        usage="scoutfs find [--json] [-N] [-m DEVICE] [-p] DEVICE [PATH ...] [EXPRESSION]",
     )
     parser.add_argument("-N", "--literal", action="store_true", help="do not quote paths on a terminal")
     add_json(parser)

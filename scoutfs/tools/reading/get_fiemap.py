@@ -37,6 +37,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     which = parser.add_mutually_exclusive_group()
     which.add_argument("-L", "--logical", action="store_true", help="print only the offset in the file")
     which.add_argument("-P", "--physical", action="store_true", help="print only the offset on the data device")
+    # The abbreviation of --physical, which --path would make ambiguous.
+    which.add_argument("--p", dest="physical", action="store_true", help=argparse.SUPPRESS)
     add_json(parser)
     add_device(parser, paths="?")
     args = parser.parse(argv)

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from typing import NoReturn
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.tools.arguments import CommandParser
 from scoutfs.tools.json_output import json_line
+from scoutfs.tools.parser import CommandParser, Omitted
 from scoutfs.tools.status.gather import read_reports
 from scoutfs.tools.status.output import fields, plugin_line, text
 from scoutfs.tools.status.report import ProblemSeverity, Thresholds, worst
@@ -55,7 +55,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     arguments = list(sys.argv[1:] if argv is None else argv)
     parser = _parser()
     parser.is_plugin = "--check" in arguments
-    args = parser.parse_args(arguments)
+    args = parser.parse(arguments)
     thresholds = Thresholds(args.warning, args.critical)
     if thresholds.warning > thresholds.critical:
         parser.error("the warning threshold is above the critical one")
@@ -77,12 +77,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _parser() -> _Parser:
-    parser = _Parser(
-        prog="scoutfs status",
-        description=_DESCRIPTION,
-        epilog=_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
+    parser = _Parser(prog="scoutfs status", description=_DESCRIPTION, epilog=_EPILOG)
     shown = parser.add_mutually_exclusive_group()
     shown.add_argument("--json", action="store_true", help="print one JSON object for each volume")
     shown.add_argument(
@@ -112,7 +107,8 @@ def _parser() -> _Parser:
         metavar="SECONDS",
         help="maximum duration of the command (default 5)",
     )
-    parser.add_argument("target", metavar="DIR|DEV", nargs="?", help="mount point of a volume, or its metadata device")
+    where = "mount point of a volume, or its metadata device"
+    parser.add_mount("target", "DIR|DEV", where, omitted=Omitted.ALL, accepts_device=True)
     return parser
 
 

@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import mkdtemp
-from types import ModuleType
 from unittest.mock import patch
 
 import pytest
@@ -34,7 +33,6 @@ from scoutfs.storage import Device, Volume, VolumeError
 from scoutfs.storage.creation import NewVolume, write_volume
 from scoutfs.storage.volume import QUORUM_OFFSET, SUPER_OFFSET
 from scoutfs.tools import fsck
-from scoutfs.tools.arguments import CommandParser
 from scoutfs.tools.offline import (
     change_fencing,
     change_format_version,
@@ -153,12 +151,6 @@ def judge(command: str, state: State, **copy: Image) -> None:
 # -- commands ----------------------------------------------------------------------------------------------------------
 
 
-def _subcommand(module: ModuleType, devices: Devices, *words: str) -> int:
-    parser = CommandParser()
-    module.add_parser(parser.add_subparsers())
-    return module.run(parser.parse_args([*words, *BOTH]), devices)
-
-
 def _repair(devices: Devices, file: Path) -> int:
     return fsck.main(["-y", "--offline", "--undo", str(file), *BOTH], io=devices) & ~1
 
@@ -169,9 +161,9 @@ COMMANDS: dict[str, Callable[[Devices, Path], int]] = {
     "repair free space": _repair,
     "repair quorum block": _repair,
     "repair shared blocks": _repair,
-    "undo": lambda devices, file: _subcommand(undo, devices, "undo", str(file)),
-    "trim": lambda devices, file: _subcommand(trim, devices, "trim"),
-    "change-fencing": lambda devices, file: _subcommand(change_fencing, devices, "change-fencing", "daemon"),
+    "undo": lambda devices, file: undo.main([str(file), *BOTH], io=devices),
+    "trim": lambda devices, file: trim.main(BOTH, io=devices),
+    "change-fencing": lambda devices, file: change_fencing.main(["daemon", *BOTH], io=devices),
     "change-format-version": lambda devices, file: change_format_version.main(["-F", *BOTH], io=devices),
     "change-quorum-config": lambda devices, file: change_quorum_config.main(["-F", *_SLOT, "meta"], io=devices),
     "prepare-empty-data-device": lambda devices, file: prepare_empty_data_device.main(["-f", *BOTH], io=devices),

@@ -19,7 +19,6 @@ from scoutfs.format.net import Command
 from scoutfs.format.quorum import Event
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.storage import Device, SystemIO
-from scoutfs.tools.arguments import CommandParser
 from scoutfs.tools.offline import trim
 from tests import kernel_images
 from tests.client.memory_cluster import LEADER, cluster_on, new_images
@@ -48,9 +47,7 @@ class Discards(SystemIO):
 
 
 def run(io: SystemIO, *words: str) -> int:
-    parser = CommandParser()
-    trim.add_parser(parser.add_subparsers())
-    return trim.run(parser.parse_args(["trim", *words]), io)
+    return trim.main(words, io=io)
 
 
 def write(path: str | Path, offset: int, data: bytes) -> None:

@@ -16,7 +16,7 @@ from scoutfs.files.rebuild import LOST_FOUND, LOST_FOUND_INO
 from scoutfs.metadata.blocks import DamagedBlock
 from scoutfs.tools.json_output import json_line
 from scoutfs.tools.progress import shown_progress
-from scoutfs.tools.reading.arguments import Parser, add_device, open_location, operand, operands_on_mount
+from scoutfs.tools.reading.arguments import Parser, add_metadata_device, open_location, operand, operands_on_mount
 from scoutfs.tools.reading.cp.copier import Copier, DestinationError, Settings
 from scoutfs.tools.reading.cp.report import CopyReport
 from scoutfs.tools.reading.mounts import on_mount
@@ -109,7 +109,9 @@ def _parse(argv: Sequence[str] | None) -> argparse.Namespace:
     )
     parser.add_argument("--fsync", action="store_true", help="sync each file before it gets its final name")
     parser.add_argument("--json", action="store_true", help="print the summary as one JSON object on standard output")
-    add_device(parser)
+    # Only an operand, unlike in the other commands: -p has the meaning that it has in cp(1).
+    add_metadata_device(parser)
+    parser.add_argument("device", metavar="DEVICE", help="device or image file of the volume")
     parser.add_argument(
         "paths", metavar="SOURCE", nargs="*", default=[], type=operand, help="path from the root of the volume"
     )
