@@ -62,10 +62,12 @@ def test_each_kind_of_sync_tells_each_script_once(make_hosts: Callable[..., Host
     at_once(lambda: hosts.mount(0, "wait=60"), lambda: hosts.mount(1, "wait=60"))
     mount, top = hosts.mounts[1], hosts.mounts[1].directory / "top"
     top.mkdir()
+    # The leader looks at its root every two seconds.  The first time, that takes the root's lock, and causes a commit.
+    assert hosts.mounts[0].directory.stat().st_nlink == mount.directory.stat().st_nlink
     with contextlib.ExitStack() as stack:
         scripts = {name: stack.enter_context(script(top)) for name in (*SYNCS, "writer")}
         writer = scripts.pop("writer")
-        assert writer("echo synced | tee old intact moved && sync old")[0]
+        assert writer("echo synced | tee old intact moved && sync old intact moved")[0]
         assert writer("mkdir -p d/e x && echo lost | tee -a old new remote t u d/e/file x/file && mv moved renamed")[0]
         await_rejoin(mount, fence(hosts, 1))
         assert sorted(os.listdir(top)) == ["intact", "moved", "old"]
@@ -73,7 +75,7 @@ def test_each_kind_of_sync_tells_each_script_once(make_hosts: Callable[..., Host
 
         for name, run in scripts.items():
             with subtests.test(name):
-                assert run("sync intact && touch unrelated && sync unrelated")[0]
+                assert run("sync intact && touch unrelated && sync unrelated") == (True, "")
                 assert [run(SYNCS[name])[0] for _ in range(2)] == [False, True]
 
         # none of these can report the loss, so they must leave the report to the next sync
