@@ -61,6 +61,7 @@ def the_old_life_fails_and_the_new_one_works(hosts: Hosts) -> None:
     leader, nr = hosts.start()
     mount, top, other = hosts.mounts[nr], hosts.mounts[nr].directory / "d", hosts.mounts[leader].directory / "d"
     top.mkdir()
+    assert other.parent.stat().st_nlink == top.parent.stat().st_nlink  # later, taking the root's lock would commit
     for name in ("read", "mapped", "locked", "appended", "removed"):
         (top / name).write_bytes(b"a" * PAGE)
     hosts.clusters[nr].run("sync", *map(str, top.iterdir()))
