@@ -1,6 +1,6 @@
-"""Steps that give the kernel the size of a file: the threads and waits for the actions of `kernel_size`.
+"""Delivery of file sizes to the kernel: the threads and waits that carry out the decisions of `kernel_size`.
 
-No cluster lock is held during a wait, so a lock is never handed over late because of a size.
+No cluster lock is held during a wait, so a size never delays a lock move.  Rule numbers refer to spec 05 §10.6.
 """
 
 from __future__ import annotations
@@ -29,28 +29,40 @@ from scoutfs.mount.kernel_cache.inode_state import CachedInode, Locked
 from scoutfs.mount.kernel_cache.kernel_size import Action, Need, Probe
 from scoutfs.mount.kernel_cache.pages import PageCacheInvalidator
 
-FIRST_PAUSE, LONGEST_PAUSE = 0.001, 0.064
-"""Seconds between two attempts of a request, unless a step ends earlier."""
+FIRST_PAUSE = 0.001
+"""Seconds that a request first waits before it checks again, unless a step ends sooner.  The pause then doubles."""
+LONGEST_PAUSE = 0.064
+"""Longest such pause, in seconds."""
 PATIENCE = 4.0
-"""Seconds for which a request waits while all steps are blocked: they may be blocked on this request."""
-READ_PATIENCE, READAHEAD_PATIENCE = 0.5, 0.05
-"""The same for a READ, whose failure releases the others.  The kernel repeats readahead that fails."""
+"""Seconds after which a request gives up if all steps stay blocked, because they may be blocked on that request."""
+READ_PATIENCE = 0.5
+"""`PATIENCE` for the READ of a single page.  Failing the READ unlocks its page, which unblocks the steps."""
+READAHEAD_PATIENCE = 0.05
+"""`PATIENCE` for readahead.  It is short because the kernel requests the pages again if a program needs them."""
 LATE = 0.02
-"""Seconds of that after which the holder of the inode lock is taken for the request's own caller, as in lseek(2)."""
+"""Seconds without progress after which we assume that a request's own caller holds the inode lock, as lseek does."""
 OVERDUE = 0.5
-"""The same for an announcement: the holder may be waiting for its sender."""
+"""Seconds without progress after which an announced size grows without the inode lock.
+
+The holder of that lock may be waiting for the node that sent the announcement.
+"""
 CHANCES = 16
-"""Number of times that READs release the last page, after which a writer that waited for it would have got it."""
-GRACE, SLOW_USER = 0.1, 10.0
-"""Longest grace period in seconds, and the time for which none waits for a user whose reader has exceeded it."""
+"""Number of completed READs of the last page after which any writer waiting for that page has had it (rule 14)."""
+GRACE = 0.1
+"""Longest time, in seconds, that growth waits for readers (rule 17)."""
+SLOW_USER = 10.0
+"""Seconds for which growth does not wait for a user's readers after one of them has exceeded `GRACE`."""
 
 _WAITING = Locked.READ | Locked.STALLED
 
 Read = Callable[[HeldLock, Callable[[int], bool]], Awaitable[Buffer | None]]
-"""Function that reads data under a lock; it returns None if its predicate rejects the size of the file."""
+"""Function that reads data under a held lock.  It passes the file size to the predicate, and returns None if that
+rejects the size."""
 
 
 class _Prober(NamedTuple):
+    """Job of one probing thread.  `arrived` is set when its LOOKUP reaches the node."""
+
     ino: int
     found: CachedInode
     probe: Probe
@@ -59,18 +71,29 @@ class _Prober(NamedTuple):
 
 
 class _Wait:
-    """Wait of one request for the file `ino`; `stuck` is the number of seconds in which no step has made progress."""
+    """State of one request while it waits for the kernel's size of a file.
+
+    stuck: total seconds during which no step was making progress
+    pause: seconds to wait before the next check
+    next_probe: earliest time at which this request may start another probe
+    last_page_reads: value of `Pages.last_page_reads` when the wait began
+    setter: monitor of the thread that has yet to process a SETATTR reply
+    """
 
     def __init__(self, ino: int, found: CachedInode) -> None:
-        self.ino, self.found, self.stuck, self.pause = ino, found, 0.0, FIRST_PAUSE
-        self.next_probe, self.last_page_reads = float("-inf"), found.pages().last_page_reads
+        self.ino = ino
+        self.found = found
+        self.stuck = 0.0
+        self.pause = FIRST_PAUSE
+        self.next_probe = float("-inf")
+        self.last_page_reads = found.pages().last_page_reads
         self.setter: ThreadProgress | None = None
 
 
 class FileSizes:
-    """Sizes that the kernel has for open files.  To be used in one event loop.
+    """Synchronizer that keeps the kernel's sizes of open files correct.  Use it from a single event loop.
 
-    known: returns the state of an inode and creates it if there is none
+    known: returns the state of an inode, creating it if necessary
     """
 
     def __init__(
@@ -80,24 +103,42 @@ class FileSizes:
         pages: PageCacheInvalidator,
         notifications: BlockingNotifications,
     ) -> None:
-        self._client, self._known, self._pages, self._notifications = client, known, pages, notifications
+        self._client = client
+        self._known = known
+        self._pages = pages
+        self._notifications = notifications
         self._probers: dict[int, _Prober] = {}
+        """Running probes, by thread ID."""
         self._slow_users: dict[int, float] = {}
+        """Time until which a user's readers get no grace period, by user ID."""
         self._step_ended = trio.Event()
 
     # -- requests of programs ------------------------------------------------------------------------------------------
 
     async def give(self, inode: InodeItem) -> tuple[InodeItem, int]:
-        """Give the kernel the attributes of an open file that was just read; return an inode and a size that it has."""
-        wait, latest = _Wait(inode.ino, found := self._known(inode.ino)), inode
+        """Bring the kernel's size and permissions of an open file up to date with `inode`, which was just read.
+
+        Returns the inode and the size to put in the reply.  They are newer than `inode` if the file shrank meanwhile.
+        """
+        found = self._known(inode.ino)
+        wait = _Wait(inode.ino, found)
         found.replied(inode, True)
         wanted = found.size_state().size_requested()
-        while (action := self._action(wait, Need.SIZE, wanted)) is not Action.ANSWER and await self._step(wait, action):
-            found.replied(latest := await self.inode(inode.ino), True)
-        return (inode, wanted) if wanted <= latest.size else (latest, found.size_state().shown())
+        latest = inode
+        while (action := self._action(wait, Need.SIZE, wanted)) is not Action.ANSWER:
+            if not await self._step(wait, action):
+                break
+            latest = await self.inode(inode.ino)
+            found.replied(latest, True)
+        if wanted <= latest.size:
+            return inode, wanted
+        return latest, found.size_state().shown()
 
     async def set(self, ino: int, pid: int, is_setattr: bool) -> int:
-        """Return the size for a reply that the kernel cannot ignore; the regular file was just changed and seen."""
+        """Wait until the kernel may receive a size that it cannot ignore, and return that size (rules 7 and 20).
+
+        This is for the reply to a SETATTR, LINK or CREATE of a regular file.  Report the file's current size first.
+        """
         found = self._known(ino)
         if found.opens or found.size_state().is_progressing():  # a step can outlast the last handle
             await self.prepare(ino, Need.SET)
@@ -105,31 +146,39 @@ class FileSizes:
 
     @asynccontextmanager
     async def changing(self, ino: int, new_size: int = 0) -> AsyncIterator[None]:
-        """Let the size grow during a SETATTR or FALLOCATE, which may wait for a mount that waits for this growth.
+        """Enclose a SETATTR or FALLOCATE, so that the size can grow under the caller's inode lock (rule 12).
 
-        new_size: that of a truncate, which blocks write-back until its reply
-        Raises OSError (EINTR) if the size can grow only after such a write-back.
+        The request may be waiting for another node, which in turn waits for this node to apply its announcement.
+
+        new_size: target size if the request is a truncate
+
+        Raises OSError (EINTR) if an extending truncate would have to wait for write-back, which it blocks itself.
         """
-        if not (found := self._known(ino)).is_file:
+        found = self._known(ino)
+        if not found.is_file:
             yield
             return
         found.size_state().changing(True)
         try:
             wait: _Wait | None = None
-            while found.size_state().would_expose(new_size):
-                if not await self._step(wait := wait or _Wait(ino, found), Action.WAIT, OVERDUE):
+            while found.size_state().would_expose(new_size):  # rule 19
+                if wait is None:
+                    wait = _Wait(ino, found)
+                if not await self._step(wait, Action.WAIT, OVERDUE):
                     raise InterruptedError(errno.EINTR, os.strerror(errno.EINTR))
             yield
         finally:
-            if found.size_state().is_progressing():  # such a step relies on the caller's inode lock
+            if found.size_state().is_progressing():  # that step relies on the caller's inode lock
                 await self.prepare(ino, Need.SET)
             found.size_state().changing(False)
 
     async def prepare(self, ino: int, need: Need) -> bool:
-        """Wait until the reply to a change is safe; return False if it is not.  Takes no cluster lock."""
-        action = self._action(wait := _Wait(ino, self._known(ino)), need)
+        """Wait until the reply to a completed change is safe; return False on timeout.  Takes no cluster lock."""
+        wait = _Wait(ino, self._known(ino))
+        action = self._action(wait, need)
         if Action.ANSWER not in action:
-            # The change is made.  A probe may wait for a lock whose hand-over waits for this reply.
+            # The change is already made, so the wait is shielded.  It needs a timeout because a probe may be waiting
+            # for a cluster lock that cannot move until this reply is sent.
             with trio.move_on_after(PATIENCE, shield=True):
                 while Action.ANSWER not in action and await self._step(wait, action):
                     action = self._action(wait, need)
@@ -138,13 +187,18 @@ class FileSizes:
         return Action.ANSWER in action
 
     async def read_pages(self, ino: int, start: int, end: int, pid: int, read: Read) -> Buffer:
-        """Return the data for a READ of these bytes of the page cache; the reply must follow without a checkpoint.
+        """Return the data for a READ into the page cache, once the kernel's size makes it safe (rules 2 to 4).
 
-        Raises OSError: EINTR if the kernel is blocked on these pages and no data is safe, EAGAIN if the kernel's size
-        is too great and no path leads to the mount.
+        The caller must send the reply without passing a checkpoint.
+
+        Raises OSError: EINTR if the kernel is blocked on these pages and no reply is safe; EAGAIN if the kernel's size
+        is too large and no path to the mount exists for a probe.
         """
-        wait, action = _Wait(ino, found := self._known(ino)), Action.WAIT
-        size, patience = found.size_state(), READ_PATIENCE if end - start <= PAGESIZE else READAHEAD_PATIENCE
+        found = self._known(ino)
+        wait = _Wait(ino, found)
+        size = found.size_state()
+        patience = READ_PATIENCE if end - start <= PAGESIZE else READAHEAD_PATIENCE
+        action = Action.WAIT
 
         def accepts(file_size: int) -> bool:
             nonlocal action
@@ -164,7 +218,8 @@ class FileSizes:
                 async with self._pages.locked(ino, start, end) as held:
                     self._pages.will_cache(ino)
                     found.pages().add(start, end)
-                    if (data := await read(held, accepts)) is not None:
+                    data = await read(held, accepts)
+                    if data is not None:
                         if Action.DROP_PAGES in action:
                             size.pages_doomed(1)
                             self._pages.defer(partial(self._drop, wait, start, end))
@@ -177,35 +232,49 @@ class FileSizes:
             found.pages().read_ended(start, end, size.low(), trio.current_time())
 
     async def wait_for_readers(self, found: CachedInode, new_size: int) -> None:
-        """Wait until the kernel may get a size: each reader has blocked or has run, or is too slow."""
+        """Wait until no reader can still hold a dropped page, so that the size may rise to `new_size` (rule 17).
+
+        A reader is safe once it has slept or run for a while.  The wait ends after `GRACE` seconds in any case.
+        """
         now = trio.current_time()
-        if not (grace_period := found.size_state().grace_period(new_size)):
+        grace_period = found.size_state().grace_period(new_size)
+        if not grace_period:
             return
         self._slow_users = {uid: until for uid, until in self._slow_users.items() if until > now}
         readers = {ThreadProgress(tid): uid for tid, uid in found.pages().readers() if uid not in self._slow_users}
         with trio.CancelScope(deadline=now + GRACE, shield=True):
-            while readers := {reader: uid for reader, uid in readers.items() if not reader.has_run()}:
+            while readers := _yet_to_run(readers):
                 await trio.sleep(FIRST_PAUSE)
-        self._slow_users |= {uid: now + SLOW_USER for reader, uid in readers.items() if not reader.has_run()}
+        self._slow_users |= dict.fromkeys(_yet_to_run(readers).values(), now + SLOW_USER)
         found.size_state().readers_ran(grace_period)
 
     async def inode(self, ino: int) -> InodeItem:
-        """Return an inode as it is now.  Raises OSError (ESTALE) if it is gone."""
+        """Read an inode under its cluster lock.  Raises OSError (ESTALE) if it no longer exists."""
         request = inode_request(ino // LOCK_GROUP, LockMode.READ)
         return existing(await self._client.ask(request, read_inode_item, ino, self._client.fmt_vers))
 
     # -- steps ---------------------------------------------------------------------------------------------------------
 
     def _action(self, wait: _Wait, need: Need, end: int = 0) -> Action:
-        size, pages = wait.found.size_state(), wait.found.pages()
-        # the holder of the inode lock may as well be a writer that waits for a READ, or has just been woken by its end
+        """Return the next steps for a waiting request, and decide whether it may stop waiting for the inode lock."""
+        size = wait.found.size_state()
+        pages = wait.found.pages()
+        # Rule 13.  The holder of the inode lock may be a writer that is waiting for a READ of the last page, or that
+        # was just woken by the end of one.  It will clear its gap next, so the size must not grow yet.
         is_quiet = not pages.is_read_at(size.low()) and trio.current_time() - pages.last_page_read_at > LATE
-        is_no_writer = is_quiet or pages.last_page_reads - wait.last_page_reads >= CHANCES
-        return size.action(need, end, is_no_writer and wait.stuck > (OVERDUE if need is Need.GROWTH else LATE))
+        # Rule 14.  Busy readers may keep the page from ever being quiet.
+        has_had_chances = pages.last_page_reads - wait.last_page_reads >= CHANCES
+        timeout = OVERDUE if need is Need.GROWTH else LATE
+        is_late = (is_quiet or has_had_chances) and wait.stuck > timeout
+        return size.action(need, end, is_late)
 
     async def _step(self, wait: _Wait, action: Action, patience: float = PATIENCE) -> bool:
-        """Begin the steps of an action, and wait until any step has ended; return False if the request gives up."""
-        size, now = wait.found.size_state(), trio.current_time()
+        """Start the steps in `action`, and wait until a step ends or the pause is over.
+
+        Returns False instead if the request has been stuck for `patience` seconds and should give up.
+        """
+        size = wait.found.size_state()
+        now = trio.current_time()
         if not self._notifications.has_kernel:
             size.reset()
             return True
@@ -217,20 +286,25 @@ class FileSizes:
                 return True
             if is_blocked(size.setter):
                 size.setter_blocked()
-        if wait.stuck >= (LATE if size.is_unreachable and Action.PROBE in action else patience):
+        if size.is_unreachable and Action.PROBE in action:
+            patience = LATE  # this probe will probably find no path either
+        if wait.stuck >= patience:
             return False
         if Action.GROW in action:
             if size.may_leave_gap():
-                wait.found.pages().suspect(size.low())
+                wait.found.pages().suspect(size.low())  # rule 15
             self._pages.defer(partial(self._grow, wait, size.growth_begun()))
-        if now >= wait.next_probe and (probes := action & (Action.PROBE | Action.LOCK_INODE)):
+        probes = action & (Action.PROBE | Action.LOCK_INODE)
+        if probes and now >= wait.next_probe:
             wait.next_probe = now + wait.pause
-            for locks_inode in (one is Action.LOCK_INODE for one in probes):
+            for kind in probes:
+                locks_inode = kind is Action.LOCK_INODE
                 self._pages.defer(partial(self._probe, wait, size.probe_begun(locks_inode), locks_inode))
         is_stuck = not size.is_progressing()
         with trio.move_on_after(wait.pause):
             await self._step_ended.wait()
-        wait.stuck += is_stuck * (trio.current_time() - now)
+        if is_stuck:
+            wait.stuck += trio.current_time() - now
         wait.pause = min(2 * wait.pause, LONGEST_PAUSE)
         return True
 
@@ -246,7 +320,8 @@ class FileSizes:
         self._wake()
 
     async def _probe(self, wait: _Wait, probe: Probe, locks_inode: bool) -> None:
-        size, prober = wait.found.size_state(), _Prober(wait.ino, wait.found, probe, locks_inode, trio.Event())
+        size = wait.found.size_state()
+        prober = _Prober(wait.ino, wait.found, probe, locks_inode, trio.Event())
 
         def blocked() -> None:
             size.probe_blocked(probe)
@@ -263,30 +338,40 @@ class FileSizes:
     # -- requests of probes --------------------------------------------------------------------------------------------
 
     def is_probe(self, pid: int) -> bool:
-        """Return True for the thread of a probe, or of a `bulk_write_back`."""
+        """Return True if `pid` is one of the node's own threads that probe a size or start a bulk write-back."""
         return pid in self._probers or pid in self._pages.bulk.threads
 
     async def probed(self, pid: int) -> tuple[InodeItem, int] | None:
-        """Return the inode and the size for a LOOKUP of the thread `pid`, None if that is no probe."""
-        if (prober := self._probers.get(pid)) is None:
+        """Handle the LOOKUP of a probe: return the inode and size for the reply, or None if `pid` is not probing."""
+        prober = self._probers.get(pid)
+        if prober is None:
             return None
         prober.arrived.set()
-        found, size = prober.found, None
-        # the way to the inode lock needs no cluster lock: an announcement may be waiting, whose sender has that
-        if (inode := found.latest) is None or not prober.locks_inode:
-            found.replied(inode := await self.inode(prober.ino), True)
+        found = prober.found
+        # A thread that only wants the inode lock must not wait for the cluster lock.  It may be serving an
+        # announcement, and the node that sent it holds the cluster lock until we respond.
+        inode = found.latest
+        if inode is None or not prober.locks_inode:
+            inode = await self.inode(prober.ino)
+            found.replied(inode, True)
+        size = None
         if not prober.locks_inode:
             size = found.size_state().probe_arrived(prober.probe, found.pages().is_read_at(inode.size))
         if size is None:
             self._notifications.invalidate_attributes(prober.ino)
-        else:
-            found.kept = True  # so a hand-over makes the kernel ignore this reply, if it has yet to process it
-        return inode, inode.size if size is None else size
+            return inode, inode.size
+        # Rule 27.  If the lock moves before the kernel has processed this reply, the invalidation makes it ignore it.
+        found.kept = True
+        return inode, size
 
     async def use_inode_lock(self, ino: int, pid: int) -> None:
-        """Give the kernel the attributes while the thread `pid`, a probe or not, waits with the inode lock."""
+        """Update the kernel's size and permissions of a file while the thread `pid` holds its inode lock.
+
+        That thread, a probe or a program, keeps the lock because it is waiting for the reply to its request.
+        """
         prober = self._probers.get(pid)
-        size = (self._known(ino) if prober is None else prober.found).size_state()
+        found = self._known(ino) if prober is None else prober.found
+        size = found.size_state()
         size.inode_locked()
         self._wake()
         try:
@@ -300,7 +385,12 @@ class FileSizes:
 
 
 def existing(inode: InodeItem | None) -> InodeItem:
-    """Return an inode that the kernel knows.  Raises OSError (ESTALE) for None: the kernel repeats the call."""
+    """Return `inode`, or raise OSError (ESTALE) if it is None.  ESTALE makes the kernel retry the system call."""
     if inode is None:
         raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
     return inode
+
+
+def _yet_to_run(readers: dict[ThreadProgress, int]) -> dict[ThreadProgress, int]:
+    """Return the readers, each with its user ID, that have neither slept nor run since they were first observed."""
+    return {reader: uid for reader, uid in readers.items() if not reader.has_run()}

@@ -1,17 +1,20 @@
 # cython: annotation_typing=False, auto_pickle=False
-"""The size that the kernel has for a regular file, and what must happen before a reply.  Pure.
+"""Bounds on the size that the kernel has cached for a regular file, and the steps that make a reply safe.  Pure.
 
-The kernel pads the last page with zeros, ends reads at its size, and clears its pages from a new size on.  It does not
-say when it has processed a reply, so its size is known only within bounds.  These change it:
+The kernel pads the last page of a file with zeros, and ends reads at its cached size.  When that size changes, it
+clears (zeroes or removes) the cached pages past the new EOF.  It does not report when it has processed a reply, so the
+node knows the kernel's size only within bounds.  Four things change that size:
 
-    write         raises it to the end in the request, at some time after the reply; through the page cache it first
-                  clears the gap from the size that it has found
-    SETATTR, LINK set it and clear the pages past it, at some time after the reply
-    attributes    the same, unless the kernel ignores them: after an invalidation, or during a write or a truncate
-    STORE         raises it at once, and clears nothing
+    write          raises it to the end of the request, some time after the reply.  A write through the page cache
+                   first clears the *gap* between the size that it found and its own offset.
+    SETATTR, LINK  set it and clear the pages past it, some time after the reply
+    attributes     do the same, except that the kernel ignores them after an invalidation, or during a write or truncate
+    STORE          raises it immediately, and clears nothing
 
-So no other reply may change the size of an open file: the mount *grows* it by STORE, and shrinks it by a *probe*, a
-lookup by one of its own threads that then reads the size.  Spec 05 §10.6 has the reasons for the rules.
+The node therefore lets no other reply change the size of an open file.  It *grows* the size with a STORE notification.
+It shrinks the size with a *probe*: one of its own threads looks the file up, and then reads the size back.
+
+The rule numbers in this module refer to the table in spec 05 §10.6.
 """
 
 from __future__ import annotations
@@ -19,80 +22,146 @@ from __future__ import annotations
 from enum import Enum, Flag, auto
 
 _NEVER = 2**63 - 1
+"""Offset that stands for "none": it is past the end of every file."""
 _LOCK_TRIES = 3
-"""Number of probes that wait for the inode lock.  Then its holder is probably lseek(2), which waits for them."""
+"""Number of failed attempts to get the inode lock after which a probe proceeds without it (rule 10)."""
 
 
 class Need(Enum):
-    """Kind of reply."""
+    """Kind of a pending reply, which determines what the kernel's size must be before the reply is sent."""
 
     PAGES = auto()
-    """Data for the page cache: the kernel must never show its padding, nor what it clears."""
+    """Data for the page cache.  Programs must never see its padding, or bytes that the kernel has cleared in it."""
     SIZE = auto()
-    """Attributes or a file handle: the kernel must have the size."""
+    """Attributes or a file handle.  The kernel must already have the file's size."""
     SET = auto()
-    """A size that the kernel cannot ignore: it must not be greater than the kernel's, which would clear the gap."""
+    """A size that the kernel cannot ignore.  If it exceeded the kernel's size, the kernel would clear the gap."""
     GROWTH = auto()
-    """An announcement of another mount: the kernel must have at least the size."""
+    """The response to another node's announcement.  The kernel must have at least the announced size."""
     WRITE = auto()
-    """The end of a direct write."""
+    """The reply to a direct write.  No probe may be about to clear pages."""
 
 
 class Action(Flag):
-    """Next steps for a reply.  Without any, it waits for the next event."""
+    """Next steps for a pending reply."""
 
     WAIT = 0
+    """Wait for the next event, and ask again."""
     ANSWER = auto()
+    """Send the reply."""
     DROP_PAGES = auto()
-    """After the reply: they have data past the kernel's size, which it may clear."""
+    """Invalidate the pages after the reply: they hold data past the kernel's size, which the kernel may clear."""
     GROW = auto()
+    """Raise the kernel's size with a STORE notification."""
     PROBE = auto()
+    """Start a probe."""
     LOCK_INODE = auto()
-    """Take the kernel's inode lock, which ends all earlier changes and holds off later ones."""
+    """Take the kernel's inode lock, which waits for earlier size changes and holds off later ones."""
 
 
 Access = tuple[int, int, int, int]
-"""Mode, owner, group and link count: the attributes by which the kernel permits calls."""
+"""Mode, owner, group and link count: the attributes that the kernel uses to permit or refuse calls."""
 
 
 class Probe:
-    """Probe, or an attempt to take the inode lock.
+    """Probe in flight, or an attempt to take the inode lock.
 
-    cut: size that it has given to the kernel
-    raised: greatest size that the kernel may have got since it began
-    is_blocked: its thread sleeps on a lock of the kernel
+    cut: size that the probe gave the kernel, which may still clear pages from there on; `_NEVER` if it gave none
+    raised: largest size that the kernel may have received since the probe began
+    is_blocked: the probe's thread is asleep on a kernel lock
     """
 
     def __init__(self) -> None:
-        self.cut, self.raised, self.is_blocked = _NEVER, 0, False
+        self.cut = _NEVER
+        self.raised = 0
+        self.is_blocked = False
 
 
 class KernelSize:
-    """Bounds of the kernel's size, in bytes.  A *thread* is the ID of a caller, 0 if it is in another pid namespace.
+    """State machine that tracks the kernel's size of one file.
 
-    size: that of the file when it was last seen
-    setter: thread that may have yet to process a size that the kernel cannot ignore, or -1
-    is_unreachable: the last probe has found no path to the mount
-    has_access: the kernel has the file's `Access`.  It ignores that with the size, so a probe brings it too.
+    Request handlers report events, and call `action` until their reply is safe.  Sizes and offsets are in bytes.  A
+    *thread* is the thread ID of a caller, or 0 for a caller in another PID namespace.
+
+    The bounds are ordered: `_low <= _promised <= _ceiling()`.  The first inequality follows from this code alone, and
+    is asserted.  The second also depends on the order of the kernel's requests and on the sizes that probes read back,
+    so only the model of Linux in the tests checks it.
     """
 
     def __init__(self, size: int, access: Access) -> None:
-        self._access, self.has_access = access, True
-        self.size = self._low = self._high = size
-        self._promised = size  # `_low` once the kernel has processed all replies
-        self._hidden_from, self._hiding = _NEVER, 0
-        self._has_lock, self.is_unreachable = True, False
-        self._cached_writers = self._writes = self._write_end = self._writer = self._failed_writer = 0
-        self.setter, self._set_size, self._set_cut = -1, 0, _NEVER
-        self._growing = self._doomed = self._lock_tries = self._drops = self._drops_awaited = 0
-        self._growth_kept = 0  # the part of `_growing` that no reply since can have undone
-        self._owed = 0  # a size that programs may rely on, although the kernel has not got it
+        # The file.
+        self.size = size
+        """Size of the file when this node last saw it."""
+        self._access = access
+        """`Access` of the file when this node last saw it."""
+        self.has_access = True
+        """True if the kernel has `_access`.  It ignores these attributes together with the size, so a probe must
+        deliver them too."""
+        self._has_lock = True
+        """True if the node has kept the cluster lock since it saw `size`."""
+
+        # Bounds on the kernel's size.
+        self._low = size
+        """Smallest size that the kernel may have now."""
+        self._promised = size
+        """Smallest size that the kernel may have once it has processed all replies sent so far."""
+        self._high = size
+        """Largest size that the kernel may have now.  `_ceiling` adds the changes that are still in flight."""
+        self._owed = 0
+        """Announced size that the kernel did not get in time, although programs may already rely on it; or 0."""
+
+        # Writes by programs.  The write-back of mapped pages never changes the size, and is not tracked.
+        self._cached_writers = 0
+        """Number of open handles that write through the page cache."""
+        self._writes = 0
+        """Number of unanswered WRITE requests."""
+        self._writer = 0
+        """Thread that sent the latest WRITE."""
+        self._write_end = 0
+        """Largest end offset of the writes whose system call may not have returned yet, or 0."""
+        self._failed_writer = 0
+        """Thread whose latest O_DIRECT write failed, or 0."""
+        self._hiding = 0
+        """Number of unanswered direct writes that extended the file while its old last page may be cached."""
+        self._hidden_from = _NEVER
+        """Size of the file before those writes.  Replies show no larger size (rule 8)."""
+
+        # The latest reply with a size that the kernel cannot ignore: SETATTR, or LINK or CREATE of an existing file.
+        self.setter = -1
+        """Thread that may not have processed that reply yet, or -1."""
+        self._set_size = 0
+        """Largest size that the kernel may have after that reply; 0 without a `setter`."""
+        self._set_cut = _NEVER
+        """Smallest offset from which the `setter` may clear pages; `_NEVER` without one."""
+
+        # Growth.
+        self._growing = 0
+        """Size in the STORE notification in flight, or 0."""
+        self._growth_kept = 0
+        """Part of `_growing` that no later reply can have undone (rule 21)."""
+        self._doomed = 0
+        """Number of READs that were answered with `Action.DROP_PAGES` and whose pages are not dropped yet."""
+        self._drops = 0
+        """Counter that advances whenever the kernel may drop or clear pages that a reader still holds."""
+        self._drops_awaited = 0
+        """Value of `_drops` at the start of the latest completed grace period (rule 17)."""
+
+        # Probes and the kernel's inode lock.
         self._probes: tuple[Probe, ...] = ()
+        """Probes in flight."""
+        self.is_unreachable = False
+        """True if the latest probe found no path to the mount."""
         self._locker: Probe | None = None
-        self._is_inode_locked = self._is_changing = False
+        """Attempt to take the inode lock that is in flight or has succeeded, or None."""
+        self._lock_tries = 0
+        """Number of times that the locker was found waiting, or gave up, since the node last had the inode lock."""
+        self._is_inode_locked = False
+        """True while the node holds the inode lock, by delaying the reply to a SETATTR or LINK."""
+        self._is_changing = False
+        """True while a SETATTR or FALLOCATE is pending.  Its caller holds the inode lock (rule 12)."""
 
     def successor(self) -> KernelSize:
-        """Return the state for the mount's next life, in which the file is not open: only the bounds remain."""
+        """Return the state for the node that rejoins after a fence.  The file is closed there, so only bounds carry."""
         successor = KernelSize(min(self._low, self._cut()), self._access)
         successor.attributes_answered(self._ceiling())
         return successor
@@ -100,156 +169,244 @@ class KernelSize:
     # -- decisions -----------------------------------------------------------------------------------------------------
 
     def action(self, need: Need, end: int = 0, is_late: bool = False) -> Action:
-        """Return what to do next for a reply; the file was just seen.
+        """Return the next steps for a pending reply.  Report the file's current size first.
 
-        end: for PAGES their end, for SIZE the result of `size_requested`
-        is_late: all steps were blocked for a while, perhaps on this request
+        end: for `Need.PAGES`, the end offset of the pages; for `Need.SIZE`, the result of `size_requested`
+        is_late: every step has been blocked for a while, perhaps on this very request
         """
-        if need is Need.PAGES:
-            limit = min(self.size, self._cut())
-            if limit < end and limit < self._ceiling():
-                return self._shrink(limit)
-            if self._low >= min(end, self.size):
-                return Action.ANSWER
-            action = self._grow(False)
-            if is_late and action is not Action.GROW and (self._cut() < _NEVER or self.may_leave_gap()):
-                return (
-                    action
-                    if self._hiding or self._growing or self._low < self._owed
-                    else Action.ANSWER | Action.DROP_PAGES
-                )
-            return action
-        if need is not Need.WRITE and self._low < min(end if need is Need.SIZE else _NEVER, self.shown()):
-            return self._grow(need is Need.SET or is_late)
-        if need is Need.SIZE:
-            return self._shrink(self.size) if self._high > self.size or not self.has_access else Action.ANSWER
-        return Action.WAIT if self.is_probe_clearing() or (need is Need.SET and self._growing) else Action.ANSWER
+        assert self._low <= self._promised
+        assert self._growing == 0 or self._growth_kept <= self._growing
+        assert self._drops_awaited <= self._drops
+        assert self._hiding > 0 or self._hidden_from == _NEVER
+        assert self.setter >= 0 or (self._set_size == 0 and self._set_cut == _NEVER)
 
-    def _grow(self, has_lock: bool) -> Action:
-        # a writer whose request is here has cleared its gap, and the next one is behind the locker
-        is_queued = self._writes > 0 and self._locker is not None and self._locker.is_blocked
-        if self.setter >= 0 or (self.may_leave_gap() and not (has_lock or is_queued or self.is_unreachable)):
+        if need is Need.PAGES:
+            # Rule 2.  The pages are padded with zeros from EOF on, or a probe or SETATTR may still clear them from its
+            # cut on.  If the kernel's size were larger, a reader would take these zeros for data.
+            zeros_from = min(self.size, self._cut())
+            if zeros_from < end and zeros_from < self._ceiling():
+                return self._shrink(zeros_from)
+            # Rule 3.  The kernel may clear data past its own size, and a mapping would write those zeros back.
+            if self._low < min(end, self.size):
+                return self._grow_for_pages(is_late)
+            return Action.ANSWER
+
+        # Rules 1 and 7.  A reply that raised the size would make the kernel clear the gap, so the size grows first.
+        wanted = min(end, self.shown()) if need is Need.SIZE else self.shown()
+        if need is not Need.WRITE and self._low < wanted:
+            # For SET, the caller holds the inode lock.  After a long wait we assume the same, as for lseek(2): rule 13.
+            return self._grow(need is Need.SET or is_late)
+
+        if need is Need.SIZE:
+            # Rule 1.  The kernel will ignore the reply, so a smaller size or a new mode has to arrive by a probe.
+            if self._high > self.size or not self.has_access:
+                return self._shrink(self.size)
+            return Action.ANSWER
+
+        # Rule 22.  A probe gave the kernel a small size, and was preempted before it cleared the pages.  If this reply
+        # raised the size now, a program could store to a mapped page, and the probe would then erase that store.
+        if self.is_probe_clearing():
+            return Action.WAIT
+        # Rule 20.  A STORE that arrived after this reply would undo a truncate.
+        if need is Need.SET and self._growing:
+            return Action.WAIT
+        return Action.ANSWER
+
+    def _grow_for_pages(self, is_late: bool) -> Action:
+        """Return the next steps for a READ whose pages hold data past the kernel's size."""
+        action = self._grow(False)
+        if not is_late or action is Action.GROW:
+            return action
+        # Rule 4.  Growth waits for a thread that is about to clear pages.  That thread may in turn wait for the very
+        # page that this READ keeps locked.  We break the cycle by answering, and drop the page afterwards.
+        may_be_awaited = self._cut() < _NEVER or self.may_leave_gap()
+        # That is unnecessary if the size is about to rise anyway (rule 8).  It is unsafe after a missed announcement
+        # (rule 28): a program that knows the new size may store to the page, and write-back stops at the kernel's size.
+        must_grow_first = self._hiding > 0 or self._growing > 0 or self._low < self._owed
+        if may_be_awaited and not must_grow_first:
+            return Action.ANSWER | Action.DROP_PAGES
+        return action
+
+    def _grow(self, holds_inode_lock: bool) -> Action:
+        """Return the next step toward raising the kernel's size to `shown`.
+
+        holds_inode_lock: the caller of the pending request holds the inode lock, or is assumed to
+        """
+        # Rule 5.  The caller of a SETATTR would later reset the size, and clear the pages that the growth has exposed.
+        if self.setter >= 0:
             return self._lock_inode()
-        is_due = self._low < self.shown() and not (self._growing or self._doomed or self.is_probe_clearing())
-        return Action.GROW if is_due else Action.WAIT
+
+        # Rule 9.  A cached writer finds the old size and is preempted.  The size grows, and a reader fetches the new
+        # data.  The writer then clears its gap, which erases that data.  The inode lock keeps such writers out.
+        # The lock is not needed if a WRITE is pending and our locker waits for the lock: that writer has already
+        # cleared its gap, and the next writer is queued after the locker.
+        is_next_in_line = self._writes > 0 and self._locker is not None and self._locker.is_blocked
+        if self.may_leave_gap() and not (holds_inode_lock or is_next_in_line or self.is_unreachable):
+            return self._lock_inode()
+
+        if self._low >= self.shown() or self._growing:
+            return Action.WAIT
+        # Rule 18.  Pages that were answered too early may contain cleared bytes, which growth would expose.
+        if self._doomed:
+            return Action.WAIT
+        # Rule 20.  The kernel may not have applied the probe's size yet, which would then undo the growth.
+        if self.is_probe_clearing():
+            return Action.WAIT
+        return Action.GROW
 
     def _shrink(self, limit: int) -> Action:
+        """Return the next steps toward lowering the kernel's size to `limit`, and delivering the file's `Access`."""
+        # Rule 26.  A probe must not raise the size, so it gives none while the kernel's size may be too small.
         if self._low < self.size < self._high and self._cut() == _NEVER:
-            return self._grow(False)  # a probe must not raise the size
-        needs_lock = self._cached_writers or self._writes or self._write_end or self._set_size > limit
+            return self._grow(False)
+
+        # Rule 9.  A probe would clear the bytes that a writer has just copied into the last page.  The inode lock keeps
+        # writers out, and also proves that earlier writes and SETATTRs have finished raising the size.
+        has_writer = self._cached_writers > 0 or self._writes > 0 or self._write_end > 0
+        needs_lock = has_writer or self._set_size > limit
         action = self._lock_inode() if needs_lock else Action.WAIT
+
+        # Rule 10.  If the lock does not come, its holder may be an lseek(2) that is waiting for this reply.
         may_probe = not needs_lock or self._is_inode_locked or self._lock_tries > 0
-        is_of_use = self._high > limit or not self.has_access
-        if may_probe and is_of_use and not self._growing and all(one.is_blocked for one in self._probes):
+        is_useful = self._high > limit or not self.has_access
+        if may_probe and is_useful and not self._growing and all(probe.is_blocked for probe in self._probes):
             action |= Action.PROBE
         return action
 
     def _lock_inode(self) -> Action:
+        """Return the step that takes the inode lock, unless an attempt is already in flight."""
         return Action.LOCK_INODE if self._locker is None else Action.WAIT
 
     def may_leave_gap(self) -> bool:
-        """Return True if a writer may have found a size below the file's, and may yet clear the last page from it."""
-        is_locked = self._is_inode_locked or self._is_changing
+        """Return True if a cached writer may have found too small a size, and may still clear real data past it."""
+        is_locked = self._is_inode_locked or self._is_changing  # rule 12
         return self._cached_writers > 0 and self._promised < self.size and not is_locked
 
     def would_expose(self, size: int) -> bool:
-        """Return True if a size could show bytes that the kernel has cleared in a page that is yet to be dropped."""
+        """Return True if giving the kernel `size` could expose cleared bytes in a page that is not dropped yet.
+
+        An extending truncate waits until this is False (rule 19).
+        """
         return self._doomed > 0 and size > self._low
 
     def low(self) -> int:
-        """Return the least size that the kernel may have."""
+        """Return the smallest size that the kernel may have."""
         return self._low
 
     def shown(self) -> int:
-        """Return the size for replies.  A direct write counts only when the old last page is gone."""
+        """Return the size to put in replies.
+
+        It excludes a direct write until the old last page, with its padding, is out of the cache (rule 8).
+        """
         return min(self.size, self._hidden_from)
 
     def is_exact(self) -> bool:
-        """Return True if the kernel has the size, so that attributes change nothing whenever it processes them."""
+        """Return True if the kernel certainly has the file's size, so that a reply cannot change it (rule 1)."""
         return self._low == self.size == self._ceiling()
 
     def is_expected(self) -> bool:
-        """Return True if the kernel has the size once it has processed all replies."""
+        """Return True if the kernel will have the file's size once it has processed all replies sent so far."""
         return self._promised == self.size == self._ceiling()
 
     def is_probe_clearing(self) -> bool:
-        """Return True if the kernel may yet clear pages for a probe."""
-        return len(self._probes) > 0 and min([one.cut for one in self._probes]) < _NEVER
+        """Return True if a probe has given the kernel a size, and may still be clearing the pages past it."""
+        return len(self._probes) > 0 and min([probe.cut for probe in self._probes]) < _NEVER
 
     def is_progressing(self) -> bool:
-        """Return True if a step has begun that is not blocked."""
-        lockers = () if self._locker is None or self._is_inode_locked else (self._locker,)
-        return self._growing > 0 or not all(one.is_blocked for one in self._probes + lockers)
+        """Return True if growth, a probe or an attempt to take the inode lock is in flight and not blocked."""
+        if self._growing > 0:
+            return True
+        if self._locker is not None and not self._is_inode_locked and not self._locker.is_blocked:
+            return True
+        return not all(probe.is_blocked for probe in self._probes)
 
     def grace_period(self, size: int) -> int:
-        """Return 0 if the kernel may get a size now, otherwise the argument for `readers_ran`.
+        """Return 0 if the kernel may get `size` now, otherwise a token to pass to `readers_ran` after the wait.
 
-        A reader takes a page first and the size afterwards.  So it may still hold the padding of a dropped page.
+        Rule 17: a reader takes a reference to the padded last page, and is preempted before it reads the size.  The
+        page is dropped, and the size grows.  The reader then copies the padding as if it were data.
         """
-        return self._drops if size > self._low and self._drops > self._drops_awaited else 0
+        if size > self._low and self._drops > self._drops_awaited:
+            return self._drops
+        return 0
 
     def may_be(self, size: int) -> bool:
-        """Return True if the kernel may have a size."""
+        """Return True if `size` lies within the bounds on the kernel's size."""
         return self._low <= size <= self._ceiling()
 
     def has_failed(self, thread: int) -> bool:
-        """Return True, once, if the last write with O_DIRECT of a thread has failed."""
-        failed_writer, self._failed_writer = self._failed_writer, 0
+        """Return True if the latest O_DIRECT write was sent by `thread` and failed.  Forget that failure."""
+        failed_writer = self._failed_writer
+        self._failed_writer = 0
         return 0 < thread == failed_writer
 
     def _ceiling(self) -> int:
-        """Return the greatest size that the kernel has or will get without a further step of the mount."""
+        """Return the largest size that the kernel may have, or may still get from a change in flight."""
         return max(self._high, self._write_end, self._set_size, self._growing)
 
     def _cut(self) -> int:
-        """Return the least offset from which the kernel may yet clear pages."""
-        return min([self._set_cut] + [one.cut for one in self._probes])
+        """Return the smallest offset from which a probe or the `setter` may still clear pages, or `_NEVER`."""
+        return min([self._set_cut] + [probe.cut for probe in self._probes])
 
     # -- events of the file --------------------------------------------------------------------------------------------
 
     def seen(self, size: int) -> None:
-        """Record the size of the file, which was just read or changed under its lock."""
-        self.size, self._has_lock = size, True
-        self._owed = min(self._owed, size) if self._low < self._owed else 0
+        """Record the size of the file, which was just read or changed under its cluster lock."""
+        self.size = size
+        self._has_lock = True
+        if self._low < self._owed:
+            self._owed = min(self._owed, size)
+        else:
+            self._owed = 0
 
     def access_seen(self, access: Access, is_open: bool) -> None:
-        """Record these attributes of the file, for a reply.  Only a probe shows that the kernel has not ignored it."""
+        """Record the file's current `Access`, which is about to be sent in a reply.
+
+        The kernel may ignore a reply for an open file, so only a probe can confirm that a change has reached it.
+        """
         is_trusted = not is_open or (self.is_unreachable and self.is_exact())
-        self._access, self.has_access = access, is_trusted or (self.has_access and _covers(self._access, access))
+        self.has_access = is_trusted or (self.has_access and _covers(self._access, access))
+        self._access = access
 
     def permissions(self) -> tuple[int, int, int]:
-        """Return the mode, owner and group that were seen last."""
+        """Return the mode, owner and group that the file had when it was last seen."""
         return self._access[:3]
 
     def announced(self, size: int) -> None:
-        """Record that another mount has extended the file.  What was seen under a later grant of the lock is newer."""
+        """Record that another node has extended the file to `size`.
+
+        The announcement is ignored if this node has seen the size under a lock that it still holds: that is newer.
+        """
         if not self._has_lock:
             self.size = max(self.size, size)
 
     def growth_missed(self) -> None:
-        """Record the response to an announcement whose size the kernel lacks.  It would drop stores past its own."""
+        """Record that the node responded to an announcement although the kernel did not get the size (rule 28)."""
         self._owed = self.size
 
     def lock_revoked(self) -> None:
-        """Record that the mount has lost the lock, and the kernel all pages."""
-        self._has_lock, self._hidden_from = False, _NEVER
+        """Record that the node has lost the cluster lock, and that the kernel has dropped all pages of the file."""
+        self._has_lock = False
+        self._hidden_from = _NEVER
 
     def reset(self) -> None:
-        """Record that there is no kernel."""
+        """Collapse the bounds to the file's size.  This is for a node that has no kernel connection."""
         self.inode_lock_seen()
-        self._low = self._promised = self._high = self.size
+        self._low = self.size
+        self._promised = self.size
+        self._high = self.size
         self.has_access = True
 
     def pages_dropped(self) -> None:
-        """Record that an invalidation of pages begins or has ended."""
+        """Record the start or the end of an invalidation of pages.  The next growth then needs a grace period."""
         self._drops += 1
 
     def readers_ran(self, grace_period: int) -> None:
-        """Record that no reader holds a page from before a `grace_period`."""
+        """Record the end of a grace period, given its token: no reader still holds a page that was dropped earlier."""
         self._drops_awaited = max(self._drops_awaited, grace_period)
 
     def handles_counted(self, changers: int, cached_writers: int) -> None:
-        """Record the number of handles with write access, and of those that write through the page cache."""
+        """Record the number of handles with write access, and how many of them write through the page cache."""
         self._cached_writers = cached_writers
         if not changers:
             self._write_ended()
@@ -257,107 +414,141 @@ class KernelSize:
     # -- events of requests --------------------------------------------------------------------------------------------
 
     def attributes_answered(self, size: int) -> None:
-        """Record a reply with a size that the kernel may or may not take."""
+        """Record a reply with a size that the kernel may either apply or ignore."""
         self._may_fall_to(size)
         self._may_rise_to(size)
 
     def size_requested(self) -> int:
-        """Record a request that needs the size, and return that.  What a probe has seen earlier may not hold."""
+        """Record a request that needs the file's size, and return the size that the kernel must reach for it."""
+        # Rule 16.  An unfinished write may have raised the kernel's size since the last probe read it.
         self._may_rise_to(self._ceiling())
         return self.shown()
 
     def thread_seen(self, thread: int) -> None:
-        """Record that a thread has returned from its earlier system calls."""
+        """Record a new request from `thread`, which proves that its earlier system calls have returned."""
         if 0 < thread == self.setter:
             self.set_ended()
         if 0 < thread == self._writer and self._write_end:
             self._write_ended()
 
     def inode_lock_seen(self) -> None:
-        """Record that a caller holds the inode lock, and not for a write: all earlier changes have ended."""
+        """Record that a caller other than a writer holds the inode lock, so all earlier size changes are complete."""
         self.set_ended()
         self._write_ended()
 
     def changing(self, is_pending: bool) -> None:
-        """Record that a SETATTR or FALLOCATE begins or ends.  Its caller keeps all writers from the inode lock."""
+        """Record the start (True) or end (False) of a SETATTR or FALLOCATE, whose caller holds the inode lock."""
         self.inode_lock_seen()
         self._is_changing = is_pending
 
     def set_answered(self, thread: int, is_setattr: bool) -> int:
-        """Record a reply whose size the kernel may take at any later time, and return that size.
+        """Record a reply whose size `thread` may apply at any later time, and return the size to put in it.
 
-        is_setattr: it certainly does; that of a LINK or CREATE it may ignore
+        is_setattr: the kernel always applies the size from a SETATTR, but may ignore the one from a LINK or CREATE
         """
         self.attributes_answered(self.size)
-        self.setter, self._set_cut, self._set_size = thread, self._low, self.size if is_setattr else self._high
+        self.setter = thread
+        self._set_cut = self._low
         if is_setattr:
-            self._promised, self.has_access = self.size, True
+            self._set_size = self.size
+            self._promised = self.size
+            self.has_access = True
+        else:
+            self._set_size = self._high
         return self.size
 
     def setter_blocked(self) -> None:
-        """Record that the `setter` sleeps: it has set the size, and may be waiting for a page to clear."""
+        """Record that the `setter` is asleep.  It has applied the size, and may be waiting to clear a locked page."""
         self._high = self._set_size
 
     def set_ended(self) -> None:
-        """Record that the `setter` has processed its reply."""
-        if self.setter >= 0:
-            self._drops += 1
-            self._may_rise_to(self._set_size)
-            self._low, self._high = self._promised, self._set_size
-            self.setter, self._set_size, self._set_cut = -1, 0, _NEVER
+        """Record that the `setter`, if there is one, has finished processing its reply."""
+        if self.setter < 0:
+            return
+        self._drops += 1
+        self._may_rise_to(self._set_size)
+        self._low = self._promised
+        self._high = self._set_size
+        self.setter = -1
+        self._set_size = 0
+        self._set_cut = _NEVER
 
     def write_arrived(self, thread: int) -> None:
-        """Record a WRITE of a program.  The kernel splits large calls, and raises its size only at their end."""
+        """Record the arrival of a program's WRITE.
+
+        The kernel splits a large call into several requests, and raises its size only after the last one.  So only a
+        WRITE from a different thread proves that the previous call has finished.
+        """
         self.set_ended()
         if thread != self._writer:
             self._write_ended()
         if not self._writes:
             self._failed_writer = 0
-        self._writes, self._writer = self._writes + 1, thread
+        self._writes += 1
+        self._writer = thread
 
     def written(self, size: int, end: int) -> None:
-        """Record the operation of a write: the file's new size, and the end of the bytes as the kernel places them."""
+        """Record that the data of a WRITE, or a part of it, is now in the file.
+
+        size: new size of the file
+        end: end of the data according to the kernel, whose offset for an append may be stale
+        """
         self.seen(size)
-        self._write_end, self._promised = max(self._write_end, end), max(self._promised, end)
+        self._write_end = max(self._write_end, end)
+        self._promised = max(self._promised, end)
         self._may_rise_to(end)
 
     def hide(self, old_size: int) -> None:
-        """Record that a direct write has extended the file, while the kernel may have the old last page."""
-        self._hiding, self._hidden_from = self._hiding + 1, min(self._hidden_from, old_size)
+        """Show `old_size` in replies until the direct write that has just extended the file is answered (rule 8)."""
+        self._hiding += 1
+        self._hidden_from = min(self._hidden_from, old_size)
 
     def write_answered(self, has_hidden: bool, has_failed: bool) -> None:
-        """Record the reply to a WRITE of a program; `has_failed` only with O_DIRECT."""
-        self._writes, self._hiding = self._writes - 1, self._hiding - has_hidden
+        """Record the reply to a program's WRITE.
+
+        has_hidden: `hide` was called for this request
+        has_failed: the request had O_DIRECT, and wrote nothing
+        """
+        self._writes -= 1
+        if has_hidden:
+            self._hiding -= 1
+        assert 0 <= self._hiding <= self._writes
         if not self._hiding:
             self._hidden_from = _NEVER
         if has_failed:
             self._failed_writer = self._writer
 
     def _write_ended(self) -> None:
+        """Record that all earlier write calls have returned, so the kernel has applied their sizes."""
         if self._write_end:
             self._may_rise_to(self._write_end)
-            self._low, self._write_end = self._promised, 0
+            self._low = self._promised
+            self._write_end = 0
 
-    # -- events of the mount's own steps -------------------------------------------------------------------------------
+    # -- events of the node's own steps --------------------------------------------------------------------------------
 
     def pages_doomed(self, change: int) -> None:
-        """Record that `Action.DROP_PAGES` has begun (1) or has ended (-1)."""
+        """Record the start (1) or the end (-1) of an `Action.DROP_PAGES`."""
         self._doomed += change
+        assert self._doomed >= 0
 
     def growth_begun(self) -> int:
-        """Record `Action.GROW`, and return the size for the kernel."""
-        self._growing = self._growth_kept = self.shown()
+        """Record the start of an `Action.GROW`, and return the size to send to the kernel."""
+        self._growing = self.shown()
+        self._growth_kept = self._growing
         return self._growing
 
     def grown(self) -> None:
-        """Record that the kernel has raised its size."""
+        """Record that the kernel has processed the STORE notification."""
         self._may_rise_to(self._growing)
+        # While a probe or a SETATTR may still lower the size, the growth proves nothing about the lower bounds.
         if self._cut() == _NEVER:
-            self._low, self._promised = max(self._low, self._growth_kept), max(self._promised, self._growth_kept)
+            self._low = max(self._low, self._growth_kept)
+            self._promised = max(self._promised, self._growth_kept)
         self._growing = 0
 
     def probe_begun(self, locks_inode: bool) -> Probe:
-        """Record `Action.PROBE` or `Action.LOCK_INODE`."""
+        """Record the start of an `Action.PROBE`, or of an `Action.LOCK_INODE` if `locks_inode`; return its state."""
         probe = Probe()
         if locks_inode:
             self._locker = probe
@@ -366,61 +557,91 @@ class KernelSize:
         return probe
 
     def probe_arrived(self, probe: Probe, is_eof_read: bool) -> int | None:
-        """Record the LOOKUP of a probe; return the size that the kernel may take, None if the probe only observes.
+        """Record the LOOKUP of a probe, and return the size to reply with.
 
-        Without the inode lock the kernel would also clear bytes that a writer has just copied into the last page.
-        It clears nothing for the size that it has, so a new mode or owner need not wait for a blocked writer.
+        None means that no size is safe.  The kernel must then ignore the reply, and the probe only reads the size back.
 
-        is_eof_read: a READ of that page is pending, which a writer may be waiting for
+        is_eof_read: a READ of the last page is pending
         """
-        self._lock_tries += self._locker is not None and not self._is_inode_locked
-        has_no_writer = not self._cached_writers or (self._lock_tries > _LOCK_TRIES and not is_eof_read)
-        is_safe = self._is_inode_locked or (has_no_writer and not self._writes)
-        if not is_safe or self._low < min(self.size, self._ceiling()):
+        if self._locker is not None and not self._is_inode_locked:
+            self._lock_tries += 1
+
+        # Rule 10.  If the inode lock has not come after several tries, its holder is probably an lseek(2) that waits
+        # for us.  But while the last page is being read, the holder may be a writer that waits for that page.
+        is_holder_harmless = self._lock_tries > _LOCK_TRIES and not is_eof_read
+        # Rule 9.  Without the lock, the kernel would also clear bytes that a writer has just copied into the last page.
+        has_no_writer = (not self._cached_writers or is_holder_harmless) and not self._writes
+        is_safe = self._is_inode_locked or has_no_writer
+        # Rule 23.  The probe can give no more than `_low`.  That would undo a write that has raised the kernel's size.
+        may_undo_write = self._low < min(self.size, self._ceiling())
+        if not is_safe or may_undo_write:
+            # Rule 11.  An unchanged size clears nothing, so a new mode or owner need not wait for a blocked writer.
             return self.size if self.is_exact() else None
+
         probe.cut = min(self.size, self._low)
         self._may_fall_to(probe.cut)
         return probe.cut
 
     def probe_blocked(self, probe: Probe) -> None:
-        """Record that the thread of a probe sleeps on a lock of the kernel."""
+        """Record that the thread of a probe, or of the locker, is asleep on a kernel lock."""
         probe.is_blocked = True
-        self._lock_tries += probe is self._locker and not self._is_inode_locked
+        if probe is self._locker and not self._is_inode_locked:
+            self._lock_tries += 1
 
     def inode_locked(self) -> None:
-        """Record that the caller of a request holds the inode lock, until `inode_unlocked`."""
+        """Record that the caller of a pending request holds the inode lock, and keeps it until `inode_unlocked`."""
         self.inode_lock_seen()
-        self._is_inode_locked, self._lock_tries = True, 0
+        self._is_inode_locked = True
+        self._lock_tries = 0
 
     def inode_unlocked(self, probe: Probe | None) -> None:
-        """Record the reply that releases the inode lock; `probe` if that was one of `Action.LOCK_INODE`."""
-        self._locker, self._is_inode_locked = None if probe is self._locker else self._locker, False
-        self._lock_tries = int(self._locker is not None and self._locker.is_blocked)  # it may be behind lseek(2)
+        """Record the reply that releases the inode lock.  `probe` is the caller's state, or None for a program."""
+        if probe is self._locker:
+            self._locker = None
+        self._is_inode_locked = False
+        # Rule 10.  The lock may now pass to an lseek(2) that is ahead of our blocked locker, so that try still counts.
+        is_locker_waiting = self._locker is not None and self._locker.is_blocked
+        self._lock_tries = 1 if is_locker_waiting else 0
 
     def probe_returned(self, probe: Probe, found: tuple[int, int, int, int, int] | None, has_arrived: bool) -> None:
-        """Record the end of a probe, and the size and access that it has read from the kernel, if any."""
+        """Record that the thread of a probe, or of the locker, has finished.
+
+        found: size and `Access` that it read back from the kernel, or None
+        has_arrived: its LOOKUP reached the node
+        """
         self.is_unreachable = not has_arrived
         if probe is self._locker:
-            self._locker, self._lock_tries = None, self._lock_tries + 1
+            self._locker = None
+            self._lock_tries += 1
         elif probe in self._probes:
-            self._probes = tuple([one for one in self._probes if one is not probe])
-            self._drops += probe.cut < _NEVER
+            self._probes = tuple([other for other in self._probes if other is not probe])
+            if probe.cut < _NEVER:
+                self._drops += 1
             if found is not None:
+                # Rule 24.  A write may have raised the kernel's size after the probe read it.
                 self._high = min(self._high, max(found[0], probe.raised))
                 self.has_access = _covers(found[1:], self._access)
 
     def _may_fall_to(self, size: int) -> None:
-        self._low, self._promised = min(self._low, size), min(self._promised, size)
+        """Lower the bounds for a reply that may set the kernel's size to `size`."""
+        self._low = min(self._low, size)
+        self._promised = min(self._promised, size)
+        # Rule 21.  The kernel may apply this size after the STORE that is in flight.
         self._growth_kept = min(self._growth_kept, size)
+        # Rule 25.  A SETATTR clears from the smaller of its own size and the size that it finds, which may be this one.
         if self.setter >= 0:
             self._set_cut = min(self._set_cut, size)
 
     def _may_rise_to(self, size: int) -> None:
+        """Raise the upper bound for an event that may set the kernel's size to `size`."""
         self._high = max(self._high, size)
         for probe in self._probes:
             probe.raised = max(probe.raised, size)
 
 
-def _covers(kernels: Access, files: Access) -> bool:
-    """The kernel counts its own unlinks, and too many links do no harm."""
-    return kernels[:3] == files[:3] and kernels[3] >= files[3]
+def _covers(cached: Access, actual: Access) -> bool:
+    """Return True if the kernel's `cached` attributes permit the same calls as the file's `actual` ones.
+
+    Too high a link count does no harm, and the kernel counts its own unlinks.
+    """
+    return cached[:3] == actual[:3] and cached[3] >= actual[3]

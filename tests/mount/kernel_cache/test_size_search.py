@@ -63,6 +63,8 @@ class Run:
 
         def recorded(*arguments: Any) -> Any:
             result = attempt(*arguments)
+            size = linux.mounted.cache.known(linux.ino).size_state()
+            assert size.may_be(size.low()), "the bounds on the kernel's size have crossed"
             before = self.versions[-1][1]
             pairs = enumerate(zip(before, self.record()))
             assert all(new or not old or at in self.punched or at in self.cleared for at, (old, new) in pairs), (
