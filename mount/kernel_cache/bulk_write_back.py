@@ -1,11 +1,11 @@
 """Write-back of dirty mapped pages in large requests, ahead of their invalidation (spec 05 §10.8).
 
-INVAL_INODE sends one WRITE for each dirty page, and waits for its reply.  Nothing else tells that a file has dirty
-pages.  So after a few such requests, a thread of the mount opens the file under a private name in `.scoutfs`, and
-starts its ordinary write-back.  The invalidation continues meanwhile, and finds the further pages clean.
+INVAL_INODE sends one WRITE for each dirty page, and waits for each reply.  These requests are the only sign that a file
+has dirty pages.  So after a few of them, a thread of the node opens the file under a private name in `.scoutfs`, and
+starts ordinary write-back.  The invalidation continues meanwhile, and finds the remaining pages clean.
 
-The invalidation alone is sufficient, so it never waits for a thread that has not opened its file: the path may be
-blocked by a request that needs the revoked lock.  The requests of the thread itself are answered without a lock.
+This is only an optimization, so the invalidation never waits for a thread that has not opened its file: the path may be
+blocked by a request that needs the revoked lock.  The thread's own requests are answered without a cluster lock.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ import trio
 from scoutfs.mount.fuse.notify import BlockingNotifications
 
 SINGLE_WRITES = 4
-"""Number of WRITE requests during the invalidation of a file after which its write-back is started."""
+"""Number of single-page WRITE requests during a file's invalidation after which bulk write-back starts."""
 SMALL = 64 << 10
-"""Bytes up to which single WRITE requests cost less than those of a thread that opens the file."""
+"""Number of cached bytes up to which single-page WRITE requests are cheaper than starting bulk write-back."""
 LANES = 8
-"""Maximum number of threads that invalidate files with dirty pages; each waits for one WRITE at a time."""
+"""Maximum number of threads that invalidate files with dirty pages in parallel.  Each waits for one WRITE at a time."""
 
 _Value = TypeVar("_Value")
 
@@ -35,9 +35,10 @@ _Value = TypeVar("_Value")
 class _File:
     """File whose pages are being invalidated.
 
-    ranges: start and length of these pages, in bytes
-    writes: number of WRITE requests since the last write-back has ended
-    is_busy: a write-back is running, or its thread could not open the file
+    ranges: (start, length) of these pages, in bytes
+    writes: number of WRITE requests since the last bulk write-back ended
+    is_busy: a bulk write-back is running, or its thread could not open the file
+    was_opened: the thread of the latest bulk write-back has opened the file
     """
 
     ino: int
@@ -50,7 +51,7 @@ class _File:
 
 @dataclass(eq=False)
 class _Transfer:
-    """Bytes of a file that may be clean in the kernel and not yet written here."""
+    """Byte range under write-back: the kernel may consider it clean, although the node has not written it yet."""
 
     start: int
     end: int
@@ -58,7 +59,7 @@ class _Transfer:
 
 
 class _ByInode(Generic[_Value]):
-    """Sets of values by inode number."""
+    """Multimap from inode numbers to sets of values."""
 
     def __init__(self) -> None:
         self._values: dict[int, set[_Value]] = {}
@@ -76,18 +77,19 @@ class _ByInode(Generic[_Value]):
 
 
 class BulkWriteBack:
-    """Invalidations of pages that may be dirty.  To be used in one event loop."""
+    """Invalidator for pages that may be dirty, which speeds up their write-back.  Use it from a single event loop."""
 
     def __init__(self, notifications: BlockingNotifications) -> None:
         self._notifications = notifications
-        self._files, self._transfers = _ByInode[_File](), _ByInode[_Transfer]()
+        self._files = _ByInode[_File]()
+        self._transfers = _ByInode[_Transfer]()
         self.threads: dict[int, _File] = {}
-        """Files by the ID of the thread that writes them back."""
+        """File that each write-back thread is working on, by thread ID."""
 
     async def invalidate(self, pages: Sequence[tuple[int, int, int]], mappable: set[int]) -> None:
-        """Invalidate pages, each range given by inode number, start and length; return when dirty ones are written.
+        """Invalidate (inode number, start, length) ranges, and wait until their dirty pages have been written.
 
-        mappable: the files among them that may have dirty pages
+        mappable: the inodes among them that may have dirty pages
         """
         if not mappable:
             await self._notifications.invalidate_pages(pages)
@@ -103,7 +105,7 @@ class BulkWriteBack:
         await self._wait_for_writes(list(files.values()))
 
     def write_arrived(self, ino: int) -> None:
-        """Record a WRITE of dirty pages."""
+        """Count a WRITE of dirty pages, and start bulk write-back if an invalidation has caused enough of them."""
         for file in self._files.of(ino):
             file.writes += 1
             is_large = sum(length for _, length in file.ranges) > SMALL
@@ -113,8 +115,9 @@ class BulkWriteBack:
 
     @contextmanager
     def writing(self, ino: int, start: int, end: int) -> Iterator[None]:
-        """Make invalidations of these bytes wait for the end of the block, which writes dirty pages."""
-        self._transfers.add(ino, transfer := _Transfer(start, end))
+        """Enclose the writing of dirty pages.  Invalidations of this byte range do not return until it has ended."""
+        transfer = _Transfer(start, end)
+        self._transfers.add(ino, transfer)
         try:
             yield
         finally:
@@ -122,15 +125,17 @@ class BulkWriteBack:
             transfer.ended.set()
 
     def wanted_by(self, pid: int) -> int | None:
-        """Return the inode that the thread `pid` may look up and open, None if there is none."""
+        """Return the inode that the write-back thread `pid` should open, or None if it is no longer needed."""
         file = self.threads.get(pid)
         return file.ino if file is not None and file in self._files.of(file.ino) else None
 
     def opened(self, pid: int) -> AbstractContextManager[None]:
-        """Return the context in which the thread `pid` has open the file that it has `wanted_by`."""
+        """Return a context that the write-back thread `pid` stays in while its file is open; see `writing`."""
         file = self.threads[pid]
         file.was_opened = True
-        return self.writing(file.ino, min(at for at, _ in file.ranges), max(map(sum, file.ranges)))
+        start = min(at for at, _ in file.ranges)
+        end = max(at + length for at, length in file.ranges)
+        return self.writing(file.ino, start, end)
 
     @contextmanager
     def _watching(self, files: Sequence[_File]) -> Iterator[None]:
@@ -150,13 +155,14 @@ class BulkWriteBack:
     async def _write_back(self, file: _File) -> None:
         await self._notifications.start_write_back(self.threads, file, file.ranges)
         if file.was_opened:
-            # a program may dirty the pages again before the invalidation reaches them
+            # A program may dirty the pages again before the invalidation reaches them, so allow another round.
             await self._wait_for_writes([file])
-            file.is_busy, file.writes = False, 0
+            file.is_busy = False
+            file.writes = 0
 
     async def _wait_for_writes(self, files: Sequence[_File]) -> None:
-        """Wait for the write-back that has been started.  Before Linux 6.16 an invalidation does not."""
-        await self._wait_for_transfers(files)  # of threads, which may have yet to queue their requests
+        """Wait for all write-back that has been started.  Before Linux 6.16, an invalidation does not wait for it."""
+        await self._wait_for_transfers(files)  # our threads may not have queued their WRITE requests yet
         await self._notifications.read_queue(files[0].ino)
         await self._wait_for_transfers(files)
 
@@ -172,18 +178,22 @@ class BulkWriteBack:
 
 
 class WriteBackHandle:
-    """File that a thread has open only to start its write-back; `opened` is the context of `BulkWriteBack.opened`."""
+    """Handle that a thread of the node opens only to start write-back.
+
+    opened: result of `BulkWriteBack.opened`, which stays entered until the handle is closed
+    """
 
     def __init__(self, ino: int, opened: AbstractContextManager[None]) -> None:
-        self.ino, self._stack = ino, ExitStack()
+        self.ino = ino
+        self._stack = ExitStack()
         self._stack.enter_context(opened)
 
     def read(self, *arguments: object, **keywords: object) -> NoReturn:
-        """Raise OSError (EBADF)."""
+        """Raise OSError (EBADF): the handle cannot be used for I/O."""
         raise OSError(errno.EBADF, os.strerror(errno.EBADF))
 
     write = read
 
     def close(self) -> None:
-        """Record that the thread has queued its requests."""
+        """Close the handle.  The thread has queued its WRITE requests by now."""
         self._stack.close()

@@ -11,29 +11,36 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 
 _LATEST = 1024
-"""Size in bytes of the latest names of a directory, which are not added again: some programs create and remove the same
-few files again and again."""
+"""Number of trailing bytes of a directory's names that are searched for a duplicate before a name is added.
+
+Some programs create and remove the same few files over and over.
+"""
 
 _Names = defaultdict[int, bytearray]
-"""Names by directory, with a null byte before, between and after them: a set would need five times as much memory.  A
-name may be repeated."""
+"""Names by directory, packed into one buffer with a null byte before, between and after them.
+
+A set would need five times as much memory.  A name may occur more than once.
+"""
 
 
 class CachedDentries:
-    """Dentries with a timeout, by directory, in two generations.  Times are monotonic seconds.
+    """Record of the dentries that the kernel may have cached, by directory.  Times are monotonic seconds.
 
-    The kernel caches a dentry for at most `lifetime` seconds.  Entries are dropped here one to three lifetimes after
-    they were added, so the rate of requests bounds their number.
+    The kernel caches a dentry for at most `lifetime` seconds.  The record has two generations, and forgets a name one
+    to three lifetimes after it was added, so its size is bounded by the request rate.
     """
 
     def __init__(self, lifetime: float) -> None:
-        self._lifetime, self._rotate_at = lifetime, float("-inf")
-        self._recent, self._older = _no_names(), _no_names()
+        self._lifetime = lifetime
+        self._rotate_at = float("-inf")
+        self._recent = _no_names()
+        self._older = _no_names()
 
     def add(self, dir_ino: int, name: bytes, now: float) -> None:
         """Record that the kernel may cache a dentry."""
         self.drop_expired(now)
-        names, added = self._recent[dir_ino], name + b"\0"
+        names = self._recent[dir_ino]
+        added = name + b"\0"
         if names.rfind(b"\0" + added, -_LATEST) < 0:
             names += added
 
@@ -41,7 +48,7 @@ class CachedDentries:
         """Drop the generations whose dentries have all timed out."""
         if now < self._rotate_at:
             return
-        # every entry of the recent generation was added before `_rotate_at`
+        # Every name in the recent generation was added before `_rotate_at`.
         self._older = self._recent if now < self._rotate_at + self._lifetime else _no_names()
         self._recent = _no_names()
         self._rotate_at = now + self._lifetime
@@ -51,7 +58,7 @@ class CachedDentries:
         return dir_ino in self._recent or dir_ino in self._older
 
     def has_name(self, dir_ino: int, name: bytes) -> bool:
-        """Return True if the kernel may have a dentry; searches all names of the directory."""
+        """Return True if the kernel may have cached this dentry.  Scans all recorded names of the directory."""
         wanted = b"\0" + name + b"\0"
         return any(wanted in names.get(dir_ino, b"") for names in (self._recent, self._older))
 
@@ -64,12 +71,12 @@ class CachedDentries:
         return False
 
     def names(self, dir_ino: int) -> list[bytes]:
-        """Return the names of the dentries in a directory."""
+        """Return the names that the kernel may have cached in a directory."""
         joined = b"".join(names.get(dir_ino, b"") for names in (self._recent, self._older))
         return [name for name in set(joined.split(b"\0")) if name]
 
     def take(self, dir_inos: Iterable[int]) -> list[tuple[int, bytes]]:
-        """Remove the dentries in these directories and return them, each with its directory."""
+        """Forget the dentries in these directories, and return them as (directory, name) pairs."""
         taken = []
         for ino in dir_inos:
             if self.has(ino):

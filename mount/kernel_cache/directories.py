@@ -1,9 +1,9 @@
 # cython: annotation_typing=False, auto_pickle=False
-"""Entries of directories that are listed again and again, as the kernel gets them.
+"""Cache of the entries of directories that are listed repeatedly, encoded as the kernel receives them.
 
-A create makes the kernel drop its listing of a directory.  Some programs list the directory before each create, for
-example Samba, which looks for the name without regard to case.  So the entries are cached here, and a create adds one.
-The attributes of an entry are left out if the kernel has them already.
+Each create makes the kernel drop its listing of the directory.  Some programs list the directory before every create;
+Samba does so to match names case-insensitively.  So the node caches the entries itself, and a create just appends one.
+A listing omits the attributes of an entry if the kernel already has them.
 """
 
 from __future__ import annotations
@@ -23,23 +23,23 @@ from scoutfs.format.keys import FsType, Zone
 from scoutfs.mount.kernel_cache.inode_state import CachedInode
 
 ENTRIES_MAX = 100_000
-"""Maximum number of cached entries, of about 120 bytes each."""
+"""Maximum total number of cached entries.  Each takes about 120 bytes."""
 _OVERHEAD = 10
-"""Number of entries that take as much memory as an empty cached directory."""
+"""Memory cost of an empty cached directory, expressed as a number of entries."""
 UNLIMITED = 2**64
-"""End of a listing that has no limit."""
+"""End position that stands for the whole directory."""
 
 _HEADER = struct.Struct("=QQII")
 """Header of struct fuse_dirent: inode number, position of the next entry, length of the name, and type."""
 _TYPE = struct.Struct("=20xI")
 _TYPE_AT = 9
-"""Offset of the type in the sort form of a key of zone FS."""
+"""Offset of the item type within the sort form of a key in zone FS."""
 _FS, _INODE, _READDIR = int(Zone.FS), int(FsType.INODE), int(FsType.READDIR)
 _WATCHED = (_INODE, _READDIR, int(FsType.LINK_BACKREF))
 
 
 def encode(entry: DirectoryEntry) -> bytes:
-    """Return an entry as struct fuse_dirent, padded to a multiple of 8 bytes."""
+    """Encode an entry as a struct fuse_dirent, padded to a multiple of 8 bytes."""
     name = entry.name
     size = len(name)
     header = _HEADER.pack(entry.ino, min(entry.next_pos, POSITION_END), size, entry.d_type)
@@ -47,43 +47,47 @@ def encode(entry: DirectoryEntry) -> bytes:
 
 
 def decode(entry: bytes) -> tuple[int, int, int, bytes]:
-    """Return inode number, next position, type as in readdir(3), and name of an entry that `encode` has returned."""
+    """Decode the result of `encode` into inode number, next position, readdir(3) type, and name."""
     ino, next_pos, size, d_type = _HEADER.unpack_from(entry)
     return ino, next_pos, d_type, entry[_HEADER.size : _HEADER.size + size]
 
 
 def d_type_of(entry: bytes) -> int:
-    """Return the type of an encoded entry."""
+    """Return the readdir(3) type of an encoded entry."""
     type: int = _TYPE.unpack_from(entry)[0]
     return type
 
 
 class CachedDirectory:
-    """Entries of one directory: all those before position `end`.
+    """Cached entries of one directory, from its start up to position `end`.
 
-    generation: that of the lock under which they are valid
-    dots: the entries `.` and `..`, encoded
-    end: `UNLIMITED` if the cache has all entries
-    outdated: inodes of entries that the next listing returns with attributes: the kernel may lack the current ones
-    renew_at: monotonic time at which all of them become outdated, before the kernel's dentries expire
+    generation: generation of the cluster lock under which the entries are valid
+    dots: encoded entries for `.` and `..`
+    end: first position that is not cached, or `UNLIMITED` if all entries are
+    positions, inos, encoded: position, inode number and encoding of each entry, in order of position
+    outdated: inodes whose current attributes the kernel may lack; the next listing includes their attributes
+    renew_at: monotonic time at which all entries become outdated, shortly before the kernel's copies time out
     """
 
     __slots__ = ("dots", "encoded", "end", "generation", "inos", "outdated", "positions", "renew_at")
 
     def __init__(self, generation: int, dots: list[bytes]) -> None:
-        self.generation, self.dots, self.end = generation, dots, FIRST_POS
-        self.positions, self.inos = array("Q"), array("Q")
+        self.generation = generation
+        self.dots = dots
+        self.end = FIRST_POS
+        self.positions = array("Q")
+        self.inos = array("Q")
         self.encoded: list[bytes] = []
         self.outdated: set[int] = set()
         self.renew_at = float("-inf")
 
     @property
     def is_complete(self) -> bool:
-        """True if the cache has all entries."""
+        """True if all entries of the directory are cached."""
         return self.end == UNLIMITED
 
     def add(self, entry: DirectoryEntry) -> None:
-        """Add an entry behind all others."""
+        """Append an entry.  Its position must be higher than all cached ones."""
         self.positions.append(entry.pos)
         self.inos.append(entry.ino)
         self.encoded.append(encode(entry))
@@ -98,18 +102,18 @@ class CachedDirectory:
         return True
 
     def renew(self, now: float, interval: float) -> None:
-        """Mark all entries as outdated if it is time for that, and again after `interval` seconds."""
+        """Mark all entries as outdated if `renew_at` has passed, and schedule the next renewal `interval` s later."""
         if now >= self.renew_at:
             self.outdated = set(self.inos)
             self.renew_at = now + interval
 
 
 class DirectoryCache:
-    """Cached directories, the one that was listed last at the end.
+    """Cache of directory entries, which evicts the least recently filled directory first.
 
-    inodes: inodes that the kernel has cached
+    inodes: all inodes that the kernel has cached, by number
 
-    The directories change only while the mutex of the items is held.  `outdate` and `settle` may run at any time.
+    Hold the item mutex when changing entries.  `outdate` and `settle` may be called without it.
     """
 
     def __init__(self, inodes: Mapping[int, CachedInode]) -> None:
@@ -121,7 +125,7 @@ class DirectoryCache:
         return dir_ino in self._cached
 
     def find(self, dir_ino: int, generation: int) -> CachedDirectory | None:
-        """Return a cached directory, None if there is none of this generation of its lock."""
+        """Return a cached directory, or None if it is not cached under this generation of its lock."""
         found = self._cached.get(dir_ino)
         if found is not None and found.generation != generation:
             self.drop(dir_ino)
@@ -129,17 +133,18 @@ class DirectoryCache:
         return found
 
     def begin(self, dir_ino: int, generation: int, dots: list[bytes]) -> CachedDirectory:
-        """Return a new cached directory without any entries but `dots`."""
+        """Start caching a directory, with only the entries `.` and `..` in `dots`, and return it."""
         self.drop(dir_ino)
-        self._cached[dir_ino] = found = CachedDirectory(generation, dots)
+        found = CachedDirectory(generation, dots)
+        self._cached[dir_ino] = found
         self._count += _OVERHEAD
         return found
 
     def extend(self, dir_ino: int, entries: Iterable[DirectoryEntry], end: int) -> None:
-        """Add the next entries of a directory, all those before position `end`.
+        """Append the next entries of a directory, up to position `end`.
 
-        Other directories are dropped if there are too many entries.  If that is not enough, this one is dropped too:
-        a part of it would save little.
+        If the cache is full, other directories are evicted.  If that is not enough, this directory is evicted too,
+        because caching only part of it would save little.
         """
         found = self._cached.pop(dir_ino)
         self._cached[dir_ino] = found
@@ -153,13 +158,13 @@ class DirectoryCache:
         found.end = end
 
     def drop(self, dir_ino: int) -> None:
-        """Drop a directory."""
+        """Remove a directory from the cache, if it is there."""
         found = self._cached.pop(dir_ino, None)
         if found is not None:
             self._count -= len(found.encoded) + _OVERHEAD
 
     def changed(self, changes: Collection[ItemChange]) -> None:
-        """Apply changes of items by this mount."""
+        """Update the cache for items that this node has changed."""
         if not self._cached:
             return
         for change in changes:
@@ -175,7 +180,7 @@ class DirectoryCache:
             elif type == _READDIR:
                 self._change(ino, pos, None if change.kind is ChangeKind.DELETE else change.value)
             else:
-                # it may have another parent now
+                # Its back reference has changed, so `..` may be stale.
                 self.drop(ino)
 
     def outdate(self, ino: int) -> None:
@@ -186,13 +191,13 @@ class DirectoryCache:
                 found.outdated.add(ino)
 
     def settle(self, dir_ino: int, ino: int) -> None:
-        """Record that the kernel has a dentry in a directory, and the attributes of its inode."""
+        """Record that the kernel now has both the dentry and the current attributes of an entry."""
         found = self._cached.get(dir_ino)
         if found is not None:
             found.outdated.discard(ino)
 
     def _change(self, dir_ino: int, pos: int, value: bytes | None) -> None:
-        """Add an entry with the value of its item, or remove it if that is None."""
+        """Add the entry at `pos`, given the value of its item, or remove the entry if `value` is None."""
         found = self._cached[dir_ino]
         if pos >= found.end:
             return
@@ -205,7 +210,7 @@ class DirectoryCache:
             self.drop(dir_ino)
             return
         if pos >= POSITION_END or (found.positions and pos <= found.positions[-1]):
-            # an exchange has given the entry another inode, or the directory is damaged
+            # An exchange has pointed an existing entry at another inode, or the directory is corrupt.
             self.drop(dir_ino)
         elif self._has_room(dir_ino):
             found.add(DirectoryEntry(entry.name, entry.ino, entry.type, pos, pos + 1))
@@ -214,7 +219,7 @@ class DirectoryCache:
             self.drop(dir_ino)
 
     def _has_room(self, dir_ino: int) -> bool:
-        """Return True if there is room for one more entry, after dropping other directories if necessary."""
+        """Evict directories other than `dir_ino` as needed; return True if there is room for one more entry."""
         while self._count >= ENTRIES_MAX and (oldest := next(iter(self._cached))) != dir_ino:
             self.drop(oldest)
         return self._count < ENTRIES_MAX

@@ -1,24 +1,24 @@
-"""Names under which the kernel has cached directories, so that a fence detaches no mount below them (spec 05 §10.5).
+"""Names of the directories that the kernel has cached, kept so that a fence detaches no submount (spec 05 §10.5).
 
-When Linux looks a cached name up again and the LOOKUP fails, most versions drop the dentry and detach all mounts below
-it, in every container.  But a fenced node fails all requests until it has rejoined.  So it answers a LOOKUP of a cached
-directory with the inode that Linux has, without attributes.  The call fails at its next step, the GETATTR of that
-directory.
+If the LOOKUP that revalidates a cached name fails, most versions of Linux drop the dentry and detach all mounts below
+it, in every container.  But a fenced node fails all requests until it has rejoined.  So it makes an exception: it
+answers the LOOKUP of a cached directory with the inode that Linux already has, without valid attributes.  The system
+call then fails at its next step, the GETATTR of that directory.
 """
 
 from __future__ import annotations
 
 CALLERS_MAX = 1000
-"""Number of threads that are remembered; one that has entered a mount may never send the GETATTR."""
+"""Maximum size of `DirectoryNames.unverified`.  A thread that crosses into a submount may never send its GETATTR."""
 
 _Name = tuple[int, bytes]
-"""Inode number of the parent, and the name in it."""
+"""Inode number of a parent directory, and a name in it."""
 
 
 class DirectoryNames:
-    """Last name of each directory that the kernel has cached.  It passes from one life of a node to the next.
+    """Map between the kernel's cached directories and their latest names.  It survives a fence and the rejoin.
 
-    unverified: by thread, the directory that its last LOOKUP has returned although the name could not be read
+    unverified: {thread ID: directory} for threads whose last LOOKUP was answered from this map instead of the volume
     """
 
     def __init__(self) -> None:
@@ -27,7 +27,7 @@ class DirectoryNames:
         self.unverified: dict[int, int] = {}
 
     def add(self, parent_ino: int, name: bytes, ino: int) -> None:
-        """Record that the kernel has a directory under a name."""
+        """Record that the kernel has cached the directory `ino` under a name."""
         self.remove(ino)
         if (replaced := self.find(parent_ino, name)) is not None:
             self.remove(replaced)
@@ -40,11 +40,11 @@ class DirectoryNames:
             del self._inos[name]
 
     def find(self, parent_ino: int, name: bytes) -> int | None:
-        """Return the directory that the kernel has under a name, None if there is none."""
+        """Return the inode number of the directory that the kernel has cached under a name, or None."""
         return self._inos.get((parent_ino, name))
 
     def renamed(self, old: _Name, new: _Name, *, is_exchange: bool) -> None:
-        """Record that the kernel moves a dentry, or swaps two."""
+        """Record that the kernel moves a dentry for a rename, or swaps two dentries for an exchange."""
         moved, other = self.find(*old), self.find(*new)
         if moved is not None:
             self.add(*new, moved)
@@ -52,7 +52,7 @@ class DirectoryNames:
             self.add(*old, other)
 
     def returned_unverified(self, pid: int, ino: int) -> None:
-        """Record an entry of `unverified`."""
+        """Record that a LOOKUP by the thread `pid` was answered with the directory `ino` from this map."""
         self.unverified[pid] = ino
         if len(self.unverified) > CALLERS_MAX:
             del self.unverified[next(iter(self.unverified))]

@@ -1,7 +1,7 @@
-"""Notifications that are sent later: repeats of those that may have come too early, and the end of old listings.
+"""Deferred notifications: repeats of those that may have come too early, and the invalidation of old listings.
 
-FUSE does not acknowledge replies, and a notification has no effect on something that the kernel has yet to take from a
-reply (spec 05 §10.5).
+FUSE does not acknowledge replies.  A notification that overtakes a reply has no effect on what that reply puts into the
+cache, so it has to be sent again (spec 05 §10.5).
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from scoutfs.mount.fuse.notify import BlockingNotifications
 from scoutfs.mount.kernel_cache.listings import ReaddirCache
 
 FOLLOW_UPS = (0.005, 0.05, 0.5, 5.0)
-"""Delays in seconds after which a notification is repeated that the kernel may have received before the reply."""
+"""Delays, in seconds, after which a notification that may have overtaken a reply is repeated."""
 NAMES_TIMEOUT = 1.0
-"""Timeout in seconds for expiring dentries: that blocks on requests that hold the inode lock of a directory."""
+"""Seconds to wait for the expiry of dentries, which blocks while a request holds the inode lock of their directory."""
 
 
 class _Repeated(NamedTuple):
-    """Dentries, inodes and listings whose notification is repeated."""
+    """Dentries, inodes and listings whose notifications are to be repeated."""
 
     names: Sequence[tuple[int, bytes]]
     inos: Sequence[int]
@@ -29,41 +29,44 @@ class _Repeated(NamedTuple):
 
 
 class FollowUps:
-    """Queue of deferred notifications.  To be used in one event loop.
+    """Queue of deferred notifications.  Use it from a single event loop.
 
-    listings: the kernel's listings; those that are old or useless are dropped
+    listings: record of the kernel's cached listings; the queue also invalidates those that are old or useless
     """
 
     def __init__(self, notifications: BlockingNotifications, listings: ReaddirCache) -> None:
-        self._notifications, self._listings = notifications, listings
+        self._notifications = notifications
+        self._listings = listings
         self._due: list[tuple[float, _Repeated]] = []
         self._woken = trio.Event()
 
     def repeat(
         self, *, names: Sequence[tuple[int, bytes]] = (), inos: Sequence[int] = (), listings: Sequence[int] = ()
     ) -> None:
-        """Expire dentries, and invalidate attributes and listings, after each of the `FOLLOW_UPS`."""
-        now, repeated = trio.current_time(), _Repeated(names, inos, listings)
+        """Schedule the expiry of dentries and the invalidation of attributes and listings after each `FOLLOW_UPS`."""
+        now = trio.current_time()
+        repeated = _Repeated(names, inos, listings)
         self._due += [(now + delay, repeated) for delay in FOLLOW_UPS]
         self._woken.set()
 
     def wake(self) -> None:
-        """Record that a listing has become useless, or has an earlier deadline than all others."""
+        """Wake `run`, because a listing has become useless or the earliest deadline has changed."""
         self._woken.set()
 
     async def run(self) -> None:
-        """Send the notifications until cancelled."""
+        """Send each notification when it is due, until cancelled."""
         while True:
-            with trio.move_on_at(min([self._listings.deadline, *(time for time, _ in self._due)])):
+            deadline = min([self._listings.deadline, *(time for time, _ in self._due)])
+            with trio.move_on_at(deadline):
                 await self._woken.wait()
                 self._woken = trio.Event()
             now = trio.current_time()
             if useless := self._listings.take_useless(now):
                 await self.drop_listings(ino for ino, _ in useless)
                 self._listings.forgotten(useless)
-            for due in [one for one in self._due if one[0] <= now]:
-                self._due.remove(due)
-                await self._send(due[1])
+            for time, repeated in [entry for entry in self._due if entry[0] <= now]:
+                self._due.remove((time, repeated))
+                await self._send(repeated)
 
     async def _send(self, repeated: _Repeated) -> None:
         if repeated.names:
@@ -75,14 +78,15 @@ class FollowUps:
             await self.drop_listings(repeated.listings)
 
     async def drop_listings(self, dir_inos: Iterable[int]) -> None:
-        """Invalidate listings.  A reader keeps a page of one locked for as long as its own buffer is not mapped.
+        """Invalidate the kernel's listings of these directories, waiting only briefly for any that is blocked.
 
-        Nobody else gets past that page, and the invalidation is first in line for it.  So it is not awaited for long.
+        A reader whose buffer faults keeps a page of the listing locked for the duration of the fault.  It is safe to
+        stop waiting: no other reader can get past that page, and the invalidation is first in line for it.
         """
         inos = list(dir_inos)
         if not inos or await self._notifications.invalidate_listings(inos, NAMES_TIMEOUT):
             return
-        # one listing is blocked, and the rest of the batch with it
+        # One listing is blocked and holds up the rest of the batch, so retry them separately.
         async with trio.open_nursery() as nursery:
             for ino in inos:
                 nursery.start_soon(self._notifications.invalidate_listings, [ino], NAMES_TIMEOUT)

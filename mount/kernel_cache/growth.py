@@ -1,7 +1,7 @@
-"""Announcements of extended files to the mounts that have them open (spec 07 §3.5).
+"""Announcements of new file sizes to the other nodes that have the files open (spec 07 §3.5).
 
-A page fault, sendfile(2) and splice(2) use the kernel's size without a request.  So the mount that extends a file
-sends the size to the others, which raise that of their kernels.  They need no lock for that.
+Page faults, sendfile(2) and splice(2) use the kernel's cached size without sending a request.  So a node that extends a
+file sends the new size to the other nodes, which pass it to their kernels.  They need no cluster lock to do so.
 """
 
 from __future__ import annotations
@@ -20,24 +20,31 @@ from scoutfs.mount.kernel_cache.inode_state import CachedInode
 from scoutfs.mount.kernel_cache.kernel_size import Need
 
 INTERVAL = 0.25
-"""Seconds for which the files that writes extend are collected."""
+"""Seconds over which extending writes are collected into one announcement."""
 
 
 class GrowthAnnouncer:
-    """Announcements of one mount, whose kernel has cached `inodes`.  To be used in one event loop."""
+    """Sender and receiver of one node's announcements.  Use it from a single event loop.
+
+    inodes: all inodes that the kernel has cached, by number
+    """
 
     def __init__(self, client: VolumeClient, inodes: Mapping[int, CachedInode], sizes: FileSizes) -> None:
-        self._client, self._inodes, self._sizes = client, inodes, sizes
+        self._client = client
+        self._inodes = inodes
+        self._sizes = sizes
         self._extended: dict[int, CachedInode] = {}
+        """Files that writes have extended since the last `flush`."""
         self._woken = trio.Event()
 
     def extended(self, ino: int, is_contended: bool) -> bool:
-        """Record that a write has extended a file; return True if it is to `announce` that itself.
+        """Queue the announcement for an extending write; return True if the writer should also `announce` right away.
 
-        is_contended: another mount has just used the lock.  It probably waits for the data, so the first write of an
-            interval does not leave the announcement to the background.
+        is_contended: another node has just used the lock, and is probably waiting for the data.  The first write of
+            each interval is then announced without delay.
         """
-        if not (found := self._inodes[ino]).shared:
+        found = self._inodes[ino]
+        if not found.shared:
             return False
         is_first = ino not in self._extended
         self._extended[ino] = found
@@ -45,17 +52,20 @@ class GrowthAnnouncer:
         return is_first and is_contended
 
     async def announce(self, files: Mapping[int, CachedInode]) -> None:
-        """Return when the kernels of all mounts have at least the present sizes of these files."""
-        if not (sizes := {ino: found.size_state().size for ino, found in files.items() if found.shared}):
+        """Announce the current sizes of these files, and wait until the other nodes have responded."""
+        sizes = {ino: found.size_state().size for ino, found in files.items() if found.shared}
+        if not sizes:
             return
-        # to open one of these, another mount needs the lock
+        # Another node needs the lock to open a file.  So if we hold the lock throughout, and no node reports the file
+        # as open, it needs no further announcements until the lock moves.
         held = {ino: files[ino].shared for ino in sizes if self._client.is_free(inode_request(ino // LOCK_GROUP))}
-        for ino in held.keys() - await self._client.announce_growth(sizes):
+        open_elsewhere = await self._client.announce_growth(sizes)
+        for ino in held.keys() - open_elsewhere:
             if files[ino].shared == held[ino]:
                 files[ino].shared = 0
 
     async def resized(self, ino: int) -> None:
-        """Give all kernels, this one too, the size of a file that an ioctl may have extended."""
+        """Pass the size of a file that an ioctl may have extended to the kernels of all nodes, including this one."""
         inode = await self._sizes.inode(ino)
         found = self._inodes.get(ino) or CachedInode()
         found.size_state().seen(inode.size)
@@ -64,7 +74,7 @@ class GrowthAnnouncer:
             await self._grow(ino)
 
     async def received(self, sizes: Mapping[int, int]) -> list[int]:
-        """Raise the kernel's sizes of the open ones among these files, and return their numbers."""
+        """Apply another node's announcement of {inode number: size}; return the inodes that are open on this node."""
         inos = [ino for ino in sizes if (found := self._inodes.get(ino)) is not None and found.opens]
         for ino in inos:
             self._inodes[ino].size_state().announced(sizes[ino])
@@ -78,14 +88,16 @@ class GrowthAnnouncer:
             await self._sizes.prepare(ino, Need.GROWTH)
 
     async def run(self) -> None:
-        """Send the announcements for writes, for as long as the mount lives."""
+        """Send the queued announcements every `INTERVAL` seconds, until cancelled."""
         while True:
             await self._woken.wait()
             await trio.sleep(INTERVAL)
             await self.flush()
 
     async def flush(self) -> None:
-        """Send the announcements for writes now."""
-        extended, self._extended, self._woken = self._extended, {}, trio.Event()
-        with suppress(ScoutfsError):  # the mount has ended
+        """Send the queued announcements now."""
+        extended = self._extended
+        self._extended = {}
+        self._woken = trio.Event()
+        with suppress(ScoutfsError):  # the node has left the cluster
             await self.announce(extended)

@@ -1,5 +1,5 @@
 # cython: annotation_typing=False, auto_pickle=False
-"""State of one inode in the kernel's cache, kept small because there are hundreds of thousands.
+"""State of one inode in the kernel's cache.  It is kept small, because a node can have over 100,000 of them.
 
 Cython compiles this module with the types in `inode_state.pxd`, so that compiled callers use the fields directly.
 """
@@ -15,40 +15,56 @@ from scoutfs.mount.kernel_cache.kernel_size import KernelSize
 
 _SET_IDS = stat.S_ISUID | stat.S_ISGID
 CHANGES, CACHES, MAPS = 1, 2, 4
-"""Uses of a handle: it has write access; it writes through the page cache; it can be mapped for writing."""
+"""Capabilities of an open handle: it has write access; it writes through the page cache; it allows writable mmap."""
 READERS_MAX = 64
-"""Number of threads that are remembered as readers of a file."""
+"""Maximum number of threads that are remembered as readers of one file."""
 
 
 class CachedInode:
-    """An inode that the kernel has cached, or that is open.  Only this package assigns its fields.
+    """Inode that the kernel has cached or that is open.  Only this package assigns its fields.
 
-    lookups: number of replies that named the inode and that the kernel has not forgotten (FUSE lookup count)
-    listed_in: inode number of the directory of the last dentry that a reply has introduced
-    unlinked: it had no links when it was read last
-    may_be_deleted: a file of an earlier life that has not been seen with a link since.  Other mounts were free to
-        delete it in between, and may be halfway through.
-    kept: the kernel may have its attributes cached
-    proved: the kernel has sent a request that names the inode, so notifications reach it
-    set_ids: the last reply had a mode with S_ISUID or S_ISGID
-    shared: 0 if no other mount has it open; otherwise it rises with each hand-over of the lock
-    opens, changers, cached_writers, writers: number of open handles: all, and those with each use
-    latest: the inode when it was last opened, until it is closed
-    moves: number of times that blocks were moved, which the inode need not show
+    lookups: FUSE lookup count: replies that named the inode, minus those that the kernel has forgotten
+    listed_in: inode number of the directory in which a reply last named the inode
+    unlinked: the inode had no links when it was last read
+    may_be_deleted: the file was cached before a fence, and has not been seen with a link since.  Other nodes were free
+        to delete it in the meantime, and may be halfway through.
+    kept: the kernel may have valid cached attributes
+    proved: the kernel has sent a request for the inode, which proves that notifications will reach it
+    set_ids: the mode in the last reply had S_ISUID or S_ISGID
+    shared: 0 if no other node has the file open; otherwise a counter that advances with each revocation of the lock
+    opens: number of open handles
+    changers, cached_writers, writers: number of handles with `CHANGES`, `CACHES` and `MAPS`, respectively
+    latest: the inode as of its most recent open; None while the file is closed
+    moves: number of times that blocks were moved to or from the file, which may leave the inode item unchanged
     """
 
     def __init__(self) -> None:
-        self.lookups = self.listed_in = self.opens = self.writers = self.changers = self.cached_writers = self.moves = 0
-        self.unlinked = self.may_be_deleted = self.kept = self.proved = self.set_ids = False
-        self.shared, self._first_size = 1, -1
-        self._mode = self._uid = self._gid = self._nlink = 0  # like the size, until `size_state` takes over
+        self.lookups = 0
+        self.listed_in = 0
+        self.unlinked = False
+        self.may_be_deleted = False
+        self.kept = False
+        self.proved = False
+        self.set_ids = False
+        self.shared = 1
+        self.opens = 0
+        self.changers = 0
+        self.cached_writers = 0
+        self.writers = 0
+        self.moves = 0
+        # Attributes in the last reply.  `_size` takes over once the file is opened or its size changes.
+        self._first_size = -1
+        self._mode = 0
+        self._uid = 0
+        self._gid = 0
+        self._nlink = 0
         self._size: KernelSize | None = None
         self._pages: Pages | None = None
         self.latest: InodeItem | None = None
 
     @property
     def has_pages(self) -> bool:
-        """True if the kernel may have pages of it, or waits for some."""
+        """True if the kernel may have cached pages of the file, or is waiting to read some."""
         return self._pages is not None and self._pages.span() is not None
 
     @property
@@ -57,28 +73,30 @@ class CachedInode:
         return self._size is not None or stat.S_ISREG(self._mode)
 
     def pages(self) -> Pages:
-        """Return the state of its pages, created at the first call: most inodes are never opened."""
+        """Return the state of the file's pages.  It is created on first use, because most inodes are never opened."""
         if self._pages is None:
             self._pages = Pages()
         return self._pages
 
     def size_state(self) -> KernelSize:
-        """Return the state of its size, likewise."""
+        """Return the state machine for the kernel's size of the file.  It is created on first use."""
         if self._size is None:
             self._size = KernelSize(max(self._first_size, 0), (self._mode, self._uid, self._gid, self._nlink))
         return self._size
 
     def inherit(self, earlier: CachedInode) -> None:
-        """Take over an inode of the previous life.  It is not open, and the kernel has no pages or valid attributes."""
+        """Take over an inode's state from before a fence.  It is closed, and has no cached pages or attributes."""
         self.lookups, self.listed_in = earlier.lookups, earlier.listed_in
         if earlier.is_file:
             self.may_be_deleted = True
             self._size = earlier.size_state().successor()
 
     def replied(self, inode: InodeItem, is_current: bool) -> bool:
-        """Record the attributes that a reply contains; return False if the kernel must ignore them.
+        """Record the attributes that are about to be sent in a reply; return False if the kernel must ignore them.
 
-        is_current: nothing was awaited since the inode was read
+        It must ignore attributes that could change the size of an open file (spec 05 §10.6, rule 1).
+
+        is_current: there was no checkpoint since the inode was read, so it cannot have changed
         """
         self.unlinked = not inode.nlink
         self.may_be_deleted = self.may_be_deleted and self.unlinked
@@ -94,22 +112,23 @@ class CachedInode:
             size.access_seen((inode.mode, inode.uid, inode.gid, inode.nlink), self.opens > 0)
         if not self.opens:
             size.attributes_answered(present)
-        return not self.opens or (present == size.size and size.is_exact() and size.has_access)
+            return True
+        return present == size.size and size.is_exact() and size.has_access
 
     def permissions(self) -> tuple[int, int, int]:
-        """Return the mode, owner and group of the last reply; zeros if there was none."""
+        """Return the mode, owner and group in the last reply, or zeros if there has been no reply."""
         return (self._mode, self._uid, self._gid) if self._size is None else self._size.permissions()
 
     def lacks_access(self) -> bool:
-        """Return True if it is open, and the kernel may have another mode or owner, or too few links."""
+        """Return True if the file is open and the kernel may have a stale mode or owner, or too low a link count."""
         return self.opens > 0 and not self.size_state().has_access
 
     def size_shown(self, inode: InodeItem) -> int:
-        """Return the size for a reply with an inode that was just `replied`."""
+        """Return the size to put in a reply.  Call `replied` with the same inode first."""
         return inode.posix_size if self._size is None or not self.opens else self._size.shown()
 
     def count_handle(self, change: int, use: int) -> None:
-        """Record that a handle is opened (1) or closed (-1); `use` has the bits `CHANGES`, `CACHES` and `MAPS`."""
+        """Record that a handle was opened (1) or closed (-1).  `use` combines `CHANGES`, `CACHES` and `MAPS`."""
         self.opens += change
         if not self.opens:
             self.latest = None
@@ -120,130 +139,168 @@ class CachedInode:
             self.size_state().handles_counted(self.changers, self.cached_writers)
 
     def read_arrived(self, pid: int, uid: int) -> None:
-        """Record a READ for the page cache.  A write may cause one for its own buffer, but a truncate has returned."""
+        """Record a READ into the page cache by the thread `pid` of the user `uid`."""
         self.pages().add_reader(pid, uid)
+        # The READ proves that this thread's SETATTR has returned.  It proves nothing about a write, which can fault in
+        # its own buffer.
         if 0 < pid == self.size_state().setter:
             self.size_state().set_ended()
 
     def inode_lock_seen(self) -> None:
-        """Record that the caller of a request holds the kernel's inode lock, and not for a write."""
+        """Record that a caller other than a writer holds the kernel's inode lock."""
         if self._size is not None:
             self._size.inode_lock_seen()
 
     def lock_revoked(self) -> None:
-        """Record that the mount has lost the lock, and the kernel all pages."""
+        """Record that the node has lost the cluster lock, and that the kernel has dropped all pages of the file."""
         if self._size is not None:
             self._size.lock_revoked()
             if self.cached_writers:
-                self.pages().suspect(self._size.low())
+                self.pages().suspect(self._size.low())  # spec 05 §10.6, rule 15
 
 
 class Locked(IntFlag):
-    """Reason why a request keeps pages locked."""
+    """Reason why a pending request keeps pages locked in the kernel."""
 
     READ = auto()
-    """It waits for the lock; its pages hold no data yet."""
+    """A READ that is waiting for the cluster lock or for an overlapping write.  Its pages hold no data yet."""
     WRITE = auto()
-    """It waits for the lock."""
+    """A WRITE that may be waiting for the cluster lock."""
     UNWRITTEN = auto()
-    """It is a write that is not finished."""
+    """Any WRITE that has not finished."""
     STALLED = auto()
-    """It waits until offline data is staged, or until the kernel has the size."""
+    """A request that is waiting for offline data, for free space, or for the kernel's size to change."""
     UNREAD = auto()
-    """It is a READ that is not answered, whatever it waits for."""
+    """Any READ that has not been answered."""
 
 
 class Pages:
-    """Pages of a file in the kernel's cache.  Byte ranges go from a start to an end.
+    """Record of the pages that the kernel may have cached for one file, and of the requests that keep some locked.
 
-    end: end of the range that contains all cached pages, 0 if there are none
-    additions: number of times that pages were added
-    last_page_reads, last_page_read_at: number of READs that have released the kernel's last page, and the latest time
+    Offsets are in bytes, and the end of a range is exclusive.
+
+    end: end of the range that contains all cached pages, or 0 if there are none
+    additions: number of calls to `add`
+    last_page_reads: number of completed READs of the page in which the kernel's size ends
+    last_page_read_at: time at which the latest of these READs completed
     """
 
     def __init__(self) -> None:
-        self._start = self.end = self.additions = self._bypasses = self.last_page_reads = 0
+        self._start = 0
+        self.end = 0
+        self.additions = 0
+        self.last_page_reads = 0
+        self.last_page_read_at = float("-inf")
+        self._bypasses = 0
+        """Number of O_DIRECT writes since the last `add`."""
         self._pending: tuple[tuple[int, int, int], ...] = ()
+        """(reason, start, end) of each request that keeps pages locked."""
         self._readers: dict[int, int] | None = None
+        """User ID of each recent reader, by thread ID, oldest first."""
         self._refills: list[tuple[int, int, int]] | None = None
-        self._gap_from, self.last_page_read_at = 0, float("-inf")
+        """(start, end, thread) of the READs answered since `suspect`; None while no pages are suspect."""
+        self._gap_from = 0
+        """Smallest size that was passed to `suspect`."""
 
     def add(self, start: int, end: int) -> None:
-        """Record that the kernel may have cached these bytes."""
-        self.additions, self._bypasses = self.additions + 1, 0
-        self._start, self.end = (min(self._start, start), max(self.end, end)) if self.end else (start, end)
+        """Record that the kernel may have cached a byte range."""
+        self.additions += 1
+        self._bypasses = 0
+        if self.end:
+            self._start = min(self._start, start)
+            self.end = max(self.end, end)
+        else:
+            self._start = start
+            self.end = end
 
     def may_have(self, start: int, end: int) -> bool:
-        """Return True if the kernel may have cached any of these bytes."""
+        """Return True if the kernel may have cached any part of a byte range."""
         return start < self.end and self._start < end
 
     def span(self) -> tuple[int, int] | None:
-        """Return the range that contains the cached pages and those of pending reads; None if it is empty."""
-        ranges = self.ranges(Locked.READ) + ([(self._start, self.end)] if self.end else [])
-        return (min([start for start, _ in ranges]), max([end for _, end in ranges])) if ranges else None
+        """Return the (start, end) that covers all cached pages and all waiting READs, or None if there are none."""
+        ranges = self.ranges(Locked.READ)
+        if self.end:
+            ranges.append((self._start, self.end))
+        if not ranges:
+            return None
+        return min([start for start, _ in ranges]), max([end for _, end in ranges])
 
     def take(self, excluded: int) -> list[tuple[int, int]]:
-        """Return the (start, length) of cached ranges without those of some `Locked` requests, and forget all."""
-        start, end, self._start, self.end = self._start, self.end, 0, 0
+        """Forget all cached pages, and return the (start, length) ranges to invalidate.
+
+        excluded: `Locked` reasons; the pages of requests with these reasons are omitted from the result
+        """
+        start, end = self._start, self.end
+        self._start = 0
+        self.end = 0
         return outside(start, end, self.ranges(excluded))
 
     def bypassed(self) -> int:
-        """Record a write with O_DIRECT; return their number since pages were added."""
+        """Count an O_DIRECT write; return the number of such writes since pages were last added."""
         self._bypasses += 1
         return self._bypasses
 
     def request_arrived(self, reason: int, start: int, end: int) -> None:
-        """Record a `Locked` request."""
+        """Record that a request keeps the pages of a byte range locked, for a `Locked` reason."""
         self._pending += ((reason, start, end),)
 
     def request_left(self, reason: int, start: int, end: int) -> None:
-        """Record the end of a `Locked` request."""
+        """Remove the record that `request_arrived` made for the same arguments."""
         at = self._pending.index((reason, start, end))
         self._pending = self._pending[:at] + self._pending[at + 1 :]
 
     def read_ended(self, start: int, end: int, size: int, now: float) -> None:
-        """Record the end of a request that is `Locked.UNREAD`, and the kernel's size."""
+        """Record the end of a READ (`Locked.UNREAD`).  `size` is the lower bound on the kernel's size."""
         self.request_left(Locked.UNREAD, start, end)
         if start < size < end:
-            self.last_page_reads, self.last_page_read_at = self.last_page_reads + 1, now
+            self.last_page_reads += 1
+            self.last_page_read_at = now
 
     def ranges(self, reasons: int) -> list[tuple[int, int]]:
-        """Return the ranges of the requests that are `Locked` for any of these reasons."""
+        """Return the (start, end) of each request that keeps pages locked for one of the `Locked` reasons."""
         return [(start, end) for reason, start, end in self._pending if reason & reasons]
 
     def is_pending(self, reasons: int, start: int, end: int) -> bool:
-        """Return True if a request for any of these bytes is `Locked` for any of these reasons."""
+        """Return True if a request keeps any part of a byte range locked for one of the `Locked` reasons."""
         return len(self._pending) > 0 and any(at < end and start < stop for at, stop in self.ranges(reasons))
 
     def is_read_at(self, size: int) -> bool:
-        """Return True if a READ waits for the page within which a size ends."""
+        """Return True if a READ or a stalled request has locked the partial last page of a file of this size."""
         return self.is_pending(Locked.UNREAD | Locked.STALLED, size, size)
 
     def suspect(self, size: int) -> None:
-        """Record that a write, whose request has yet to come, may not match the pages that are read from now on.
+        """Start recording READs, because a cached write whose request has not arrived yet may spoil their pages.
 
-        It may have copied its bytes into a page that is gone, or may clear them from the `size` that it has found.
+        The writer may have copied its data into a page that has since been dropped, so the new page lacks that data.
+        Or it may have found the stale `size`, and will clear the new pages from there on (spec 05 §10.6, rule 15).
         """
         if self._refills is None:
-            self._refills, self._gap_from = [], size
+            self._refills = []
+            self._gap_from = size
         self._gap_from = min(self._gap_from, size)
 
     def filled(self, start: int, end: int, pid: int) -> None:
-        """Record the reply to a READ of a thread."""
+        """Record that a READ by the thread `pid` was answered, if pages are currently suspect."""
         if self._refills is not None and len(self._refills) < READERS_MAX:
             self._refills.append((start, end, pid))
 
     def take_suspects(self, start: int, end: int, pid: int) -> list[tuple[int, int]]:
-        """Return the ranges that may be wrong after the write of a thread, which ends all suspicion."""
-        refills, self._refills, first = self._refills or [], None, min(start, self._gap_from)
+        """Stop recording READs, and return the (start, end) ranges that a cached write may have left wrong.
+
+        These are the parts of the write and of its gap that threads other than `pid` have read since `suspect`.
+        """
+        refills = self._refills or []
+        self._refills = None
+        first = min(start, self._gap_from)
         return [
-            (max(at, first), min(stop, end))
-            for at, stop, by in refills
-            if at < end and first < stop and not 0 < by == pid
+            (max(read_start, first), min(read_end, end))
+            for read_start, read_end, reader in refills
+            if read_start < end and first < read_end and not 0 < reader == pid
         ]
 
     def add_reader(self, pid: int, uid: int) -> None:
-        """Record a thread that may read the pages."""
+        """Remember a thread that may be reading cached pages.  Only the latest `READERS_MAX` are kept."""
         if self._readers is None:
             self._readers = {}
         self._readers[pid] = uid
@@ -251,12 +308,12 @@ class Pages:
             del self._readers[next(iter(self._readers))]
 
     def readers(self) -> list[tuple[int, int]]:
-        """Return thread and user of the last readers."""
+        """Return the (thread ID, user ID) of each remembered reader, oldest first."""
         return list((self._readers or {}).items())
 
 
 def outside(start: int, end: int, ranges: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
-    """Return the (start, length) of the parts of a byte range that are in none of `ranges`."""
+    """Subtract the (start, end) `ranges` from the range `start` to `end`; return the rest as (start, length) pairs."""
     pieces = []
     for begin, stop in sorted(ranges):
         if start < min(begin, end):

@@ -1,7 +1,7 @@
 # cython: annotation_typing=False, auto_pickle=False
 """Inodes that the kernel has cached, and the invalidation of their attributes, dentries and listings.
 
-The package's docstring explains the order of steps when a lock is revoked (spec 05 §10).
+The package docstring gives the order of the steps that follow the revocation of a lock (spec 05 §10).
 """
 
 from __future__ import annotations
@@ -39,20 +39,22 @@ from scoutfs.mount.kernel_cache.pages import PageCacheInvalidator
 from scoutfs.mount.kernel_cache.pruning import InodePruning
 
 KEPT = 300.0
-"""Timeout in seconds of attributes and listings.  A notification ends their validity earlier if the lock is revoked."""
+"""Timeout of cached attributes and listings, in seconds.  They are invalidated earlier if their lock is revoked."""
 DENTRY_LEASE = 2.0
-"""Timeout in seconds of dentries.  It is short because their notification can block, see `wait_for_dentries`."""
+"""Timeout of cached dentries, in seconds.  It is short because their expiry can block; see `wait_for_dentries`."""
 CONTENDED = 10.0
-"""Seconds after a revocation during which a lock counts as contended: rules are stricter, and cost requests."""
+"""Seconds for which a lock counts as contended after a revocation.  Fewer replies are cacheable during that time."""
 CONSUMED = 1.0
-"""Seconds after which the kernel has certainly processed a reply."""
-KNOWN_MAX, DROPPED_AT_ONCE = 110_000, 10_000
-"""Maximum number of inodes that the kernel should cache, for the memory for each, and how many to evict beyond that.
+"""Seconds within which the kernel is assumed to process a reply."""
+KNOWN_MAX = 110_000
+"""Number of cached inodes above which the oldest are evicted, to bound the node's memory.
 
-More than the 100,000 names that find, du and rm read before they use the first one.
+It exceeds the 100,000 names that find, du and rm read before they use the first one.
 """
+DROPPED_AT_ONCE = 10_000
+"""Number of inodes that are evicted in one batch."""
 DEADLOCK_TIMEOUT = 0.05
-"""Timeout in seconds for expiring dentries while a request waits for their lock: it is probably the one that blocks."""
+"""Seconds to wait for the expiry of dentries while a request needs their lock.  That request probably blocks it."""
 
 
 NEVER = float("-inf")
@@ -60,32 +62,35 @@ _ROOT_KEY = fs_key(ROOT_INO, FsType.INODE)
 
 
 class _Group:
-    """Times and replies of the inodes under one lock.  All times are monotonic seconds.
+    """Recent history of the lock of one inode group.  All times are monotonic seconds.
 
-    lost_at: last revocation
-    taken_at: last grant for which another mount had to release the lock
-    named_at: last reply with a cacheable dentry
-    names_lost_at: last request to expire the dentries
-    expiring: dentries whose notifications are being sent, as an ordered set; replaced, never changed
+    lost_at: time of the last revocation
+    taken_at: time of the last grant for which another node had to release the lock
+    named_at: time of the last reply with a cacheable dentry
+    names_lost_at: time of the last request to expire the dentries
+    expiring: ordered set of the dentries whose expiry is in flight; it is replaced, never modified in place
     """
 
     def __init__(self) -> None:
-        self.lost_at = self.names_lost_at = self.named_at = self.taken_at = NEVER
+        self.lost_at = NEVER
+        self.taken_at = NEVER
+        self.named_at = NEVER
+        self.names_lost_at = NEVER
         self.expiring: dict[tuple[int, bytes], None] = {}
 
 
 class _Overdue(NamedTuple):
-    """Names in one directory whose dentries have outlived their lock, and the time at which their last lease ends."""
+    """Dentries in one directory that have outlived their lock, and the time at which the last of their leases ends."""
 
     names: list[bytes]
     until: float
 
 
 class CachedInodes(NamedTuple):
-    """Inodes that the kernel has at the end of a life.
+    """Inodes that the kernel still has cached when a node is fenced.
 
-    files: lookup counts of the regular files that have to be retired
-    others: state of those that the next life takes over
+    files: lookup counts of the regular files that must be retired, by inode number
+    others: state of all other inodes, which the rejoining node takes over
     """
 
     files: Mapping[int, int]
@@ -94,22 +99,27 @@ class CachedInodes(NamedTuple):
 
 
 class KernelInodeCache:
-    """Inodes that the kernel has cached.  To be used in one event loop.
+    """Record of what the kernel has cached, which sets timeouts and invalidates it.  Use it from a single event loop.
 
-    `pages` invalidates their pages, and `sizes` tracks the file sizes that the kernel uses.
+    pages: invalidates cached file data
+    sizes: keeps the kernel's file sizes correct
+    growth: exchanges new file sizes with other nodes
     """
 
     def __init__(self, client: VolumeClient, notifications: Notifications) -> None:
-        self._client, self._notifications = client, notifications
+        self._client = client
+        self._notifications = notifications
         self._inodes: dict[int, CachedInode] = {}
         self._groups = defaultdict[int, _Group](_Group)
         self._overdue: dict[int, _Overdue] = {}
         self._renamed_in: set[int] = set()
+        """Directories whose dentries `_expire_renamed` has yet to expire."""
         self._rename_found = trio.Event()
         self._listings = ReaddirCache(KEPT)
         self._names = CachedDentries(CONSUMED + DENTRY_LEASE)
         self.directories = DirectoryCache(self._inodes)
         self._drop_above = KNOWN_MAX
+        """Number of cached inodes above which the next batch is evicted."""
         self._blocking_notifications = BlockingNotifications(notifications)
         self._follow_ups = FollowUps(self._blocking_notifications, self._listings)
         self._unused = InodePruning(client, self._inodes, notifications)
@@ -117,12 +127,13 @@ class KernelInodeCache:
         self.sizes = FileSizes(client, self.known, self.pages, self._blocking_notifications)
         self.growth = GrowthAnnouncer(client, self._inodes, self.sizes)
         self.watched: set[int] = set()
-        """Files whose dentries the kernel must not cache, see `readwrite.staging`."""
+        """Files whose dentries the kernel must not cache, because requests are waiting for their offline data."""
         self._changed_root: bytes | None = None
         self.is_root_in_doubt: Callable[[], bool] = lambda: False
-        """See `RootGuard.is_in_doubt`."""
+        """Callback that is true while the root's attributes may be stale; see `RootGuard.is_in_doubt`."""
         self.directory_names = DirectoryNames()
         self._spared: set[int] = set()
+        """Closed files that need not be retired after a fence; see `spare_closed_files`."""
         self.moved_directories = MovedDirectories(client, notifications)
         client.serve_kernel(self)
         self.remember(ROOT_INO)
@@ -135,19 +146,20 @@ class KernelInodeCache:
         return len(self._inodes)
 
     def known(self, ino: int) -> CachedInode:
-        """Return the state of an inode, created if there is none."""
+        """Return the state of an inode, creating it if necessary."""
         found = self._inodes.get(ino)
         if found is None:
-            found = self._inodes[ino] = CachedInode()
+            found = CachedInode()
+            self._inodes[ino] = found
             self._client.keep_inode(ino)
             if len(self._inodes) > self._drop_above:
                 self._drop_oldest()
         return found
 
     def remember(self, ino: int) -> CachedInode:
-        """Count a reply that names an inode: from now on no mount may delete it.
+        """Increment the lookup count of an inode for a reply, and return its state.
 
-        Call it under the lock of the inode.
+        No node may delete the inode until the kernel forgets it.  Call this under the inode's cluster lock.
         """
         found = self.known(ino)
         found.lookups += 1
@@ -161,7 +173,7 @@ class KernelInodeCache:
             self._drop_if_unused(ino, found)
 
     def forget_all(self) -> None:
-        """Drop all lookup counts and open handles: the connection has ended.  The kernel sends no FUSE_FORGET then."""
+        """Drop all lookup counts and open handles when the FUSE connection ends, since the kernel sends no FORGET."""
         for ino, found in list(self._inodes.items()):
             found.lookups = 0
             found.count_handle(-found.opens, 0)
@@ -176,9 +188,10 @@ class KernelInodeCache:
             found.unlinked = True
 
     def opened(self, ino: int, use: int = 0, inode: InodeItem | None = None) -> None:
-        """Record an open file handle; `use` is that of `CachedInode.count_handle`."""
+        """Record that a file handle was opened.  For `use`, see `CachedInode.count_handle`."""
         found = self.known(ino)
-        found.proved, found.latest = True, inode
+        found.proved = True
+        found.latest = inode
         found.count_handle(1, use)
 
     def closed(self, ino: int, use: int = 0) -> None:
@@ -190,32 +203,32 @@ class KernelInodeCache:
         self._drop_if_unused(ino, found)
 
     def moved(self, ino: int) -> None:
-        """Record that blocks of a file were moved: open handles have to read its extents again."""
+        """Record that blocks were moved to or from a file, so that its open handles read the extents again."""
         found = self._inodes.get(ino)
         if found is not None and found.opens:
             found.moves += 1
 
     def changed(self, ino: int) -> None:
-        """Invalidate the attributes of an inode that was changed without a request of the kernel."""
+        """Invalidate the attributes of an inode after a change that the kernel does not know about."""
         found = self._inodes.get(ino)
         if found is not None and found.kept:
             self._invalidate_attributes(ino, found)
 
     def uncached(self, ino: int) -> bool:
-        """Keep the kernel from caching the attributes or the access control list in the pending reply.
+        """Make the kernel ignore the attributes or the ACL in the reply that is about to be sent.
 
         Returns False if the kernel does not know the inode.
         """
         return self._notifications.invalidate_attributes(ino)
 
     def watching(self, ino: int) -> AbstractContextManager[list[int]]:
-        """Watch the invalidations of an inode, see `Notifications.watching`."""
+        """Return a context that collects the invalidations of an inode; see `Notifications.watching`."""
         return self._notifications.watching(ino)
 
     def written(self, ino: int) -> None:
-        """Invalidate the mode of a program that was written to: it may have lost its set-id bits.
+        """Invalidate the attributes of a setuid or setgid file after a write, which may have cleared those bits.
 
-        Call this before the reply.  The kernel invalidates only size and times after a write.
+        Call this before the reply.  After a write, the kernel itself invalidates only the size and the timestamps.
         """
         found = self._inodes.get(ino)
         if found is not None and found.set_ids:
@@ -229,8 +242,8 @@ class KernelInodeCache:
             self._follow_ups.repeat(inos=[ino])
 
     def _drop_oldest(self) -> None:
-        """Make the kernel evict those inodes that it has cached for longest, as far as they are unused."""
-        # if the kernel does not evict them, asking again for each further inode is useless
+        """Ask the kernel to evict the batch of inodes that it has cached longest, unless they are open."""
+        # If the kernel keeps them, asking again for every new inode would be pointless.
         self._drop_above = len(self._inodes) + DROPPED_AT_ONCE
         oldest = islice(self._inodes.items(), DROPPED_AT_ONCE)
         self._unused.forget_oldest([ino for ino, found in oldest if not found.opens and ino != ROOT_INO])
@@ -243,7 +256,7 @@ class KernelInodeCache:
             self.moved_directories.inos.discard(ino)
             self.directory_names.remove(ino)
             if self._names.has(ino):
-                self._names.take((ino,))  # the kernel keeps a directory for as long as it has dentries in it
+                self._names.take((ino,))  # the kernel evicts a directory only after all dentries in it
             if ino in self._listings:
                 self._listings.lose((ino,), 0)
             if not found.unlinked and self._listings.lacks_attributes(found.listed_in):
@@ -254,12 +267,13 @@ class KernelInodeCache:
     # -- timeouts of replies -------------------------------------------------------------------------------------------
 
     def attribute_timeout(self, ino: int, generation: int | None = None, named: bool = False) -> float:
-        """Return the timeout in seconds for the attributes in a reply.  Call this immediately before it is written.
+        """Return the timeout, in seconds, for the attributes in a reply.  Call this immediately before sending it.
 
-        generation: that of the lock when the attributes were read; None if nothing was awaited since
-        named: the request named the inode, so the kernel certainly knows it
+        generation: generation of the lock when the attributes were read; None if there was no checkpoint since
+        named: the request was for this inode, so the kernel certainly knows it
         """
-        found, current = self._inodes.get(ino), self._client.generation(ino)
+        found = self._inodes.get(ino)
+        current = self._client.generation(ino)
         if found is None or not current or generation not in (None, current):
             return 0.0
         if self.has_overdue_dentries(ino):
@@ -271,14 +285,14 @@ class KernelInodeCache:
         return KEPT
 
     def setattr_timeout(self, ino: int, generation: int) -> float:
-        """Return the timeout for the reply to a SETATTR, as `attribute_timeout` does.
+        """Return the timeout, in seconds, for the attributes in a SETATTR reply; see `attribute_timeout`.
 
-        Kernels before 6.16 would keep the attributes although a notification has preceded them.
+        It is 0 before Linux 6.16, which would cache these attributes even if an invalidation has overtaken them.
         """
         return 0.0 if self._notifications.is_before_6_16 else self.attribute_timeout(ino, generation, named=True)
 
     def remember_entry(self, inode: InodeItem, generation: int | None = None) -> tuple[int, float]:
-        """Count a reply that introduces an inode, as `remember` does; return its size and its timeout for attributes.
+        """Count a reply that gives the kernel a reference to an inode; return the size and attribute timeout for it.
 
         generation: see `attribute_timeout`
         """
@@ -290,13 +304,13 @@ class KernelInodeCache:
         return found.size_shown(inode), self.attribute_timeout(ino, generation)
 
     def created(self, ino: int) -> None:
-        """Record that this mount has just made a file."""
+        """Record that this node has just created a file, so no other node has it open."""
         self.known(ino).shared = 0
 
     def introduced(self, dir_ino: int, ino: int, keeps: bool, is_directory: bool = False) -> None:
-        """Record that a reply has a dentry in the directory `dir_ino`.
+        """Record that a reply names the inode `ino` in the directory `dir_ino`.
 
-        keeps: the kernel may cache the dentry and the attributes
+        keeps: the kernel may cache both the dentry and the attributes
         """
         found = self.known(ino)
         if is_directory and found.listed_in not in (0, dir_ino):
@@ -306,9 +320,9 @@ class KernelInodeCache:
             self.directories.settle(dir_ino, ino)
 
     def name_timeout(self, dir_ino: int, name: bytes, generation: int | None = None) -> float:
-        """Return the timeout in seconds for a dentry, positive or negative.
+        """Return the timeout, in seconds, for a positive or negative dentry, and record it if it is cacheable.
 
-        generation: that of the lock when the directory was read; None if nothing was awaited since
+        generation: generation of the lock when the directory was read; None if there was no checkpoint since
         """
         now = trio.current_time()
         timeout = self._dentry_timeout(dir_ino, generation, now)
@@ -317,11 +331,12 @@ class KernelInodeCache:
         return timeout
 
     def renamed(self, old_dir: int, old_name: bytes, new_dir: int, new_name: bytes) -> None:
-        """Record that the kernel will move a dentry, which keeps its timeout.  Await nothing before the reply."""
+        """Track a renamed dentry under its new name, since it keeps its timeout.  Reply without a checkpoint."""
         if self.name_timeout(new_dir, new_name):
             return
         old, new = self._group(old_dir), self._group(new_dir)
-        # the next ones should have no timeout: renames that wait for the contended lock would block their expiry
+        # Treat the source as contended too.  Otherwise it would get more cacheable dentries, and renames that wait for
+        # the contended lock would block their expiry.
         old.names_lost_at = max(old.names_lost_at, new.names_lost_at, new.lost_at)
         is_overdue = old_dir in self._overdue and old_name in self._overdue[old_dir].names
         if is_overdue or (old_dir, old_name) in old.expiring or self._names.has_name(old_dir, old_name):
@@ -349,49 +364,52 @@ class KernelInodeCache:
 
     @property
     def flush_blocks(self) -> bool:
-        """True if the kernel waits for writes in progress before it sends a FLUSH."""
+        """True if the kernel waits for writes in flight before it sends a FLUSH."""
         return self._notifications.is_before_6_16
 
     @property
     def maps_direct_io(self) -> bool:
-        """True if the kernel can map a file that is opened for direct I/O."""
+        """True if the kernel allows mmap(2) of a handle that was opened with FUSE's `direct_io` flag."""
         return self._notifications.maps_direct_io
 
     def keeps_dentries(self, dir_ino: int, generation: int) -> bool:
-        """Return True if the kernel may cache dentries from a listing.
+        """Return True if the kernel may cache the dentries in a listing of this directory.
 
-        Otherwise it requests each name again when the name is used, so attributes in the listing are of no use.
+        If not, it looks each name up again when the name is used, so attributes in the listing would be wasted.
         """
         return self._dentry_timeout(dir_ino, generation, trio.current_time()) > 0
 
     def was_taken(self, ino: int) -> bool:
-        """Return True if another mount has just had to release the lock of an inode for this one."""
+        """Return True if this node recently took the lock of an inode away from another node."""
         return self._is_contended(self._group(ino).taken_at)
 
     def entries_used(self, dir_ino: int) -> None:
-        """Record that a caller uses entries of a directory: listings should have attributes from now on."""
+        """Record a lookup in a directory: its entries are in use, so its listings should include attributes again."""
         if self.was_taken(dir_ino):
             self._group(dir_ino).taken_at = NEVER
             if self._listings.lacks_attributes(dir_ino):
                 self._follow_ups.wake()
 
     def listed(self, dir_ino: int, generation: int) -> float:
-        """Record a READDIRPLUS reply with names read in `generation` of their lock; return the timeout of its dentries.
+        """Record a READDIRPLUS reply, and return the timeout of its dentries in seconds.
 
-        A reply cannot carry a timeout for the listing itself.  So a listing that must not be cached is invalidated soon
-        after.
+        generation: generation of the lock when the names were read
+
+        A reply cannot set a timeout for the listing itself.  So a listing that must not be cached is invalidated
+        shortly afterwards.
         """
         if self._listings.deadline == float("inf"):
-            # `FollowUps.run` sleeps without a deadline
+            # `FollowUps.run` is sleeping without a deadline.
             self._follow_ups.wake()
         self._listings.hand_out(dir_ino, trio.current_time())
-        if timeout := self._dentry_timeout(dir_ino, generation, trio.current_time()):
+        timeout = self._dentry_timeout(dir_ino, generation, trio.current_time())
+        if timeout:
             return timeout
         self._follow_ups.repeat(listings=[dir_ino])
         return 0.0
 
     def keep_listed(self, dir_ino: int, name: bytes) -> None:
-        """Record that the kernel may cache a dentry of a `listed` directory."""
+        """Record that the kernel may cache a dentry from a READDIRPLUS reply.  Call `listed` first."""
         self._names.add(dir_ino, name, trio.current_time())
 
     def _group(self, ino: int) -> _Group:
@@ -403,16 +421,16 @@ class KernelInodeCache:
     # -- revoked locks -------------------------------------------------------------------------------------------------
 
     def has_names(self, start: bytes) -> bool:
-        """Return True if the kernel may have dentries of directories under the lock that begins at `start`."""
+        """Return True if the kernel may have cached dentries in any directory under the lock whose key is `start`."""
         inos = _inos_under(start)
         self._names.drop_expired(trio.current_time())
         return bool(inos) and (bool(self._group(inos.start).expiring) or self._names.has_any(inos))
 
     async def forget_names(self, start: bytes) -> None:
-        """Expire the dentries under a lock that is about to be revoked, and let the kernel cache no further ones.
+        """Expire the dentries under a lock that is about to be revoked, and stop the kernel from caching new ones.
 
-        Blocks on requests that hold the inode lock of a directory, so call it while the lock still serves requests.
-        If it stays blocked, it returns with dentries left; `give_up` then keeps the kernel from using them.
+        Expiry blocks on requests that hold the inode lock of a directory, so call this while requests can still use the
+        cluster lock.  If it stays blocked, some dentries remain, and `give_up` keeps the kernel from using them.
         """
         inos = _inos_under(start)
         if not inos:
@@ -429,35 +447,42 @@ class KernelInodeCache:
 
     @contextmanager
     def _expiring(self, dir_inos: Sequence[int]) -> Iterator[list[tuple[int, bytes]]]:
-        """Yield the dentries to expire for directories under one lock; they count as cached until the block is done.
+        """Yield the dentries to expire in some directories under one lock.
 
-        A block that is cancelled is not done.
+        They count as cached until the body of the `with` statement completes.  If it is cancelled, they stay recorded.
         """
-        group, taken = self._group(dir_inos[0]), self._names.take(dir_inos)
+        group = self._group(dir_inos[0])
+        taken = self._names.take(dir_inos)
         if taken and trio.current_time() - group.named_at < CONSUMED:
-            # a LOOKUP that revalidates a dentry does not hold the inode lock, so its reply may come later
+            # A LOOKUP that revalidates a dentry does not hold the inode lock.  So the expiry can overtake its reply,
+            # which then makes the dentry valid again.
             self._follow_ups.repeat(names=taken)
-        names = group.expiring = group.expiring | dict.fromkeys(taken)
+        names = group.expiring | dict.fromkeys(taken)
+        group.expiring = names
         yield list(names)
         if group.expiring is names:
             group.expiring = {}
 
     async def _cancel_if_blocked(self, start: bytes, expiring: trio.CancelScope) -> None:
-        """Cancel `expiring` if it takes long, or if a request waits for the lock that this mount has to release first.
+        """Cancel `expiring` after `NAMES_TIMEOUT`, or sooner if it appears to be deadlocked.
 
-        An example is a CREATE that needs the lock for writing while the mount holds it for reading.
+        It deadlocks if a request holds a directory and waits for a new grant of the lock that is being released.  An
+        example is a CREATE that needs a write lock while the node holds a read lock.
         """
         waited = 0.0
         with trio.move_on_after(NAMES_TIMEOUT):
             while waited < DEADLOCK_TIMEOUT:
                 await trio.sleep(DEADLOCK_TIMEOUT / 10)
-                waited = waited + DEADLOCK_TIMEOUT / 10 if self._client.is_wanted(start) else 0.0
+                if self._client.is_wanted(start):
+                    waited += DEADLOCK_TIMEOUT / 10
+                else:
+                    waited = 0.0
         expiring.cancel()
 
     def _mark_overdue(self, dir_inos: range) -> None:
-        """Record that the dentries which are still cached in these directories outlive their lock."""
+        """Mark the dentries that are still cached in these directories as overdue: they outlive their lock."""
         group = self._group(dir_inos.start)
-        # a lease begins when the kernel processes the reply
+        # A lease begins only when the kernel processes the reply.
         until = group.named_at + CONSUMED + DENTRY_LEASE
         self._overdue = {ino: found for ino, found in self._overdue.items() if self.has_overdue_dentries(ino)}
         by_directory = defaultdict[int, list[bytes]](list)
@@ -470,18 +495,18 @@ class KernelInodeCache:
             self._overdue[dir_ino] = _Overdue(names, until)
 
     def has_overdue_dentries(self, dir_ino: int) -> bool:
-        """Return True if a directory may have valid dentries that were cached under an earlier grant of its lock."""
+        """Return True if a directory may have unexpired dentries that were cached under an earlier lock grant."""
         return dir_ino in self._overdue and trio.current_time() < self._overdue[dir_ino].until
 
     async def wait_for_dentries(self, dir_ino: int) -> None:
-        """Expire the overdue dentries of a directory.  Its GETATTR must not be answered while it has any.
+        """Expire the overdue dentries of a directory.  Its GETATTR must not be answered while any remain.
 
-        Before the kernel uses a dentry, it checks the permissions of the directory, and for that it needs valid
-        attributes.  So a directory without them keeps all path walks out, even after its lock has been released.  The
-        request that blocked the expiry then gets the lock again and ends.
+        Before the kernel uses a dentry, it checks the permissions of the directory, which requires valid attributes.
+        Withholding them therefore keeps all path walks out, even after the cluster lock has been released.  Meanwhile
+        the request that blocked the expiry gets the lock again and finishes, so the expiry can succeed.
 
-        The caller may hold the inode lock of the directory itself, which FUSE does not tell.  Then the expiry blocks
-        again, and only the end of the leases helps.
+        The caller of the GETATTR may itself hold the directory's inode lock, and FUSE does not say so.  The expiry then
+        blocks again, and this method returns when the leases have run out (spec 05 §10.5).
         """
         overdue = self._overdue[dir_ino]
         with trio.move_on_at(overdue.until):
@@ -490,32 +515,33 @@ class KernelInodeCache:
             del self._overdue[dir_ino]
 
     def contended(self, start: bytes) -> None:
-        """Record that another mount has used the lock with the name `start` until now."""
+        """Record that the lock whose key is `start` has just been taken over from another node."""
         if inos := _inos_under(start):
             self._group(inos.start).taken_at = trio.current_time()
 
     def items_changed(self, changes: Collection[ItemChange]) -> None:
-        """Update the cached directories; called under the mutex of the items, possibly in another thread."""
+        """Update the cached directories for changed items.  Runs under the item mutex, possibly in a worker thread."""
         self.directories.changed(changes)
         for change in changes:
             if change.key == _ROOT_KEY:
                 self._changed_root = change.value
 
     def take_changed_root(self) -> bytes | None:
-        """Return the inode item of the root directory if this mount has changed it since the last call."""
-        value, self._changed_root = self._changed_root, None
+        """Return the root directory's inode item if this node has changed it since the last call, otherwise None."""
+        value = self._changed_root
+        self._changed_root = None
         return value
 
     async def deletion_wanted(self, group: int) -> None:
-        """Evict unused inodes of a group in which a mount has to delete some.  It cannot while they are cached."""
+        """Evict the unused inodes of a group, because a node cannot delete some of them while they are cached."""
         await self._unused.deletion_wanted(group)
 
     async def files_grown(self, sizes: Mapping[int, int]) -> list[int]:
-        """Give the kernel the sizes of files that another mount has extended; return the open ones."""
+        """Give the kernel the sizes of files that another node has extended; return those that are open here."""
         return await self.growth.received(sizes)
 
     async def prune_unlinked(self) -> None:
-        """Evict the unused inodes that are known to have no links, so that they are deleted."""
+        """Evict the unused inodes that are known to have no links, so that they can be deleted."""
         await self._unused.prune_unlinked()
 
     async def give_up(self, lock: RevokedLock) -> None:
@@ -528,7 +554,9 @@ class KernelInodeCache:
         group = self._group(first)
         for _, found in inodes:
             found.shared += 1
-        await self.pages.give_up(lock, inodes if lost else [(ino, found) for ino, found in inodes if found.writers])
+        # After a downgrade, pages stay valid unless a mapping could dirty them.
+        with_stale_pages = inodes if lost else [(ino, found) for ino, found in inodes if found.writers]
+        await self.pages.give_up(lock, with_stale_pages)
         if lost:
             await self._follow_ups.drop_listings(ino for ino, _ in inodes if ino in self._listings)
             self._mark_overdue(_inos_under(lock.start))
@@ -537,16 +565,16 @@ class KernelInodeCache:
         self.pages.wake_waiters(first)
 
     async def expire_dentries(self, names: Iterable[tuple[int, bytes]]) -> None:
-        """Expire dentries, each given by its directory and name.  Blocks on the inode locks of the directories."""
+        """Expire the dentries with these (directory, name) pairs.  Blocks on the inode locks of the directories."""
         await self._blocking_notifications.expire_dentries(names)
 
     def dentries_in(self, dir_ino: int) -> list[tuple[int, bytes]]:
-        """Return the dentries that the kernel may have cached in a directory."""
+        """Return (directory, name) for each dentry that the kernel may have cached in a directory."""
         pending = [dentry for dentry in self._group(dir_ino).expiring if dentry[0] == dir_ino]
         return pending + [(dir_ino, name) for name in self._names.names(dir_ino)]
 
     async def invalidate_inodes(self) -> None:
-        """Invalidate all attributes and listings, although their locks are held."""
+        """Invalidate all cached attributes and listings, even though the node still holds their locks."""
         inos = list(self._inodes)
         for at in range(0, len(inos), LOCK_GROUP):
             for ino in inos[at : at + LOCK_GROUP]:
@@ -555,7 +583,7 @@ class KernelInodeCache:
         await self._follow_ups.drop_listings([ino for ino in inos if ino in self._listings])
 
     async def invalidate_all(self) -> None:
-        """Invalidate all attributes and listings, wait for the end of all dentries, and evict unused inodes.
+        """Invalidate all attributes and listings, wait until all dentries have timed out, and evict unused inodes.
 
         Call this after the last cacheable reply.
         """
@@ -567,28 +595,28 @@ class KernelInodeCache:
             await self._unused.evict_all()
 
     async def spare_closed_files(self) -> None:
-        """Drop the pages of the files that are not open, so that they need not be retired; the life has ended.
+        """Drop the pages of closed files after a fence, so that these files need not be retired.
 
-        A bind mount of such a file keeps its inode for good.  If the call is cancelled, no file is spared.
+        A bind mount would pin a retired inode forever.  If the call is cancelled, no file is spared.
         """
         closed = [ino for ino, found in self._inodes.items() if found.is_file and not found.opens]
         await self._blocking_notifications.invalidate_pages([(ino, 0, SIZE_MAX) for ino in closed])
         self._spared = set(closed)
 
     def left_behind(self) -> CachedInodes:
-        """Return the inodes that the kernel has, for the next life of the mount."""
+        """Return the inodes that the kernel still has cached, for the node that rejoins after a fence."""
         files = {ino: found.lookups for ino, found in self._inodes.items() if found.is_file and ino not in self._spared}
         others = {ino: found for ino, found in self._inodes.items() if ino not in files}
         return CachedInodes(files, others, self.directory_names)
 
     def inherit(self, inodes: CachedInodes) -> None:
-        """Take over the inodes of the previous life after `invalidate_all`, except the retired ones."""
+        """Take over the inodes that a fenced node left behind, except retired files.  `invalidate_all` runs first."""
         self.directory_names = inodes.directory_names
         for ino, earlier in inodes.others.items():
             self.known(ino).inherit(earlier)
 
     async def run(self) -> None:
-        """Send deferred notifications for as long as the mount lives."""
+        """Send deferred notifications until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.pages.run)
             nursery.start_soon(self._unused.run)
@@ -597,16 +625,18 @@ class KernelInodeCache:
             nursery.start_soon(self._expire_renamed)
 
     async def _expire_renamed(self) -> None:
-        """Expire the dentries of directories with `renamed` ones, so that no revocation has to wait for that."""
+        """Expire the dentries of directories marked by `renamed` early, so that no revocation has to wait for it."""
         while True:
             await self._rename_found.wait()
             self._rename_found = trio.Event()
-            dir_inos, self._renamed_in = self._renamed_in, set()
+            dir_inos = self._renamed_in
+            self._renamed_in = set()
             for ino in dir_inos:
                 with self._expiring([ino]) as names:
                     await self.expire_dentries(names)
 
     def _forget(self, group: _Group, inodes: list[tuple[int, CachedInode]]) -> None:
+        """Invalidate the attributes of inodes whose lock is lost, and schedule repeats where that may be too early."""
         now = trio.current_time()
         missed = []
         for ino, found in inodes:
@@ -618,12 +648,13 @@ class KernelInodeCache:
                     missed.append(ino)
         if missed:
             self._follow_ups.repeat(inos=missed)
-        if listings := self._listings.lose((ino for ino, _ in inodes), now - CONSUMED):
+        listings = self._listings.lose((ino for ino, _ in inodes), now - CONSUMED)
+        if listings:
             self._follow_ups.repeat(listings=listings)
         group.lost_at = now
 
 
 def _inos_under(start: bytes) -> range:
-    """Return the inodes under the lock that begins at `start`; an empty range if it is not an inode lock."""
+    """Return the inode numbers under the lock whose key is `start`, or an empty range if it is not an inode lock."""
     zone, first, *_ = key_fields(start)
     return range(first, first + LOCK_GROUP) if zone == Zone.FS else range(0)

@@ -1,4 +1,4 @@
-"""Directory listings that the kernel may have cached, and the time to drop each."""
+"""Directory listings that the kernel may have cached, and when each should be invalidated."""
 
 from __future__ import annotations
 
@@ -6,16 +6,17 @@ from collections.abc import Iterable
 
 
 class ReaddirCache:
-    """Directories by the time of the last READDIRPLUS reply.
+    """Record of the listings in the kernel's cache, ordered by the time of their last READDIRPLUS reply.
 
-    After readdir, callers often stat the entries.  READDIRPLUS returns the attributes of many inodes in one reply, but
-    a listing from the kernel's cache does not: then each stat needs a request.  So a listing is dropped when an inode
-    that it names is evicted, or `lifetime` seconds after its last reply.
+    Programs often stat the entries that they have just listed.  READDIRPLUS returns the attributes of many inodes in
+    one reply, whereas after a cached listing each stat may need its own request.  So a listing is invalidated when one
+    of its inodes is evicted, which makes it *useless*, or `lifetime` seconds after its last reply.
     """
 
     def __init__(self, lifetime: float) -> None:
         self._lifetime = lifetime
         self._handed_out: dict[int, float] = {}
+        """Time of the last reply, by directory, oldest first."""
         self._useless: set[int] = set()
 
     def __contains__(self, dir_ino: int) -> bool:
@@ -23,29 +24,33 @@ class ReaddirCache:
 
     @property
     def deadline(self) -> float:
-        """Time at which the oldest listing expires."""
+        """Time at which the oldest listing expires; infinity if there is none."""
         return next(iter(self._handed_out.values()), float("inf")) + self._lifetime
 
     def hand_out(self, dir_ino: int, now: float) -> None:
-        """Record that a reply contains a part of a listing."""
+        """Record a reply that contains part of a directory's listing."""
         self._handed_out.pop(dir_ino, None)
         self._handed_out[dir_ino] = now
 
     def lose(self, dir_inos: Iterable[int], since: float) -> list[int]:
-        """Remove listings that were invalidated; return those with a reply after `since`."""
+        """Forget listings that have been invalidated; return the directories that had a reply later than `since`."""
         lost = {ino: self._handed_out.pop(ino) for ino in dir_inos if ino in self._handed_out}
         return [ino for ino, time in lost.items() if time > since]
 
     def lacks_attributes(self, dir_ino: int) -> bool:
-        """Record that the kernel lacks an inode of a directory; return True if that made the listing useless."""
+        """Mark a listing as useless because the kernel lacks attributes of its entries; return True if that is new."""
         if dir_ino not in self._handed_out or dir_ino in self._useless:
             return False
         self._useless.add(dir_ino)
         return True
 
     def take_useless(self, now: float) -> list[tuple[int, float]]:
-        """Return expired and useless listings; pass them to `forgotten` after the notification was sent."""
-        useless, self._useless = self._useless, set()
+        """Return (directory, time of last reply) for each expired or useless listing.
+
+        Pass the result to `forgotten` after invalidating these listings.
+        """
+        useless = self._useless
+        self._useless = set()
         for ino, time in self._handed_out.items():
             if time + self._lifetime > now:
                 break
@@ -53,7 +58,7 @@ class ReaddirCache:
         return [(ino, self._handed_out[ino]) for ino in useless if ino in self._handed_out]
 
     def forgotten(self, listings: Iterable[tuple[int, float]]) -> None:
-        """Remove listings that were invalidated, except those with a newer reply."""
+        """Forget the listings that `take_useless` returned, unless they have had another reply since."""
         for ino, time in listings:
             if self._handed_out.get(ino) == time:
                 del self._handed_out[ino]

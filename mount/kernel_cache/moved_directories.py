@@ -1,9 +1,9 @@
-"""Dentries of directories that another mount has moved to another parent.
+"""Dentries of directories that another node has moved to a different parent.
 
-A directory has one dentry, which the kernel moves when a lookup finds the directory elsewhere.  `__d_unalias` only
-tries the locks for that, and fails with ESTALE during any rename between directories, even that of the caller.  The
-kernel then repeats the system call once.  So the first request of the repeated call, which holds no lock yet, waits
-until a thread of the mount has looked the directory up.
+A directory has a single dentry, which the kernel moves when a lookup finds the directory in a new place.  `__d_unalias`
+only tries to take the necessary locks, so it fails with ESTALE during any rename between directories, even the caller's
+own.  The kernel then retries the system call, but only once.  So the node delays the first request of the retry, which
+holds no lock yet, until one of its own threads has looked the directory up and thereby moved the dentry.
 """
 
 from __future__ import annotations
@@ -24,35 +24,36 @@ from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.fuse.notify import Notifications
 
 TIMEOUT = 5.0
-"""Seconds for which a request waits: if its call had not failed, it may hold a lock that the lookup needs."""
+"""Longest delay of a request, in seconds.  If it is not part of a retry, it may hold a lock that our lookup needs."""
 CALLERS_MAX = 1000
-"""Number of threads that are remembered; one whose call has succeeded may never send another request."""
+"""Maximum size of `MovedDirectories.callers`.  A thread whose call succeeded may never send another request."""
 
 
 class MovedDirectories:
-    """Directories whose dentry may be in their old parent.  To be used in one event loop.
+    """Tracker of directories whose dentry may still be under their old parent.  Use it from a single event loop.
 
-    inos: these directories
-    callers: by thread, the one of them that it has just looked up
+    inos: inode numbers of these directories
+    callers: {thread ID: directory} for threads that have just looked one of them up
     """
 
     def __init__(self, client: VolumeClient, notifications: Notifications) -> None:
-        self._client, self._notifications = client, notifications
+        self._client = client
+        self._notifications = notifications
         self.inos: set[int] = set()
         self.callers: dict[int, int] = {}
         self._own_threads: set[int] = set()
 
     def looked_up(self, dir_ino: int, ino: int, pid: int) -> None:
-        """Record a reply with one of `inos`, which the kernel may refuse."""
+        """Record a LOOKUP reply for the moved directory `ino`, which the kernel may reject with ESTALE."""
         if pid not in self._own_threads:
             self.callers[pid] = ino
             if len(self.callers) > CALLERS_MAX:
                 del self.callers[next(iter(self.callers))]
-            # without attributes, the next walk of the path sends a request
+            # Without attributes for the parent, the retry has to send a request.
             self._notifications.invalidate_attributes(dir_ino)
 
     async def move_dentry(self, pid: int) -> None:
-        """Make the kernel move the dentry that one of the `callers` has looked up."""
+        """Make the kernel move the dentry of the directory that the thread `pid`, one of `callers`, just looked up."""
         ino = self.callers.pop(pid)
         with trio.move_on_after(TIMEOUT):
             while ino in self.inos and (names := await self._path(ino)):
@@ -63,17 +64,20 @@ class MovedDirectories:
                     return
 
     async def _path(self, ino: int) -> list[bytes]:
-        """Return the names from the root to a directory; none if it has been removed."""
+        """Return the path components from the root to a directory, or an empty list if it has been removed."""
         names = dict[int, bytes]()
         while ino != ROOT_INO:
             link = await self._client.ask(inode_request(ino // LOCK_GROUP, LockMode.READ), _link, ino)
             if link is None or ino in names:
                 return []
-            names[ino], ino = link.name, link.dir_ino
+            names[ino] = link.name
+            ino = link.dir_ino
         return list(reversed(names.values()))
 
     def _walk(self, names: list[bytes]) -> int:
-        self._own_threads.add(thread := threading.get_native_id())
+        """Look up a path in the calling thread; return the errno, or 0.  Blocks."""
+        thread = threading.get_native_id()
+        self._own_threads.add(thread)
         try:
             return self._notifications.walk(names)
         finally:

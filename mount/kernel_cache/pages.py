@@ -1,8 +1,8 @@
 """Invalidation of the kernel's pages when a lock is revoked (spec 05 §10.3, §10.4, §10.8).
 
 The kernel keeps pages locked while a request for them is pending, and invalidation blocks on locked pages.  So the
-pages of READs are left out, and writes that would have to wait for the revoked lock run under its old mode; the
-package's docstring has the reasons.
+invalidation skips the pages of pending READs.  A write that would have to wait for the revoked lock is *admitted*
+instead: it runs under the lock's old mode.  The package docstring explains the deadlock that this avoids.
 """
 
 from __future__ import annotations
@@ -40,62 +40,67 @@ from scoutfs.mount.kernel_cache.stale_ranges import StaleRanges
 INVALIDATION_TIMEOUT = 0.002
 """Seconds that an invalidation may take before pending requests are admitted under the revoked lock."""
 LONGEST_RESERVE = 0.5
-"""Maximum delay in seconds before programs are admitted again: their pages come back each time."""
+"""Longest time, in seconds, for which writes by programs are held back so that an invalidation can finish."""
 APPEND_TIMEOUT = 1.0
-"""Seconds for which a revoked lock waits for an appender that gets no processor."""
+"""Seconds for which a revocation waits for a preempted thread to send the rest of a split append."""
 BYPASSES = 64
-"""Number of writes with O_DIRECT, without a new page in between, after which the pages of a file are dropped."""
+"""Number of consecutive O_DIRECT writes, with no page cached in between, after which a file's pages are dropped."""
 
 _DIRTY = Locked.UNWRITTEN | Locked.STALLED
 """Requests that may carry dirty pages."""
 _Result = TypeVar("_Result")
 _Pieces = Sequence[tuple[CachedInode, int, int, int]]
-"""Byte ranges of files: state, inode number, start and length."""
+"""Byte ranges of files, each as (inode state, inode number, start, length)."""
 
 
 class _Group:
-    """State of one lock, and of the requests that are admitted while it is revoked.
+    """State of the lock of one inode group, and of the requests that are admitted during its revocation.
 
-    revoked: the lock while it is revoked and blocked on requests
-    invalidating: by inode, start and length of the ranges whose invalidation is in progress
-    pending: by inode, the number of requests that keep pages locked
-    admits_programs: False while the writes of programs have to wait, so that the invalidation can finish
-    admitted: number of requests that run under the revoked lock
-    written_back: inode and start of the dirty pages that were written during this invalidation
-    is_giving_up: its pages are being invalidated, and `Pages` has forgotten them already
-    revocations: number of times that all pages under the lock were invalidated
-    changed: set when offline data may have been staged
-    split_appends: by inode, the offset and thread of the request that may continue an append, and the earlier reply
+    revoked: the revoked lock while requests may be admitted under it, otherwise None
+    invalidating: (start, length) of the ranges that are being invalidated, by inode
+    pending: number of requests that keep pages locked, by inode
+    admits_programs: False while writes by programs are held back so that the invalidation can finish
+    admitted: number of requests that are running under the revoked lock
+    written_back: (inode, start) of the dirty pages that were written back during this invalidation
+    is_giving_up: the pages are being invalidated, so the kernel may still have some that `Pages` no longer lists
+    revocations: number of times that the lock was lost and all its pages were invalidated
+    changed: event that is set when offline data may have been staged
+    split_appends: by inode, an append that a second request may continue: the expected offset, the thread, and an
+        event that is set when the first request is answered
     """
 
     def __init__(self) -> None:
         self.revoked: RevokedLock | None = None
         self.invalidating: dict[int, list[tuple[int, int]]] = {}
         self.pending = Counter[int]()
-        self.admits_programs = self.is_giving_up = False
+        self.admits_programs = False
+        self.admitted = 0
         self.written_back: set[tuple[int, int]] = set()
-        self.admitted = self.revocations = 0
+        self.is_giving_up = False
+        self.revocations = 0
         self.changed: trio.Event | None = None
         self.split_appends: dict[int, tuple[int, int, trio.Event]] = {}
 
     def waits_for(self, ino: int, start: int, end: int, *, of_program: bool) -> bool:
-        """Return True if an invalidation may block on this change, and the old mode of the lock serves it.
+        """Return True if a write to this byte range should be admitted, because the invalidation may be blocked on it.
 
-        All other requests wait for the next grant: if they were admitted too, there would always be new pages to
+        All other requests wait for the next grant.  If they were admitted too, there would always be new pages to
         invalidate.
         """
-        if self.revoked is None or self.revoked.old_mode != LockMode.WRITE or (of_program and not self.admits_programs):
+        if self.revoked is None or self.revoked.old_mode != LockMode.WRITE:
+            return False
+        if of_program and not self.admits_programs:
             return False
         return any(at < end and start < at + length for at, length in self.invalidating.get(ino, ()))
 
 
 class PageCacheInvalidator:
-    """Pages that the kernel has cached, of all files.  To be used in one event loop.
+    """Invalidator of the kernel's cached pages for all files.  Use it from a single event loop.
 
-    known: returns the state of an inode and creates it if there is none
-    inodes: all inodes that the kernel has cached
-    stale_ranges: ranges written by direct I/O, see `invalidate_older_pages`
-    before_release: called with a lock that was held for writing and its first inode, after its pages are invalidated
+    known: returns the state of an inode, creating it if necessary
+    inodes: all inodes that the kernel has cached, by number
+    stale_ranges: ranges written by direct I/O; see `invalidate_older_pages`
+    before_release: callback for a revoked write lock, with its first inode number, after its pages are invalidated
     """
 
     def __init__(
@@ -105,25 +110,35 @@ class PageCacheInvalidator:
         inodes: Mapping[int, CachedInode],
         notifications: BlockingNotifications,
     ) -> None:
-        self._client, self._known, self._inodes, self._notifications = client, known, inodes, notifications
+        self._client = client
+        self._known = known
+        self._inodes = inodes
+        self._notifications = notifications
         self._groups = defaultdict[int, _Group](_Group)
         self._deferred: list[Callable[[], Awaitable[None]]] = []
-        self._changed, self._woken = trio.Event(), trio.Event()
-        self.stale_ranges, self.bulk = StaleRanges(), BulkWriteBack(notifications)
+        self._changed = trio.Event()
+        """Event that is set and replaced whenever a request or an invalidation changes state."""
+        self._woken = trio.Event()
+        """Event that wakes `run` for `_deferred`."""
+        self.stale_ranges = StaleRanges()
+        self.bulk = BulkWriteBack(notifications)
         self.before_release: Callable[[RevokedLock, int], Awaitable[None]] | None = None
         self.discarding: dict[int, set[trio.Event]] = {}
-        """Events for the ends of the calls of `discard`, by inode."""
+        """Completion events of the invalidations that `discard` has started, by inode."""
         self.mapped: set[int] = set()
-        """Files that may have pages in a writable mapping: they got pages while they were open for that."""
+        """Files that may have pages in a writable mapping, because pages were cached while they were mappable."""
 
     # -- requests ------------------------------------------------------------------------------------------------------
 
     def reading(self, ino: int) -> AbstractAsyncContextManager[HeldLock]:
-        """Hold the lock of a file for a read that keeps no pages locked."""
+        """Return a context that holds a file's cluster lock for a direct read, which keeps no pages locked."""
         return self._client.locked(inode_request(ino // LOCK_GROUP, LockMode.READ))
 
     def locked(self, ino: int, start: int, end: int) -> AbstractAsyncContextManager[HeldLock]:
-        """Hold the lock of a file for a READ whose pages the kernel keeps locked."""
+        """Return a context that holds a file's cluster lock for a READ into the page cache.
+
+        While the READ waits for the lock, invalidations skip its pages.
+        """
         request = self._request(ino)
         if self._client.is_free(request):
             return self._client.locked(request)
@@ -138,21 +153,21 @@ class PageCacheInvalidator:
 
     def is_mappable(self, ino: int) -> bool:
         """Return True if a file is open for reading and writing, so that a mapping can dirty its pages."""
-        return (found := self._inodes.get(ino)) is not None and found.writers > 0
+        found = self._inodes.get(ino)
+        return found is not None and found.writers > 0
 
     def will_cache(self, ino: int) -> None:
-        """Record a request that leaves pages of a file in the cache."""
+        """Record that a request is about to leave pages of a file in the cache."""
         if self._known(ino).writers:
             self.mapped.add(ino)
 
     async def run_admitted(
         self, ino: int, change: Callable[[VolumeClient | RevokedLock], Awaitable[_Result]]
     ) -> _Result:
-        """Return the result of `change`, a request that blocks the write-back of dirty pages of a file.
+        """Run `change` for a request that blocks the write-back of a file, such as a truncate, and return its result.
 
-        The revocation of a lock blocks on that write-back, so `change` may have to run under the revoked lock.  It is
-        cancelled and called again then.  Only a file that is open for reading and writing can have such pages, through
-        a mapping.
+        A revocation waits for that write-back, so `change` may have to run under the revoked lock.  In that case it is
+        cancelled and called again.  This can only happen to a mappable file, since no other has dirty pages.
         """
         if not self.is_mappable(ino):
             return await change(self._client)
@@ -168,13 +183,15 @@ class PageCacheInvalidator:
         *,
         of_program: bool = False,
     ) -> _Result:
-        """Return the result of `write`, whose pages the kernel keeps locked; it may be cancelled and called again.
+        """Run `write` for a request whose pages the kernel keeps locked, and return its result.
 
-        This applies even if the lock is free now: it can be revoked while `write` waits for something else.
+        If a revocation blocks on these pages, `write` is cancelled and called again with the revoked lock.  That can
+        happen even if the lock is available now, because it may be revoked while `write` waits for something else.
 
-        of_program: it is not the write-back of dirty pages
+        of_program: the request comes from a write call, not from the write-back of dirty pages
         """
-        group, normally = self._group(ino), partial(write, self._client)
+        group = self._group(ino)
+        normally = partial(write, self._client)
         revocations = group.revocations
         try:
             with self._pending(Locked.UNWRITTEN, ino, start, end):
@@ -186,13 +203,14 @@ class PageCacheInvalidator:
                 group.written_back.add((ino, start))
             self._wake()
             if group.revocations != revocations:
-                # the revocation has left these pages out, and they are stale except for the written bytes
+                # The revocation skipped these pages, and they are now stale except for the written bytes.
                 self.invalidate_after_reply(ino, start, end)
 
     def appended(self, ino: int, offset: int, length: int, pid: int, answered: trio.Event) -> None:
-        """Record an append through the page cache, immediately after its operation.
+        """Record an append through the page cache.  Call this immediately after the data is written.
 
-        `fuse_fill_write_pages` sends the bytes for a partly filled first page alone, and the rest of the call follows.
+        `fuse_fill_write_pages` sends the bytes that complete a partial page in a request of their own.  The rest of the
+        call follows in a second request, and the lock must not move between the two.
         """
         appends = self._group(ino).split_appends
         appends.pop(ino, None)
@@ -200,10 +218,10 @@ class PageCacheInvalidator:
             appends[ino] = offset + length, pid, answered
 
     async def wait_for_pending_writes(self, ino: int, start: int, end: int) -> None:
-        """Wait until no pending WRITE overlaps these bytes.
+        """Wait until no pending WRITE overlaps a byte range.
 
-        The kernel had the new bytes in its pages, but the pages were invalidated.  A READ must not return the old
-        bytes.
+        A writer copies its data into a page, and that page is invalidated before the WRITE is handled.  A READ that
+        overtook the WRITE would put the old data back into the cache.
         """
         pages = self._known(ino).pages()
         if pages.is_pending(Locked.UNWRITTEN, start, end):
@@ -214,7 +232,7 @@ class PageCacheInvalidator:
     async def _under_revoked_lock(
         self, ino: int, done: _Result | _Revoked, change: Callable[[VolumeClient | RevokedLock], Awaitable[_Result]]
     ) -> _Result:
-        """Return `done`, or the result of `change` under the revoked lock."""
+        """Return `done` if it is a result.  If the request was admitted instead, run `change` with the revoked lock."""
         if not isinstance(done, _Revoked):
             return done
         try:
@@ -223,12 +241,14 @@ class PageCacheInvalidator:
             self._leave(self._group(ino))
 
     def _request(self, ino: int) -> LockRequest:
-        # pages that are read may be stored to through a mapping, without a request
+        # A mapping can store to any cached page without sending a request, so a mappable file needs the write lock.
         return inode_request(ino // LOCK_GROUP, LockMode.WRITE if self.is_mappable(ino) else LockMode.READ)
 
     @contextmanager
     def _pending(self, reason: Locked, ino: int, start: int, end: int) -> Iterator[None]:
-        pages, pending = self._known(ino).pages(), self._group(ino).pending
+        """Record, for the duration of the context, that a request keeps a byte range locked."""
+        pages = self._known(ino).pages()
+        pending = self._group(ino).pending
         pages.request_arrived(reason, start, end)
         pending[ino] += 1
         self._wake()
@@ -249,9 +269,11 @@ class PageCacheInvalidator:
         *,
         of_program: bool = False,
     ) -> _Result | _Revoked:
-        """Return the result of `normally`, or the revoked lock if its revocation is blocked on this request.
+        """Return the result of `normally`, or admit the request if a revocation blocks on it first.
 
-        The kernel may keep the pages of these bytes locked until the request is answered.
+        An admitted request gets the revoked lock, and must call `_leave` when it is done.
+
+        start, end: byte range whose pages the kernel may keep locked until the request is answered
         """
         results: list[_Result] = []
         errors: list[Exception] = []
@@ -264,7 +286,7 @@ class PageCacheInvalidator:
         async def run(scope: trio.CancelScope) -> None:
             try:
                 results.append(await normally())
-            except Exception as error:  # noqa: BLE001 (raised again by the caller, without a group around it)
+            except Exception as error:  # noqa: BLE001 (re-raised below, outside the nursery's exception group)
                 errors.append(error)
             scope.cancel()
 
@@ -274,13 +296,13 @@ class PageCacheInvalidator:
                 while not group.waits_for(ino, start, end, of_program=of_program):
                     await self._changed.wait()
                 revoked = group.revoked
-                # from now on the lock cannot be released until this request has ended
+                # From now on, the lock cannot be released until this request has ended.
                 group.admitted += 1
                 nursery.cancel_scope.cancel()
         except BaseException:
             if revoked is not None:
                 self._leave(group)
-            # the result counts even if the caller was cancelled
+            # The change was made, so report it even if the caller was cancelled.
             if not results:
                 raise
             return results[0]
@@ -294,6 +316,7 @@ class PageCacheInvalidator:
 
     def _leave(self, group: _Group) -> None:
         group.admitted -= 1
+        assert group.admitted >= 0
         self._wake()
 
     def _wake(self) -> None:
@@ -301,48 +324,56 @@ class PageCacheInvalidator:
         self._changed = trio.Event()
 
     async def drop(self, ino: int, start: int = 0, end: int = SIZE_MAX) -> None:
-        """Invalidate pages of a file; dirty pages are written back first.  The caller must not hold a lock.
+        """Invalidate a byte range of a file; dirty pages are written back first.  The caller must hold no cluster lock.
 
-        Pages of requests that wait for staging are left out: they are locked until the archive has done its work.
+        The pages of stalled requests are skipped, because they may stay locked until offline data is staged.
         """
         await self._drop_ranges(ino, [(start, end)])
 
     async def _drop_ranges(self, ino: int, ranges: Sequence[tuple[int, int]]) -> None:
+        """Invalidate (start, end) ranges of a file, starting over whenever a request stalls on one of their pages."""
         found = self._inodes.get(ino)
-        if found is None or (span := found.pages().span()) is None:
+        if found is None:
             return
-        pages, ranges = found.pages(), [(max(start, span[0]), min(end, span[1])) for start, end in ranges]
-        while pieces := [piece for it in ranges for piece in outside(*it, pages.ranges(Locked.STALLED))]:
+        pages = found.pages()
+        span = pages.span()
+        if span is None:
+            return
+        ranges = [(max(start, span[0]), min(end, span[1])) for start, end in ranges]
+        while pieces := [piece for start, end in ranges for piece in outside(start, end, pages.ranges(Locked.STALLED))]:
             dropped = trio.Event()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._drop, [(found, ino, *piece) for piece in pieces], dropped)
-                while not (dropped.is_set() or any(pages.is_pending(Locked.STALLED, at, at + n) for at, n in pieces)):
+                while not dropped.is_set():
+                    if any(pages.is_pending(Locked.STALLED, at, at + length) for at, length in pieces):
+                        break
                     await self._changed.wait()
                 if dropped.is_set():
                     return
                 nursery.cancel_scope.cancel()
 
     def may_be_dirty(self, ino: int, start: int, end: int) -> bool:
-        """Return True if a mapping may have stores to these bytes that are not written back."""
-        if not (found := self._known(ino)).writers:
+        """Return True if a mapping may have modified a byte range that has not been written back yet."""
+        found = self._known(ino)
+        if not found.writers:
             return False
         pages = found.pages()
         return pages.may_have(start, end) or pages.is_pending(_DIRTY, start, end) or self._group(ino).is_giving_up
 
     async def write_back(self, ino: int, *ranges: tuple[int, int]) -> bool:
-        """Write back the stores to ranges (start, end) by a `drop`; return False if some may still be on their way."""
+        """Write back and invalidate (start, end) ranges of a file; return False if dirty data may still be pending."""
         while self._group(ino).is_giving_up:
             await self._changed.wait()
         await self._drop_ranges(ino, ranges)
         found = self._inodes.get(ino)
-        return found is None or not any(found.pages().is_pending(_DIRTY, *it) for it in ranges)
+        return found is None or not any(found.pages().is_pending(_DIRTY, start, end) for start, end in ranges)
 
     async def invalidate_older_pages(self, ino: int, writer: object) -> None:
-        """Invalidate pages that may be older than the direct writes of `writer`.
+        """Invalidate the cached pages that the direct writes of `writer` have made stale.
 
-        If the kernel writes such pages back meanwhile, only bytes that no direct write has changed count.  The caller
-        must not hold a lock.  If the call is cancelled it returns normally, and the rest runs in the background: the
-        data is written.
+        If the kernel writes such a page back in the meantime, the bytes of the direct writes are not overwritten.  The
+        caller must hold no cluster lock.  If the call is cancelled, it returns normally and finishes in the background,
+        because the data has already been written.
         """
         try:
             await self._drop_older_pages(ino, writer)
@@ -355,7 +386,8 @@ class PageCacheInvalidator:
         self.stale_ranges.dropped(ino, writer)
 
     async def drop_suspects(self, ino: int, suspects: list[tuple[int, int]], start: int, end: int) -> None:
-        """Invalidate the result of `Pages.take_suspects`, before the reply to the write of these bytes."""
+        """Invalidate the ranges from `Pages.take_suspects` before the reply to a cached write of `start` to `end`."""
+        dropped = trio.Event()
 
         async def drop() -> None:
             for suspect in suspects:
@@ -363,19 +395,21 @@ class PageCacheInvalidator:
             self.stale_ranges.dropped(ino, dropped)
             dropped.set()
 
-        self.stale_ranges.written(ino, dropped := trio.Event(), start, end)
+        self.stale_ranges.written(ino, dropped, start, end)
         self.defer(drop)
-        # if such a page has left the cache since, the writer keeps the new one locked
+        # If a suspect page has since been replaced, the writer keeps the new page locked until we reply.  The
+        # invalidation then cannot finish, hence the timeout.
         with trio.move_on_after(LONGEST_RESERVE, shield=True):
             await dropped.wait()
 
     def will_clear(self, ino: int, start: int, end: int, pid: int) -> None:
-        """Record that the thread `pid` clears these bytes in the cache at some time after the reply, which follows now.
+        """Record that the thread `pid` will clear a cached byte range after the reply that is about to be sent.
 
-        It removes whole pages, but those at the edges stay valid, and may have later data of another mount by then.  So
-        they are dropped when it has returned.
+        The kernel removes whole pages, but only zeroes the partial pages at the edges, which stay valid.  By then they
+        may hold newer data from another node.  So they are invalidated once the system call has returned.
         """
-        edges, pages = {at - at % PAGESIZE for at in (start, end) if at % PAGESIZE}, self._known(ino).pages()
+        edges = {at - at % PAGESIZE for at in (start, end) if at % PAGESIZE}
+        pages = self._known(ino).pages()
 
         async def drop_edges() -> None:
             caller = ThreadProgress(pid)
@@ -388,10 +422,10 @@ class PageCacheInvalidator:
             self.defer(drop_edges)
 
     def bypassed(self, ino: int) -> None:
-        """Record a write with O_DIRECT that had to invalidate pages; drop all pages after `BYPASSES` such writes.
+        """Count an O_DIRECT write to a file with cached pages, and drop all its pages after `BYPASSES` such writes.
 
-        The kernel does not report that pages have left its cache.  Without this, each write to a file that was once
-        read through the cache would need an invalidation.
+        The kernel does not report when it evicts pages.  Without this step, a file that was once read through the cache
+        would need an invalidation for every later direct write.
         """
         pages = self._known(ino).pages()
         additions = pages.additions
@@ -401,28 +435,31 @@ class PageCacheInvalidator:
             if pages.additions == additions:
                 pages.take(0)
 
-        # a program may have pinned a mapped page, and would lose what it stores there
+        # A program may have pinned a mapped page, and would lose what it stores there.
         if pages.bypassed() == BYPASSES and ino not in self.mapped:
             self.defer(drop_all)
 
     def staging(self, ino: int, start: int, end: int) -> AbstractContextManager[None]:
-        """Exclude bytes from invalidation: a request keeps their pages locked until something else has happened.
+        """Return a context in which invalidations skip a byte range, because a stalled request keeps it locked.
 
-        That is the staging of offline data, for which another mount needs the lock, or a change of the kernel's size.
+        The request is waiting for something that may itself need an invalidation: the staging of offline data by
+        another node, free space, or a change of the kernel's size.
         """
         return self._pending(Locked.STALLED, ino, start, end)
 
     def invalidate_after_reply(self, ino: int, start: int, end: int) -> None:
-        """Invalidate pages that were excluded, as soon as the request is answered that keeps them locked."""
-        if (found := self._inodes.get(ino)) is not None:
+        """Invalidate a byte range in the background, as soon as the pending reply has unlocked its pages."""
+        found = self._inodes.get(ino)
+        if found is not None:
             found.pages().add(start, end)
             self.defer(partial(self.drop, ino, start, end))
 
     async def discard(self, ino: int, start: int, end: int) -> None:
-        """Invalidate pages whose write-back has failed; call this before the reply, which makes them clean.
+        """Invalidate pages whose write-back has failed.  Call this before the reply, which marks them clean.
 
-        The invalidation blocks on that reply.  It is started first, so that it is ahead of a caller of msync(2).
+        The invalidation blocks until that reply.  Starting it first puts it ahead of a thread waiting in msync(2).
         """
+        dropped = trio.Event()
 
         async def drop() -> None:
             await self.drop(ino, start, end)
@@ -431,20 +468,20 @@ class PageCacheInvalidator:
                 del self.discarding[ino]
             dropped.set()
 
-        self.discarding.setdefault(ino, set()).add(dropped := trio.Event())
+        self.discarding.setdefault(ino, set()).add(dropped)
         self._known(ino).pages().add(start, end)
         self.defer(drop)
         await self._notifications.begin_invalidation(ino, start, end - start)
 
     def defer(self, invalidate: Callable[[], Awaitable[None]]) -> None:
-        """Run a step that may block on pending requests in the background."""
+        """Run a step in the background, because it may block on pending requests."""
         self._deferred.append(invalidate)
         self._woken.set()
 
     # -- revoked locks -------------------------------------------------------------------------------------------------
 
     async def give_up(self, lock: RevokedLock, inodes: Sequence[tuple[int, CachedInode]]) -> None:
-        """Invalidate all pages of these inodes, whose lock is revoked; dirty pages are written back first."""
+        """Invalidate all pages of these inodes for a revoked lock; dirty pages are written back first."""
         _, first, *_ = key_fields(lock.start)
         group = self._group(first)
         group.is_giving_up = True
@@ -457,12 +494,15 @@ class PageCacheInvalidator:
             self._wake()
 
     async def _give_up(self, lock: RevokedLock, group: _Group, inodes: Sequence[tuple[int, CachedInode]]) -> None:
-        # dirty pages of a mapping come back as WRITE requests, which have to be admitted immediately
+        """Invalidate pages in rounds, admitting the writes that block a round, until no cached page is left."""
+        # Dirty mapped pages come back as WRITE requests, which must be admitted immediately.
         timeout = 0.0 if any(found.writers for _, found in inodes) else INVALIDATION_TIMEOUT
-        written = lock.old_mode == LockMode.WRITE
-        group.admits_programs, reserve = True, INVALIDATION_TIMEOUT
-        # Under the lock for writing, pending writes can run.  Their pages count: a mapping may have dirtied them.
-        excluded = Locked.STALLED | Locked.READ | (0 if written else Locked.WRITE)
+        was_writable = lock.old_mode == LockMode.WRITE
+        group.admits_programs = True
+        reserve = INVALIDATION_TIMEOUT
+        # Under a write lock, pending writes can be admitted.  Their pages are not skipped, because a mapping may have
+        # dirtied them.
+        excluded = Locked.STALLED | Locked.READ | (0 if was_writable else Locked.WRITE)
         await self._finish_appends(lock, group)
         while pages := [
             (found, ino, *piece) for ino, found in inodes if found.has_pages for piece in found.pages().take(excluded)
@@ -474,21 +514,24 @@ class PageCacheInvalidator:
                 nursery.start_soon(self._drop, pages, dropped)
                 with trio.move_on_after(timeout):
                     await dropped.wait()
-                if written and not dropped.is_set():
+                if was_writable and not dropped.is_set():
                     group.revoked = lock
                     await self._admit(group, dropped, reserve)
                 while not dropped.is_set():
-                    # these requests get the lock only after the release: begin again without their pages
+                    # These requests get the lock only after we release it, so start over without their pages.
                     if self._is_blocked(group, Locked.STALLED | Locked.READ | Locked.WRITE):
                         for found, _, start, length in pages:
                             found.pages().add(start, start + length)
                         break
                     await self._changed.wait()
                 if dropped.is_set():
-                    # Busy programs have new pages by now.  So they wait longer each time, until no pages are left.
-                    group.admits_programs, reserve = False, min(2 * reserve, LONGEST_RESERVE)
+                    # Busy programs have new pages by now.  Hold them back longer each round, until none are left.
+                    group.admits_programs = False
+                    reserve = min(2 * reserve, LONGEST_RESERVE)
                 nursery.cancel_scope.cancel()
-            group.revoked, group.invalidating, group.written_back = None, {}, set()
+            group.revoked = None
+            group.invalidating = {}
+            group.written_back = set()
             while group.admitted:
                 await self._changed.wait()
             await self._finish_appends(lock, group)
@@ -496,11 +539,11 @@ class PageCacheInvalidator:
             group.revocations += 1
 
     async def _admit(self, group: _Group, dropped: trio.Event, reserve: float) -> None:
-        """Admit writes until the pages are dropped, or a READ or a stalled request has some of them.
+        """Admit writes until the invalidation has finished, or is blocked on a READ or a stalled request.
 
-        Programs would dirty pages faster than these are written back.  So after each further page they wait, until the
-        invalidation has written none for `reserve` seconds: it may be blocked on them.  That time doubles whenever
-        it runs out, because the write-back may only be slow.
+        Programs can dirty pages faster than they are written back.  So their writes are held back as long as write-back
+        makes progress.  If it makes none for `reserve` seconds, it may be blocked on them, and they are admitted.  That
+        timeout doubles each time it expires, because the write-back may just be slow.
         """
 
         def has_ended() -> bool:
@@ -517,7 +560,7 @@ class PageCacheInvalidator:
             group.admits_programs = waiting.cancelled_caught
 
     def _is_blocked(self, group: _Group, reasons: Locked) -> bool:
-        """Return True if a request is `Locked` for any of these reasons on pages that are being invalidated."""
+        """Return True if a request keeps pages under invalidation locked for one of the `Locked` reasons."""
         return any(
             self._inodes[ino].pages().is_pending(reasons, at, at + length)
             for ino in group.pending
@@ -526,7 +569,7 @@ class PageCacheInvalidator:
         )
 
     async def _finish_appends(self, lock: RevokedLock, group: _Group) -> None:
-        """Admit the rest of each append that the kernel has split, so that no other mount appends in between."""
+        """Admit the second half of each append that the kernel has split, so that no other node appends in between."""
         admits_programs = group.admits_programs
         while group.split_appends:
             ino, (offset, pid, answered) = group.split_appends.popitem()
@@ -537,11 +580,15 @@ class PageCacheInvalidator:
                 while not appender.has_run():
                     await trio.sleep(INVALIDATION_TIMEOUT)
             await self._notifications.read_queue(ino)
-            group.revoked, group.invalidating, group.admits_programs = lock, {ino: [(offset, 1)]}, True
+            group.revoked = lock
+            group.invalidating = {ino: [(offset, 1)]}
+            group.admits_programs = True
             self._wake()
             while group.admitted or any(at == offset for at, _ in pages.ranges(Locked.WRITE)):
                 await self._changed.wait()
-            group.revoked, group.invalidating, group.admits_programs = None, {}, admits_programs
+            group.revoked = None
+            group.invalidating = {}
+            group.admits_programs = admits_programs
 
     async def _drop(self, pages: _Pieces, dropped: trio.Event) -> None:
         for found, *_ in pages:
@@ -556,26 +603,27 @@ class PageCacheInvalidator:
             self._wake()
 
     def next_change(self, ino: int) -> trio.Event:
-        """Return the event that the next `wake_waiters` for the lock of an inode sets."""
+        """Return an event that is set by the next `wake_waiters` call for any inode in the same group."""
         group = self._group(ino)
         if group.changed is None:
             group.changed = trio.Event()
         return group.changed
 
     def wake_waiters(self, ino: int) -> None:
-        """Wake the requests that wait for staging under the lock of an inode: it was revoked, or used for a change."""
+        """Wake the requests that wait for offline data in an inode's group, after a revocation or a local change."""
         group = self._group(ino)
         if group.changed is not None:
             group.changed.set()
             group.changed = None
 
     async def run(self) -> None:
-        """Invalidate pages that were excluded or deferred, for as long as the mount lives."""
+        """Run the steps passed to `defer`, each in its own task, until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
                 await self._woken.wait()
                 self._woken = trio.Event()
-                deferred, self._deferred = self._deferred, []
+                deferred = self._deferred
+                self._deferred = []
                 for invalidate in deferred:
                     nursery.start_soon(invalidate)
 
@@ -584,5 +632,7 @@ class PageCacheInvalidator:
 
 
 class _Revoked:
+    """Marker for a request that was admitted, and must run under the revoked `lock`."""
+
     def __init__(self, lock: RevokedLock) -> None:
         self.lock = lock

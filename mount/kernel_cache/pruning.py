@@ -1,10 +1,11 @@
-"""Eviction of unused inodes from the kernel: while any kernel caches an inode no mount may delete it (spec 05 §6).
+"""Eviction of unused inodes from the kernel.  No node may delete an inode while any kernel caches it (spec 05 §6).
 
-Linux from 6.18 on evicts the inodes that a PRUNE notification names.  Older kernels evict unused inodes only under
-memory pressure, or all of a mount at once, with the pages of its files.  That is expensive, so it happens only if some
-of them are unlinked, or if there are too many.
+Since Linux 6.18, a PRUNE notification evicts the inodes that it names.  Older kernels evict unused inodes only under
+memory pressure, or for a whole mount at once, which also drops the pages of those files.  That is expensive, so the
+node does it only if some of the inodes are unlinked, or if too many are cached.
 
-PRUNE skips a directory with dentries in it, even negative ones.  So the dentry of a removed directory is dropped first.
+PRUNE skips a directory that still contains dentries, even negative ones.  So the dentry of a removed directory is
+dropped first.
 """
 
 from __future__ import annotations
@@ -23,44 +24,54 @@ from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.fuse.notify import BlockingNotifications, Notifications
 from scoutfs.mount.kernel_cache.inode_state import CachedInode
 
-PAUSE, PAUSE_MAX = 30.0, 3600.0
-"""Shortest and longest pause in seconds between two searches for unlinked inodes; a useless eviction doubles it."""
-FORGET_POLL, FORGET_TIMEOUT = 0.001, 2.0
-"""Seconds between two checks for the FORGET of an inode that the kernel has evicted, and after which they end."""
+PAUSE = 30.0
+"""Seconds between two searches for unlinked inodes.  Each eviction that achieves nothing doubles the pause."""
+PAUSE_MAX = 3600.0
+"""Longest pause between two such searches, in seconds."""
+FORGET_POLL = 0.001
+"""Seconds between two checks for the FORGET request of an evicted inode."""
+FORGET_TIMEOUT = 2.0
+"""Seconds after which the node stops waiting for these requests."""
 
 
 class InodePruning:
-    """Makes the kernel evict unused inodes.  To be used in one event loop.
+    """Task that makes the kernel evict unused inodes.  Use it from a single event loop.
 
-    `inodes` are all inodes that the kernel has cached.
+    inodes: all inodes that the kernel has cached, by number
     """
 
     def __init__(self, client: VolumeClient, inodes: Mapping[int, CachedInode], notifications: Notifications) -> None:
-        self._client, self._inodes, self._notifications = client, inodes, notifications
+        self._client = client
+        self._inodes = inodes
+        self._notifications = notifications
         self._blocking_notifications = BlockingNotifications(notifications)
         self._unused: list[int] = []
+        """Inodes that are queued for a PRUNE."""
         self._groups: set[int] = set()
+        """Inode groups to search for unlinked inodes."""
         self._too_many = False
-        self._woken, self._woken_for_eviction = trio.Event(), trio.Event()
+        """True if the kernel caches too many inodes and does not support PRUNE."""
+        self._woken = trio.Event()
+        self._woken_for_eviction = trio.Event()
 
     def forget(self, inos: Iterable[int]) -> None:
-        """Evict these inodes if the kernel supports PRUNE."""
+        """Queue inodes for eviction.  This has no effect unless the kernel supports PRUNE."""
         self._unused += inos
         self._woken.set()
 
     def forget_oldest(self, inos: Iterable[int]) -> None:
-        """Evict these inodes, or all unused ones if the kernel does not support PRUNE: there are too many."""
+        """Queue inodes for eviction because too many are cached.  Without PRUNE, all unused inodes are evicted."""
         self.forget(inos)
         if not self._notifications.supports_prune:
             self._too_many = True
             self._woken_for_eviction.set()
 
     async def deletion_wanted(self, group: int) -> None:
-        """Evict the unused inodes of a group that may have lost their last link: a mount has to delete some of them.
+        """Evict the unused inodes of a group that may be unlinked, because a node is waiting to delete some of them.
 
-        It repeats the request until none of them is in use.
+        That node repeats its request until the inodes are no longer in use.
         """
-        # attributes that the kernel may keep are current
+        # Cached attributes are current, so an inode that has them and is not marked as unlinked still has a link.
         inos = [ino for ino, found in self._not_open(group).items() if found.unlinked or not found.kept]
         if self._notifications.supports_prune:
             await self._evict(inos)
@@ -79,9 +90,10 @@ class InodePruning:
         await self._evict([ino for ino, found in self._inodes.items() if not found.opens and ino != ROOT_INO])
 
     async def _evict(self, inos: list[int]) -> None:
-        """Evict those inodes that are unused, and wait until the mount has dropped them.
+        """Evict the unused inodes among `inos`, and wait until their FORGET requests have been handled.
 
-        The kernel queues FORGET apart from its requests, which may overtake it.  So a notification tells if one is due.
+        FORGET has a queue of its own in the kernel, so later requests can overtake it.  To find out whether one is
+        still in flight, the node asks the kernel whether it knows the inode.
         """
         if inos and self._notifications.supports_prune:
             await self._blocking_notifications.prune_inodes(inos)
@@ -98,26 +110,32 @@ class InodePruning:
         return {ino: found for ino in numbers if (found := self._inodes.get(ino)) and not found.opens}
 
     async def run(self) -> None:
-        """Send the notifications for as long as the mount lives."""
+        """Send the queued notifications until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._evict_remaining)
             while True:
                 await self._woken.wait()
                 self._woken = trio.Event()
-                unused, self._unused = self._unused, []
+                unused = self._unused
+                self._unused = []
                 if unused:
                     await self._blocking_notifications.prune_inodes(unused)
 
     async def _evict_remaining(self) -> None:
-        """Evict unlinked inodes that PRUNE has not evicted.  To find them takes locks from the mount that deletes."""
+        """Evict the unlinked inodes that PRUNE did not reach.
+
+        The searches are spaced out, because they take cluster locks away from the node that is deleting files.
+        """
         pause = PAUSE
         while True:
             await self._woken_for_eviction.wait()
             self._woken_for_eviction = trio.Event()
-            groups, self._groups = self._groups, set()
-            too_many, self._too_many = self._too_many, False
+            groups = self._groups
+            self._groups = set()
+            too_many = self._too_many
+            self._too_many = False
             unlinked = await self._find_unlinked(groups)
-            # an unlinked inode that survived the last eviction is in use, for example as a working directory
+            # An unlinked inode that survived the last eviction is in use, for example as a working directory.
             is_new = too_many or not all(found.unlinked for found in unlinked.values())
             for found in unlinked.values():
                 found.unlinked = True
@@ -130,7 +148,7 @@ class InodePruning:
             await trio.sleep(pause)
 
     async def _find_unlinked(self, groups: Iterable[int]) -> dict[int, CachedInode]:
-        """Return the unlinked inodes of these groups that are not open."""
+        """Return the cached inodes in these groups that are unlinked and not open."""
         unlinked: dict[int, CachedInode] = {}
         for group in groups:
             known = self._not_open(group)
