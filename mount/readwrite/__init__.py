@@ -1,1 +1,1 @@
-"""Files of a shared volume: FUSE requests are handled under cluster locks."""
+"""File access on a read-write node, which handles FUSE requests under cluster locks."""

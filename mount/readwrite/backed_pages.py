@@ -1,16 +1,18 @@
-"""Pages that a mapping may store to, prepared so that their write-back needs neither free space nor the archiver.
+"""Block loans, which ensure that the write-back of mapped pages needs neither free space nor the archiver.
 
-Write-back must not fail, since the program may never learn of it.  Nor may it wait for space: a revocation waits for
-it, and the archiver may need that lock.  FUSE reports neither mmap(2) nor the first store to a page.  So while a file
-is open for reading and writing, a hole gets blocks *on loan* before it enters the page cache, and it is the READ that
-waits or fails.  On a volume with an archive, such a file also gets pages only while all of it is online.
+Write-back must not fail, because the program may never learn of the error.  It must not wait for space either: a
+revocation waits for the write-back, and the archiver may need that same lock.  But FUSE reports neither mmap(2) nor the
+first store to a page.  So while a file is open for reading and writing, each hole gets unwritten blocks *on loan*
+before it enters the page cache, and it is the READ that waits or fails.  On a volume with an archive, such a file also
+gets pages only while all of its data is online.
 
-When a loan ends, its pages are dropped, and the blocks that are still unwritten are freed.  It ends with the last such
-handle, when its user has too many, when the node runs out of space or quota, and with the lock for writing.  So no
-other node meets a loan, and only the fallocate(2) calls of this one have to be told apart from loans.
+Ending a loan drops its pages and frees the blocks that are still unwritten.  A loan ends when the last O_RDWR handle is
+closed, when its user has too many loans, when the node runs out of space or quota, or when the node loses the write
+lock.  Other nodes therefore never see a loan, and only this node's fallocate(2) calls must be distinguished from loans.
 
-Most such files are never mapped, and a read must not cost space for long.  So the loans of a file are few and short
-until /proc shows that one of its readers has a writable mapping.  Those pages stay: they may be pinned for direct I/O.
+Most such files are never mapped, and a read must not tie up space for long.  So a file's loans are few and short-lived
+until /proc shows that one of its readers has a writable mapping.  The loans of a mapped file do not expire, because its
+pages may be pinned for direct I/O.  See spec 05 §10.8.
 """
 
 from __future__ import annotations
@@ -46,23 +48,23 @@ from scoutfs.mount.kernel_cache.inode_state import outside
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 
 LENT_SHARE, LENT_MIN, LENT_MAX = 16, 4096, 65536
-"""Limit on the loans for all mapped files: a fraction of the volume, within these numbers of blocks."""
+"""Limit on the loans of all mapped files: 1/`LENT_SHARE` of the volume, but `LENT_MIN` to `LENT_MAX` blocks."""
 UNMAPPED_MAX = 2048
-"""Limit on the loans for all other files, in blocks."""
+"""Limit on the loans of all unmapped files, in blocks."""
 UNMAPPED_TERM = 1.0
-"""Seconds after which those end."""
+"""Seconds after which the loans of an unmapped file end."""
 LOANS_MAX = 1024
-"""Limit on the number of loans of a file: a lock move waits while they are ended."""
+"""Maximum number of loans per file.  A lock move has to wait while they are ended."""
 ENDED_AT_ONCE = FREED_MAX - 1
-"""Maximum number of loans that share an invalidation and an operation."""
+"""Maximum number of loans that are ended with one invalidation and one operation."""
 JOINED_MAX = LENT_MIN // 4
-"""Number of blocks up to which consecutive loans become one, and that each user may borrow; more than the readahead."""
+"""Size, in blocks, up to which adjacent loans are merged.  Every user may borrow this much, which exceeds readahead."""
 SPINS = 3
-"""Number of refusals of one page in one system call after which a populating thread is taken to spin."""
+"""Number of times that one system call may be refused the same page before its thread is considered to be spinning."""
 
 
 class Unprepared(Exception):
-    """Pages whose write-back might fail or wait: they are holes, or their file is partly offline."""
+    """Signal that pages cannot be cached yet, because they cover a hole or (`is_offline`) the file has offline data."""
 
     def __init__(self, *, is_offline: bool) -> None:
         super().__init__()
@@ -71,14 +73,15 @@ class Unprepared(Exception):
 
 @dataclass
 class _Loans:
-    """Loans of a file, as ranges of its blocks.
+    """Loans of one file.  Each loan is a range of logical block numbers.
 
-    queue, total: those that run, the oldest first, and their number of blocks
-    ending: those that the holder of `lock` is ending; others may only empty it
-    is_renewed: pages of `ending` were read again
-    uid: user who has borrowed last
+    queue: active loans, oldest first
+    total: number of blocks in `queue`
+    ending: loans that the holder of `lock` is ending; other tasks may only empty this list
+    is_renewed: pages of `ending` were read again in the meantime, so their blocks must not be freed
+    uid: user who borrowed most recently
     is_mapped: the file has been seen in a writable mapping
-    has_term: a task will end the loans unless the file is mapped
+    has_term: a task is running that will end the loans unless the file turns out to be mapped
     """
 
     queue: deque[range] = field(default_factory=deque)
@@ -91,37 +94,44 @@ class _Loans:
     lock: trio.Lock = field(default_factory=trio.Lock)
 
     def add(self, blocks: range) -> None:
+        """Append a loan, merging it with the latest one if they are adjacent."""
         self.total += len(blocks)
         if self.queue and self.queue[-1].stop == blocks.start and len(self.queue[-1]) + len(blocks) <= JOINED_MAX:
             blocks = range(self.queue.pop().start, blocks.stop)
         self.queue.append(blocks)
 
     def begin_ending(self) -> int:
-        """Move the oldest loans to `ending`; return their number."""
-        ending, total = list[range](), self.total
-        while self.queue and len(ending) < ENDED_AT_ONCE and total - self.total < JOINED_MAX:
+        """Move a batch of the oldest loans from `queue` to `ending`; return how many were moved."""
+        ending = list[range]()
+        total_before = self.total
+        while self.queue and len(ending) < ENDED_AT_ONCE and total_before - self.total < JOINED_MAX:
             ending.append(self.queue.popleft())
             self.total -= len(ending[-1])
-        self.is_renewed, self.ending = False, ending
+        self.is_renewed = False
+        self.ending = ending
         return len(ending)
 
     def stop_ending(self) -> None:
+        """Return the loans that could not be ended to the back of the queue."""
         for blocks in self.ending:
             self.add(blocks)
         self.ending = ()
 
     def take_all(self) -> deque[range]:
+        """Remove and return all loans, including those in `ending`."""
         self.stop_ending()
-        taken, self.queue, self.total = self.queue, deque(), 0
+        taken = self.queue
+        self.queue = deque()
+        self.total = 0
         return taken
 
 
 class BackedPages:
-    """Loans of a node.  Offsets are in bytes.  Callers of coroutines must hold no cluster lock.
+    """Manager of one node's block loans.  Offsets are in bytes.  Callers of its coroutines must hold no cluster lock.
 
-    upkeep: runs an operation on a file
+    upkeep: runs a housekeeping operation on a file
     device: MAJOR:MINOR of the mount
-    returns: number of extents that the ends of loans have freed
+    returns: number of extents that ended loans have freed so far
     """
 
     def __init__(
@@ -132,32 +142,37 @@ class BackedPages:
         device: str,
         log: Log,
     ) -> None:
-        self._client, self._cache, self._upkeep, self._device = client, cache, upkeep, device
+        self._client = client
+        self._cache = cache
+        self._upkeep = upkeep
+        self._device = device
         self._log = log
         self._files: dict[int, _Loans] = {}
-        """Loans by inode number, in the order in which the files have last borrowed."""
+        """Loans by inode number, with the file that borrowed most recently last."""
         self._kept: list[tuple[int, range]] = []
+        """(inode number, blocks) of each fallocate(2) in flight."""
         self._refusals: dict[int, tuple[tuple[bytes, int, int], int]] = {}
-        """By populating thread, its last `refused` READ (system call, inode, offset) and how often that has failed."""
+        """Latest refused READ of each populating thread, as (system call, inode, offset), and its refusal count."""
         self.returns = 0
         cache.pages.before_release = self._end_under
 
     async def may_store(self, pid: int, ino: int) -> bool:
-        """Return True if the thread that waits for a page of a file may be about to store to it."""
+        """Return True if the thread `pid`, which is waiting for a page of a file, may be about to store to it."""
         with trio.move_on_after(PATIENCE):
             maps = await in_own_thread(partial(maps_writably, pid, self._device, ino))
             if not maps:
-                return maps is None  # a hidden thread may
-            return not await in_own_thread(partial(reads_from, pid, await system_call(pid), self._device, ino))
+                return maps is None  # None: /proc hides the thread, so assume the worst
+            call = await system_call(pid)
+            return not await in_own_thread(partial(reads_from, pid, call, self._device, ino))
         return True  # /proc blocks while a page fault holds the lock of the address space
 
     async def refused(self, tid: int, ino: int, offset: int, error: Exception) -> None:
-        """Record that a READ has failed for lack of space or quota; kill the thread's process if it spins on that page.
+        """Record that a READ failed for lack of space or quota; kill the caller's process if it spins on that page.
 
-        Linux raises no SIGBUS in mlock(2) or for MAP_POPULATE.  It repeats the READ without end, and only a fatal
-        signal stops that.  Serving the page is no way out: it has no block, so the next store to it would be lost.
+        Linux raises no SIGBUS in mlock(2) or for MAP_POPULATE.  It retries the READ forever, and only a fatal signal
+        stops it.  Serving the page is not an option: it has no block, so the next store to it would be lost.
 
-        One refusal proves nothing.  It may be of readahead, while the thread has gone on to populate another mapping.
+        A single refusal proves nothing.  It may be for readahead, while the thread has moved on to another mapping.
         """
         with trio.move_on_after(PATIENCE), suppress(OSError):
             call = await system_call(tid)
@@ -174,7 +189,7 @@ class BackedPages:
             self._log(logging.WARNING, f"{text}; make room, and allocate the file with fallocate")
 
     async def is_mapped(self, ino: int) -> bool:
-        """Return True if a thread that has opened or read a file has a writable mapping of it, or is hidden."""
+        """Return True if a thread that opened or read a file has a writable mapping of it, or if /proc cannot tell."""
         if not self._cache.pages.is_mappable(ino):
             return False
         tids = [tid for tid, _ in self._cache.known(ino).pages().readers()]
@@ -184,18 +199,25 @@ class BackedPages:
         return True
 
     def has_loans(self, ino: int | None = None) -> bool:
-        """Return True if a file has blocks on loan; None stands for any file."""
+        """Return True if the file `ino` has blocks on loan, or if any file has when `ino` is None."""
         return any(loans.queue or loans.ending for each, loans in self._files.items() if ino in (None, each))
 
     async def lend(self, ino: int, start: int, end: int, uid: int) -> None:
-        """Back the holes among the pages of a stalled READ of a user.  Raises NoSpace and QuotaExceeded."""
-        limit = min(max(self._client.volume.super.total_data_blocks // LENT_SHARE, LENT_MIN), LENT_MAX)
+        """Lend blocks to the user `uid` for the holes in the byte range of a stalled READ.
+
+        Older loans are ended first if a limit is exceeded.  Raises NoSpace or QuotaExceeded.
+        """
+        share = self._client.volume.super.total_data_blocks // LENT_SHARE
+        limit = min(max(share, LENT_MIN), LENT_MAX)
         await self._end_oldest(ino, lambda loans: len(loans.queue) > LOANS_MAX)
         await self._limit(uid, UNMAPPED_MAX, mapped=False)
         await self._limit(uid, limit, mapped=True)
         blocks = _blocks(start, end)
         try:
-            while blocks and (lent := await self._upkeep(back_hole, ino, blocks)):
+            while blocks:
+                lent = await self._upkeep(back_hole, ino, blocks)
+                if not lent:
+                    break
                 self._borrowed(ino, lent, uid)
                 blocks = range(lent.stop, blocks.stop)
         finally:
@@ -203,7 +225,7 @@ class BackedPages:
                 self.closing(ino)
 
     def lend_at_once(self, ino: int, start: int, end: int, uid: int) -> bool:
-        """Back the first hole as `lend` does; return False if that is refused, or would have to wait for a commit."""
+        """Lend blocks for the first hole in a byte range without waiting; return False if that is not possible."""
         if not self._cache.pages.is_mappable(ino):
             return False
         try:
@@ -214,17 +236,20 @@ class BackedPages:
         return True
 
     def claim(self, items: Items, ino: int, start: int, end: int) -> bool:
-        """Return True if these bytes have no hole, and keep it so until their pages are dropped."""
+        """Return True if a byte range has no holes, and keep its loans from ending until its pages are dropped."""
         blocks = _blocks(start, end)
-        if (loans := self._files.get(ino)) is not None and any(_overlap(it, blocks) for it in loans.ending):
+        loans = self._files.get(ino)
+        if loans is not None and any(_overlap(loan, blocks) for loan in loans.ending):
             loans.is_renewed = True
         extents = read_extents(items, ino, self._client.total_data_blocks, blocks.start, blocks.stop - 1)
-        return sum(min(it.end, blocks.stop) - max(it.start, blocks.start) for it in extents) == len(blocks)
+        allocated = sum(min(extent.end, blocks.stop) - max(extent.start, blocks.start) for extent in extents)
+        return allocated == len(blocks)
 
     @contextmanager
     def keeping(self, ino: int, start: int, end: int) -> Iterator[None]:
-        """Make the loans for these bytes permanent, also those that begin during the block: it is fallocate(2)."""
-        self._kept.append(kept := (ino, _blocks(start, end)))
+        """Enclose a fallocate(2): make the loans in its byte range permanent, including any granted meanwhile."""
+        kept = (ino, _blocks(start, end))
+        self._kept.append(kept)
         try:
             if ino in self._files:
                 for blocks in self._files[ino].take_all():
@@ -234,7 +259,7 @@ class BackedPages:
             self._kept.remove(kept)
 
     def closing(self, ino: int) -> None:
-        """End the loans of a file in the background, unless another handle still allows mappings."""
+        """End the loans of a file in the background, unless another handle still allows writable mappings."""
 
         async def end_all() -> None:
             with suppress(ScoutfsError):
@@ -248,13 +273,13 @@ class BackedPages:
             self._cache.pages.defer(end_all)
 
     async def end(self, ino: int) -> None:
-        """End the loans of a file, except those whose pages a stalled request keeps locked."""
+        """End the loans of a file, except those whose pages are locked by a stalled request."""
         await self._end_oldest(ino, lambda loans: True)
 
     async def reclaim(self, charged_like: int | None = None) -> None:
-        """Call `end` for all files.
+        """End the loans of all files, to free their space or quota.
 
-        charged_like: only of files that may share a quota with this inode
+        charged_like: if given, end only the loans of files that share a user, group or project with this inode
         """
         inode = self._cache.sizes.inode
         for ino in [ino for ino, loans in self._files.items() if loans.queue or loans.ending]:
@@ -263,12 +288,14 @@ class BackedPages:
                     await self.end(ino)
 
     async def leave(self) -> None:
-        """End all loans, after the last request of the kernel."""
+        """End all loans at unmount, after the kernel's last request."""
         for ino in list(self._files):
             await self._free_all(self._upkeep, ino)
 
     def _borrowed(self, ino: int, blocks: range, uid: int) -> None:
-        loans = self._files[ino] = self._files.pop(ino, _Loans())
+        """Record a new loan, and start the expiry task if the file is not known to be mapped."""
+        loans = self._files.pop(ino, _Loans())
+        self._files[ino] = loans
         loans.uid = uid
         self._add(ino, blocks)
         if not (loans.is_mapped or loans.has_term):
@@ -276,13 +303,13 @@ class BackedPages:
             self._cache.pages.defer(partial(self._expire, ino, loans))
 
     async def _classify(self, ino: int, loans: _Loans) -> bool:
-        """Update and return `loans.is_mapped`."""
+        """Check in /proc whether a file has become mapped; update and return `loans.is_mapped`."""
         if not loans.is_mapped and await self.is_mapped(ino):
             loans.is_mapped = True
         return loans.is_mapped
 
     async def _expire(self, ino: int, loans: _Loans) -> None:
-        """End the loans of a file after each term, until it has none or is mapped."""
+        """End a file's loans every `UNMAPPED_TERM` seconds, until it has none left or turns out to be mapped."""
         while self._files.get(ino) is loans and (loans.queue or loans.ending) and not loans.is_mapped:
             await trio.sleep(UNMAPPED_TERM)
             if loans.queue and not await self._classify(ino, loans):
@@ -291,11 +318,11 @@ class BackedPages:
         loans.has_term = False
 
     async def _limit(self, uid: int, limit: int, *, mapped: bool) -> None:
-        """End the oldest loans of a user while the node has more than `limit` blocks, and the user more than a share.
+        """End a user's oldest loans while the node has lent more than `limit` blocks and the user exceeds a fair share.
 
-        mapped: the kind of files that count
+        mapped: True to consider only mapped files, False for only unmapped ones
 
-        The loans of other users stay: they could keep their pages locked, and this user would wait for that.
+        The loans of other users are left alone.  Those users could keep their pages locked, and block this one.
         """
 
         def is_over() -> bool:
@@ -316,14 +343,16 @@ class BackedPages:
                     return
 
     def _add(self, ino: int, blocks: range) -> None:
+        """Record a loan, except for the parts that a fallocate(2) in flight makes permanent."""
         loans = self._files.setdefault(ino, _Loans())
-        kept = [(it.start, it.stop) for one, it in self._kept if one == ino]
+        kept = [(kept_blocks.start, kept_blocks.stop) for kept_ino, kept_blocks in self._kept if kept_ino == ino]
         for start, length in outside(blocks.start, blocks.stop, kept):
             loans.add(range(start, start + length))
 
     async def _end_oldest(self, ino: int, is_due: Callable[[_Loans], bool]) -> None:
-        """End loans of a file for as long as `is_due`; each one is tried once."""
-        if (loans := self._files.get(ino)) is None or not is_due(loans):
+        """End the oldest loans of a file while `is_due` returns True.  Each loan is tried at most once."""
+        loans = self._files.get(ino)
+        if loans is None or not is_due(loans):
             return
         async with loans.lock:
             left = len(loans.queue)
@@ -335,39 +364,42 @@ class BackedPages:
                     loans.stop_ending()
 
     async def _end(self, ino: int, loans: _Loans) -> None:
-        """Empty `loans.ending`, unless its pages cannot be dropped or come back."""
+        """End the loans in `loans.ending` and empty it, unless their pages cannot be dropped or are read again."""
 
         def free(batch: WriteBatch, ino: int) -> int:
             return 0 if loans.is_renewed else free_unwritten(batch, ino, loans.ending)
 
-        client, pages, ending = self._client, self._cache.pages, loans.ending
-        # without writers the pages can stay: the next one drops them
+        client = self._client
+        pages = self._cache.pages
+        ending = loans.ending
+        # Without an O_RDWR handle the pages can stay, because the next such open drops them.
         if pages.is_mappable(ino):
             request = inode_request(ino // LOCK_GROUP, LockMode.READ)
             if not await client.ask(request, unwritten_parts, ino, client.total_data_blocks, ending):
                 loans.ending = ()
                 return
-            if not await pages.write_back(ino, *[(it.start * BLOCK_SIZE, it.stop * BLOCK_SIZE) for it in ending]):
+            byte_ranges = [(loan.start * BLOCK_SIZE, loan.stop * BLOCK_SIZE) for loan in ending]
+            if not await pages.write_back(ino, *byte_ranges):
                 return
         await self._free(partial(self._upkeep, free, ino))
         if not loans.is_renewed:
             loans.ending = ()
 
     async def _end_under(self, lock: RevokedLock, first: int) -> None:
-        """End the loans under a revoked lock whose pages are dropped; `first` is its first inode number."""
+        """End all loans under a revoked lock, after its pages are dropped.  `first` is its first inode number."""
         run: Callable[..., Awaitable[Any]] = lock.run
         for ino in [ino for ino in self._files if first <= ino < first + LOCK_GROUP]:
             await self._free_all(partial(run, self._client.upkeep.run), ino)
 
     async def _free_all(self, run: Callable[..., Awaitable[Any]], ino: int) -> None:
-        """End the loans of a file without pages.  After an error the file keeps the blocks."""
+        """End all loans of a file that has no cached pages.  After an error, the file keeps the blocks."""
         taken = list(self._files.get(ino, _Loans()).take_all())
         with suppress(ScoutfsError):
             for at in range(0, len(taken), ENDED_AT_ONCE):
                 await self._free(partial(run, free_unwritten, ino, taken[at : at + ENDED_AT_ONCE]))
 
     async def _free(self, step: Callable[[], Awaitable[int]]) -> None:
-        """Repeat an operation that returns the result of `free_unwritten`, until nothing is left."""
+        """Repeat `step`, which returns the number of extents that it freed, until nothing is left to free."""
         count = FREED_MAX
         while count == FREED_MAX:
             count = await step()

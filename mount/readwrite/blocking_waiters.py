@@ -1,4 +1,4 @@
-"""Choice of the requests that have to stop waiting for offline data, because they block other threads.  Pure."""
+"""Selection of the requests that must stop waiting for offline data because they block other threads.  Pure."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from scoutfs.mount.host.threads import Sleep, SystemCall
 from scoutfs.mount.readwrite.staging_waiters import Waiter
 
 FROZEN_AFTER = 2.0
-"""Seconds for which a blocked thread may hold a directory before all suspects give way."""
+"""Seconds for which a blocked thread may hold a directory's lock before all requests that might block it are failed."""
 
 
 class HostThreads(NamedTuple):
-    """Threads of the host.
+    """Snapshot of the threads on this host, taken from /proc.
 
-    blocked: those that were found twice in the same sleep
-    calls: system calls of these threads and of the waiters, as far as they are known
-    lookers: by inode, the calls in which threads have looked it up
+    blocked: threads that were in the same sleep in two consecutive scans
+    calls: current system calls of these threads and of the waiters, by thread ID, as far as they are known
+    lookers: {inode number: {thread ID: system call}} for the calls in which threads looked up a watched file
     """
 
     blocked: Collection[Sleep]
@@ -26,15 +26,19 @@ class HostThreads(NamedTuple):
     lookers: Mapping[int, Mapping[int, bytes]]
 
     def call(self, tid: int) -> SystemCall:
+        """Return the current system call of a thread, or an empty one if it is unknown."""
         return self.calls.get(tid, SystemCall())
 
     def written_pages(self) -> set[int]:
-        """Return the files of which a writer may wait for a page, and hold the inode lock meanwhile."""
+        """Return the files for which a writer is waiting for a page, and so may be holding the inode lock."""
         return {ino for sleep in self.blocked if sleep.waits_for_page for ino in self.call(sleep.tid).written}
 
 
 class Obstacle(NamedTuple):
-    """Waiter that blocks the thread `tid`; `by_name` if that uses no descriptor, and so is no writer."""
+    """Waiting request that blocks the thread `tid`.
+
+    by_name: that thread reached the file through a path instead of a descriptor, so it is not a writer
+    """
 
     waiter: Waiter
     tid: int
@@ -42,45 +46,69 @@ class Obstacle(NamedTuple):
 
 
 def obstacles(waiters: Collection[Waiter], host: HostThreads) -> Iterator[Obstacle]:
-    """Yield the waiters for a file that a blocked thread has looked up in its present call, or has a descriptor of."""
+    """Yield the waiters that block another thread.
+
+    A thread counts as blocked by a file if it looked the file up in its current system call, or has a descriptor of it.
+    """
     callers = {waiter.locks.pid for waiter in waiters}
-    # readers wait for pages killably, writers do not: that shows when a fatal signal has no effect
-    tids = [it.tid for it in host.blocked if it.tid not in callers and (it.is_urgent or not it.waits_for_page)]
+    # A reader's wait for a page is killable, but a writer's is not.  So a thread that waits for a page counts only if a
+    # fatal signal has had no effect on it, or if it belongs to the mount process.
+    tids = [
+        sleep.tid
+        for sleep in host.blocked
+        if sleep.tid not in callers and (sleep.is_urgent or not sleep.waits_for_page)
+    ]
     by_pages = host.written_pages() - {waiter.ino for waiter in waiters if waiter.locks.inode}
     for waiter in waiters:
-        ino, lookers = waiter.ino, host.lookers.get(waiter.ino, {})
-        if not waiter.locks.inode and host.call(waiter.locks.pid).has_directory:
-            # getdents(2) into a mapping holds the directory and a page of its listing, which any call may need
-            yield from (Obstacle(waiter, tid, True) for tid in tids[:1])
-        # a page fault cannot fail without SIGBUS
-        elif waiter.locks.inode or (ino in by_pages and host.call(waiter.locks.pid).text[:1].isdigit()):
+        ino = waiter.ino
+        call = host.call(waiter.locks.pid)
+        # A page fault outside a system call is spared, because failing it would raise SIGBUS.
+        is_in_system_call = call.text[:1].isdigit()
+        if not waiter.locks.inode and call.has_directory:
+            # A getdents(2) into a mapped buffer holds the directory and a page of its listing, which any call may need.
+            if tids:
+                yield Obstacle(waiter, tids[0], True)
+        elif waiter.locks.inode or (ino in by_pages and is_in_system_call):
+            lookers = host.lookers.get(ino, {})
             by_name = [tid for tid in tids if lookers.get(tid) in (host.call(tid).text, b"")]
-            for tid in (by_name or [tid for tid in tids if ino in host.call(tid).files])[:1]:
-                yield Obstacle(waiter, tid, bool(by_name))
+            victims = by_name or [tid for tid in tids if ino in host.call(tid).files]
+            if victims:
+                yield Obstacle(waiter, victims[0], bool(by_name))
 
 
 @dataclass(slots=True)
 class _Holder:
+    """Blocked thread that holds a directory.
+
+    since: time at which it was first seen
+    due: time of the next attempt to unblock it
+    tried: threads whose requests have already been failed on its behalf
+    """
+
     since: float
     due: float
     tried: set[int] = field(default_factory=set)
 
 
 class FrozenDirectories:
-    """Threads that hold a directory and wait for a file that is unknown: it may be of another filesystem.
+    """Tracker of threads that hold a directory's lock while they wait for an unknown file, perhaps on another mount.
 
-    Each thread that may be the cause gives way once.  If none is left, the cause is probably elsewhere, and the next
-    attempt follows after twice the time.
+    Each request that could be the cause is failed once.  If the thread is still blocked after that, the cause is
+    probably elsewhere, and the interval between attempts doubles.
     """
 
     def __init__(self) -> None:
         self._holders: dict[Sleep, _Holder] = {}
 
     def obstacles(self, waiters: Collection[Waiter], host: HostThreads, now: float) -> Iterator[Obstacle]:
-        """Yield the waiters that have to give way now."""
+        """Yield the waiters that should be failed now to unblock a directory.  `now` is in monotonic seconds."""
         written = host.written_pages()
-        # a write from a mapping holds the inode lock of its target
-        suspects = [it for it in waiters if it.locks.inode or it.ino in written or host.call(it.locks.pid).written]
+        # A write whose buffer is a mapping of the offline file holds the inode lock of the file being written.
+        suspects = [
+            waiter
+            for waiter in waiters
+            if waiter.locks.inode or waiter.ino in written or host.call(waiter.locks.pid).written
+        ]
         self._holders = {
             sleep: self._holders.get(sleep) or _Holder(now, now + FROZEN_AFTER)
             for sleep in host.blocked

@@ -1,7 +1,7 @@
-"""Directory listings under cluster locks.
+"""Directory listings on a read-write node, under cluster locks.
 
-A READDIRPLUS reply has the attributes of the entries, which the kernel then caches with the dentries.  They are left
-out where the kernel has them already, or would not cache them.
+A READDIRPLUS reply includes the attributes of its entries, which the kernel caches along with the dentries.  They are
+omitted if the kernel already has them, or would not cache them.
 """
 
 from __future__ import annotations
@@ -33,17 +33,17 @@ from scoutfs.mount.readwrite.entries import EntryReader, Part
 Result = TypeVar("Result")
 
 FIRST_LISTED, MOST_LISTED = 24, 1024
-"""Number of entries to read for one reply: initial value (fits into the smallest reply) and maximum."""
+"""Initial and maximum number of entries to read for one reply.  The initial number fits into the smallest reply."""
 
 FEW = 8
-"""Number of inodes up to which they were probably changed by this mount, and are in memory."""
+"""Largest number of outdated inodes that are assumed to be in memory, because this node probably just changed them."""
 
 _DIRECTORY = 4
-"""Type of a directory in the numbering of readdir(3)."""
+"""DT_DIR, the readdir(3) type of a directory."""
 
 
 class _Attributes(NamedTuple):
-    """Inode of an entry, the generation of its lock, and the attributes for the reply."""
+    """Inode of a listed entry, the generation of its lock when it was read, and its attributes for the reply."""
 
     inode: InodeItem
     generation: int
@@ -51,41 +51,45 @@ class _Attributes(NamedTuple):
 
 
 class Lister:
-    """Lists the directories of a mount.
+    """Builder of READDIRPLUS replies for all directories of a node.
 
-    report: receives damage that a listing skips
+    report: callback for corruption that a listing skips
     """
 
     def __init__(self, client: VolumeClient, cache: KernelInodeCache, report: Report) -> None:
-        self._client, self._cache, self._report = client, cache, report
+        self._client = client
+        self._cache = cache
+        self._report = report
         self._reader = EntryReader(client, cache.directories)
         self._room = FIRST_LISTED  # estimated number of entries that fit into a reply
 
     async def hand_out(self, dir_ino: int, start: int, reply: DirectoryReply) -> None:
-        """Fill a reply with the entries from position `start` on; the kernel then caches their inodes."""
-        room, is_cached = self._room, dir_ino in self._cache.directories
+        """Fill a reply with the entries from position `start` on, and record the inodes that the kernel will cache."""
+        room = self._room
+        is_cached = dir_ino in self._cache.directories
         part = await self._ask(is_cached, dir_ino, self._reader.read, dir_ino, start, room, trio.current_time())
         for error in part.damaged:
             self._report(f"listing directory {dir_ino}", error)
         attributes: Mapping[int, _Attributes] = {}
         if part.outdated and self._cache.keeps_dentries(dir_ino, part.generation):
-            # a mount that has just used the directory probably holds the other locks, and a listing can do without them
+            # If another node has just used the directory, it probably holds the locks of the entries too.  Do not take
+            # them away for attributes that the listing can do without.
             attributes = await self._attributes(part, all=not self._cache.was_taken(dir_ino))
-        # the kernel invalidates the access time
+        # A listing makes the kernel invalidate the directory's atime.
         self._cache.directories.outdate(dir_ino)
-        # no checkpoint from here on: otherwise a lock could be revoked before the kernel gets the reply
+        # No checkpoint from here on, or a lock could be revoked before the kernel gets the reply.
         timeout = self._cache.listed(dir_ino, part.generation)
         fitted = self._fill(reply, dir_ino, timeout, part, attributes)
         if fitted < len(part.encoded):
             self._room = fitted + 2
         elif fitted >= room:
-            # the reply may have had room for more; the kernel requests the rest
+            # The reply may have had room for more, so read more next time.
             self._room = min(2 * room, MOST_LISTED)
 
     async def _ask(self, is_quick: bool, ino: int, question: Callable[..., Result], *arguments: Any) -> Result:
         """Return the result of `question(items, *arguments)` under the lock of an inode.
 
-        is_quick: the items are probably in memory.  Otherwise a first attempt without waiting would be wasted.
+        is_quick: the items are probably in memory, so a first attempt without waiting is likely to succeed
         """
         request = inode_request(ino // LOCK_GROUP, LockMode.READ)
         if is_quick:
@@ -96,8 +100,9 @@ class Lister:
     def _fill(
         self, reply: DirectoryReply, dir_ino: int, timeout: float, part: Part, attributes: Mapping[int, _Attributes]
     ) -> int:
-        """Add entries to the reply until it is full; return their number."""
-        at, encoded = 0, part.encoded
+        """Add entries to the reply until it is full; return the number added."""
+        at = 0
+        encoded = part.encoded
         for index, ino in enumerate(part.inos if attributes else ()):
             seen = attributes.get(ino)
             if seen is None:
@@ -111,7 +116,8 @@ class Lister:
     def _add(self, reply: DirectoryReply, dir_ino: int, timeout: float, encoded: bytes, seen: _Attributes) -> bool:
         """Add an entry with attributes to the reply; return False if there is no room for it."""
         ino, next_pos, _, name = decode(encoded)
-        cache, entry = self._cache, seen.entry
+        cache = self._cache
+        entry = seen.entry
         if ino in cache.watched:
             timeout = 0.0
         if timeout:
@@ -129,9 +135,9 @@ class Lister:
         return fits
 
     async def _attributes(self, part: Part, *, all: bool) -> dict[int, _Attributes]:
-        """Return the attributes of the outdated inodes, as far as they can be read.
+        """Read the attributes of the outdated inodes in `part`, by inode number.  Unreadable inodes are omitted.
 
-        all: take locks that the mount does not hold; without them, these inodes are left out
+        all: acquire the locks that the node does not hold yet; if False, omit the inodes under those locks
         """
         is_directory = {
             ino: d_type_of(encoded) == _DIRECTORY
@@ -148,10 +154,10 @@ class Lister:
             generation = self._client.generation(some[0])
             for ino, inode in inodes.items():
                 if isinstance(inode, ScoutfsError):
-                    # a damaged inode is listed without attributes
+                    # A corrupt inode is listed without attributes.
                     self._report(f"inode {ino} of a directory", inode)
                     continue
-                # an inode that stat(2) cannot show is listed without attributes
+                # So is an inode whose values stat(2) cannot represent.
                 with suppress(OSError):
                     item = InodeItem(inode)
                     found[ino] = _Attributes(item, generation, attributes_of(item, 0))
@@ -159,27 +165,31 @@ class Lister:
 
 
 class OpenDirectory:
-    """Open directory.  Cookies are readdir positions (spec 06 §3.3), so concurrent changes repeat or skip no entry."""
+    """Open directory.
+
+    Its cookies are readdir positions (spec 06 §3.3), so concurrent changes never make it repeat or skip other entries.
+    """
 
     def __init__(self, lister: Lister, ino: int) -> None:
-        self._lister, self.ino = lister, ino
+        self._lister = lister
+        self.ino = ino
 
     async def readdir(self, start: int, reply: DirectoryReply) -> None:
-        """Fill a reply with the present entries from position `start` on."""
+        """Fill a reply with the current entries from position `start` on."""
         await self._lister.hand_out(self.ino, start, reply)
 
 
 def _read_all(
     items: Items, inos: list[int], is_directory: Mapping[int, bool], fmt_vers: int
 ) -> dict[int, Inode | ScoutfsError]:
-    """Return the existing inodes by number, or the error for a damaged one."""
-    # consecutive inodes are read in one scan, except directories: their entries would be scanned too
+    """Return {number: inode} for the inodes that exist, with the error in place of each corrupt one."""
+    # Consecutive inodes are read in one scan.  Directories are read singly, or the scan would cover their entries too.
     found = read_inodes(items, [ino for ino in inos if not is_directory[ino]], fmt_vers)
     for ino in inos:
         if is_directory[ino]:
             found |= read_inodes(items, [ino], fmt_vers)
     for inode in found.values():
         if isinstance(inode, RootsNeeded | StaleBlockError):
-            # not damage: the read is retried with newer roots
+            # This is not corruption: the read will be retried with newer roots.
             raise inode
     return found

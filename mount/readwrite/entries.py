@@ -1,4 +1,4 @@
-"""Entries for directory listings, from the items of the volume or from the cache of directories."""
+"""Entries for directory listings, read from the volume or from the node's directory cache."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ from scoutfs.mount.kernel_cache.directories import UNLIMITED, CachedDirectory, D
 from scoutfs.mount.kernel_cache.inodes import KEPT
 
 ENDS_MAX = 1000
-"""Maximum number of directories whose listings have a recorded end."""
+"""Maximum number of directories for which the end position of the current listing is remembered."""
 
 
 class Part(NamedTuple):
-    """Part of a listing.
+    """Consecutive entries of a directory listing.
 
-    generation: that of the lock when the entries were read
-    inos: inode numbers of the entries, 0 for `.` and `..`; not used if none is outdated
-    encoded: entries as `encode` returns them
+    generation: generation of the directory's lock when the entries were read
+    inos: inode number of each entry, with 0 for `.` and `..`; meaningful only if `outdated` is not empty
+    encoded: the entries in the format of `encode`
     outdated: inodes whose attributes the kernel may lack
-    damaged: errors for entries that were left out
+    damaged: errors for corrupt entries that were skipped
     """
 
     generation: int
@@ -40,23 +40,26 @@ class Part(NamedTuple):
 
 
 class EntryReader:
-    """Reads entries of directories.  The second listing of a directory fills the cache, for further ones.
+    """Reader of directory entries.  It starts caching a directory when that is listed for the second time.
 
-    Use it only under the mutex of the items.
+    Use it only under the item mutex.
     """
 
     def __init__(self, client: VolumeClient, directories: DirectoryCache) -> None:
-        self._client, self._directories = client, directories
+        self._client = client
+        self._directories = directories
         self._ends: dict[int, int] = {}
-        """Position at which the listings of a directory end: behind the names that it has when the last one begins.
+        """Position at which listings stop, by directory: just past the names that existed when the latest one began.
 
-        A new name has a higher position than all others.  A program that renames each file that it finds would never
-        come to an end.  The kernel does not tell listings apart: it opens directories without a request.
+        A new name gets a higher position than all others, so without this limit a program that renames each file it
+        finds would never finish.  Concurrent listings share the limit, because the kernel opens directories without a
+        request and so does not distinguish them.
         """
 
     def read(self, items: Items, dir_ino: int, start: int, count: int, now: float) -> Part:
-        """Return about `count` entries from position `start` on; `now` is the monotonic time in seconds."""
-        generation, end = self._client.generation(dir_ino), self._ends.get(dir_ino, UNLIMITED)
+        """Return about `count` entries from position `start` on.  `now` is the monotonic time in seconds."""
+        generation = self._client.generation(dir_ino)
+        end = self._ends.get(dir_ino, UNLIMITED)
         cached = self._directories.find(dir_ino, generation)
         if start <= 0 and cached is not None and cached.is_complete:
             end = cached.positions[-1] + 1 if cached.positions else FIRST_POS
@@ -83,18 +86,18 @@ class EntryReader:
     def _cached_part(
         self, items: Items, dir_ino: int, cached: CachedDirectory, first: int, end: int, count: int
     ) -> Part | None:
-        """Return entries from the cache, after adding some if it lacks them; None if it cannot have them."""
+        """Return entries from the cache, extending it if necessary; return None if the cache cannot supply them."""
         low = bisect_left(cached.positions, first)
         if not cached.is_complete and first <= cached.end and len(cached.positions) < low + count:
             entries, stop, damaged = _entries(items, dir_ino, cached.end, count)
             if damaged:
-                # each listing has to report them
+                # Every listing must report the corrupt entries, so the directory cannot be cached.
                 self._directories.drop(dir_ino)
                 return None
             self._directories.extend(dir_ino, entries, stop)
         high = min(low + count, bisect_left(cached.positions, end))
         if high <= low and not cached.is_complete:
-            # there may be entries that the cache has no room for
+            # There may be further entries that the cache has no room for.
             return None
         encoded = cached.encoded[low:high]
         if not cached.outdated:
@@ -104,7 +107,7 @@ class EntryReader:
         return Part(cached.generation, inos, encoded, outdated, ())
 
     def _begin(self, dir_ino: int, end: int) -> None:
-        """Record where the listings of a directory end."""
+        """Record the position at which listings of a directory stop from now on."""
         self._ends.pop(dir_ino, None)
         if end != UNLIMITED:
             self._ends[dir_ino] = end
@@ -113,7 +116,7 @@ class EntryReader:
 
 
 def _end(items: Items, dir_ino: int, fmt_vers: int) -> int:
-    """Return the position of the next new name, UNLIMITED if there are names behind it: the directory is damaged."""
+    """Return the position that the next new name will get, or UNLIMITED if a corrupt directory has names past it."""
     directory = read_inode(items, dir_ino, fmt_vers)
     if directory is None or any(list_directory(items, dir_ino, max(directory.next_readdir_pos, FIRST_POS))):
         return UNLIMITED
@@ -122,21 +125,23 @@ def _end(items: Items, dir_ino: int, fmt_vers: int) -> int:
 
 def _dots(items: Items, dir_ino: int) -> list[bytes]:
     """Return the entries `.` and `..`, encoded."""
-    up = dir_ino if dir_ino == ROOT_INO else parent(items, dir_ino) or dir_ino
+    parent_ino = dir_ino if dir_ino == ROOT_INO else parent(items, dir_ino) or dir_ino
     dots = (
         DirectoryEntry(b".", dir_ino, DirentType.DIR, 0, 1),
-        DirectoryEntry(b"..", up, DirentType.DIR, 1, FIRST_POS),
+        DirectoryEntry(b"..", parent_ino, DirentType.DIR, 1, FIRST_POS),
     )
     return [encode(entry) for entry in dots]
 
 
 def _entries(items: Items, dir_ino: int, start: int, count: int) -> tuple[list[DirectoryEntry], int, list[DamagedItem]]:
-    """Return up to `count` entries, their end (UNLIMITED if there are no more), and errors for those left out."""
-    entries, damaged = list[DirectoryEntry](), list[DamagedItem]()
+    """Return up to `count` entries, the next position (UNLIMITED at the end), and errors for skipped corrupt ones."""
+    entries = list[DirectoryEntry]()
+    damaged = list[DamagedItem]()
     for entry in list_directory(items, dir_ino, start):
         if len(entries) == count:
             return entries, entry.pos, damaged
-        if (error := unlisted(dir_ino, entry)) is not None:
+        error = unlisted(dir_ino, entry)
+        if error is not None:
             damaged.append(error)
         elif dir_ino != ROOT_INO or entry.name != tree.NAME:
             entries.append(entry)

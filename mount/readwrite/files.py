@@ -1,5 +1,5 @@
 # cython: annotation_typing=False, auto_pickle=False
-"""FUSE requests that change files of a volume, as operations under cluster locks."""
+"""Handlers of the FUSE requests that modify files.  Each runs as one or more operations under cluster locks."""
 
 from __future__ import annotations
 
@@ -60,16 +60,16 @@ _KEEP_SIZE, _PUNCH_HOLE, _ZERO_RANGE = 0x01, 0x02, 0x10
 """Flags of fallocate(2) (spec 06 §5.9)."""
 _PERMISSIONS = 0o7777
 _ACCESS = Access.READ, Access.WRITE, Access.READ | Access.WRITE, Access.READ | Access.WRITE
-"""Permissions that open(2) needs, by its access mode."""
+"""Permissions that open(2) requires, indexed by its access mode."""
 _CHOWN, _FOWNER = Capability.CHOWN, Capability.FOWNER
 
 
 class ReadWriteFiles(FileLookup):
-    """Handlers of all requests for files.  They raise ScoutfsError or OSError.
+    """Handlers of all file requests on a read-write node.  They raise ScoutfsError or OSError.
 
-    The kernel has checked the permissions, also those to change attributes.
+    The kernel has already checked permissions, including the permission to change attributes.
 
-    needs_flush: the kernel has to report each close(2), for the POSIX locks that end with it
+    needs_flush: the kernel must report every close(2), because closing releases POSIX locks
     """
 
     def __init__(
@@ -87,8 +87,8 @@ class ReadWriteFiles(FileLookup):
         lost_changes: LostChanges | None = None,
     ) -> None:
         self._needs_flush = needs_flush
-        # Files of O_TMPFILE that have never had a link.  The kernel's own check is not enough: another mount may have
-        # removed the last link of a file.
+        # O_TMPFILE files that have never had a link.  Only they may be linked without having a name.  The kernel's own
+        # check is not enough, because another node may have removed the last link of a file.
         self._linkable: set[int] = set()
         self.runner = OperationRunner(client, cache, log, preallocation, device, lost_changes)
         super().__init__(client, cache, self.runner.staging, root, report, acl=acl)
@@ -99,23 +99,26 @@ class ReadWriteFiles(FileLookup):
 
     async def setattr(self, ino: int, new: NewAttributes, size: int | None, request: Request) -> Entry:
         if self._cache.sizes.is_probe(request.pid):
+            # A probe calls chown(2) only to take the inode lock.  Use the lock, and fail the call to change nothing.
             await self._cache.sizes.use_inode_lock(ino, request.pid)
             raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
         found = self._cache.known(ino)
         async with self._cache.sizes.changing(ino, size or 0):
             inode = await self._set_attributes(ino, new, size, request)
-            generation, entry = self._client.generation(ino), attributes_of(inode, 0)
-            # a truncate has reported its size itself, and the lock may have moved since
+            generation = self._client.generation(ino)
+            entry = attributes_of(inode, 0)
+            # A truncate has already recorded its size, and the lock may have moved since.
             found.replied(inode, size is None)
             if size:
                 await self._cache.growth.announce({ino: found})
         if inode.is_regular:
             if size is None and found.opens and not found.size_state().is_exact():
-                # the reply must not shrink the kernel's size: the file may have grown again by then
+                # Spec 05 §10.6, rule 6.  The kernel applies this reply late, and the file may have grown again by then.
+                # So a probe shrinks the size first, and the reply changes nothing.
                 with suppress(ScoutfsError, trio.Cancelled):  # the change is made
                     await self._cache.sizes.use_inode_lock(ino, request.pid)
             entry.st_size = await self._cache.sizes.set(ino, request.pid, True)
-            # the reply replaces the mode that a probe has brought meanwhile
+            # This reply overwrites any newer mode that a probe has delivered in the meantime.
             found.size_state().access_seen((inode.mode, inode.uid, inode.gid, inode.nlink), found.opens > 0)
         entry.attr_timeout = self._cache.setattr_timeout(ino, generation)
         return entry
@@ -142,17 +145,21 @@ class ReadWriteFiles(FileLookup):
         return inode
 
     async def _undoes_failed_write(self, ino: int, size: int, pid: int) -> bool:
-        """Return True for the truncate to its own size that the kernel requests when a write with O_DIRECT has failed.
+        """Return True if a truncate is the kernel's cleanup after a failed O_DIRECT write, not a call by a program.
 
-        That size may be stale, and the truncate would then drop what other mounts have appended.  A write from a bad
-        address has sent no request.
+        The kernel then truncates the file to its cached size.  That size may be stale, so the truncate could discard
+        what other nodes have appended.  A write from a bad address fails without sending a request, so the thread's
+        current system call is checked as well.
         """
         found = self._cache.known(ino)
         if not (found.changers and pid and found.size_state().may_be(size)):
             return False
-        if found.size_state().has_failed(pid) or is_write(call := await system_call(pid)):
+        if found.size_state().has_failed(pid):
             return True
-        # the call of a thread of io_uring or of a 32-bit program is unknown; 0 may be for O_TRUNC
+        call = await system_call(pid)
+        if is_write(call):
+            return True
+        # The call cannot be identified for an io_uring thread or a 32-bit program.  Size 0 may come from O_TRUNC.
         return size > 0 and found.shared > 0 and call != b"" and truncated_size(call) is None
 
     def _has_stored_pages(self, ino: int, new: NewAttributes) -> bool:
@@ -162,10 +169,11 @@ class ReadWriteFiles(FileLookup):
     async def _change_nothing(
         self, ino: int, change: Callable[[Executor], Awaitable[InodeItem]], request: Request
     ) -> InodeItem:
-        """Do what chown(2) without owner and group does: drop set-id bits and capabilities, and set the ctime.
+        """Handle a SETATTR without new attributes: clear the set-id bits and capabilities, and update the ctime.
 
-        Only the owner may call that.  But the kernel requests the same before a write to a set-id program, whose new
-        bytes are in the page cache before the write is requested: the program must have no privileges by then.
+        This is what chown(2) does without an owner and a group, and only the owner may call it.  But the kernel sends
+        the same request before any user's write to a set-id program.  That must succeed too, because the new data is in
+        the page cache before the WRITE is sent, and the program must have lost its privileges by then.
         """
         if self._cache.known(ino).changers and await in_own_thread(partial(may_write, request.pid, ino)):
             return await self._client.run(prepare_write, ino, changer(request))
@@ -181,10 +189,12 @@ class ReadWriteFiles(FileLookup):
         )
 
     async def _new_ino(self, dir_ino: int, is_directory: bool) -> int:
-        """Return the number for a new inode in a directory; see `ino_pools`."""
-        client, project, level = self._client, 0, DEEP
+        """Allocate the number for a new inode in a directory; see `ino_pools`."""
+        client = self._client
+        project = 0
+        level = DEEP
         if client.quotas.ledger.has_projects:
-            # under the write lock, which the creation needs anyway
+            # Read it under the write lock, which the creation needs anyway.
             directory = await client.run(WriteBatch.open, dir_ino)
             project = directory.proj if client.quotas.ledger.of_project(directory.proj) else 0
         if is_directory and dir_ino == ROOT_INO:
@@ -207,7 +217,8 @@ class ReadWriteFiles(FileLookup):
             await before_link(self._client, self.runner.lost_changes, ino)
         inode = await self._client.run(link, ino, dir_ino, name, revive=ino in self._linkable)
         self._linkable.discard(ino)
-        generation, entry = self._client.generation(dir_ino), self._entry(inode, dir_ino, 0.0)
+        generation = self._client.generation(dir_ino)
+        entry = self._entry(inode, dir_ino, 0.0)
         if self._cache.known(ino).lacks_access():
             with suppress(ScoutfsError, trio.Cancelled):  # the link is made
                 await self._cache.sizes.use_inode_lock(ino, request.pid)
@@ -216,8 +227,12 @@ class ReadWriteFiles(FileLookup):
         return entry
 
     async def _of_old_inode(self, entry: Entry, inode: InodeItem, request: Request) -> None:
-        """Complete the reply to a LINK or CREATE whose inode is not new.  No earlier notification affects it."""
-        entry.attr_timeout = entry.entry_timeout = 0
+        """Complete the reply to a LINK or CREATE of an existing inode.
+
+        An earlier invalidation does not make the kernel ignore such a reply.  So it gets no timeouts, and a safe size.
+        """
+        entry.attr_timeout = 0
+        entry.entry_timeout = 0
         if inode.is_regular:
             entry.st_size = await self._cache.sizes.set(inode.ino, request.pid, False)
         self._cache.directories.outdate(inode.ino)
@@ -230,7 +245,8 @@ class ReadWriteFiles(FileLookup):
 
     async def rename(self, names: Names, flags: int, request: Request) -> None:
         is_exchange = flags != 0 and flags & RenameFlag.EXCHANGE != 0
-        moves, whiteout = [names], None
+        moves = [names]
+        whiteout = None
         if is_exchange:
             moves.append(Names(names.new_dir, names.new_name, names.old_dir, names.old_name))
         if flags and flags & RenameFlag.WHITEOUT:
@@ -256,13 +272,13 @@ class ReadWriteFiles(FileLookup):
     async def create(
         self, dir_ino: int, name: bytes, mode: int, flags: int, request: Request
     ) -> tuple[ReadWriteOpenFile, OpenReply, Entry]:
-        """Create or find a regular file, and open it."""
+        """Create and open a regular file.  Without O_EXCL, open the existing file if the name is already taken."""
         gone = None
         while True:
             try:
                 inode = await self._make(dir_ino, name, S_IFREG | mode & _PERMISSIONS, 0, request)
             except Exists:
-                # another mount has created the file since the kernel looked
+                # Another node has created the file since the kernel looked the name up.
                 if flags & os.O_EXCL:
                     raise
             else:
@@ -270,9 +286,10 @@ class ReadWriteFiles(FileLookup):
                 self._cache.created(inode.ino)
                 file, info = self._opened(inode, flags, request)
                 return file, info, entry
-            if (entry := await self.lookup(dir_ino, name, request)).st_ino:
+            entry = await self.lookup(dir_ino, name, request)
+            if entry.st_ino:
                 break
-            # and has removed it again
+            # The other node has already removed the file again, unless the entry points to a missing inode.
             ino = await self._client.ask(read_lock(dir_ino), entry_ino, dir_ino, name)
             if ino is not None and ino == gone:
                 raise DamagedItem(f"directory {dir_ino} has an entry for inode {ino}, which does not exist")
@@ -284,7 +301,8 @@ class ReadWriteFiles(FileLookup):
                 await self.runner.truncate(ino, 0, writer(request), request.pid)
             inode = await self.inode(ino)
             if self._cache.known(ino).opens or (self._cache.known(ino).has_pages and flags & os.O_RDWR):
-                # it had another name here, and the kernel would change its size without the inode lock
+                # The file is in use here under another name, and this reply would change the kernel's size without the
+                # inode lock.  ESTALE makes the kernel retry with a LOOKUP and an OPEN.
                 raise Stale(f"inode {ino} already exists")
             self._cache.known(ino).replied(inode, True)
             await self._of_old_inode(entry, inode, request)
@@ -295,17 +313,15 @@ class ReadWriteFiles(FileLookup):
         return file, info, entry
 
     async def _check_open(self, inode: InodeItem, flags: int, request: Request) -> None:
-        """Check the permission to open an existing file for a CREATE: the kernel takes it for new, and checks none.
+        """Check that the caller of a CREATE may open an existing file.  The kernel assumes a new file, and skips this.
 
-        After ESTALE the kernel walks the path again and decides itself.  It does that only once, so ESTALE is left for
-        symbolic links, special files, and callers whose groups or capabilities are unknown here.
+        ESTALE makes the kernel walk the path again and check for itself, but it retries only once.  So ESTALE is
+        reserved for symbolic links, special files, and callers whose groups or capabilities the node cannot determine.
         """
         if inode.is_directory:
             raise IsADirectory(f"inode {inode.ino} is a directory")
-        want, caller = (
-            _ACCESS[flags & os.O_ACCMODE] | (Access.WRITE if flags & os.O_TRUNC else 0),
-            known_caller(request),
-        )
+        want = _ACCESS[flags & os.O_ACCMODE] | (Access.WRITE if flags & os.O_TRUNC else 0)
+        caller = known_caller(request)
         if inode.is_regular and (inode.uid == request.uid or proven_caller(request) is not None):
             if await self._client.ask(read_lock(inode.ino), permits, inode, want, caller):
                 return
@@ -316,7 +332,7 @@ class ReadWriteFiles(FileLookup):
     async def tmpfile(
         self, dir_ino: int, name: bytes, mode: int, flags: int, request: Request
     ) -> tuple[ReadWriteOpenFile, OpenReply, Entry]:
-        """Create and open an orphan, for O_TMPFILE (spec 05 §6); `name` has no meaning."""
+        """Create and open an orphan inode for O_TMPFILE (spec 05 §6).  `name` is ignored."""
         ino = await self._new_ino(dir_ino, False)
         inode = await self._client.run(create_unlinked, dir_ino, ino, mode, creator(request), request.umask, self._acl)
         entry = self._entry(inode, dir_ino, 0.0)
@@ -327,18 +343,18 @@ class ReadWriteFiles(FileLookup):
         return file, info, entry
 
     async def open(self, ino: int, flags: int, request: Request) -> tuple[OpenedFile, OpenReply]:
-        """Open a regular file."""
+        """Open a regular file, after giving the kernel its current size; return the handle and the reply flags."""
         pages = self._cache.pages
         if request.pid in pages.bulk.threads:
             handle = WriteBackHandle(self._latest(request).ino, pages.bulk.opened(request.pid))
-            # a flush would use up an error of the write-back, which a program is owed
+            # A FLUSH would consume a pending write-back error, which belongs to the program.
             return handle, OpenReply(False, True, True)
         if ino in pages.discarding:
             for dropped in list(pages.discarding[ino]):
                 await dropped.wait()
         inode = await self.inode(ino)
         if inode.offline_blocks and flags & os.O_APPEND and flags & os.O_ACCMODE and not flags & os.O_NONBLOCK:
-            # The append would wait with the inode lock.  Here the kernel holds no lock.
+            # The append would wait for the data while holding the inode lock.  Wait now, while no kernel lock is held.
             inode = await self._staging.once_staged(Waits.WRITE, KernelLocks(request.pid), partial(self._online, ino))
         if not inode.is_regular:
             raise IsADirectory(f"inode {ino} is a directory") if inode.is_directory else WrongType("not regular")
@@ -347,13 +363,13 @@ class ReadWriteFiles(FileLookup):
         size.seen(inode.size)
         size.thread_seen(request.pid)
         if not size.is_exact():
-            # as an open file, it gets the announcements of other mounts meanwhile
+            # Count the file as open during the wait, so that it receives announcements from other nodes.
             self._cache.opened(ino, 0, inode)
             try:
                 await self._cache.sizes.give(inode)
             finally:
                 self._cache.closed(ino)
-        # pages that were read under a READ lock must not be stored to through a mapping
+        # Pages that were cached under a read lock must not become writable through a mapping.
         drops = flags & os.O_ACCMODE == os.O_RDWR and not found.writers and found.has_pages
         file, info = self._opened(inode, flags, request)
         try:
@@ -365,7 +381,7 @@ class ReadWriteFiles(FileLookup):
         return file, info
 
     async def _online(self, ino: int) -> InodeItem:
-        """Return an inode.  Raises OfflineError if a write to it would have to wait."""
+        """Return an inode, or raise OfflineError if a write to it would have to wait for staging."""
         client = self._client
         await client.ask(read_lock(ino), check_online, await self.inode(ino), client.total_data_blocks)
         return await self.inode(ino)
@@ -375,15 +391,18 @@ class ReadWriteFiles(FileLookup):
             await self._fallocate(ino, mode, offset, length, request)
 
     async def _fallocate(self, ino: int, mode: int, offset: int, length: int, request: Request) -> None:
-        keep_size, kind, end = mode & _KEEP_SIZE != 0, mode & ~_KEEP_SIZE, offset + length
+        keep_size = mode & _KEEP_SIZE != 0
+        kind = mode & ~_KEEP_SIZE
+        end = offset + length
         if kind not in (0, _ZERO_RANGE) and mode != _PUNCH_HOLE | _KEEP_SIZE:
             raise Unsupported(f"flags {mode:#x} of fallocate")
         if request.flags & os.O_DSYNC:
             await self.report_loss(ino, request)
-        size, is_done = self._cache.known(ino).size_state(), False
+        size = self._cache.known(ino).size_state()
+        is_done = False
         async with self._cache.sizes.changing(ino):
             while not is_done:
-                # the blocks first: a call that fails for lack of space or quota must not have destroyed data
+                # Allocate first: a call that fails for lack of space or quota must not have destroyed data.
                 if kind != _PUNCH_HOLE:
                     step = partial(self.runner.preallocate, ino, offset, length, changer(request), keep_size=keep_size)
                     await self._staging.once_staged(Waits.CHANGE_SIZE, KernelLocks(request.pid, inode=True), step, ino)
@@ -391,43 +410,47 @@ class ReadWriteFiles(FileLookup):
                     await Zeroing(self.runner, ino, offset, end, request, keep_blocks=kind == _ZERO_RANGE).run()
                 if request.flags & os.O_DSYNC:
                     await self._client.sync(ino)
-                # the kernel would clear its pages between its size and the end of the range
+                # Spec 05 §10.6, rule 7.  The kernel would clear its pages between its old size and `end`.
                 if not keep_size and not await self._cache.sizes.prepare(ino, Need.SET):
                     raise InterruptedError(errno.EINTR, os.strerror(errno.EINTR))
-                # unless another mount has truncated the file meanwhile
+                # Rule 30.  The kernel will raise its size to `end`, so repeat if another node has truncated the file.
                 is_done = keep_size or size.size >= end
         if kind:
             self._cache.pages.will_clear(ino, offset, end, request.pid)
 
     async def finish_deletions(self) -> None:
-        """Delete the files that have lost their last link, unless a mount uses them."""
+        """Delete the files that have lost their last link and that no node is using."""
         await self._client.finish_deletions()
 
     async def sync(self, ino: int | None = None, data_only: bool = False) -> None:
-        """Commit the changes of an inode, and with them all others made before; they are on stable storage then.
+        """Make the changes of an inode durable, together with all earlier changes on this node.
 
-        None: commit the changes of all inodes
+        ino: inode number, or None for all inodes
         data_only: as for fdatasync(2)
         """
         if ino is not None:
-            # another mount commits its changes of the inode before it gives up the lock
+            # Taking the lock forces any other node to commit its changes of the inode.
             await self._client.ask(read_lock(ino), read_inode_item, ino, self._client.fmt_vers)
-        await (self._client.sync_data(ino) if data_only and ino is not None else self._client.sync(ino))
+        if data_only and ino is not None:
+            await self._client.sync_data(ino)
+        else:
+            await self._client.sync(ino)
 
     async def report_loss(self, ino: int, request: Request) -> None:
-        """Raise ChangesLost if a sync has to report a loss, see `loss_reports.report_loss`."""
+        """Raise ChangesLost if this sync must report changes that a fence discarded; see `loss_reports.report_loss`."""
         await self.runner.report_loss(ino, request.pid)
 
     def _opened(self, inode: InodeItem, flags: int, request: Request) -> tuple[ReadWriteOpenFile, OpenReply]:
-        file, is_offline = ReadWriteOpenFile(self.runner, inode.ino, flags, request, inode), inode.offline_blocks > 0
-        # keep_cache: the kernel's own invalidation would block on the pages of requests that wait for staging
-        # noflush: close(2) and the end of the process would block on writes in progress, which for an offline file
-        # may wait for the very process that closes it
+        file = ReadWriteOpenFile(self.runner, inode.ino, flags, request, inode)
+        is_offline = inode.offline_blocks > 0
+        # The reply always sets keep_cache: the kernel's own invalidation would block on pages that wait for staging.
+        # It sets noflush where possible: close(2) and process exit would block on writes in flight, and a write to an
+        # offline file may be waiting for the very process that is closing it.
         flushes = file.may_be_mapped or (self._needs_flush and not (is_offline and self._cache.flush_blocks))
         return file, OpenReply(file.direct_io, True, not flushes)
 
     def _created(self, dir_ino: int, name: bytes, inode: InodeItem) -> Entry:
-        """Return the reply for a new name."""
+        """Return the reply for an inode that was just created under `name`."""
         if inode.is_directory:
             self._cache.directory_names.add(dir_ino, name, inode.ino)
         return self._entry(inode, dir_ino, self._cache.name_timeout(dir_ino, name))
@@ -440,10 +463,10 @@ class ReadWriteFiles(FileLookup):
 async def _as_owner(
     request: Request, capability: Capability, run: Callable[..., Awaitable[Result]], *arguments: object
 ) -> Result:
-    """Run an operation that the kernel has permitted to the owner, or to a caller with a capability.
+    """Run an operation that the kernel has permitted because the caller is the owner or has `capability`.
 
-    Another mount may have changed the owner since, so the operation checks the caller again, under the lock: its last
-    argument is `checked_uid`.  The capability is looked up only if that fails.
+    Another node may have changed the owner since the kernel checked.  So the operation checks again under the lock,
+    using its last argument, `checked_uid`.  The caller's capability is looked up only if that check fails.
     """
     if request.uid:
         try:
@@ -455,5 +478,5 @@ async def _as_owner(
 
 
 def _changes_owner(new: NewAttributes) -> bool:
-    """Return True for a request of chown(2), which may be called without owner and group."""
+    """Return True if a SETATTR comes from chown(2), which may be called with neither an owner nor a group."""
     return new.uid is not None or new.gid is not None or new == NO_ATTRIBUTES

@@ -1,5 +1,5 @@
 # cython: annotation_typing=False, auto_pickle=False
-"""FUSE requests that read files of a shared volume, under cluster locks."""
+"""Handlers of the FUSE requests that read names and attributes on a read-write node, under cluster locks."""
 
 from __future__ import annotations
 
@@ -48,11 +48,11 @@ _Find = Callable[[Items, InodeItem, int, int], int | None]
 
 
 class FileLookup:
-    """Handlers of read requests.  They raise ScoutfsError or OSError.
+    """Handlers of the requests that change nothing.  They raise ScoutfsError or OSError.
 
-    root: the root directory when the volume was mounted
-    report: receives damage that a request skips
-    acl: True if access control lists are in use
+    root: the root directory as it was when the volume was mounted
+    report: callback for corruption that a request skips instead of failing
+    acl: True if access control lists are enabled
     """
 
     def __init__(
@@ -65,7 +65,10 @@ class FileLookup:
         *,
         acl: bool,
     ) -> None:
-        self._client, self._cache, self._report, self._acl = client, cache, report, acl
+        self._client = client
+        self._cache = cache
+        self._report = report
+        self._acl = acl
         self._staging = staging
         self.root = RootGuard(
             root,
@@ -80,7 +83,9 @@ class FileLookup:
         self._lister = Lister(client, cache, report)
 
     async def lookup(self, parent_ino: int, name: bytes, request: Request) -> Entry:
-        client, moved, gone = self._client, self._cache.moved_directories, 0
+        client = self._client
+        moved = self._cache.moved_directories
+        gone = 0
         if request.pid in moved.callers:
             await moved.move_dentry(request.pid)
         while True:
@@ -93,11 +98,12 @@ class FileLookup:
                     await self._staging.looked_up(ino, request.pid)
                 inode = await client.ask(read_lock(ino), read_inode_item, ino, client.fmt_vers)
             except MountEnded:
-                # a failure would detach the mounts below a cached directory
-                if (unverified := self._unverified_entry(parent_ino, name, request.pid)) is None:
+                # Failing the lookup of a cached directory would detach the mounts below it.
+                unverified = self._unverified_entry(parent_ino, name, request.pid)
+                if unverified is None:
                     raise
                 return unverified
-            # "." is looked up for a file handle, which must not open an inode that may be half deleted
+            # The kernel looks up "." to open a file handle.  That must fail for an inode that may be half deleted.
             if inode is not None and (inode.nlink or name != b"."):
                 self._cache.entries_used(parent_ino)
                 timeout = self._cache.name_timeout(parent_ino, name, generation)
@@ -108,17 +114,17 @@ class FileLookup:
                         moved.looked_up(parent_ino, ino, request.pid)
                 if not entry.attr_timeout and self._cache.known(ino).lacks_access():
                     entry.entry_timeout = 0.0
-                    with suppress(ScoutfsError, OSError, trio.Cancelled):  # the entry is counted
+                    with suppress(ScoutfsError, OSError, trio.Cancelled):  # the lookup count is already raised
                         await self._cache.sizes.give(inode)
                 return entry
             if ino == gone:
-                # a dentry without an inode
+                # The entry points to an inode that does not exist.
                 return Entry(0)
-            # another mount has removed the inode meanwhile, and may have put another one in its place
+            # Another node has removed the inode in the meantime, and may have put another one in its place.
             gone = ino
 
     def _unverified_entry(self, parent_ino: int, name: bytes, pid: int) -> Entry | None:
-        """Return the directory that the kernel has under a name, None if it has none; see `directory_names`."""
+        """Return a fenced node's reply for a cached directory, or None for any other name; see `directory_names`."""
         names = self._cache.directory_names
         ino = names.find(parent_ino, name)
         if ino is None or not self._cache.uncached(ino):
@@ -131,15 +137,17 @@ class FileLookup:
         self._cache.forget(ino, count)
 
     async def lookup_probed(self, request: Request) -> Entry | None:
-        """Return the file whose size the caller probes (`kernel_cache.file_size`); None for all other callers."""
+        """Return the file that a size probe or a bulk write-back thread is looking up, or None for other callers."""
         if request.pid in self._cache.pages.bulk.threads:
             entry = self._written_back(request)
             self._cache.remember(entry.st_ino)
             return entry
-        if (probed := await self._cache.sizes.probed(request.pid)) is None:
+        probed = await self._cache.sizes.probed(request.pid)
+        if probed is None:
             return None
-        entry = attributes_of(probed[0], 0)
-        entry.st_size = probed[1]
+        inode, size = probed
+        entry = attributes_of(inode, 0)
+        entry.st_size = size
         self._cache.remember(entry.st_ino)
         self._cache.directories.outdate(entry.st_ino)
         return entry
@@ -154,8 +162,9 @@ class FileLookup:
         with self._cache.watching(ino) as invalidations:
             entry = await self._current_attributes(ino, request)
         if invalidations and any(earlier) and found.permissions() != earlier:
-            # The kernel will ignore this reply, and would permit the call by the earlier mode.  It repeats the call.
-            existing(None)
+            # An invalidation has overtaken this reply, so the kernel will ignore it and check permissions against the
+            # old mode.  ESTALE makes it retry the call instead (spec 05 §10.5).
+            raise _stale()
         return entry
 
     async def _current_attributes(self, ino: int, request: Request) -> Entry:
@@ -166,7 +175,7 @@ class FileLookup:
         is_unverified = self._cache.directory_names.unverified.pop(request.pid, None) == ino
         inode = await self.inode(ino)
         if is_unverified:
-            existing(None)  # the node has rejoined in the middle of this path walk, which has to begin again
+            raise _stale()  # the node rejoined in the middle of this path walk, so the walk must start over
         while self._cache.has_overdue_dentries(ino):
             await self._cache.wait_for_dentries(ino)
             inode = await self.inode(ino)
@@ -178,24 +187,25 @@ class FileLookup:
                 inode, size = await self._cache.sizes.give(inode)
                 self._cache.uncached(ino)
                 if found.lacks_access():
-                    existing(None)  # rather than let the kernel permit a call by an earlier mode
+                    raise _stale()  # otherwise the kernel would check permissions against the old mode
                 entry = attributes_of(inode, 0)
                 entry.st_size = size
                 return entry
         return self._attributes(inode)
 
     async def readlink(self, ino: int, request: Request) -> bytes:
-        # the kernel invalidates the access time
+        # Reading a link makes the kernel invalidate the atime.
         self._cache.directories.outdate(ino)
         async with self._client.locked(read_lock(ino)) as held:
-            return await held.ask(read_target, existing(await held.ask(read_inode_item, ino, self._client.fmt_vers)))
+            inode = existing(await held.ask(read_inode_item, ino, self._client.fmt_vers))
+            return await held.ask(read_target, inode)
 
     async def getxattr(self, ino: int, name: bytes, request: Request) -> bytes:
         self._check_attribute(name)
         if ino == ROOT_INO and name == ACCESS_NAME:
             value = await self._root_access_list(request)
         elif self._cache.sizes.is_probe(request.pid):
-            # its chown(2) would remove the capabilities of the file
+            # Hide the attributes from a probe, or its chown(2) would remove the file's capabilities.
             value = None
             if name == ACCESS_NAME:
                 self._cache.uncached(ino)
@@ -211,24 +221,26 @@ class FileLookup:
         return await self._client.ask(read_lock(ino), _visible_names, ino)
 
     async def find_data(self, ino: int, offset: int, request: Request) -> int | None:
-        # a mapping may have dirty pages where the volume has holes
+        # A mapping may have dirty pages where the volume still has holes.
         found, size = await self._find(find_data, ino, offset)
         end = size if found is None else found
         if offset >= end or not self._cache.pages.may_be_dirty(ino, offset, end):
             return found
         if not await self._cache.pages.write_back(ino, (offset, end)):
             return offset
-        return (await self._find(find_data, ino, offset))[0]
+        found, _ = await self._find(find_data, ino, offset)
+        return found
 
     async def find_hole(self, ino: int, offset: int, request: Request) -> int | None:
         pages = self._cache.pages
         hole, size = await self._find(find_hole, ino, offset)
         while hole is not None and hole < size and pages.may_be_dirty(ino, hole, size):
-            end = max((await self._find(find_data, ino, hole))[0] or size, hole + 1)
+            next_data, _ = await self._find(find_data, ino, hole)
+            end = max(next_data or size, hole + 1)
             if not await pages.write_back(ino, (hole, end)):
                 return size
             hole, size = await self._find(find_hole, ino, hole)
-            if hole is None:  # another mount has truncated the file
+            if hole is None:  # another node has truncated the file
                 return size if offset < size else None
             if hole < end:
                 break
@@ -236,46 +248,46 @@ class FileLookup:
 
     @property
     def keeps_listings(self) -> bool:
-        """True if the kernel may cache directory listings: they can be invalidated."""
+        """True if the kernel may cache directory listings, which requires that the node can invalidate them."""
         return self._cache.may_keep_listings
 
     async def opendir(self, ino: int, request: Request) -> OpenDirectory:
         if not self._client.generation(ino):
-            # Blocks here, where the caller can be interrupted.  A blocked readdir holds the kernel's lock of the
-            # directory, on which other callers block uninterruptibly.
+            # Wait for the cluster lock here, where the caller can be interrupted.  A waiting READDIR would hold the
+            # directory's inode lock, on which other callers block uninterruptibly.
             await self.inode(ino)
         return OpenDirectory(self._lister, ino)
 
     async def inode(self, ino: int) -> InodeItem:
-        """Return an inode that the kernel knows.  Raises OSError (ESTALE) if it is gone."""
+        """Read an inode that the kernel knows.  Raises OSError (ESTALE) if it is gone or may be half deleted."""
         inode = await self._client.ask(read_lock(ino), read_inode_item, ino, self._client.fmt_vers)
         if inode is not None and not inode.nlink and self._cache.known(ino).may_be_deleted:
             inode = None
         return existing(inode)
 
     def kernel_has_size(self, ino: int) -> bool:
-        """Return True if the kernel is known to have the present size of a file."""
+        """Return True if the kernel is known to have the current size of a file."""
         found = self._cache.known(ino)
         return found.kept and found.size_state().is_expected()
 
     async def refresh_size(self, ino: int) -> None:
-        """Give the kernel the present size of an open file."""
+        """Give the kernel the current size of an open file."""
         if not self.kernel_has_size(ino):
             await self._cache.sizes.give(await self.inode(ino))
 
     async def _find(self, find: _Find, ino: int, offset: int) -> tuple[int | None, int]:
-        """Return the offset that `find` gives on the volume, None past EOF, and the size of the file."""
+        """Search the extents from `offset` on with `find`; return its result (None past EOF) and the file size."""
         async with self._client.locked(read_lock(ino)) as held:
             inode = existing(await held.ask(read_inode_item, ino, self._client.fmt_vers))
             if offset >= inode.size:
                 return None, inode.size
             return await held.ask(find, inode, self._client.total_data_blocks, offset), inode.size
 
-    # Replies.  Nothing may be awaited between the end of the lock and the reply: the inode is known to the kernel from
-    # then on, and must be registered before another mount can delete it.
+    # Replies.  There must be no checkpoint between releasing the cluster lock and replying.  The kernel knows the inode
+    # from the reply on, so it must be registered before another node can delete it.
 
     def _entry(self, inode: InodeItem, dir_ino: int, name_timeout: float) -> Entry:
-        """Return the reply that introduces an inode to the kernel, which then holds a reference to it."""
+        """Return a reply that gives the kernel a reference to an inode, and count that reference."""
         ino = inode.ino
         if ino >= tree.FIRST_INO:
             raise DamagedItem(f"inode number {ino} is out of range: it is reserved for control files of the mount")
@@ -283,12 +295,13 @@ class FileLookup:
         entry.st_size, timeout = self._cache.remember_entry(inode)
         if ino in self._cache.watched:
             name_timeout = 0.0
-        entry.attr_timeout, entry.entry_timeout = timeout, name_timeout
+        entry.attr_timeout = timeout
+        entry.entry_timeout = name_timeout
         self._cache.introduced(dir_ino, ino, timeout > 0 and name_timeout > 0, inode.is_directory)
         return entry
 
     def _written_back(self, request: Request) -> Entry:
-        """Return the attributes that `_latest` has, and make the kernel ignore them."""
+        """Return attributes for a bulk write-back thread.  They may be stale, so make the kernel ignore them."""
         inode = self._latest(request)
         self._cache.uncached(inode.ino)
         self._cache.directories.outdate(inode.ino)
@@ -297,9 +310,9 @@ class FileLookup:
         return entry
 
     def _latest(self, request: Request) -> InodeItem:
-        """Return the file that the caller writes back (`kernel_cache.bulk_write_back`) as it was last opened.
+        """Return the file that a bulk write-back thread is working on, as of its last open.
 
-        Takes no lock.  Raises OSError (ENOENT) if the write-back is no longer needed.
+        Takes no cluster lock.  Raises OSError (ENOENT) if the write-back is no longer needed.
         """
         ino = self._cache.pages.bulk.wanted_by(request.pid)
         if ino is None or not self._cache.pages.is_mappable(ino) or (inode := self._cache.known(ino).latest) is None:
@@ -307,7 +320,7 @@ class FileLookup:
         return inode
 
     def _attributes(self, inode: InodeItem) -> Entry:
-        """Return the attributes of an inode that the kernel knows."""
+        """Return the GETATTR reply for an inode that was just read."""
         entry = attributes_of(inode, 0)
         if not self._cache.known(inode.ino).replied(inode, True):
             self._cache.uncached(inode.ino)
@@ -338,18 +351,23 @@ class FileLookup:
 
 
 def read_lock(ino: int) -> LockRequest:
-    """Return the request for the lock of an inode, for reading."""
+    """Return the request for a read lock on the group of an inode."""
     return inode_request(ino // LOCK_GROUP, _READ)
 
 
 def entry_ino(items: Items, dir_ino: int, name: bytes) -> int | None:
-    """Return the inode number for a name in a directory, None if there is no such entry."""
+    """Return the inode number that a name in a directory refers to, or None if there is no such entry."""
     if name == b".":
         return dir_ino
     if name == b"..":
         return dir_ino if dir_ino == ROOT_INO else parent(items, dir_ino) or dir_ino
     entry = find_entry(items, dir_ino, name)
     return None if entry is None else entry.ino
+
+
+def _stale() -> OSError:
+    """Return an ESTALE error, which makes the kernel retry the system call once."""
+    return OSError(errno.ESTALE, os.strerror(errno.ESTALE))
 
 
 def _root_directory(items: Items, fmt_vers: int) -> RootDirectory:

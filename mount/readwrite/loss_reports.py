@@ -1,4 +1,4 @@
-"""The check by which every kind of sync reports changes that a fence has discarded (docs/design.md#lost-changes)."""
+"""Reporting of changes that a fence discarded, which every kind of sync performs (docs/design.md#lost-changes)."""
 
 from __future__ import annotations
 
@@ -19,50 +19,57 @@ LOSS_TEXT = (
 
 
 class ChangesLost(OSError):
-    """Failure of a sync (EIO) because a fence has discarded changes.  It is no damage of the volume."""
+    """Error (EIO) from a sync after a fence discarded changes.  It does not mean that the volume is corrupt."""
 
     def __init__(self) -> None:
         super().__init__(errno.EIO, LOSS_TEXT)
 
 
 async def report_loss(client: VolumeClient, lost: LostChanges, ino: int, tid: int) -> None:
-    """Raise ChangesLost if the thread `tid` syncs something that has lost changes, and has not been told yet.
+    """Raise ChangesLost if the thread `tid` is syncing an inode with lost changes that it has not been notified of.
 
-    ino: the file or directory, or `VOLUME`
+    ino: inode number of the file or directory, or `VOLUME`
+
     Raises ScoutfsError if the names of the inode cannot be read.
     """
     inos = {ino}
     if lost.has_names and ino != VOLUME:
         inos |= await _predecessors(client, lost, ino, {ino})
     if any(each in lost for each in inos):
-        # sync(2) and umount(2) arrive as the same request as syncfs(2), but drop its error
+        # sync(2) and umount(2) send the same request as syncfs(2), but discard its error.
         is_heard = ino != VOLUME or not ignores_sync_errors(await system_call(tid))
         if lost.tell(inos, [tid, *lineage(tid)], is_heard=is_heard):
             raise ChangesLost
 
 
 async def before_rename(client: VolumeClient, lost: LostChanges, dir_ino: int, name: bytes) -> None:
-    """Let the file with a name keep the losses of that name: programs write under one name, and sync another."""
-    if lost.named(name) and (ino := await client.ask(read_lock(dir_ino), entry_ino, dir_ino, name)) is not None:
+    """Attach the losses recorded for a name to its current file, before the file is renamed.
+
+    Programs often write a file under one name and sync it under another.
+    """
+    if not lost.named(name):
+        return
+    ino = await client.ask(read_lock(dir_ino), entry_ino, dir_ino, name)
+    if ino is not None:
         await before_link(client, lost, ino)
 
 
 async def before_link(client: VolumeClient, lost: LostChanges, ino: int) -> None:
-    """Let a file keep the losses of its present names, which may be removed once it has another one."""
+    """Attach the losses recorded for a file's current names to the file itself, since those names may be removed."""
     lost.inherit(ino, await _predecessors(client, lost, ino, {ino}))
 
 
 def is_untold(lost: LostChanges, pid: int) -> bool:
-    """Return True if a sync of the whole volume by a process would report a loss."""
+    """Return True if a sync of the whole volume by the process `pid` would report a loss."""
     return VOLUME in lost and lost.tell([VOLUME], [pid, *lineage(pid)], is_heard=False)
 
 
 async def _predecessors(client: VolumeClient, lost: LostChanges, ino: int, below: set[int]) -> set[int]:
-    """Return the inodes that had one of the paths of `ino` in a lost change.
+    """Return the inodes that a lost change had placed at one of the current paths of `ino`.
 
-    A script that appends to a lost file creates it again without noticing, and perhaps its directories too.
+    A script that appends to a lost file recreates it without noticing, and perhaps its parent directories too.
 
-    below: `ino` and the inodes on the way to it; concurrent renames could otherwise lead the walk in a circle
+    below: inodes already visited on the way up, including `ino`; concurrent renames could otherwise cause a cycle
     """
     found = set(lost.inherited_by(ino))
     for link in await client.ask(read_lock(ino), _links_of, ino):

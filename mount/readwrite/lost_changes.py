@@ -1,4 +1,4 @@
-"""Changes that fences have discarded, and the callers that have been told (docs/design.md#lost-changes).  Pure."""
+"""Record of the changes that fences discarded, and of the callers notified (docs/design.md#lost-changes).  Pure."""
 
 from __future__ import annotations
 
@@ -8,18 +8,19 @@ from dataclasses import dataclass, field
 from scoutfs.files.namespace.links import Link
 
 VOLUME = 0
-"""Stand-in for an inode number in a sync of the whole volume."""
+"""Pseudo inode number that stands for the whole volume."""
 
 HEIRS_MAX = 10_000
-"""Number of renamed files whose earlier names are remembered; a program may create a lost name again and again."""
+"""Maximum number of renamed files whose inherited losses are kept.  A program may recreate a lost name many times."""
 
 
 @dataclass(slots=True)
 class _Loss:
-    """Loss of changes of one inode, or of any.
+    """Loss of changes to one inode, or to the volume as a whole.
 
-    threads: the threads that existed at the fence
-    told: the callers that have got the error; a negative PID stands for all later threads and descendants of a process
+    threads: threads that existed at the time of the fence
+    told: callers that have received the error.  A negated PID stands for all threads and descendants that the process
+        started after the fence.
     """
 
     threads: frozenset[int]
@@ -27,32 +28,33 @@ class _Loss:
 
 
 class LostChanges:
-    """Losses by inode number, and the names that were lost with them.
+    """Record of losses by inode number, and of the directory entries that were lost with them.
 
-    Linux reports a failed write-back once to every descriptor that was open.  That would miss programs that open a file
-    only to sync it, so threads take the place of descriptors here.  Each thread that existed at the fence is told once.
-    A later one, such as sync(1) in a script, asks on behalf of its process or its nearest ancestor that existed then.
+    Linux reports a failed write-back once to every descriptor that was open at the time.  That would miss programs that
+    open a file only to sync it, so this class tracks threads instead.  Each thread that existed at the fence gets the
+    error once.  A newer thread, such as sync(1) in a script, acts on behalf of its process or of its nearest ancestor
+    that existed at the fence.
     """
 
     def __init__(self) -> None:
         self._threads = frozenset[int]()
         self._losses: dict[int, _Loss] = {}
         self._names: dict[bytes, dict[int, set[int]]] = {}
-        """By name and directory, the inodes that were given this name in a lost change."""
+        """{name: {directory: inodes}} for the directory entries whose creation was lost."""
         self._inherited: dict[int, set[int]] = {}
-        """For inodes that may no longer have a lost name, the inodes that had it before; the oldest first."""
+        """Lost inodes that each renamed or linked file has replaced, by the file's inode number, oldest first."""
 
     def fenced(self, threads: Iterable[int]) -> None:
         """Record a fence, and the threads whose changes it may have discarded."""
         self._threads = frozenset(threads)
 
     def add(self, ino: int) -> None:
-        """Record that the last fence has discarded changes of an inode, or with `VOLUME` those of no inode."""
+        """Record that the last fence discarded changes to an inode.  Pass `VOLUME` for changes to no specific inode."""
         for key in (ino, VOLUME):
             self._losses[key] = _Loss(self._threads)
 
     def add_name(self, link: Link) -> None:
-        """Record that the last fence has discarded a new directory entry."""
+        """Record that the last fence discarded a newly created directory entry."""
         self.add(link.ino)
         self._names.setdefault(link.name, {}).setdefault(link.dir_ino, set()).add(link.ino)
 
@@ -62,28 +64,28 @@ class LostChanges:
         return bool(self._names)
 
     def named(self, name: bytes) -> dict[int, set[int]]:
-        """Return the inodes that have lost a name, by its directory."""
+        """Return {directory: inodes} for the lost directory entries with this name."""
         return self._names.get(name, {})
 
     def inherit(self, ino: int, predecessors: set[int]) -> None:
-        """Record that an inode stands for lost ones, whatever its name is from now on."""
+        """Record that the file `ino` has replaced the lost inodes `predecessors`, even if it is renamed later."""
         if predecessors:
             self._inherited[ino] = predecessors
             if len(self._inherited) > HEIRS_MAX:
                 del self._inherited[next(iter(self._inherited))]
 
     def inherited_by(self, ino: int) -> set[int]:
-        """Return what `inherit` has recorded for an inode."""
+        """Return the lost inodes that a file has replaced, as recorded by `inherit`."""
         return self._inherited.get(ino, set())
 
     def __contains__(self, ino: int) -> bool:
         return ino in self._losses
 
     def tell(self, inos: Iterable[int], callers: list[int], *, is_heard: bool = True) -> bool:
-        """Return True if a sync has to fail, because its caller has not been told of a loss of one of these inodes.
+        """Return True if a sync must fail because one of these inodes has a loss not yet reported to the caller.
 
-        callers: the calling thread, its process, and then the ancestors of that
-        is_heard: False for a call that cannot return an error, after which the caller counts as still not told
+        callers: IDs of the calling thread, its process, and that process's ancestors, in this order
+        is_heard: True to mark the loss as reported; False for a call that cannot return an error
         """
         thread, *processes = callers
         must_fail = False
@@ -91,7 +93,7 @@ class LostChanges:
             if thread in loss.threads:
                 caller = thread
             else:
-                # callers whose ancestors cannot be seen count as one
+                # All callers without a visible ancestor share the ID 0.
                 caller = -next((pid for pid in processes if pid in loss.threads), 0)
             must_fail |= caller not in loss.told
             if is_heard:

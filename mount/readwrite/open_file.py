@@ -1,5 +1,5 @@
 # cython: annotation_typing=False, auto_pickle=False
-"""Open regular files of a writable mount: reads and writes under cluster locks."""
+"""Open regular files on a read-write node: reads and writes under cluster locks."""
 
 from __future__ import annotations
 
@@ -31,32 +31,37 @@ from scoutfs.mount.readwrite.write import Write, whole_blocks
 
 
 class ReadWriteOpenFile:
-    """Open regular file.
+    """Handle of an open regular file.
 
     flags: flags of open(2)
-    request: the one that opens the file
+    request: the request that opens the file
 
-    With `direct_io` the kernel passes each read(2) and write(2) on unchanged, and caches pages only for mappings.  This
-    is used for
+    With FUSE's `direct_io` flag, the kernel passes each read(2) and write(2) on unchanged, and caches pages only for
+    mappings.  The flag is set in three cases:
 
-    * O_APPEND: only the holder of the lock knows the end of the file.  But a file that is also open for reading has to
-      use the page cache if the kernel could not map it otherwise;
-    * O_WRONLY: through the page cache, one write may become several requests, and a crash may lose some of them;
-    * a file whose size the kernel cannot be given, because no path leads to the mount.
+    * O_APPEND, because only the holder of the cluster lock knows where the file ends.  The exception is a handle that
+      also allows reading, on a kernel that cannot map `direct_io` handles.
+    * O_WRONLY, because the page cache may split one write into several requests, and a crash may lose some of them.
+    * The kernel's size is wrong and cannot be corrected, because a probe finds no path to the mount.
 
-    A file that may be mapped through the page cache uses that even with O_WRONLY, so that both see the same pages.
-    Otherwise the kernel must invalidate pages that are older than the direct writes (`StaleRanges`).
+    If the file may be mapped through a cached handle, even an O_WRONLY handle uses the page cache, so that both see the
+    same pages.  Otherwise each direct write has to invalidate the pages that it makes stale (`StaleRanges`).
 
-    The handles for reading and writing are all direct or all cached, as the first one is: mmap(2) of a direct one drops
-    all pages, also one that a writer has just copied its bytes into.
+    The O_RDWR handles of a file are either all direct or all cached, following the first one.  Mapping a direct handle
+    drops all pages, including one into which a cached writer has just copied its data.
     """
 
     def __init__(
         self, runner: OperationRunner, ino: int, flags: int, request: Request, inode: InodeItem | None = None
     ) -> None:
-        self._runner, self._cache, self.ino, self.flags = runner, runner.cache, ino, flags
-        access, found = flags & O_ACCMODE, self._cache.known(ino)
-        size, maps_direct_io = found.size_state(), self._cache.maps_direct_io
+        self._runner = runner
+        self._cache = runner.cache
+        self.ino = ino
+        self.flags = flags
+        access = flags & O_ACCMODE
+        found = self._cache.known(ino)
+        size = found.size_state()
+        maps_direct_io = self._cache.maps_direct_io
         if access == O_WRONLY:
             self.direct_io = flags & O_APPEND != 0 or not (found.writers and found.cached_writers)
         elif access == O_RDWR and maps_direct_io and not found.cached_writers:
@@ -65,19 +70,28 @@ class ReadWriteOpenFile:
             self.direct_io = False
         self.direct_io |= size.is_unreachable and not size.is_expected()
         self.may_be_mapped = access == O_RDWR and (maps_direct_io or not self.direct_io)
-        self._use = 0 if access == O_RDONLY else CHANGES | CACHES * (not self.direct_io) | MAPS * self.may_be_mapped
+        self._use = 0
+        if access != O_RDONLY:
+            self._use = CHANGES
+            if not self.direct_io:
+                self._use |= CACHES
+            if self.may_be_mapped:
+                self._use |= MAPS
         self._cache.opened(ino, self._use, inode)
         if not self.direct_io and access != O_WRONLY:
             found.pages().add_reader(request.pid, request.uid)
         self._has_archive: bool | None = None
+        """True if the volume has an archiver; None until a read needs to know."""
         self._is_full = False
+        """True if the last attempt to borrow blocks was refused for lack of space or quota."""
         self._known: tuple[bytes, int] | None = None
-        # both are set with the first read
+        """Inode item and count of block moves for which `_inode` and `_extents` are valid."""
+        # The first read sets these two.
         self._inode: Inode
         self._extents: KnownExtents
 
     def close(self) -> None:
-        """Release the file in the kernel cache state, and drop prefetched data."""
+        """Close the handle, and drop its prefetched data."""
         if self._known is not None:
             self._runner.prefetcher.forget(self)
         if self.may_be_mapped:
@@ -85,20 +99,20 @@ class ReadWriteOpenFile:
         self._cache.closed(self.ino, self._use)
 
     async def read(self, offset: int, size: int, *, pages: bool = False, pid: int = 0, uid: int = 0) -> Buffer:
-        """Return up to `size` bytes from `offset` on, fewer only at the end of the file; holes are zeros.
+        """Return `size` bytes at `offset`, or fewer at EOF.  Holes read as zeros.
 
-        pages: the bytes are for the page cache, whose pages are locked meanwhile
+        pages: the data is for the page cache, so the kernel keeps its pages locked until the reply
         pid, uid: thread and user of the caller
 
-        The result is valid until the next read of any file.  A read of offline data blocks until the data is staged or
-        the caller is interrupted, as in the original (spec 06 §5.8).
+        The result is valid only until the next read of any file.  As with the kernel module, a read of offline data
+        blocks until the data is staged or the caller is interrupted (spec 06 §5.8).
         """
-        # the kernel invalidates the access time
+        # A read makes the kernel invalidate the atime.
         self._cache.directories.outdate(self.ino)
         if pages:
             self._cache.known(self.ino).read_arrived(pid, uid)
         if pages and size > mmap.PAGESIZE:
-            # Readahead may fail: the kernel then requests the pages that a caller needs, one by one.
+            # Readahead need not wait.  If it fails, the kernel requests the pages that a program needs one by one.
             return await self._read_pages(offset, size, pid, uid)
         locks = KernelLocks(pid, whole_blocks(offset, size) if pages else None, reader=uid)
         if pages:
@@ -113,7 +127,7 @@ class ReadWriteOpenFile:
             raise
 
     def write(self, offset: int, data: Buffer, request: Request) -> Awaitable[int]:
-        """Write bytes as `Write.run` does."""
+        """Write `data` at `offset`, and return the number of bytes written; see `Write.run`."""
         return Write(self._runner, self.ino, offset, data, request, self.direct_io).run()
 
     async def _read_direct(self, offset: int, size: int) -> Buffer:
@@ -121,7 +135,11 @@ class ReadWriteOpenFile:
             return await self._read(offset, size, False, held, None) or b""
 
     async def _read_pages(self, offset: int, size: int, pid: int, uid: int) -> Buffer:
-        runner, ino, (start, end), needs_blocks = self._runner, self.ino, whole_blocks(offset, size), True
+        """Read data for the page cache, first making its pages safe for a mapping to store to (`backed_pages`)."""
+        runner = self._runner
+        ino = self.ino
+        start, end = whole_blocks(offset, size)
+        needs_blocks = True
         while True:
             try:
                 read = partial(self._read, offset, size, needs_blocks)
@@ -139,14 +157,16 @@ class ReadWriteOpenFile:
                     needs_blocks = await self._borrow(start, end, pid, uid)
 
     async def _borrow(self, start: int, end: int, pid: int, uid: int) -> bool:
-        """Try to get blocks on loan for pages; return False if there are none, and the caller can do without.
+        """Try to borrow blocks for the holes in a byte range; return False if the READ should proceed without them.
 
-        Such a caller does not wait for space.  Raises NoSpace and QuotaExceeded for the others.
+        If no blocks are available, a caller that only reads gets its pages anyway, without waiting for space.  For a
+        caller that may store to them, this raises NoSpace or QuotaExceeded.
         """
-        backed, ino = self._runner.backed, self.ino
+        backed = self._runner.backed
+        ino = self.ino
         is_readahead = end - start > mmap.PAGESIZE  # any mapping could store to its pages
         may_store = partial(backed.is_mapped, ino) if is_readahead else partial(backed.may_store, pid, ino)
-        # after a refusal, only a page fault is worth the commit that `lend` makes before it fails
+        # `lend` commits before it gives up.  After one refusal, only a page fault is worth that cost.
         if self._is_full and not backed.has_loans() and (is_readahead or not await may_store()):
             if backed.lend_at_once(ino, start, end, uid):
                 self._is_full = False
@@ -160,13 +180,13 @@ class ReadWriteOpenFile:
             self._is_full = True
             if await may_store():
                 raise
-            # a reader may store to its pages next, which must not fail only because loans hold the space
+            # This reader may store to its pages later.  That must not fail merely because loans are holding the space.
             returns = backed.returns
             charged = ino if isinstance(error, QuotaExceeded) else None
             await backed.reclaim(charged)
             is_held_up = backed.returns == returns and backed.has_loans(charged)
             if is_held_up and is_readahead:
-                raise  # its own pages may keep those loans from ending
+                raise  # the pages of this readahead may be what keeps those loans from ending
             self._is_full = backed.returns == returns and not is_held_up
             return not self._is_full
         self._is_full = False
@@ -175,10 +195,10 @@ class ReadWriteOpenFile:
     async def _read(
         self, offset: int, size: int, needs_blocks: bool, held: HeldLock, accepts: Callable[[int], bool] | None
     ) -> Buffer | None:
-        """Return the data, or None if it is not accepted; the reply must follow without a checkpoint.
+        """Read under a held lock; return None if `accepts` rejects the file size.  Reply without a checkpoint.
 
         needs_blocks: raise Unprepared for holes that a mapping could store to
-        accepts: returns True if the kernel may get pages of a file with this size; None for a direct read
+        accepts: predicate that is true if the kernel may cache pages of a file with this size; None for a direct read
         """
         while True:
             pieces, length, view = await held.ask(self._pieces, offset, size, accepts is not None, needs_blocks)
@@ -200,16 +220,16 @@ class ReadWriteOpenFile:
             if is_current:
                 self._runner.buffers.hand_out(buffer)
                 return buffer[skipped : skipped + length]
-            # a concurrent truncation or move on this mount has taken some of the blocks: look up the extents again
+            # A concurrent truncate or block move on this node took some of the blocks, so look the extents up again.
 
     def _pieces(
         self, items: Items, offset: int, size: int, pages: bool, needs_blocks: bool
     ) -> tuple[list[Piece], int, FileView | None]:
-        """Return the pieces of a byte range, the number of bytes that the file has in it, and a view if there are any.
+        """Map a byte range to disk: return its pieces, its length up to EOF, and a view for the prefetcher (or None).
 
-        The cached extents are valid while the inode item is unchanged and this mount has moved no blocks.  A move may
-        leave the item unchanged, but only within one transaction of this mount.  Prefetched data also needs the same
-        grant of the lock: another mount may have overwritten blocks and died before its commit.
+        The cached extents stay valid as long as the inode item is unchanged and this node has moved no blocks.  A move
+        can leave the item unchanged, but only within one transaction of this node.  Prefetched data also requires the
+        same grant of the lock, because another node may have overwritten blocks and died before its commit.
         """
         if pages:
             self._cache.pages.stale_ranges.in_pages(self.ino, offset, offset + size)
@@ -219,7 +239,8 @@ class ReadWriteOpenFile:
         client = self._runner.client
         known = value, self._cache.known(self.ino).moves
         if known != self._known:
-            self._inode, self._known = decode_inode(self.ino, value, client.fmt_vers), known
+            self._inode = decode_inode(self.ino, value, client.fmt_vers)
+            self._known = known
             self._extents = KnownExtents()
         stop = min(offset + size, self._inode.size)
         if stop <= offset:
@@ -235,9 +256,9 @@ class ReadWriteOpenFile:
                 if self._has_archive is None:
                     raise Unprepared(is_offline=True)
                 check_online(items, self._inode, client.total_data_blocks)
-            has_zeros = needs_blocks and 0 in [it.blkno for it in pieces] and not self._inode.retention
+            has_zeros = needs_blocks and 0 in [piece.blkno for piece in pieces] and not self._inode.retention
             if has_zeros and not self._runner.backed.claim(items, self.ino, offset, stop):
                 raise Unprepared(is_offline=False)
-        # a lock that is being revoked has no generation
+        # A lock that is being revoked has no generation.  A fresh object then matches no prefetched data.
         version = known, client.generation(self.ino) or object()
         return pieces, stop - offset, FileView(version, extents, self._inode.size)

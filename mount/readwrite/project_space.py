@@ -1,4 +1,4 @@
-"""Limits and usage of the project of an inode, for statfs(2), which must not block without a leader."""
+"""Project quota limits and usage for statfs(2), which must not block while the cluster has no leader."""
 
 from __future__ import annotations
 
@@ -18,32 +18,35 @@ from scoutfs.mount.control.tree import FIRST_INO
 from scoutfs.mount.readwrite.lookup import read_lock
 
 FRESH = 1.0
-"""Seconds for which a recount is reused."""
+"""Seconds for which a recount of a project's usage is reused."""
 PATIENCE = 2.0
-"""Seconds for which statfs(2) waits for locks and a recount.  After them the last known numbers are the answer."""
+"""Seconds for which statfs(2) waits for locks and a recount before it answers with the last known figures."""
 INODES_MAX = 4096
-"""Number of inodes whose last known project is remembered."""
+"""Maximum number of inodes whose last known project is remembered."""
 
 
 class ProjectSpace:
-    """Finder of the account that `df` shows for an inode."""
+    """Lookup of the project quota account that `df` shows for an inode."""
 
     def __init__(self, client: VolumeClient) -> None:
         self._client = client
         self._projects: dict[int, int] = {}
-        """Last known project by inode number, for the time in which the lock is not available."""
+        """Last known project ID by inode number, for use while the inode's lock is unavailable."""
 
     async def account(self, ino: int) -> Account | None:
-        """Return the account of an inode's project; None if it has no limit, and for the root of the volume."""
+        """Return the account of an inode's project, or None if the project has no limit or the inode is the root."""
         client = self._client
         if ino == ROOT_INO or ino >= FIRST_INO:
             return None
-        with trio.move_on_after(PATIENCE if client.client.connected else 0), suppress(ScoutfsError):
+        timeout = PATIENCE if client.client.connected else 0
+        with trio.move_on_after(timeout), suppress(ScoutfsError):
             await self._refresh(ino)
         return client.quotas.ledger.of_project(self._projects.get(ino, 0))
 
     async def _refresh(self, ino: int) -> None:
-        client, quotas = self._client, self._client.quotas
+        """Read the project of an inode, and recount that project's usage if the figures are older than `FRESH`."""
+        client = self._client
+        quotas = client.quotas
         if client.fmt_vers >= 2 and quotas.rules() is None:
             await client.ask(QUOTA_READ_LOCK, remember_rules, quotas)
         if not quotas.ledger.has_projects:

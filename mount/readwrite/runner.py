@@ -1,4 +1,4 @@
-"""Operations on file data: pending truncations, and waits for offline data."""
+"""Execution of operations on file data, which may first have to finish a truncate or wait for offline data."""
 
 from __future__ import annotations
 
@@ -32,20 +32,20 @@ Result = TypeVar("Result")
 
 
 class Executor(Protocol):
-    """Executor of operations: the client, or a lock that is being revoked."""
+    """Object that runs operations: the volume client, or a lock that is being revoked."""
 
     async def run(self, operation: Callable[Concatenate[WriteBatch, P], Result], *a: P.args, **k: P.kwargs) -> Result:
-        """Run an operation."""
+        """Call `operation` with a write batch and the given arguments, and return its result."""
 
 
 class OperationRunner:
     """Runner for operations on file data.
 
-    Finishes pending truncations first, and blocks while offline data is staged.  Operations on names and attributes
+    It finishes any pending truncate first, and waits for offline data to be staged.  Operations on names and attributes
     need neither, and go to the client directly.
 
     device: MAJOR:MINOR of the mount
-    lost_changes: losses of the mount's earlier lives
+    lost_changes: changes that earlier fences have discarded
     """
 
     def __init__(
@@ -59,18 +59,21 @@ class OperationRunner:
     ) -> None:
         self.lost_changes = lost_changes or LostChanges()
         self.report_loss = partial(report_loss, client, self.lost_changes)
-        """See `loss_reports.report_loss`; every kind of sync has to call it."""
-        self.client, self.cache, self.preallocation = client, cache, preallocation
+        """Check for lost changes, which every kind of sync must call; see `loss_reports.report_loss`."""
+        self.client = client
+        self.cache = cache
+        self.preallocation = preallocation
         self.backed = BackedPages(client, cache, self.upkeep, device, log)
-        self.staging, self.buffers = StagingWaits(client, cache, self.backed, log), ReplyBuffers()
+        self.staging = StagingWaits(client, cache, self.backed, log)
+        self.buffers = ReplyBuffers()
         self.prefetcher = Prefetcher(self.buffers, client.dirty_data.read)
 
     async def run(self, operation: Callable[Concatenate[WriteBatch, P], Result], *a: P.args, **k: P.kwargs) -> Result:
-        """Run an operation on the client."""
+        """Run an operation on the volume client, finishing any pending truncate first."""
         return await self.run_through(self.client, operation, *a, **k)
 
     async def upkeep(self, operation: Callable[..., Result], ino: int, *arguments: Any) -> Result:
-        """Run an operation whose changes programs cannot see."""
+        """Run a housekeeping operation on a file, whose changes are invisible to programs."""
         return await self.run(self.client.upkeep.run, operation, ino, *arguments)
 
     async def run_through(
@@ -80,7 +83,7 @@ class OperationRunner:
         *a: P.args,
         **k: P.kwargs,
     ) -> Result:
-        """Run an operation on an executor, after pending truncations.  Raises OfflineError."""
+        """Run an operation on the executor `through`, finishing any pending truncate first.  Raises OfflineError."""
         while True:
             try:
                 return await through.run(operation, *a, **k)
@@ -95,28 +98,29 @@ class OperationRunner:
         pid: int,
         and_then: Callable[[Executor], Awaitable[InodeItem]] | None = None,
     ) -> InodeItem:
-        """Set the size of a file and free the blocks behind its end; return the inode.
+        """Set the size of a file and free its blocks past EOF; return the updated inode.
 
         ino: number of the inode
         size: new size in bytes
         pid: thread of the caller
-        and_then: further change of the inode, made under the same lock
+        and_then: further change to the inode, made under the same lock
 
-        While the kernel waits for the reply it writes back no dirty pages of the file, on which the revocation of its
-        lock may block.  The truncation is then done under the lock that is being revoked.
+        The kernel blocks write-back of the file until the reply, and a revocation may be waiting for that write-back.
+        In that case the truncate runs under the revoked lock.
         """
-
         found = self.cache.known(ino)
 
         async def change(through: Executor) -> InodeItem:
             old_size = await self.run_through(through, _resize, ino, size, caller)
             found.size_state().seen(size)
-            # the kernel's own truncation blocks on the pages of readers that wait for data behind the new end
+            # The kernel's own truncation blocks on the pages of readers that wait for offline data past the new EOF.
             self.cache.pages.wake_waiters(ino)
             self.cache.written(ino)
             if size <= old_size:
                 await self._finish_truncate(through, ino)
-            return await (through.run(WriteBatch.open, ino) if and_then is None else and_then(through))
+            if and_then is not None:
+                return await and_then(through)
+            return await through.run(WriteBatch.open, ino)
 
         locks = KernelLocks(pid, (0, SIZE_MAX), inode=True)
         try:
@@ -124,13 +128,15 @@ class OperationRunner:
                 Waits.CHANGE_SIZE, locks, partial(self.cache.pages.run_admitted, ino, change)
             )
         except BaseException:
-            # after a failure the kernel keeps the old size, but the file may have the new one
+            # The kernel keeps the old size after a failure, but the file may already have the new one.
             self.cache.changed(ino)
             raise
 
     async def preallocate(self, ino: int, offset: int, length: int, caller: Caller, *, keep_size: bool) -> None:
-        """Allocate blocks for a range of bytes, as fallocate(2) does."""
-        begin, end, found = offset, offset + length, self.cache.known(ino)
+        """Allocate blocks for a byte range, as fallocate(2) does, and announce the size unless `keep_size`."""
+        begin = offset
+        end = offset + length
+        found = self.cache.known(ino)
         try:
             while offset < end:
                 if offset > begin:
@@ -138,10 +144,10 @@ class OperationRunner:
                 size, offset = await self.run(_preallocate, ino, offset, end - offset, caller, keep_size)
                 found.size_state().seen(size)
                 self.cache.written(ino)
-            if not keep_size:  # even if another call has extended the file: that may not be announced yet
+            if not keep_size:  # even if an earlier call extended the file, since its size may not be announced yet
                 await self.cache.growth.announce({ino: found})
         except BaseException:
-            # after a failure the kernel keeps the old size, but the file may have grown
+            # The kernel keeps the old size after a failure, but the file may have grown.
             self.cache.changed(ino)
             raise
 
@@ -152,7 +158,7 @@ class OperationRunner:
 
 
 def _resize(batch: WriteBatch, ino: int, size: int, caller: Caller) -> int:
-    """Run `set_size`; return the size before it."""
+    """Set the size of a file, and return its previous size."""
     old_size = batch.open(ino).size
     set_size(batch, ino, size, caller)
     return old_size
@@ -161,6 +167,6 @@ def _resize(batch: WriteBatch, ino: int, size: int, caller: Caller) -> int:
 def _preallocate(
     batch: WriteBatch, ino: int, offset: int, length: int, caller: Caller, keep_size: bool
 ) -> tuple[int, int]:
-    """Run `preallocate`; return the size after it, and its result."""
+    """Preallocate as much as fits into one operation; return the new file size and the offset to continue at."""
     offset = preallocate(batch, ino, offset, length, caller, keep_size=keep_size)
     return batch.open(ino).size, offset

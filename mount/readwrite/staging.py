@@ -1,14 +1,14 @@
-"""Waits of requests for offline data, which hold no cluster lock and give way to blocked programs (spec 06 §5.8).
+"""Waiting for offline data, without holding a cluster lock or blocking other programs indefinitely (spec 06 §5.8).
 
-The kernel holds locks of its own until a request is answered, and FUSE cannot drop them or restart a system call:
+The kernel holds its own locks until a request is answered, and FUSE can neither drop them nor restart a system call:
 
     request                      lock of the kernel     blocks
     READ for the page cache      one page               a write to this page
     WRITE, SETATTR of the size   the inode lock         unlink, rename, chmod, setxattr, truncate, writes, fsync ...
 
-A thread that blocks on them cannot be killed, may hold the lock of a directory, and sends no request.  So /proc is
-watched for such threads, and the request that is in their way fails with EINTR.  `obstacles` decides which one that is,
-docs/design.md#waiting-for-offline-data has the reasons.
+A thread that blocks on one of these locks cannot be killed, may itself hold a directory's lock, and sends no request.
+So the node scans /proc for such threads, and makes the request that blocks them *give way*: it fails with EINTR.
+`blocking_waiters` selects that request, and docs/design.md#waiting-for-offline-data gives the reasons.
 """
 
 from __future__ import annotations
@@ -56,33 +56,39 @@ from scoutfs.mount.readwrite.blocking_waiters import FrozenDirectories, HostThre
 from scoutfs.mount.readwrite.staging_waiters import DataWaiters, KernelLocks, Waiter, Waits
 
 SCAN_INTERVAL = 0.25
-"""Seconds between two searches for blocked threads.  One that is found twice in the same sleep counts as blocked."""
+"""Seconds between two scans for blocked threads.  A thread counts as blocked if two scans find it in the same sleep."""
 SCAN_SHARE = 0.05
-"""Largest share of the time for these searches, on hosts with very many threads."""
-LOOKERS_MAX = LINKS_MAX = 1000
-"""Number of threads that are remembered for a file, and of its names that are expired."""
+"""Largest fraction of time to spend on these scans, which matters on hosts with very many threads."""
+LOOKERS_MAX = 1000
+"""Maximum number of threads that are remembered as having looked up one file."""
+LINKS_MAX = 1000
+"""Maximum number of names of one file whose dentries are expired."""
 ARCHIVER_GRACE = 30.0
-"""Seconds for which writers wait on a full volume without a sign of the archiver, which may be starting."""
+"""Seconds for which writers on a full volume wait without any sign of the archiver, which may be starting up."""
 RECALL_PATIENCE = 60.0
-"""Seconds for which no request gives way while our archiver runs: it needs none of the kernel's locks."""
+"""Seconds for which no request gives way while our archiver is running, since it needs none of the kernel's locks."""
 FIRST_PAUSE, LONGEST_PAUSE = 0.05, 0.5
-"""Seconds between two attempts of such a writer."""
+"""First and longest pause, in seconds, between the attempts of a writer that is waiting for free space."""
 
 Result = TypeVar("Result")
 
 
 class _Failure(NamedTuple):
+    """Errno with which a thread's next request for any of these blocks is to fail."""
+
     blocks: range
     number: int
 
 
 @dataclass(slots=True)
 class _Watch:
-    """File that requests wait for, or have just waited for.  The kernel caches none of its dentries.
+    """State of a file that requests are waiting for, or recently were.  The kernel caches none of its dentries.
 
-    lookers: system calls in which threads have looked it up
-    failed: errors for the next requests of threads
-    yielders: threads that have given way since the last search, for another thread that is no writer
+    lookers: system call in which each thread last looked the file up, by thread ID
+    failed: error for the next request of each thread, by thread ID
+    yielders: threads that gave way since the last scan, in favor of a thread that is not a writer
+    is_used: a request has waited for the file since the last scan
+    since: time at which the watch began
     """
 
     lookers: dict[int, bytes] = field(default_factory=dict)
@@ -93,27 +99,34 @@ class _Watch:
 
 
 class StagingWaits:
-    """Requests of a mount that wait for offline data.  To be used in one event loop."""
+    """Coordinator of a node's requests that wait for offline data or free space.  Use it from a single event loop."""
 
     def __init__(self, client: VolumeClient, cache: KernelInodeCache, backed: BackedPages, log: Log) -> None:
-        self._client, self._cache, self._backed, self._log = client, cache, backed, log
+        self._client = client
+        self._cache = cache
+        self._backed = backed
+        self._log = log
         self.waiters = DataWaiters()
         self.watched: dict[int, _Watch] = {}
-        self._calls, self._frozen = Calls(), FrozenDirectories()
+        self._calls = Calls()
+        self._frozen = FrozenDirectories()
         self._watch_begun = trio.Event()
         self._full_since = float("-inf")
 
     async def once_staged(
         self, op: Waits, locks: KernelLocks, attempt: Callable[[], Awaitable[Result]], ino: int = 0
     ) -> Result:
-        """Call `attempt` until it needs neither offline data nor space that can be freed; return its result.
+        """Call `attempt` and return its result, retrying after offline data is staged or space is freed.
 
-        ino: file for which it allocates blocks
+        locks: locks that the kernel holds for the request
+        ino: file for which the attempt allocates blocks, if any
 
-        Raises OSError: the error that the archive has reported, or EINTR to give way.
+        Raises OSError: the error that the archiver reported, or EINTR if the request has to give way.
         """
-        pages, waiter, pause = self._cache.pages, None, FIRST_PAUSE
-        is_write_back = op is Waits.WRITE and not locks.inode  # it must not wait: see `backed_pages`
+        pages = self._cache.pages
+        waiter = None
+        pause = FIRST_PAUSE
+        is_write_back = op is Waits.WRITE and not locks.inode  # it must not wait for space; see `backed_pages`
         try:
             while True:
                 returns = self._backed.returns
@@ -133,7 +146,7 @@ class StagingWaits:
                     if is_write_back:
                         raise
                     waiter = self.waiters.add(OfflineError(ino, 0, 0), Waits.SPACE, locks, waiter)
-                # staging through another mount needs the lock, whose revocation must not block on these pages
+                # Another node needs the cluster lock to stage the data, so its revocation must skip these pages.
                 with nullcontext() if locks.pages is None else pages.staging(waiter.ino, *locks.pages):
                     if waiter.op is Waits.SPACE:
                         await self._backed.reclaim()
@@ -149,32 +162,39 @@ class StagingWaits:
             if waiter is not None:
                 self.waiters.remove(waiter)
                 if locks.pages is not None and op is not Waits.READ:
-                    # they were left out when the lock was revoked
+                    # Any revocation during the wait skipped these pages, so they may be stale.
                     pages.invalidate_after_reply(waiter.ino, *locks.pages)
 
     async def has_archiver(self) -> bool:
-        """Return True if the volume has the policy of an archiver."""
+        """Return True if an archiver policy is set on the volume."""
         return await self._client.ask(_read_lock(ROOT_INO), find_xattr, ROOT_INO, POLICY_XATTR) is not None
 
     async def before_change(self, ino: int, pid: int) -> None:
-        """Let a truncation wait now, while the kernel asks for the file's capabilities and holds no lock yet."""
+        """Wait for the offline data that a truncate will need, before the kernel takes the inode lock for it.
+
+        Call this when the kernel reads a file's capabilities, which it does at the start of a truncate.
+        """
         client = self._client
         inode = await client.ask(_read_lock(ino), read_inode_item, ino, client.fmt_vers)
         if inode is None or not inode.offline_blocks or inode.retention:
             return
-        if (size := truncated_size(await _call_of(pid))) is not None:
+        size = truncated_size(await _call_of(pid))
+        if size is not None:
             check = partial(client.ask, _read_lock(ino), _check_truncation, ino, size, client)
-            with suppress(ScoutfsError):  # the truncation meets it again
+            with suppress(ScoutfsError):  # the truncate itself will run into the same error
                 try:
                     await self.once_staged(Waits.CHANGE_SIZE, KernelLocks(pid), check)
                 except OSError as error:
-                    # the kernel ignores the errors of this request
-                    (await self._watch(ino)).failed[pid] = _Failure(range(SIZE_MAX), error.errno or errno.EIO)
+                    # The kernel ignores errors from this request, so save the error for the truncate.
+                    watch = await self._watch(ino)
+                    watch.failed[pid] = _Failure(range(SIZE_MAX), error.errno or errno.EIO)
 
     async def fail(self, ino: int, first: int, last: int, ops: Waits, number: int) -> int:
-        """Fail waiting requests as `DataWaiters.fail` does, and the threads that wait for their pages in the kernel."""
-        if (watch := self.watched.get(ino)) is not None and ops & Waits.READ:
-            # they send requests of their own when the page is unlocked, and a page fault is tried twice
+        """Fail waiting requests as `DataWaiters.fail` does, and also the threads queued for the same pages."""
+        watch = self.watched.get(ino)
+        if watch is not None and ops & Waits.READ:
+            # Threads that wait for a page inside the kernel will send their own READ once it is unlocked.  A failed
+            # page fault (system call -1) is also retried once.  Both must fail instead of waiting again.
             tids = [sleep.tid for sleep in await in_own_thread(sleeps) if sleep.waits_for_page]
             calls = await self._calls.of(waiter.locks.pid for waiter in self.waiters if waiter.ino == ino)
             tids += [tid for tid, call in calls.items() if call.text.startswith(b"-1")]
@@ -184,7 +204,7 @@ class StagingWaits:
         return found
 
     async def looked_up(self, ino: int, pid: int) -> None:
-        """Record that the thread `pid` resolves a name of a file in `watched`."""
+        """Record that the thread `pid` is looking up a name of a file in `watched`."""
         lookers = self.watched[ino].lookers
         lookers.pop(pid, None)
         lookers[pid] = await _call_of(pid)
@@ -192,21 +212,27 @@ class StagingWaits:
             del lookers[next(iter(lookers))]
 
     async def run(self) -> None:
-        """Make requests give way to the threads that they block, for as long as the mount lives."""
-        before, pause = set[Sleep](), SCAN_INTERVAL
+        """Scan for blocked threads, and make the requests that block them give way, until cancelled."""
+        before = set[Sleep]()
+        pause = SCAN_INTERVAL
         while True:
             if not self.watched:
                 self._watch_begun = trio.Event()
                 await self._watch_begun.wait()
             await trio.sleep(pause)
-            waiters = [it for it in self.waiters if it.op & Waits.OFFLINE and (it.locks.inode or it.locks.pages)]
+            waiters = [
+                waiter
+                for waiter in self.waiters
+                if waiter.op & Waits.OFFLINE and (waiter.locks.inode or waiter.locks.pages)
+            ]
             waited_for = {waiter.ino for waiter in waiters}
             for ino, watch in list(self.watched.items()):
-                # a program that has given way usually calls again at once
+                # Keep the watch for one more scan, because a program that gave way usually retries immediately.
                 if not (watch.is_used or ino in waited_for):
                     del self.watched[ino]
                     self._cache.watched.discard(ino)
-                watch.is_used, watch.yielders = ino in waited_for, set()
+                watch.is_used = ino in waited_for
+                watch.yielders = set()
             if waiters:
                 begun = trio.current_time()
                 found = await in_own_thread(sleeps)
@@ -215,7 +241,7 @@ class StagingWaits:
                 before = found
 
     async def _wait_for_space(self, pause: float) -> None:
-        """Give the archiver time to free blocks.  Raises NoDataSpace if there is none."""
+        """Sleep for `pause` seconds so that the archiver can free blocks.  Raises NoDataSpace if none is running."""
         if not await self.has_archiver():
             raise NoDataSpace("no free data block is left")
         if self._full_since <= self.waiters.listened_at:
@@ -225,11 +251,12 @@ class StagingWaits:
         await trio.sleep(pause)
 
     async def _give_way(self, waiters: list[Waiter], blocked: set[Sleep]) -> None:
+        """Fail the waiters that block one of the `blocked` threads, and abandoned readahead."""
         calls = await self._calls.of([*(sleep.tid for sleep in blocked), *(waiter.locks.pid for waiter in waiters)])
         host = HostThreads(blocked, calls, {ino: watch.lookers for ino, watch in self.watched.items()})
         for waiter in waiters:
             if waiter.op is Waits.READ and calls.get(waiter.locks.pid, SystemCall()).is_elsewhere:
-                # readahead that nobody waits for: it would keep the locks of its file beyond close(2)
+                # No thread is waiting for this readahead, and it would keep the file's locks alive past close(2).
                 waiter.error = errno.EIO
                 self._cache.pages.wake_waiters(waiter.ino)
         now = trio.current_time()
@@ -249,25 +276,30 @@ class StagingWaits:
             self._cache.pages.wake_waiters(waiter.ino)
 
     async def _fail_early(self, waiter: Waiter) -> None:
-        """Set the error of a request whose thread was waiting in the kernel when others had to fail."""
-        if (watch := self.watched.get(waiter.ino)) is None:
+        """Set the error of a request whose thread was still waiting inside the kernel when others were failed."""
+        watch = self.watched.get(waiter.ino)
+        if watch is None:
             return
-        pid, failure = waiter.locks.pid, watch.failed.get(waiter.locks.pid)
+        pid = waiter.locks.pid
+        failure = watch.failed.get(pid)
         if waiter.op is not Waits.WRITE and failure is not None and waiter.block in failure.blocks:
             waiter.error = failure.number
             if not (await _call_of(pid)).startswith(b"-1"):
                 watch.failed.pop(pid, None)
         elif pid in watch.yielders or (waiter.locks.inode and watch.yielders):
-            # the blocked thread is behind all writers in the queue of the inode lock, and a page fault is tried twice
+            # The blocked thread is queued for the inode lock after all other writers, so they must give way too.  A
+            # thread that already gave way must do so again, because a page fault is retried once.
             waiter.error = errno.EINTR
 
     async def _wait(self, waiter: Waiter) -> None:
-        """Wait until the block of a waiter is not offline, or the file has another size.
+        """Wait until the waiter's block is no longer offline, or the size of the file changes.
 
-        Another mount has to take the lock for such a change.  The check needs it only for reading: with the lock for
-        writing, waiters on two mounts would wake each other for ever.
+        Another node must take the cluster lock to make such a change, and the revocation wakes us.  The check takes
+        only a read lock.  With a write lock, waiters on two nodes would keep waking each other forever.
         """
-        client, ino, first = self._client, waiter.ino, None
+        client = self._client
+        ino = waiter.ino
+        first = None
         while True:
             changed = self._cache.pages.next_change(ino)
             waiter.check()
@@ -278,9 +310,11 @@ class StagingWaits:
             await changed.wait()
 
     async def _watch(self, ino: int) -> _Watch:
-        """Make the kernel look up the names of a file again for each use."""
-        if (watch := self.watched.get(ino)) is None:
-            watch = self.watched[ino] = _Watch()
+        """Start or continue watching a file, so that every path walk to it sends a LOOKUP; return its state."""
+        watch = self.watched.get(ino)
+        if watch is None:
+            watch = _Watch()
+            self.watched[ino] = watch
             self._cache.watched.add(ino)
             self._watch_begun.set()
             names = await self._client.ask(_read_lock(ino), _names, ino)
@@ -291,6 +325,7 @@ class StagingWaits:
 
 
 async def _call_of(pid: int) -> bytes:
+    """Return the current system call of a thread as /proc shows it, or b"" if it cannot be read in time."""
     with trio.move_on_after(PATIENCE):
         return await system_call(pid) if pid else b""
     return b""
@@ -307,7 +342,7 @@ def _check_truncation(items: Items, ino: int, size: int, client: VolumeClient) -
 
 
 def _size_if_offline(items: Items, ino: int, block: int, client: VolumeClient) -> int | None:
-    """Return the size of a file whose `block` is offline, otherwise None."""
+    """Return the size of a file if its logical block `block` is offline, otherwise None."""
     inode = read_inode(items, ino, client.fmt_vers)
     extent = next(read_extents(items, ino, client.total_data_blocks, block, block), None)
     return inode.size if inode is not None and extent is not None and extent.offline else None

@@ -1,4 +1,4 @@
-"""Requests of this mount that are blocked until offline data is staged (spec 06 §5.8).  Pure."""
+"""Table of this node's requests that are blocked until offline data is staged (spec 06 §5.8).  Pure."""
 
 from __future__ import annotations
 
@@ -15,32 +15,32 @@ from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.format.ioctl import WAITS_FOR_SPACE, WAITS_REMOTELY
 
 READS_MAX = 8192
-"""Number of reads of one user, other than root, that may wait at a time.
+"""Maximum number of waiting reads per user.  Root is exempt.
 
-Linux allows 65,535 asynchronous requests for a mount.  While they are all blocked, so is everybody's readahead.
+Linux allows 65,535 asynchronous requests per mount.  If they were all blocked, readahead would stop for every user.
 """
 
 
 class Waits(IntFlag):
-    """Types of blocked requests."""
+    """Kinds of blocked requests."""
 
     READ = 1
     WRITE = 2
     CHANGE_SIZE = 4
     OFFLINE = READ | WRITE | CHANGE_SIZE
     SPACE = WAITS_FOR_SPACE
-    """A change that needs blocks of a full volume."""
+    """A change that is waiting for free blocks on a full volume."""
     REMOTE = WAITS_REMOTELY
-    """A request of another node."""
+    """A request that is waiting on another node."""
 
 
 class KernelLocks(NamedTuple):
     """Locks that the kernel holds until a request is answered.
 
-    pid: thread of the caller, 0 if there is none
-    pages: start and end of the bytes whose pages cannot be invalidated
+    pid: thread ID of the caller, or 0 if there is none
+    pages: (start, end) of the byte range whose pages cannot be invalidated in the meantime
     inode: the caller holds the inode lock
-    reader: for a read, the user of the caller
+    reader: user ID of the caller if the request is a read
     """
 
     pid: int = 0
@@ -50,22 +50,25 @@ class KernelLocks(NamedTuple):
 
 
 class Waiter:
-    """Request that is blocked on block `block` of inode `ino`; `error` is the errno that ends it, or 0."""
+    """Request that is blocked on logical block `block` of inode `ino`.  A nonzero `error` is the errno to fail with."""
 
     __slots__ = ("block", "error", "ino", "locks", "op")
 
     def __init__(self, ino: int, block: int, op: Waits, locks: KernelLocks) -> None:
-        self.ino, self.block, self.op, self.locks = ino, block, op, locks
+        self.ino = ino
+        self.block = block
+        self.op = op
+        self.locks = locks
         self.error = 0
 
     def check(self) -> None:
-        """Raise OSError if the request has to fail."""
+        """Raise OSError if an error has been set for the request."""
         if self.error:
             raise OSError(self.error, os.strerror(self.error))
 
 
 class AwaitedBlock(NamedTuple):
-    """Block that requests are blocked on; `ops` combines the types of these requests."""
+    """File block that requests are waiting for.  `ops` combines the kinds of these requests."""
 
     ino: int
     block: int
@@ -73,47 +76,50 @@ class AwaitedBlock(NamedTuple):
 
 
 class DataWaiters:
-    """Table of the blocked requests, the oldest first.
+    """Table of blocked requests, oldest first.
 
-    on_wait: called when a request begins to wait
-    listened_at: monotonic time at which an archiver has last asked for the waiters
-    relayed_at: the same for the archiver of another node
+    on_wait: callback that runs whenever a request starts waiting
+    listened_at: monotonic time at which an archiver on this host last listed the waiters
+    relayed_at: monotonic time at which an archiver on another node last did so
     """
 
     def __init__(self) -> None:
         self._waiters: dict[Waiter, None] = {}
         self._reads = Counter[int]()
+        """Number of waiting reads, by user ID."""
         self.on_wait: Callable[[], None] = lambda: None
-        self.listened_at = self.relayed_at = float("-inf")
+        self.listened_at = float("-inf")
+        self.relayed_at = float("-inf")
 
     def __iter__(self) -> Iterator[Waiter]:
         return iter(self._waiters)
 
     def add(self, error: OfflineError, op: Waits, locks: KernelLocks, known: Waiter | None = None) -> Waiter:
-        """Add or update a request that failed with `error`.
+        """Add a request that ran into offline data at the place given by `error`, and return its entry.
 
-        known: result of an earlier call for the same request
+        known: the entry from an earlier call for the same request, which is then updated
 
-        Raises OSError: the error that the archive has reported, or EAGAIN for more than `READS_MAX` reads.
+        Raises OSError: the error that the archiver reported, or EAGAIN if the user has `READS_MAX` reads waiting.
         """
         if known is None:
             if locks.reader and self._reads[locks.reader] >= READS_MAX:
                 raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
             self._reads[locks.reader] += 1
-        known = known or Waiter(error.ino, 0, op, locks)
-        known.block, known.op = error.offset // BLOCK_SIZE, op
+            known = Waiter(error.ino, 0, op, locks)
+        known.block = error.offset // BLOCK_SIZE
+        known.op = op
         known.check()
         self._waiters[known] = None
         self.on_wait()
         return known
 
     def remove(self, waiter: Waiter) -> None:
-        """Remove a request."""
+        """Remove a request that has stopped waiting."""
         del self._waiters[waiter]
         self._reads[waiter.locks.reader] -= 1
 
     def behind(self, ino: int, block: int) -> Iterator[AwaitedBlock]:
-        """Yield the awaited blocks after the given one, ordered by inode and block."""
+        """Yield the awaited offline blocks that sort after (`ino`, `block`), in order of inode and block."""
         places = sorted((waiter.ino, waiter.block, waiter.op) for waiter in self._waiters if waiter.op & Waits.OFFLINE)
         for (found, at), waiters in groupby(places, key=lambda place: place[:2]):
             if (found, at) > (ino, block):
@@ -123,8 +129,15 @@ class DataWaiters:
                 yield AwaitedBlock(found, at, ops)
 
     def fail(self, ino: int, first: int, last: int, ops: Waits, number: int) -> int:
-        """Fail the requests of types `ops` that are blocked on blocks from `first` to `last`; return their number."""
-        found = [w for w in self._waiters if w.ino == ino and first <= w.block <= last and w.op & ops]
+        """Set the errno `number` on the requests of kinds `ops` that wait for blocks `first` to `last` of a file.
+
+        Returns the number of these requests.
+        """
+        found = [
+            waiter
+            for waiter in self._waiters
+            if waiter.ino == ino and first <= waiter.block <= last and waiter.op & ops
+        ]
         for waiter in found:
             waiter.error = number
         return len(found)

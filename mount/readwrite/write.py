@@ -1,4 +1,7 @@
-"""One WRITE request of a writable mount, and what it does to the kernel's pages and size of the file."""
+"""Handling of one WRITE request, including its effect on the kernel's cached pages and file size.
+
+Rule numbers refer to spec 05 §10.6.
+"""
 
 from __future__ import annotations
 
@@ -23,35 +26,54 @@ from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waits
 
 
 class Write:
-    """Write of some bytes at an offset, or at the end of the file in append mode.
+    """One WRITE request: data for an offset, or for the end of the file in append mode.
 
-    It is one of three: *direct*, past the page cache; *cached*, from a program through the page cache; or the
-    write-back of dirty *pages* of a mapping.
+    There are three kinds.  A *direct* write bypasses the page cache.  A *cached* write comes from a program through the
+    page cache.  The third kind is the write-back of dirty *pages* of a mapping.
 
-    direct_io: the file was opened with that flag of FUSE
+    direct_io: the handle was opened with FUSE's `direct_io` flag
     """
 
     def __init__(
         self, runner: OperationRunner, ino: int, offset: int, data: Buffer, request: Request, direct_io: bool
     ) -> None:
-        self.runner, self.ino, self.offset, self.data, self.request = runner, ino, offset, data, request
-        self.cache, self.found = runner.cache, runner.cache.known(ino)
-        self.cached, self.size = self.found.pages(), self.found.size_state()
-        self.pages, self.appends = request.pages, request.flags & os.O_APPEND != 0
-        # the kernel does not invalidate pages that were read during an asynchronous write
+        self.runner = runner
+        self.ino = ino
+        self.offset = offset
+        self.data = data
+        self.request = request
+        self.cache = runner.cache
+        self.found = runner.cache.known(ino)
+        self.cached = self.found.pages()
+        self.size = self.found.size_state()
+        self.pages = request.pages
+        """True for the write-back of dirty pages."""
+        self.appends = request.flags & os.O_APPEND != 0
+        # O_DIRECT counts too, because the kernel does not invalidate pages that were read during an asynchronous write.
         self.direct = not self.pages and (direct_io or request.flags & os.O_DIRECT != 0)
-        self._has_hidden = self._is_misplaced = self._announces = self.skips_holes = False
+        self.skips_holes = False
+        """True while a write-back that ran out of space retries only the pages that already have blocks."""
+        self._has_hidden = False
+        """True once `KernelSize.hide` has been called for this write."""
+        self._is_misplaced = False
+        """True if an append went to a different offset than the kernel expected, because its size was stale."""
+        self._announces = False
+        """True if the new size must be announced to other nodes before the reply."""
         self._answered: trio.Event | None = None
+        """Event that is set when a cached append is answered; see `PageCacheInvalidator.appended`."""
         self._done = 0
+        """Number of bytes that completed attempts have written."""
         if not self.direct:
             self.cache.pages.will_cache(ino)
 
     async def run(self) -> int:
-        """Write the bytes; return how many, fewer only after a failure.
+        """Write the data, and return the number of bytes written.  The count is short only after an error.
 
-        For dirty pages, errors are raised even after a part was written: the kernel ignores the number.
+        A write-back raises its error even after partial success, because the kernel ignores the count.
         """
-        request, length, done = self.request, len(self.data), 0
+        request = self.request
+        length = len(self.data)
+        done = 0
         if not length:
             return 0
         if self.pages:
@@ -59,16 +81,16 @@ class Write:
         self.size.write_arrived(request.pid)
         try:
             if self.direct and request.flags & os.O_DSYNC:
-                # A cached write is followed by FSYNC.  This one fails before it has changed the size of the file.
+                # A synchronous cached write is followed by an FSYNC, which reports lost changes.  A direct one is not,
+                # so it reports them itself, before it changes the size of the file.
                 await self.runner.report_loss(self.ino, request.pid)
             if not request.flags & os.O_DSYNC and self._at_once():
                 done = length
             else:
                 done = await self._with_waits()
                 await self.cache.sizes.wait_for_readers(self.found, self.offset + done)
-            if not self.direct and (
-                suspects := self.cached.take_suspects(self.offset, self.offset + done, request.pid)
-            ):
+            suspects = None if self.direct else self.cached.take_suspects(self.offset, self.offset + done, request.pid)
+            if suspects:  # rule 15
                 await self.cache.pages.drop_suspects(self.ino, suspects, self.offset, self.offset + done)
                 await self.cache.sizes.wait_for_readers(self.found, self.offset + done)
             if self._announces:
@@ -80,13 +102,15 @@ class Write:
                 await self.runner.client.sync_data(self.ino)
             return done
         finally:
-            self.size.write_answered(self._has_hidden, not done and request.flags & os.O_DIRECT != 0)
+            has_failed = not done and request.flags & os.O_DIRECT != 0
+            self.size.write_answered(self._has_hidden, has_failed)
             if self._answered is not None:
                 self._answered.set()
 
     async def _write_back(self) -> int:
-        """Write dirty pages.  If that fails, they are invalidated: the kernel would go on serving them."""
-        pages, (start, end) = self.cache.pages, whole_blocks(self.offset, len(self.data))
+        """Write dirty pages.  On failure, invalidate them, or the kernel would keep serving the lost data."""
+        pages = self.cache.pages
+        start, end = whole_blocks(self.offset, len(self.data))
         pages.bulk.write_arrived(self.ino)
         try:
             if self._at_once():
@@ -95,7 +119,7 @@ class Write:
                 try:
                     return await self._with_waits()
                 except (NoSpace, QuotaExceeded):
-                    # the pages that have blocks must not be lost with those that get none
+                    # Pages that already have blocks must not be lost along with those that cannot get any.
                     self.skips_holes = True
                     await self._with_waits()
                     raise
@@ -104,7 +128,10 @@ class Write:
             raise
 
     async def _with_waits(self) -> int:
-        """Write the bytes; no wait or revocation makes it a short write, which programs take for ENOSPC."""
+        """Write the data, waiting for locks, space and offline data as needed; return the number of bytes written.
+
+        The write resumes after a wait or a revocation, because programs take a short write for a full volume.
+        """
         pages = None if self.direct else whole_blocks(self.offset, len(self.data))
         locks = KernelLocks(self.request.pid, pages, not self.pages)
         attempt = self._past_the_cache if self.direct else self._through_the_cache
@@ -119,49 +146,55 @@ class Write:
         return self._done
 
     def _at_once(self) -> bool:
-        """Write all bytes without blocking; return False, with nothing changed, if that is impossible."""
-        client, length = self.runner.client, len(self.data)
+        """Try to write all data without blocking; return False, with nothing changed, if that is impossible."""
+        client = self.runner.client
+        length = len(self.data)
         end = self.offset + length
-        if (
-            not client.has_room()
-            or (self.direct and (self.cached.may_have(self.offset, end) or self.size.is_probe_clearing()))
-            or (self.appends and (self.cached.end or not self.direct))
-            or self.size.grace_period(end)
-        ):
+        if not client.has_room():
+            return False
+        # A direct write has to invalidate the pages that it overlaps, and to wait for a probe (rule 22).
+        if self.direct and (self.cached.may_have(self.offset, end) or self.size.is_probe_clearing()):
+            return False
+        # An append may land at an unexpected offset, and would then have to invalidate pages.
+        if self.appends and (self.cached.end or not self.direct):
+            return False
+        if self.size.grace_period(end):  # rule 17
             return False
         try:
-            old_size, found = client.try_run(_write_all, self)
+            old_size, actual_offset = client.try_run(_write_all, self)
         except (trio.WouldBlock, NotPermitted, OfflineError, QuotaExceeded, TruncatePending):
             return False
-        self._written(old_size, self.offset, found, length)
+        self._written(old_size, self.offset, actual_offset, length)
         if not self.direct:
             self._add_pages()
         return True
 
-    def _written(self, old_size: int, offset: int, found: int, length: int) -> None:
-        """Record an operation: `offset` is the kernel's position, and `found` that in the file."""
+    def _written(self, old_size: int, offset: int, actual_offset: int, length: int) -> None:
+        """Record that `length` bytes, which the kernel places at `offset`, were written at `actual_offset`."""
         self.cache.written(self.ino)
         if self.pages:
             return
-        self.size.written(max(old_size, found + length), offset + length)
-        self._is_misplaced |= found != offset
-        if found + length > old_size:
+        actual_end = actual_offset + length
+        self.size.written(max(old_size, actual_end), offset + length)
+        self._is_misplaced |= actual_offset != offset
+        if actual_end > old_size:
             self._announces |= self.cache.growth.extended(self.ino, self.cache.was_taken(self.ino))
-            if self.direct and self.cached.end and not self._has_hidden:
+            if self.direct and self.cached.end and not self._has_hidden:  # rule 8
                 self._has_hidden = True
                 self.size.hide(old_size)
 
     async def _past_the_cache(self) -> int:
+        """Make one attempt at a direct write, and invalidate the pages that it makes stale; return the bytes done."""
         cache = self.cache
         try:
             done = await self._in_steps(self.runner.client)
         except BaseException:
-            # nothing was written, though a failed attempt may have recorded the range
+            # Nothing was written, but a failed operation may have recorded the range.
             cache.pages.stale_ranges.dropped(self.ino, self)
             raise
-        await cache.sizes.prepare(self.ino, Need.WRITE)
+        await cache.sizes.prepare(self.ino, Need.WRITE)  # rule 22
         if self._is_misplaced:
-            # the kernel is about to extend its size from a stale offset, which would expose pages of zeros
+            # Rule 29.  The kernel is about to extend its size from a stale offset, which would expose pages of zeros.
             with trio.CancelScope(shield=True):
                 await cache.pages.drop(self.ino)
         await cache.pages.invalidate_older_pages(self.ino, self)
@@ -170,45 +203,54 @@ class Write:
         return done
 
     async def _through_the_cache(self) -> int:
-        cache, ino = self.cache, self.ino
+        """Make one attempt at a cached write or a write-back; return the number of bytes done."""
+        cache = self.cache
+        ino = self.ino
         start, end = whole_blocks(self.offset, len(self.data))
         self._add_pages()
         try:
             done = await cache.pages.write(ino, start, end, self._in_steps, of_program=not self.pages)
         except NotPermitted:
-            # invalidate the pages: only this mount would see the rejected data
+            # The rejected data is already in the pages, where programs on this node would see it.
             cache.pages.invalidate_after_reply(ino, start, end)
             raise
-        # the lock may have been revoked meanwhile, which drops the record of cached pages
+        # A revocation in the meantime would have cleared the record of cached pages.
         self._add_pages()
         if self._is_misplaced and self.cached.may_have(start, end):
-            # The pages are at another offset than the data.  A partly written one may be locked, and is not valid then.
+            # The kernel cached the data at the wrong offset.  Full pages can be dropped now.  A partial page may stay
+            # locked until the reply, but is not valid in that case.
             with trio.CancelScope(shield=True):  # the data is written
                 await cache.pages.drop(ino, *self._filled_pages())
             cache.pages.invalidate_after_reply(ino, start, end)
         return done
 
     def _add_pages(self) -> None:
-        """Record the pages that the write makes valid.  A partly written page is valid only if it was before."""
+        """Record the pages that this write makes valid.  A partly written page is valid only if it already was."""
+        if self.pages:
+            self.cached.add(*whole_blocks(self.offset, len(self.data)))
+            return
         start, end = self._filled_pages()
-        if self.pages or start < end:
-            self.cached.add(*(whole_blocks(self.offset, len(self.data)) if self.pages else (start, end)))
+        if start < end:
+            self.cached.add(start, end)
 
     def _filled_pages(self) -> tuple[int, int]:
-        return -(-self.offset // BLOCK_SIZE) * BLOCK_SIZE, (self.offset + len(self.data)) // BLOCK_SIZE * BLOCK_SIZE
+        """Return the start and end of the pages that the data covers completely; the range may be empty."""
+        start = -(-self.offset // BLOCK_SIZE) * BLOCK_SIZE
+        end = (self.offset + len(self.data)) // BLOCK_SIZE * BLOCK_SIZE
+        return start, end
 
     async def _in_steps(self, through: Executor) -> int:
-        """Write the bytes in as many operations as they need."""
+        """Write the remaining data in as many operations as it takes; return the total number of bytes done."""
         done = self._done
         while done < len(self.data):
             try:
                 await self.runner.client.wait_for_room()
-                old_size, found, length = await self.runner.run_through(through, _write_next, self, done)
+                old_size, actual_offset, length = await self.runner.run_through(through, _write_next, self, done)
             except (ScoutfsError, OSError, trio.Cancelled):
                 if done > self._done and not self.pages:
                     break
                 raise
-            self._written(old_size, self.offset + done, found, length)
+            self._written(old_size, self.offset + done, actual_offset, length)
             done += length
         if self.appends and not self.direct:
             self._answered = self._answered or trio.Event()
@@ -217,16 +259,16 @@ class Write:
 
 
 def _write_all(batch: WriteBatch, job: Write) -> tuple[int, int]:
-    """Write all bytes, or raise WouldBlock; return the earlier size and the offset of the bytes."""
+    """Write all data in one operation, or raise WouldBlock; return the old file size and the offset written at."""
     old_size, offset, length = _write_some(batch, job, job.offset, job.data)
     if length < len(job.data):
-        # the rest needs another transaction, or there is no space for it
+        # The rest needs another transaction, or there is no space for it.
         raise trio.WouldBlock
     return old_size, offset
 
 
 def _write_next(batch: WriteBatch, job: Write, done: int) -> tuple[int, int, int]:
-    """Write the bytes behind the first `done` as `_write_some` does, while the kernel may have older pages."""
+    """Write the remaining bytes, starting at `done`, as `_write_some` does; record the stale pages if direct."""
     old_size, offset, length = _write_some(batch, job, job.offset + done, memoryview(job.data)[done:])
     if job.direct:
         job.cache.pages.stale_ranges.written(job.ino, job, offset, offset + length)
@@ -234,12 +276,14 @@ def _write_next(batch: WriteBatch, job: Write, done: int) -> tuple[int, int, int
 
 
 def _write_some(batch: WriteBatch, job: Write, offset: int, data: Buffer) -> tuple[int, int, int]:
-    """Write what fits into a transaction; return the earlier size, and offset and number of the bytes done.
+    """Write as much as fits into the transaction; return the old file size, the offset, and the number of bytes done.
 
-    The write-back of dirty pages leaves out byte ranges that are newer on the volume, and stops at the next one: an
-    operation cannot write a block twice, because it would read the old contents again.
+    A write-back skips byte ranges that are newer on the volume.  It stops at the first such range, because a single
+    operation cannot write a block twice: the second write would read the old contents again.
     """
-    ino, stale_ranges, preallocation = job.ino, job.cache.pages.stale_ranges, job.runner.preallocation()
+    ino = job.ino
+    stale_ranges = job.cache.pages.stale_ranges
+    preallocation = job.runner.preallocation()
     size = batch.open(ino).size
     if not job.pages:
         at = size if job.appends else offset
@@ -247,7 +291,7 @@ def _write_some(batch: WriteBatch, job: Write, offset: int, data: Buffer) -> tup
         if not job.direct:
             stale_ranges.in_pages(ino, at, at + length)
         return size, at, length
-    # a mapping cannot extend a file, though the kernel may not know the end
+    # A mapping cannot extend a file, even if the kernel's size is too large.
     pieces = stale_ranges.stored(ino, offset, min(offset + len(data), size))
     if not pieces or offset >= size:
         return size, offset, len(data)
@@ -262,7 +306,7 @@ def _write_some(batch: WriteBatch, job: Write, offset: int, data: Buffer) -> tup
 
 
 def _run_at(batch: WriteBatch, ino: int, start: int, end: int) -> tuple[int, bool]:
-    """Return the end of the extent or hole at byte `start`, at most `end`, and True for a hole."""
+    """Return the end of the extent or hole that contains byte `start`, capped at `end`, and True if it is a hole."""
     found = extent_at(batch, ino, start // BLOCK_SIZE)
     if found is None:
         return end, True
@@ -271,5 +315,5 @@ def _run_at(batch: WriteBatch, ino: int, start: int, end: int) -> tuple[int, boo
 
 
 def whole_blocks(offset: int, size: int) -> tuple[int, int]:
-    """Return a byte range extended to whole blocks."""
+    """Return the start and end of the whole blocks that cover `size` bytes at `offset`."""
     return offset // BLOCK_SIZE * BLOCK_SIZE, -(-(offset + size) // BLOCK_SIZE) * BLOCK_SIZE

@@ -1,7 +1,7 @@
-"""FALLOCATE requests that punch a hole or zero a range, and what they do to the kernel's pages.
+"""FALLOCATE requests that punch a hole or zero a range, and their effect on the kernel's pages.
 
 The kernel writes back the dirty pages of the range before the request, and clears the range in its cache after a
-successful reply.  Mappings can dirty these pages again in between, so the change is treated as a direct write.
+successful reply.  A mapping can dirty these pages again in between, so the change is treated like a direct write.
 """
 
 from __future__ import annotations
@@ -19,17 +19,23 @@ from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waits
 
 
 class Zeroing:
-    """Zeroing of the bytes from `start` to `end` of a file; see `zero` for `keep_blocks`."""
+    """Job that zeroes the bytes of a file from `start` to `end`.  For `keep_blocks`, see `files.data.zeroing.zero`."""
 
     def __init__(
         self, runner: OperationRunner, ino: int, start: int, end: int, request: Request, *, keep_blocks: bool
     ) -> None:
-        self._runner, self._cache, self._ino, self._at, self._end = runner, runner.cache, ino, start, end
+        self._runner = runner
+        self._cache = runner.cache
+        self._ino = ino
         self._start = start
-        self._pid, self._zero = request.pid, partial(zero, caller=changer(request), keep_blocks=keep_blocks)
+        self._at = start
+        """First byte that has not been zeroed yet."""
+        self._end = end
+        self._pid = request.pid
+        self._zero = partial(zero, caller=changer(request), keep_blocks=keep_blocks)
 
     async def run(self) -> None:
-        """Zero the bytes once the file is online.  After a failure other than ENOSPC, some of them may be zeros."""
+        """Zero the range once the file is online.  An error other than ENOSPC may leave it partly zeroed."""
         await self._runner.staging.once_staged(
             Waits.WRITE, KernelLocks(self._pid, inode=True), self._in_steps, self._ino
         )
@@ -44,7 +50,7 @@ class Zeroing:
                     break
                 await trio.lowlevel.checkpoint()  # lets other tasks run, and the caller be interrupted
         except BaseException:
-            # after a failure the kernel keeps its attributes
+            # The kernel keeps its cached attributes after a failure, but earlier steps may have changed them.
             self._cache.changed(self._ino)
             raise
         finally:
