@@ -1,1 +1,1 @@
-"""Locks of flock(2) and fcntl(2) as FUSE passes them on: requests, late releases, and the arguments that it omits."""
+"""FUSE side of flock(2) and fcntl(2) locks: request handlers, late releases, omitted arguments, and lost locks."""

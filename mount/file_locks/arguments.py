@@ -1,7 +1,8 @@
-"""Arguments of fcntl(2) that FUSE does not pass on, read from the thread that waits in the call.
+"""Arguments of fcntl(2) that FUSE does not pass on, recovered from the calling thread (spec 05 §10.2).
 
-`fuse_lk_fill` of Linux sends the same request for a POSIX and an OFD lock.  `flock_to_posix_lock` resolves SEEK_END
-before that, with the size that the kernel has cached.  A thread that cannot be seen gets a POSIX lock on that range.
+Linux sends the same request for a POSIX lock and an OFD lock (`fuse_lk_fill`).  It also resolves SEEK_END beforehand,
+using its cached size (`flock_to_posix_lock`).  If the thread is not visible in /proc, the request is treated as a POSIX
+lock on the range that the kernel computed.
 """
 
 from __future__ import annotations
@@ -19,29 +20,31 @@ from scoutfs.mount.host.threads import system_call
 from scoutfs.mount.ioctl.caller import Callers
 
 _FLOCK = struct.Struct("hhqq")
-"""Type, whence, start and length in a struct flock."""
+"""Layout of the type, whence, start and length fields of a struct flock."""
 _OFD_COMMANDS = fcntl.F_OFD_GETLK, fcntl.F_OFD_SETLK, fcntl.F_OFD_SETLKW
 
 
 class Fcntl(NamedTuple):
-    """Call of fcntl(2); `address` is that of its struct flock, or 0 if it cannot be read."""
+    """Details of an fcntl(2) call.  `address` points to its struct flock, or is 0 if that cannot be read."""
 
     is_ofd: bool = False
     address: int = 0
 
 
 async def fcntl_of(request: Request, callers: Callers) -> Fcntl:
-    """Return the call that has sent a lock request."""
+    """Return the fcntl(2) call that sent a lock request, or the defaults if /proc does not show it."""
     fields = (await system_call(request.pid)).split() if callers.has_proc else []
     if len(fields) <= 3:
         return Fcntl()
     command, address, stack = (int(fields[at], 16) for at in (2, 3, -2))
-    # a 32-bit program has another struct flock
-    return Fcntl(command & 0xFFFFFFFF in _OFD_COMMANDS, address if stack >> 32 else 0)
+    # A 32-bit program, recognized by its stack pointer, has a different struct flock.
+    is_64_bit = stack >> 32 != 0
+    is_ofd = command & 0xFFFFFFFF in _OFD_COMMANDS
+    return Fcntl(is_ofd, address if is_64_bit else 0)
 
 
 async def offset_from_eof(call: Fcntl, request: Request, callers: Callers) -> int | None:
-    """Return the first byte of the range relative to EOF; None unless the call is known to use SEEK_END."""
+    """Return the start of the requested range relative to EOF, or None unless the call is known to use SEEK_END."""
     if not call.address:
         return None
     try:
@@ -53,7 +56,7 @@ async def offset_from_eof(call: Fcntl, request: Request, callers: Callers) -> in
 
 
 def moved_to(lock: Lock, start: int) -> Lock:
-    """Return a lock of the same length at another offset.  Raises OSError as fcntl(2) does for such a range."""
+    """Return `lock` shifted to begin at `start`.  Raises OSError (EINVAL or EOVERFLOW) for an invalid range."""
     end = OFFSET_MAX if lock.end == OFFSET_MAX else start + lock.end - lock.start
     if not 0 <= start <= end <= OFFSET_MAX:
         number = errno.EINVAL if start < 0 else errno.EOVERFLOW

@@ -1,12 +1,12 @@
-"""FUSE requests for the locks of flock(2) and fcntl(2) (docs/design.md#file-locks).
+"""Handlers of the FUSE requests for flock(2) and fcntl(2) locks (docs/design.md#file-locks).
 
-The kernel keeps no record of these locks, and sends no unlock when a file is closed.  FLUSH names the process that
-closes a descriptor, which ends its POSIX locks.  An owner that no FLUSH has named is an open file: its locks, of
-flock(2) or OFD, end with the RELEASE of its handle.
+The kernel keeps no record of these locks, and sends no unlock when a file is closed.  FLUSH identifies the process that
+closes a descriptor, which releases its POSIX locks.  An owner that never appears in a FLUSH is an open file
+description.  Its flock(2) and OFD locks end with the RELEASE of its handle.
 
-The kernel derives the number of an owner from an address, and reuses it while that RELEASE is still on its way.
-Handles are never reused.  So the handle is the owner of a flock(2), and an owner of fcntl(2) that appears with another
-handle counts as the same only after the pending releases.
+The kernel derives an owner's ID from an address, and may reuse it while that RELEASE is still in flight.  Handles are
+never reused, so the node uses the handle as the owner of a flock(2) lock.  When an fcntl(2) owner appears with a
+different handle, the node first processes the pending releases, in case it is really a new owner.
 """
 
 from __future__ import annotations
@@ -40,16 +40,21 @@ class LockHandlers:
     """Handlers of lock requests.  They raise OSError or ScoutfsError."""
 
     def __init__(self, locks: FileLocks, releases: Releases, files: FileLookup, callers: Callers) -> None:
-        self._locks, self._releases, self._files, self._callers = locks, releases, files, callers
+        self._locks = locks
+        self._releases = releases
+        self._files = files
+        self._callers = callers
         locks.wait_for_releases = releases.wait
         self._handles: dict[int, dict[Owner, int]] = {}
-        """By inode, the owners that have requested a lock, and the last handle that each has used."""
+        """{inode number: {owner: handle}} for the owners that have requested a lock, with the handle last used."""
 
     async def lock(
         self, fh: int, id: int, is_flock: bool, mode: int, start: int, end: int, pid: int, request: Request
     ) -> bytes:
-        """Handle GETLK, SETLK or SETLKW; return a struct fuse_lk_out."""
-        ino, op, owner = request.ino, _OPS[request.name], Owner(self._locks.rid, fh if is_flock else id, is_flock)
+        """Handle GETLK, SETLK or SETLKW, and return an encoded struct fuse_lk_out."""
+        ino = request.ino
+        op = _OPS[request.name]
+        owner = Owner(self._locks.rid, fh if is_flock else id, is_flock)
         if ino >= FIRST_INO:
             raise OSError(errno.ENOLCK, os.strerror(errno.ENOLCK))
         if op is Op.WAIT:
@@ -65,33 +70,39 @@ class LockHandlers:
             self._handles.setdefault(ino, {})[owner] = fh
         found = await self._locks.request(op, lock, request.interruptible)
         if takes:
-            # again: another thread may have closed the descriptor during the wait.  RELEASE follows the reply.
+            # Record it again: another thread may have closed the descriptor during the wait, and its FLUSH removed the
+            # entry.  The RELEASE that follows this reply must still find the lock.
             self._handles.setdefault(ino, {})[owner] = fh
-            # the lock is granted, whatever happens now
+            # The lock is already granted, so no error from here on may fail the request.
             with suppress(ScoutfsError, OSError, trio.Cancelled):
                 await self._files.refresh_size(ino)
-        is_nameless = op is Op.TEST and found.mode != UNLOCKED and (not found.pid or has_ended(found.pid))
-        return _LK_OUT.pack(found.start, found.end, found.mode, _stand_in() if is_nameless else found.pid)
+        pid = found.pid
+        if op is Op.TEST and found.mode != UNLOCKED and (not pid or has_ended(pid)):
+            pid = _stand_in()
+        return _LK_OUT.pack(found.start, found.end, found.mode, pid)
 
     def flush(self, ino: int, id: int, request: Request) -> None:
-        """Release the POSIX locks of a process that closes a descriptor."""
+        """Release the POSIX locks that a process holds on a file, because it is closing a descriptor."""
         if ino in self._handles or self._locks.state.uses(ino):
             self._release(ino, Owner(self._locks.rid, id))
 
     def release(self, ino: int, fh: int) -> None:
-        """Release the locks of an open file that is closed for the last time."""
+        """Release the locks that belong to an open file description, after its last close."""
         if ino in self._handles:
             for owner in [owner for owner, handle in self._handles[ino].items() if handle == fh]:
                 self._release(ino, owner)
 
     async def _as_called(self, op: Op, lock: Lock, request: Request) -> Lock:
-        """Return a lock of fcntl(2) with the arguments that the request lacks, if the result may depend on them."""
+        """Complete an fcntl(2) lock with the arguments that FUSE omits, if they could affect the result."""
         has_size = self._files.kernel_has_size(lock.ino)
         if has_size and not (op is Op.WAIT and self._locks.state.may_wait(lock)):
             return lock
         call = await fcntl_of(request, self._callers)
-        if not has_size and (offset := await offset_from_eof(call, request, self._callers)) is not None:
-            lock = moved_to(lock, (await self._files.inode(lock.ino)).size + offset)
+        if not has_size:
+            offset = await offset_from_eof(call, request, self._callers)
+            if offset is not None:
+                inode = await self._files.inode(lock.ino)
+                lock = moved_to(lock, inode.size + offset)
         return lock._replace(is_ofd=call.is_ofd)
 
     def _release(self, ino: int, owner: Owner) -> None:
@@ -104,9 +115,10 @@ class LockHandlers:
 
 @cache
 def _stand_in() -> int:
-    """Return a PID for a holder that has none on this host: that of a zombie, on which kill(2) has no effect.
+    """Return a PID to report for a lock holder that has none on this host.  It is a zombie, so kill(2) is harmless.
 
-    `convert_fuse_file_lock` of Linux turns every number that is no PID into 0, the caller's own group for kill(2).
+    Linux (`convert_fuse_file_lock`) turns any number that is not a local PID into 0.  A program that passed that to
+    kill(2) would signal its own process group.
     """
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if it is ignored, the kernel reaps the child
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if SIGCHLD were ignored, the kernel would reap the child
     return os.posix_spawn(sys.executable, [sys.executable, "-ISc", ""], {})

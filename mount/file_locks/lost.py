@@ -1,4 +1,4 @@
-"""File locks that a fence has ended, and the processes that still rely on them (docs/design.md#lost-file-locks)."""
+"""File locks that were lost in a fence, and the processes that still rely on them (docs/design.md#lost-file-locks)."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from scoutfs.mount.host import processes
 from scoutfs.mount.host.threads import in_own_thread, open_inodes
 
 NAMED_MAX = 20
-"""Number of processes that a message names."""
+"""Maximum number of processes that one message lists."""
 
 _ROOT = 0
 
 LockedFiles = Mapping[int, set[int]]
-"""By inode number, the users that have locked a file.  The set is empty if Linux knows the holders."""
+"""IDs of the users who have locked each file, by inode number.  The set is empty for locks that Linux itself tracks."""
 
 
 class HoldingProcess(NamedTuple):
@@ -33,7 +33,11 @@ class HoldingProcess(NamedTuple):
 
 
 class _Job(NamedTuple):
-    """Signaled holder, whether it leads its process group, and the users who have taken its locks."""
+    """Lock holder that has been signaled.
+
+    leads_group: it is the leader of its process group
+    lockers: IDs of the users who took its locks
+    """
 
     holder: Process
     leads_group: bool
@@ -41,10 +45,10 @@ class _Job(NamedTuple):
 
 
 class LostLocks:
-    """Locks of a fenced node, from the fence until their programs have given them up.
+    """Tracker of a fenced node's file locks, from the fence until their programs have released them.
 
     device: MAJOR:MINOR of the mount
-    locked_files: returns the files with locks that are not given up yet; one of the functions below
+    locked_files: returns the files that still have locks; see `granted_locks`, `local_locks` and `lockable_files`
     """
 
     def __init__(self, device: str, locked_files: Callable[[], Awaitable[LockedFiles]]) -> None:
@@ -52,30 +56,31 @@ class LostLocks:
         self._locked_files = locked_files
         self._jobs: list[_Job] = []
         self._offspring: dict[Process, _Job] = {}
-        """Processes that the signaled holders have started, as last seen."""
+        """Descendants of the signaled holders, as of the last scan."""
 
     async def are_given_up(self) -> bool:
-        """Return True if no lock is left, and no process has outlived a signaled holder."""
-        # In this order: a holder that dies between the two checks must be seen either with its lock or with orphans.
+        """Return True if all locks are released, and no descendant has outlived a signaled holder."""
+        # The order matters.  A holder may die between the two checks, and must be seen either with its lock or with its
+        # orphans.
         is_locked = bool(await self._locked_files())
         has_orphans = bool(self._jobs and await in_own_thread(self._orphans))
         return not (is_locked or has_orphans)
 
     async def holders(self) -> list[HoldingProcess]:
-        """Return the processes that keep `are_given_up` false, as far as this process can see them."""
+        """Return the visible processes that keep `are_given_up` from returning True."""
         locked = await self._locked_files()
         return await in_own_thread(lambda: sorted(map(_named, {*self._holders(locked), *self._orphans()})))
 
     async def signal_holders(self, number: int) -> list[HoldingProcess]:
-        """Send a signal to the holders and their offspring, and return the processes that got it."""
+        """Send signal `number` to the lock holders and their descendants; return the processes that received it."""
         locked = await self._locked_files()
         return await in_own_thread(partial(self._signal, locked, number)) if locked else []
 
     def _holders(self, locked: LockedFiles) -> dict[Process, frozenset[int]]:
-        """Return the processes that may hold a lock, each with the users who have taken those locks.  Blocks.
+        """Return the processes that may hold a lock, each with the users who took those locks.  Blocks.
 
-        The PID in a lock is of no use: the child of flock(1) inherits the lock, and its parent may have exited.  So
-        these are the processes that have a locked file open or mapped, as far as the lock's user could signal them.
+        The PID stored in a lock is useless here: the child of flock(1) inherits the lock, and its parent may have
+        exited.  So a process counts if it has a locked file open or mapped, and the lock's user could signal it.
         """
         found = {}
         for process in _all_processes() if locked else ():
@@ -90,33 +95,34 @@ class LostLocks:
         return found
 
     def _signal(self, locked: LockedFiles, number: int) -> list[HoldingProcess]:
-        """Signal each holder with its offspring.  Blocks.
+        """Signal each holder and its descendants; return the processes that received the signal.  Blocks.
 
-        The offspring need not have the file open, as under `flock --close`, and still works under the lock.
+        A descendant may rely on the lock without having the file open, as under `flock --close`.
         """
         holders = self._holders(locked)
         self._jobs = [
             _Job(holder, processes.group_of(holder.pid) == holder.pid, lockers) for holder, lockers in holders.items()
         ]
-        # before the signal: the children of a process that has exited are harder to find
+        # Do this before signaling, because the children of an exited process are harder to find.
         self._find_offspring()
         signaled = []
-        for process, job in ({job.holder: job for job in self._jobs} | self._offspring).items():
+        targets = {job.holder: job for job in self._jobs} | self._offspring
+        for process, job in targets.items():
             named = _named(process)
             if process.send_signal(number, partial(_may_signal, job.lockers, process)):
                 signaled.append(named)
         return sorted(signaled)
 
     def _orphans(self) -> list[Process]:
-        """Return the running offspring of the signaled holders that have exited.  Blocks.
+        """Return the running descendants of signaled holders that have exited.  Blocks.
 
-        A holder that survives the signal and unlocks has decided itself that its children need the lock no longer.
+        A holder that survives the signal and then unlocks is trusted to know that its children no longer need the lock.
         """
         self._find_offspring()
         return [process for process, job in self._offspring.items() if not _is_running(job.holder)]
 
     def _find_offspring(self) -> None:
-        """Update `_offspring`.  Blocks."""
+        """Scan /proc for the current descendants of the signaled holders, and store them in `_offspring`.  Blocks."""
         holders = {job.holder: job for job in self._jobs}
         found = {}
         pending = [*holders.items(), *self._offspring.items(), *_strays(self._jobs)]
@@ -129,7 +135,7 @@ class LostLocks:
 
 
 async def granted_locks(granted: Callable[[], Iterable[Lock]]) -> LockedFiles:
-    """Return the files of the cluster's locks that programs have been granted, and have not released."""
+    """Return the files on which programs hold cluster-wide file locks, each with the users who took them."""
     users = defaultdict[int, set[int]](set)
     for lock in granted():
         users[lock.ino].add(lock.uid)
@@ -137,18 +143,18 @@ async def granted_locks(granted: Callable[[], Iterable[Lock]]) -> LockedFiles:
 
 
 async def local_locks(device: str, open_files: Callable[[], Iterable[int]]) -> LockedFiles:
-    """Return the regular files on which Linux keeps a lock.  It would stay behind on the retired inode."""
+    """Return the open regular files on which Linux itself tracks a lock.  A rejoin would leave that lock behind."""
     inos = await in_own_thread(partial(processes.locked_inodes, device))
     return {ino: set() for ino in inos.intersection(open_files())}
 
 
 async def lockable_files(open_files: Callable[[], Iterable[int]]) -> LockedFiles:
-    """Return all open regular files: Linux grants local locks even on a retired inode, where they exclude nothing."""
+    """Return all open regular files.  Linux grants local locks even on a retired inode, where they exclude no one."""
     return {ino: {_ROOT} for ino in open_files()}
 
 
 def holders_text(holders: list[HoldingProcess]) -> str:
-    """Return the processes as a list for a message."""
+    """Format a list of processes for a log message."""
     if not holders:
         return "none is visible here; look for a loop device, an NFS export, or a process in another PID namespace"
     named = ", ".join(map(str, holders[:NAMED_MAX]))
@@ -156,9 +162,9 @@ def holders_text(holders: list[HoldingProcess]) -> str:
 
 
 def _strays(jobs: list[_Job]) -> list[tuple[Process, _Job]]:
-    """Return the processes in the groups that the holders lead, which includes those whose parent has exited.
+    """Return the members of the process groups that the holders lead, including those whose parent has exited.
 
-    The group of any other holder belongs to the script that has started it, and may contain unrelated programs.
+    Other groups are left alone.  They belong to the script that started the holder, and may contain unrelated programs.
     """
     leaders = {job.holder.pid: job for job in jobs if job.leads_group}
     found = ((process, leaders.get(processes.group_of(process.pid))) for process in _all_processes() if leaders)
@@ -182,5 +188,5 @@ def _named(process: Process) -> HoldingProcess:
 
 
 def _may_signal(users: frozenset[int], process: Process) -> bool:
-    """Return True if one of the users could send a signal to a process."""
+    """Return True if any of these users would be permitted to signal the process."""
     return _ROOT in users or not users.isdisjoint(processes.users_of(process.pid))

@@ -1,1 +1,1 @@
-"""Read-only access to a volume: mounts with `ro` or `norecovery`."""
+"""Read-only access to a volume, for the mount options `ro` and `norecovery`."""

@@ -1,4 +1,4 @@
-"""Refusal of changes on a read-only mount."""
+"""Rejection of all modifying requests on a read-only mount."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from scoutfs.mount.fuse.protocol import Request
 
 
 class RefusingChanges:
-    """Handlers that refuse all changes with EROFS, and log the first refusal."""
+    """Base class with handlers that fail every modifying request with EROFS.  Only the first failure is logged."""
 
     def __init__(self, log: Callable[[int, str], None]) -> None:
         self._log_once: Callable[[int, str], None] | None = log
@@ -58,16 +58,16 @@ class RefusingChanges:
         self._refuse()
 
     async def finish_deletions(self) -> None:
-        """Return immediately: nothing is deleted."""
+        """Do nothing, since a read-only node deletes no files."""
 
     async def sync(self, ino: int | None = None, data_only: bool = False) -> None:
-        """Do nothing: there are no changes."""
+        """Do nothing, since there are no changes to commit."""
 
     async def report_loss(self, ino: int, request: Request) -> None:
-        """Do nothing: no changes can have been lost."""
+        """Do nothing, since no changes can have been lost."""
 
     def refuse_writing(self, flags: int) -> None:
-        """Raise OSError (EROFS) if a file is opened for writing."""
+        """Raise OSError (EROFS) if the open(2) `flags` ask for write access."""
         if flags & os.O_ACCMODE:
             self._refuse()
 

@@ -1,10 +1,13 @@
-"""Coherency of the kernel's file size with its pages, for a mount that follows other mounts without locks.
+"""Consistency between the kernel's file size and its pages on a read-only node, which takes no cluster locks.
 
-The kernel fills the rest of a short READ with zeros.  It must not have such a padded page together with a larger size:
+The kernel pads a short READ with zeros.  It must never have such a padded page together with a larger size, or programs
+would read the padding as data.  There are two cases:
 
-* A file grows.  The kernel would set the size first and drop the pages then, so they are dropped before the reply.
-* A file shrinks.  The kernel takes the size from a short READ, unless it has received or invalidated attributes since
-  it sent the request.  Such a READ fails.  It is readahead as a rule, so the kernel requests the page again.
+* The file grows.  The kernel would set the new size first and drop its pages afterwards.  So the node drops them before
+  it replies with that size.
+* The file shrinks.  The kernel takes the new size from a short READ, unless it has received or invalidated attributes
+  since it sent that request.  If it may have, the node fails the READ.  Such a READ is usually readahead, so the kernel
+  requests the page again.
 """
 
 from __future__ import annotations
@@ -17,40 +20,47 @@ from scoutfs.host.workers import Tier, offload
 from scoutfs.mount.fuse.notify import Notifications
 
 LastByte = Callable[[int, int], Awaitable[bytes | None]]
-"""Function of inode number and size that returns the last byte; None if it is unreadable or the size has changed."""
+"""Function that reads the last byte of a file, given its inode number and expected size.
+
+It returns None if the byte is unreadable or the size has changed.
+"""
 
 
 class KernelFileSize:
-    """Sizes in bytes that the kernel may have for the regular file `ino`.  To be used in one event loop.
+    """Tracker of the sizes, in bytes, that the kernel may have for one regular file.  Use it from a single event loop.
 
-    in_flight: largest size that may reach the kernel, or remain there, in spite of a short READ
+    in_flight: largest size that the kernel may still receive or keep, even after a short READ
     """
 
     __slots__ = ("_ino", "_largest", "_last_byte", "_notifications", "_padded", "_replied", "in_flight")
 
     def __init__(self, ino: int, size: int, last_byte: LastByte, notifications: Notifications) -> None:
-        self._ino, self._last_byte, self._notifications = ino, last_byte, notifications
-        self.in_flight = self._largest = size
+        self._ino = ino
+        self._last_byte = last_byte
+        self._notifications = notifications
+        self.in_flight = size
+        self._largest = size
+        """Largest size that the kernel may have, taking into account that short READs lower it."""
         self._replied: int | None = size
-        """Size in the last attributes; None once they are invalidated."""
+        """Size in the last reply with attributes, or None once these have been invalidated."""
         self._padded: dict[int, object] = {}
-        """Sizes at which cached pages may be padded, each with a token of the last such READ."""
+        """Offsets from which cached pages may be padded, each with a token that identifies the latest such READ."""
 
     async def before_attributes(self, size: int) -> None:
-        """Prepare the kernel for a reply with attributes.  Blocks on pending READs if the file has grown."""
+        """Prepare the kernel for a reply with this size.  If the file has grown, this blocks on pending READs."""
         await self.drop_padding(size)
         self._replied = size
         self._may_have(size)
 
     async def drop_padding(self, size: int) -> None:
-        """Drop the pages if one may be padded before `size`, and give the kernel that size.  Blocks on READs."""
+        """Drop all pages and give the kernel `size`, if any page may be padded below it.  Blocks on pending READs."""
         stale = {end: token for end, token in self._padded.items() if end < size}
         if not stale:
             return
         await offload(self._notifications.invalidate_pages, self._ino, 0, 0, tier=Tier.INVALIDATION)
         self._padded = {end: token for end, token in self._padded.items() if stale.get(end) is not token}
         self._replied = None
-        # the kernel ignores pending attributes after an invalidation, but takes the size from stored data
+        # After an invalidation, the kernel ignores the attributes in pending replies.  But a STORE still sets the size.
         byte = await self._last_byte(self._ino, size)
         if byte is not None and all(end >= size for end in self._padded):
             self._may_have(size)
@@ -58,17 +68,18 @@ class KernelFileSize:
             await offload(self._notifications.store, self._ino, size - 1, byte, tier=Tier.INVALIDATION)
 
     def before_pages(self, size: int, offset: int, length: int, in_flight: int) -> None:
-        """Prepare the kernel for the reply to a READ of pages, which must follow without a checkpoint.
+        """Prepare the kernel for the reply to a READ into the page cache.  Reply without passing a checkpoint.
 
-        size: size of the file
-        offset, length: requested bytes
-        in_flight: value of the attribute when the request arrived
+        size: current size of the file
+        offset, length: requested byte range
+        in_flight: value of `self.in_flight` when the request arrived
 
-        Raises OSError (EAGAIN) if the kernel might keep a larger size.
+        Raises OSError (EAGAIN) if the READ is short and the kernel might keep a larger size anyway.
         """
         is_short = size < offset + length
         fails = is_short and size < max(in_flight, self.in_flight)
-        # the next read(2) requests the attributes then; the kernel ignores the end of this READ
+        # If the size has changed, invalidate the attributes so that the next read(2) requests them.  That also makes
+        # the kernel ignore the EOF of this READ, so it is skipped when a short READ will itself shrink the size.
         if self._replied not in (None, size) and (fails or not is_short or size > self._largest):
             self._replied = None
             self._notifications.invalidate_attributes(self._ino)
@@ -81,4 +92,6 @@ class KernelFileSize:
             self._largest = min(self._largest, max(size, offset))
 
     def _may_have(self, size: int) -> None:
-        self.in_flight, self._largest = max(self.in_flight, size), max(self._largest, size)
+        """Raise the upper bounds for a size that the kernel may receive."""
+        self.in_flight = max(self.in_flight, size)
+        self._largest = max(self._largest, size)

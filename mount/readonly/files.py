@@ -1,4 +1,4 @@
-"""Request handlers for a read-only volume."""
+"""Handlers of FUSE requests on a read-only node."""
 
 from __future__ import annotations
 
@@ -35,18 +35,18 @@ from scoutfs.mount.readwrite.staging_waiters import DataWaiters
 from scoutfs.storage.device import DeviceError
 
 FIRST_LISTED, MOST_LISTED = 32, 512
-"""Directory entries that are read in one step: first, and when the listing continues."""
+"""Number of directory entries to read in one step: at the start of a listing, and when it continues."""
 
 _XATTR_PREFIXES = (b"user.", b"trusted.", b"security.", b"scoutfs.")
 _ACL_NAMES = (ACCESS_NAME, DEFAULT_NAME)
 
 
 class ReadOnlyFiles(RefusingChanges):
-    """Requests for the inodes of a read-only volume.  They raise ScoutfsError or OSError.
+    """Handlers of all file requests on a read-only node.  They raise ScoutfsError or OSError.
 
-    root: the root directory when the volume was mounted
-    report: callback for damage that does not end a request
-    acl: access control lists are enabled
+    root: the root directory as it was when the volume was mounted
+    report: callback for corruption that a request skips instead of failing
+    acl: True if access control lists are enabled
     """
 
     def __init__(
@@ -60,23 +60,28 @@ class ReadOnlyFiles(RefusingChanges):
         acl: bool,
     ) -> None:
         super().__init__(log)
-        self._reader, self._log, self._report, self._acl = reader, log, report, acl
+        self._reader = reader
+        self._log = log
+        self._report = report
+        self._acl = acl
         self.root = RootGuard(
             root, lambda: reader.ask(root_directory, reader.files), lambda: reader.is_responsive, report, acl=acl
         )
-        self._notifications, self.buffers = notifications, ReplyBuffers()
+        self._notifications = notifications
+        self.buffers = ReplyBuffers()
         self._prefetcher = Prefetcher(self.buffers, reader.read)
         self.waiters = DataWaiters()
         self._versions: dict[int, tuple[int, int, int]] = {}
+        """(data version, mtime, size) of each file when it was last opened, by inode number."""
         self._sizes: dict[int, KernelFileSize] = {}
 
     @property
     def keeps_listings(self) -> bool:
-        """False: the kernel must not cache listings, because no notification would end that."""
+        """Always False.  The kernel must not cache listings, because nothing would invalidate them."""
         return False
 
     async def lookup_probed(self, request: Request) -> Entry | None:
-        """Return None: there are no probes."""
+        """Return None, since a read-only node does not probe file sizes."""
         return None
 
     async def lookup(self, parent: int, name: bytes, request: Request) -> Entry:
@@ -84,7 +89,7 @@ class ReadOnlyFiles(RefusingChanges):
             inode = await self._reader.ask(self._reader.files.lookup, parent, name)
         except NotFound:
             return Entry(self._entry_timeout(parent))
-        # "." is looked up for a file handle
+        # The kernel looks up "." to open a file handle, which must fail for an unlinked inode.
         if not inode.nlink and name == b".":
             return Entry(0)
         entry = await self._entry(inode)
@@ -95,7 +100,7 @@ class ReadOnlyFiles(RefusingChanges):
         return 0.0 if dir_ino == ROOT_INO and self.root.is_in_doubt() else self._reader.timeout
 
     def forget(self, ino: int, count: int) -> None:
-        """Drop the version of an inode that the kernel has dropped with its pages."""
+        """Drop the state of an inode that the kernel has evicted together with its pages."""
         self._versions.pop(ino, None)
         self._sizes.pop(ino, None)
 
@@ -129,7 +134,8 @@ class ReadOnlyFiles(RefusingChanges):
         inode = await self._inode(ino)
         if not inode.is_regular:
             raise OSError(errno.EISDIR if inode.is_directory else errno.ENXIO, "not a regular file")
-        if (kernel_size := self._sizes.get(ino)) is not None:
+        kernel_size = self._sizes.get(ino)
+        if kernel_size is not None:
             await kernel_size.drop_padding(inode.size)
         file = OpenFile(self._reader, self.buffers, self._prefetcher, ino, kernel_size, self.waiters)
         return file, OpenReply(keep_cache=self._is_unchanged(inode))
@@ -141,7 +147,7 @@ class ReadOnlyFiles(RefusingChanges):
         return await self._reader.ask(self._reader.files.find_hole, ino, offset)
 
     async def opendir(self, ino: int, request: Request) -> ReadOnlyDirectory:
-        # `df` opens the root directory, which must not wait for a server
+        # `df` opens the root directory, and must not have to wait for a server.
         if ino != ROOT_INO and not (await self._inode(ino)).is_directory:
             raise OSError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))
         return ReadOnlyDirectory(self._reader, ino, self._report, self._before_attributes, self._entry_timeout)
@@ -150,7 +156,7 @@ class ReadOnlyFiles(RefusingChanges):
         try:
             return await self._reader.ask(self._reader.files.inode, ino)
         except NotFound as error:
-            # the kernel has a stale dentry: ESTALE makes it look up the path again
+            # The kernel has a stale dentry.  ESTALE makes it look the path up again.
             raise OSError(errno.ESTALE, os.strerror(errno.ESTALE)) from error
 
     async def _entry(self, inode: Inode) -> Entry:
@@ -170,7 +176,7 @@ class ReadOnlyFiles(RefusingChanges):
     async def _last_byte(self, ino: int, size: int) -> bytes | None:
         file = OpenFile(self._reader, self.buffers, self._prefetcher, ino, None, self.waiters)
         with closing(file), suppress(ScoutfsError, OSError):
-            # as readahead, which does not wait for offline data
+            # A read of two blocks counts as readahead, which does not wait for offline data.
             rest = bytes(await file.read(size - 1, 2 * BLOCK_SIZE, pages=True))
             return rest if len(rest) == 1 else None
         return None
@@ -186,13 +192,15 @@ class ReadOnlyFiles(RefusingChanges):
 
 
 class _Chunk:
-    """Consecutive directory entries with their inodes, None for unreadable ones.
+    """Directory entries from position `start` up to, but not including, `end`.
 
-    It has all entries from position `start` to before `end`.
+    Each entry comes with its inode, or with None if that is unreadable.
     """
 
     def __init__(self, start: int, entries: list[tuple[DirectoryEntry, Inode | None]], end: int) -> None:
-        self.start, self.entries, self.end = start, entries, end
+        self.start = start
+        self.entries = entries
+        self.end = end
         self._positions = [entry.pos for entry, _ in entries]
 
     def from_position(self, pos: int) -> Iterable[tuple[DirectoryEntry, Inode | None]]:
@@ -200,7 +208,7 @@ class _Chunk:
 
 
 class ReadOnlyDirectory:
-    """An open directory; cookies are positions (spec 06 §3.3), so no entry is repeated or missed."""
+    """Open directory.  Its cookies are readdir positions (spec 06 §3.3), so no entry is repeated or skipped."""
 
     def __init__(
         self,
@@ -210,19 +218,23 @@ class ReadOnlyDirectory:
         before_attributes: Callable[[Inode], Awaitable[None]],
         entry_timeout: Callable[[int], float],
     ) -> None:
-        self._before_attributes, self._entry_timeout = before_attributes, entry_timeout
-        self._reader, self.ino, self._report = reader, ino, report
+        self._reader = reader
+        self.ino = ino
+        self._report = report
+        self._before_attributes = before_attributes
+        self._entry_timeout = entry_timeout
         self._chunk = _Chunk(0, [], 0)
         self._generation = -1
 
     async def readdir(self, start: int, reply: DirectoryReply) -> None:
         """Add the entries from position `start` on to the reply, until it is full.
 
-        This increments their lookup counts.
+        The kernel increments the lookup count of each inode in the reply.
         """
         generation = await self._reader.fresh()
         if start == 0 or generation != self._generation:
-            self._chunk, self._generation = _Chunk(0, [], 0), generation
+            self._chunk = _Chunk(0, [], 0)
+            self._generation = generation
         while True:
             if not self._chunk.start <= start < self._chunk.end:
                 count = MOST_LISTED if start else FIRST_LISTED
@@ -253,7 +265,7 @@ class ReadOnlyDirectory:
         return _Chunk(start, entries, _NO_END)
 
     def _inode(self, files: Filesystem, entry: DirectoryEntry) -> Inode | None:
-        """Return the inode of an entry, None if it cannot be read: the name is listed nevertheless."""
+        """Return the inode of an entry, or None if it is unreadable, in which case the name is still listed."""
         try:
             return files.inode(entry.ino)
         except (DamagedBlock, DamagedItem, DeviceError, NotFound) as error:
@@ -265,7 +277,7 @@ _NO_END = LAST_POS + 2
 
 
 def _attributes(entry: DirectoryEntry, inode: Inode | None, timeout: float) -> Entry:
-    """Return the attributes of an entry's inode, or number and type from the entry if stat(2) cannot show the inode."""
+    """Return the attributes to list for an entry: those of its inode, or just its number and type as a fallback."""
     if inode is not None and inode.ino < tree.FIRST_INO:
         with suppress(OSError):
             return attributes_of(inode, timeout)

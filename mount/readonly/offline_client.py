@@ -1,4 +1,4 @@
-"""Replacement for the client in a mount without a cluster (`norecovery`): roots come from the super block."""
+"""Stand-in for the client in a mount without a cluster (`norecovery`), which takes its roots from the superblock."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from scoutfs.storage.volume import Volume
 
 
 class OfflineClient:
-    """A client without a server.  It reads everything from the devices and writes nothing."""
+    """Client without a server.  It reads everything from the devices, and writes nothing."""
 
     unchanging = True
     connected = True
@@ -27,16 +27,16 @@ class OfflineClient:
     def __init__(self, volume: Volume) -> None:
         self._volume = volume
         self.ended = trio.Event()
-        """Never set: no server can fence this mount."""
+        """Event that is never set, because no server can fence this mount."""
         self.tried = trio.Event()
         self.tried.set()
 
     def leased(self, volume: Volume, /) -> Volume:
-        """Return `volume`: there is no lease."""
+        """Return `volume` unchanged, since no lease restricts access to it."""
         return volume
 
     async def roots(self) -> Roots:
-        """Read the roots from the super block.  Raises VolumeError or DeviceError."""
+        """Read the roots from the superblock.  Raises VolumeError or DeviceError."""
         return await offload(super_roots, self._volume)
 
     async def statfs(self) -> Statfs:
@@ -44,13 +44,13 @@ class OfflineClient:
         return await offload(read_statfs, self._volume)
 
     async def wait_usable(self) -> None:
-        """Return immediately: the volume is open."""
+        """Return immediately, since the volume is already open."""
 
     async def farewell(self, report_delay: Callable[[str], None], /) -> None:
-        """Return immediately: no server knows this mount."""
+        """Return immediately, since no server knows about this mount."""
 
     async def confirm_end(self) -> None:
-        """Return immediately: the volume does not record this mount."""
+        """Return immediately, since the volume has no record of this mount."""
 
     def abandon(self) -> None:
-        """Do nothing: no task waits for this client."""
+        """Do nothing, since no task ever waits for this client."""

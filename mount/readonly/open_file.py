@@ -1,4 +1,4 @@
-"""Open files of a read-only volume."""
+"""Open regular files on a read-only node."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from scoutfs.mount.readonly.volume_reader import LOOK_INTERVAL, VolumeReader
 from scoutfs.mount.readwrite.staging_waiters import DataWaiters, KernelLocks, Waits
 
 FIRST_PAUSE = 0.02
-"""Seconds after which a reader of offline data looks again for the first time."""
+"""Seconds that a reader of offline data first waits before it checks again.  The pause then grows."""
 
 
 class _Version(NamedTuple):
-    """State of a file in the roots of `generation`, or in later ones."""
+    """Size and known extents of a file, as read from the roots of `generation` or a later one."""
 
     generation: int
     size: int
@@ -34,9 +34,9 @@ class _Version(NamedTuple):
 
 
 class OpenFile:
-    """An open regular file with its size and known extents in memory.
+    """Handle of an open regular file, which caches its size and the extents read so far.
 
-    kernel_size: None if no mount is expected to change the file
+    kernel_size: tracker of the kernel's size, or None if no node is expected to change the file
     """
 
     def __init__(
@@ -48,19 +48,27 @@ class OpenFile:
         kernel_size: KernelFileSize | None,
         waiters: DataWaiters,
     ) -> None:
-        self._reader, self._buffers, self._waiters = reader, buffers, waiters
-        self.ino, self._prefetcher, self._kernel_size = ino, prefetcher, kernel_size
+        self._reader = reader
+        self._buffers = buffers
+        self._prefetcher = prefetcher
+        self.ino = ino
+        self._kernel_size = kernel_size
+        self._waiters = waiters
         self._version = _Version(-1, 0, KnownExtents())
 
     async def read(self, offset: int, size: int, *, pages: bool = False, pid: int = 0, uid: int = 0) -> Buffer:
-        """Return up to `size` bytes from `offset` on, fewer only at the end of the file; holes are zeros.
+        """Return `size` bytes at `offset`, or fewer at EOF.  Holes read as zeros.
 
-        The data is valid until the next call of this method for any file.  `pages`: it is for the page cache.
+        pages: the data is for the page cache
 
-        Offline data blocks the read as in the original (spec 06 §5.8), until another mount has staged it.  Raises
-        OfflineError for readahead, and if no mount can stage it; OSError (EAGAIN) as `KernelFileSize` does.
+        The result is valid only until the next read of any file.  As with the kernel module, a read of offline data
+        blocks until another node has staged it (spec 06 §5.8).
+
+        Raises OfflineError for readahead of offline data, or if no node can stage it.  Raises OSError (EAGAIN) as
+        `KernelFileSize.before_pages` does.
         """
-        reader, kernel_size = self._reader, self._kernel_size if pages else None
+        reader = self._reader
+        kernel_size = self._kernel_size if pages else None
         in_flight = kernel_size.in_flight if kernel_size else 0
         first, skipped = divmod(offset, BLOCK_SIZE)
         while True:
@@ -70,21 +78,26 @@ class OpenFile:
                 buffer = None
                 if known is not None and (length > len(ZEROS) or any(piece.blkno for piece in pieces)):
                     view = FileView(version.generation, known, version.size)
-                    buffer = await self._prefetcher.take(self, view, first, pieces) or await self._read_pieces(pieces)
+                    buffer = await self._prefetcher.take(self, view, first, pieces)
+                    if not buffer:
+                        buffer = await self._read_pieces(pieces)
                     if not reader.unchanging:
-                        # no lock keeps the blocks, but they are reused only after the commit that frees them
-                        version, _, *now = await self._locate(await reader.latest(), offset, size)
-                        if now != [pieces, length]:
+                        # No lock protects the blocks, so another node may have freed and reused them during the read.
+                        # But reuse requires a commit first, so the data is good if the latest roots still map them.
+                        version, _, latest_pieces, latest_length = await self._locate(
+                            await reader.latest(), offset, size
+                        )
+                        if (latest_pieces, latest_length) != (pieces, length):
                             continue
             except OfflineError as error:
-                # after failed readahead, the kernel requests the pages that a caller needs, one by one
+                # Readahead need not wait.  If it fails, the kernel requests the pages that a program needs one by one.
                 if reader.unchanging or (pages and size > BLOCK_SIZE):
                     raise
                 await self._wait_for_staging(error, KernelLocks(pid, reader=uid))
                 continue
             if kernel_size is not None:
                 if length < size and version.generation != reader.generation:
-                    # the kernel may have received a later size
+                    # The kernel may already have a newer size, which this short READ would undo.
                     continue
                 kernel_size.before_pages(version.size, offset, size, in_flight)
             if buffer is None:
@@ -93,16 +106,17 @@ class OpenFile:
             return buffer[skipped : skipped + length]
 
     async def write(self, offset: int, data: Buffer, request: Request) -> int:
-        """Raise OSError (EBADF): the file is open for reading."""
+        """Raise OSError (EBADF), since the file is open only for reading."""
         raise OSError(errno.EBADF, os.strerror(errno.EBADF))
 
     def close(self) -> None:
-        """Drop prefetched data."""
+        """Close the handle, and drop its prefetched data."""
         self._prefetcher.forget(self)
 
     async def _wait_for_staging(self, error: OfflineError, locks: KernelLocks) -> None:
-        """Wait until a block is not offline.  Raises the OSError that an archiver has reported."""
-        waiter, pause = self._waiters.add(error, Waits.READ, locks), FIRST_PAUSE
+        """Poll until the block in `error` is no longer offline.  Raises OSError if an archiver reports a failure."""
+        waiter = self._waiters.add(error, Waits.READ, locks)
+        pause = FIRST_PAUSE
         try:
             while True:
                 await trio.sleep(pause)
@@ -117,14 +131,19 @@ class OpenFile:
     async def _locate(
         self, generation: int, offset: int, size: int
     ) -> tuple[_Version, ExtentMap | None, list[Piece], int]:
-        """Return the version of the file, and the map, pieces and length of a byte range.  Raises OfflineError."""
-        reader, version = self._reader, self._version
+        """Map a byte range to disk: return the file's version, the extent map, the pieces, and the length up to EOF.
+
+        The map is None for a range past EOF.  Raises OfflineError.
+        """
+        reader = self._reader
+        version = self._version
         if version.generation < generation:
             try:
                 inode = await reader.ask(reader.files.inode, self.ino)
             except NotFound as error:
                 raise OSError(errno.ESTALE, os.strerror(errno.ESTALE)) from error
-            self._version = version = _Version(generation, inode.size, KnownExtents())
+            version = _Version(generation, inode.size, KnownExtents())
+            self._version = version
         stop = min(offset + size, version.size)
         if stop <= offset:
             return version, None, [], 0
@@ -133,7 +152,7 @@ class OpenFile:
         if known is None:
             current, known = await reader.ask(self._read_map, first, last, version.extents.ahead(first))
             if current != version.size:
-                # the map is from later roots: blocks that a truncation has freed would look like a hole
+                # The map comes from newer roots than the size.  Blocks that a truncate has freed would read as a hole.
                 self._version = _Version(generation, current, KnownExtents())
                 self._version.extents.add(known)
                 return await self._locate(generation, offset, size)
@@ -141,7 +160,7 @@ class OpenFile:
         return version, known, known.pieces(first, last), stop - offset
 
     def _read_map(self, first: int, last: int, ahead: int) -> tuple[int, ExtentMap]:
-        """Return the size of the file and a map, both from the same roots."""
+        """Return the size of the file and the extent map of blocks `first` to `last`, both from the same roots."""
         files = self._reader.files
         blocks = files.volume.data.size // BLOCK_SIZE
 
@@ -154,7 +173,7 @@ class OpenFile:
         return files.forest.run(read)
 
     async def _read_pieces(self, pieces: list[Piece]) -> memoryview:
-        """Return a buffer that begins with the blocks of the pieces."""
+        """Read the blocks of the pieces from the device, and return a buffer that starts with them."""
         length = sum(piece.length for piece in pieces) * BLOCK_SIZE
         async with self._buffers.few:
             buffer = self._buffers.take(length)

@@ -1,8 +1,8 @@
-"""Queries of the files of a volume from an event loop.
+"""Asynchronous, lock-free queries of a volume's files, for read-only nodes.
 
-Queries that the cache can answer run immediately; the others run in a worker thread, one at a time.  The roots are
-polled once a second if a query needs them, and after reads of file data: from a server, or from the super block for a
-mount without one.
+A query that the block cache can answer runs immediately in the event loop.  The others run in a worker thread, one at a
+time.  The tree roots come from the server, or from the superblock if there is no cluster.  They are polled at most once
+a second for queries, and again after each read of file data.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from scoutfs.storage.transfers import Transfer, Transfers
 from scoutfs.storage.volume import Volume
 
 LOOK_INTERVAL = 1.0
-"""Maximum age in seconds of the roots, and the timeout of replies that may change."""
+"""Maximum age of the roots, in seconds.  It is also the timeout of replies while the volume may change."""
 
 UNCHANGING_TIMEOUT = 3600.0
-"""Timeout in seconds of replies if no mount is expected to write the volume."""
+"""Timeout of replies, in seconds, if no node is expected to write to the volume."""
 
 CACHE_BYTES = 48 << 20
-"""Size in bytes of a mount's metadata cache."""
+"""Size of a read-only node's metadata cache, in bytes."""
 
 _Result = TypeVar("_Result")
 
@@ -37,8 +37,8 @@ _Result = TypeVar("_Result")
 class RootsSource(Protocol):
     """Source of the tree roots.
 
-    unchanging: no mount is expected to write the volume; if one does, that is logged
-    connected: a response can be expected soon
+    unchanging: no node is expected to write to the volume; a warning is logged if one does
+    connected: `roots` can be expected to return soon
     """
 
     @property
@@ -49,9 +49,9 @@ class RootsSource(Protocol):
 
 
 class VolumeReader:
-    """The files of `volume` with the roots of `source`.  To be used in one event loop.
+    """Reader of the files on `volume`, as of the roots that `source` supplies.  Use it from a single event loop.
 
-    With `tolerant`, damaged blocks are logged and skipped, see `Filesystem`.
+    tolerant: log and skip corrupt blocks instead of failing; see `Filesystem`
     """
 
     def __init__(self, volume: Volume, source: RootsSource, log: Log, *, tolerant: bool = False) -> None:
@@ -62,24 +62,29 @@ class VolumeReader:
             report_damage=self._log_damage if tolerant else None,
         )
         self.generation = 0
-        """Number of changes of the roots: data that was read in an earlier generation may be stale."""
+        """Number of times that the roots have changed.  Data that was read in an earlier generation may be stale."""
         self._transfers = Transfers(volume.data)
-        self._source, self._log = source, log
+        self._source = source
+        self._log = log
         self._unchanging = source.unchanging
         self._roots: Roots | None = None
+        """Most recently fetched roots."""
         self._given: Roots | None = None
+        """Roots that `files` is currently using."""
         self._poll_at = 0.0
+        """Time at which the roots are due to be fetched again."""
         self._fetches = 0
-        """Number of requests for roots that were begun."""
+        """Number of requests for roots that have been started."""
         self._answered = 0
-        """Value of `_fetches` for the latest request that was answered."""
+        """Sequence number, as counted by `_fetches`, of the latest request that has been answered."""
         self._inline = False
+        """True while a query is running in the event loop, where it must not block."""
         self._turn = trio.CapacityLimiter(1)
         self._polling = trio.Semaphore(1)
 
     @property
     def unchanging(self) -> bool:
-        """True if no mount has changed the volume, and none is expected to."""
+        """True if no node has changed the volume since it was mounted, and none is expected to."""
         return self._unchanging
 
     @property
@@ -89,14 +94,14 @@ class VolumeReader:
 
     @property
     def is_responsive(self) -> bool:
-        """False if a query has to wait until there is a server again."""
+        """False if a query would have to wait for the server to come back."""
         return self._source.connected or trio.current_time() < self._poll_at
 
     async def ask(self, question: Callable[..., _Result], *arguments: Any) -> _Result:
-        """Return the result of `question`, a query of `self.files`, or raise its exception.
+        """Call `question`, a query of `self.files`, with the given arguments, and return its result.
 
-        `question` may be called twice, and in another thread.  If the caller is cancelled, the thread continues, and
-        the next query waits for its end.
+        `question` may be called twice, the second time in a worker thread.  If the caller is cancelled, that thread
+        keeps running, and the next query waits for it to finish.
         """
         if trio.current_time() >= self._poll_at:
             await self._fetch_if_due()
@@ -113,27 +118,27 @@ class VolumeReader:
         return await self.ask_in_thread(question, *arguments)
 
     async def ask_in_thread(self, question: Callable[..., _Result], *arguments: Any) -> _Result:
-        """Do as `ask` with the roots that are known, never in the event loop."""
+        """Run a query as `ask` does, but always in a worker thread, and without polling for newer roots."""
 
         def run() -> _Result:
             self._use_latest_roots()
             return question(*arguments)
 
-        # the thread keeps its turn until it ends
+        # The thread holds the limiter until it finishes, even if the caller is cancelled.
         return await offload(run, limiter=self._turn)
 
     def read(self, pieces: Sequence[Piece], buffer: memoryview) -> Transfer:
-        """Start to fill `buffer` with consecutive pieces of a file, which must have the same total size."""
+        """Start reading consecutive pieces of a file into `buffer`, whose size must equal their total size."""
         return self._transfers.read(spans_of(pieces, buffer))
 
     async def fresh(self) -> int:
-        """Poll the roots if that is due; return the generation."""
+        """Fetch the roots if they are older than `LOOK_INTERVAL`; return the current generation."""
         if trio.current_time() >= self._poll_at:
             await self._fetch_if_due()
         return self.generation
 
     async def latest(self) -> int:
-        """Return the generation of roots that were requested after this call; concurrent callers share a request."""
+        """Fetch roots that are no older than this call, and return their generation.  Callers may share a request."""
         begun = self._fetches
         async with self._polling:
             if self._answered <= begun:
@@ -146,13 +151,14 @@ class VolumeReader:
     # -- roots ---------------------------------------------------------------------------------------------------------
 
     async def _fetch_if_due(self) -> None:
-        """Fetch the roots; concurrent callers share one request."""
+        """Fetch the roots, unless a concurrent caller has just done so."""
         async with self._polling:
             if trio.current_time() >= self._poll_at:
                 await self._fetch()
 
     async def _fetch(self) -> Roots:
-        self._fetches = number = self._fetches + 1
+        self._fetches += 1
+        number = self._fetches
         roots = await self._source.roots()
         self._answered = max(self._answered, number)
         self._poll_at = trio.current_time() + LOOK_INTERVAL
@@ -172,14 +178,14 @@ class VolumeReader:
             self._log(logging.WARNING, f"{text}, and {cached}")
 
     def _use_latest_roots(self) -> None:
-        """Use the latest roots for the next query.  Call this only while no query runs."""
+        """Make the next query use the latest roots.  Call this only while no query is running."""
         if self._given is not None and self._given is not self._roots:
             self.files.refresh()
 
     def _roots_for_forest(self) -> Roots:
-        """Return the current roots.
+        """Supply roots to `self.files`.
 
-        A second call for the same roots fetches newer ones, from within a worker thread.
+        If it already has the latest known roots, this fetches newer ones, which is possible only in a worker thread.
         """
         if self._roots is None or self._given is self._roots:
             if self._inline:
