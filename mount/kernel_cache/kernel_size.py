@@ -228,7 +228,7 @@ class KernelSize:
         return action
 
     def _grow(self, holds_inode_lock: bool) -> Action:
-        """Return the next step toward raising the kernel's size to `shown`.
+        """Return the next step toward raising the kernel's size to the size that replies show.
 
         holds_inode_lock: the caller of the pending request holds the inode lock, or is assumed to
         """

@@ -183,9 +183,9 @@ class VolumeReader:
             self.files.refresh()
 
     def _roots_for_forest(self) -> Roots:
-        """Supply roots to `self.files`.
+        """Return the tree roots when `self.files` asks for them.
 
-        If it already has the latest known roots, this fetches newer ones, which is possible only in a worker thread.
+        If it already has the latest known roots, fetch newer ones.  That blocks, so in the event loop raise NotCached.
         """
         if self._roots is None or self._given is self._roots:
             if self._inline:

@@ -91,7 +91,7 @@ class _Holder:
 
 
 class FrozenDirectories:
-    """Tracker of threads that hold a directory's lock while they wait for an unknown file, perhaps on another mount.
+    """Tracker of threads that hold a directory lock while waiting for an unknown file, perhaps on another filesystem.
 
     Each request that could be the cause is failed once.  If the thread is still blocked after that, the cause is
     probably elsewhere, and the interval between attempts doubles.
