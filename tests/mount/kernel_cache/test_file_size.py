@@ -239,7 +239,7 @@ async def test_the_kernel_gets_the_mode_of_a_file_that_has_grown(file: File, req
     assert (file.linux.size, file.linux.access[0] & 0o777) == (20_000, 0o600)
 
 
-# -- orders that are too rare for the search: one for each rule (spec 05 §10.6) ---------------------------------------
+# -- one race for each rule of spec 05 §10.6; `test_kernel_size` has the others ---------------------------------------
 
 
 async def test_an_append_from_a_stale_size_exposes_no_page_past_eof(file: File, autojump_clock):
@@ -526,3 +526,62 @@ async def test_no_store_is_lost_after_an_announcement_that_was_given_up(file: Fi
         file.client.grant(ino)
     await linux.unmap(file.thread)
     assert (stored, file.contents()[10_500]) in (([b"\7"], 7), ([], 0))
+
+
+async def test_a_lookup_does_not_change_the_size_of_an_open_file(file: File, autojump_clock):
+    """The node would not know that the kernel has shrunk the size, and would see no need to grow it again."""
+    await file.resize_elsewhere(50)
+    await file.linux.lookup(file.thread)
+    await file.extend_elsewhere(10_000)
+    assert file.linux.size == 10_000
+
+
+@pytest.mark.parametrize("call", ["truncate", "fallocate"])
+async def test_the_size_grows_before_the_reply_to_an_extending_call(file: File, call: str, autojump_clock):
+    """Otherwise the caller would clear the old last page after the reply, and block on any READ of it."""
+    linux, thread = file.linux, Thread(file.linux)
+
+    async def extend() -> None:
+        await (linux.setattr(thread, size=12_000) if call == "truncate" else linux.fallocate(thread, 12_000))
+
+    async with file.during(linux.stop("program", "reply", 0.1), extend):
+        assert linux.size == 12_000
+
+
+async def test_a_cached_write_drops_a_page_that_was_read_after_its_own_was_invalidated(file: File, autojump_clock):
+    """The writer fills its page and is preempted.  The lock moves, and a reader caches the old data again."""
+    linux, writer = file.linux, (await file.open(os.O_RDWR)).fh
+    await file.read()
+    async with file.during(linux.stop("writer", "", 0.1), linux.write, Thread(linux, "writer"), writer, 0, b"w"):
+        await file.resize_elsewhere(10_000)
+        assert (await file.read())[:1] == b"x"
+    assert (await file.read())[:1] == b"w"
+
+
+async def test_growth_waits_for_a_reader_that_may_hold_the_old_last_page(file: File, autojump_clock):
+    """The reader is runnable but does not run.  With the new size, it would copy the padding of its page."""
+    linux = file.linux
+    await linux.read(Thread(linux), file.reader, 0, 10 * PAGE)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(file.extend_elsewhere, 12_000)
+        await trio.sleep(GRACE / 2)
+        assert linux.size == 10_000
+    assert linux.size == 12_000
+
+
+async def test_a_truncate_does_not_extend_while_a_page_that_was_answered_early_is_cached(file: File, autojump_clock):
+    """The kernel may have cleared that page past its size, and the new size would expose those zeros."""
+    linux = file.linux
+    linux.mounted.cache.known(linux.ino).size_state().pages_doomed(1)
+    await refused(errno.EINTR, linux.setattr(file.thread, size=12_000))
+    assert len(file.contents()) == 10_000
+
+
+async def test_the_kernel_ignores_the_size_from_a_probe_after_a_lock_move(file: File, autojump_clock):
+    """The probe is preempted with the size 100 in its reply.  By the time it runs, the file has grown back."""
+    linux = file.linux
+    await file.resize_elsewhere(100)
+    async with file.during(linux.stop("probe", "reply", 0.1), file.open):
+        await file.elsewhere(write, 0, b"y" * 10_000)
+        await linux.stop("probe", "return", 0.1).wait()
+        assert linux.size == 10_000
