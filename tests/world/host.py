@@ -49,7 +49,7 @@ class SimulatedHost(Host):
         process = mount.scheduler.current.process
         process.after_running = mount.connection.collect_replies
         process.at_exit["guardian"] = mount.connection.end
-        yield _Kernel(prepared.directory, mount)
+        yield _Kernel(prepared.directory, mount, self._machine.node_started)
 
     def defer_signal(self, number: int) -> None:
         super().defer_signal(number)
@@ -154,9 +154,10 @@ def _forked(value: Any, copies: dict[int, Any]) -> Any:
 class _Kernel(KernelConnection):
     """Connection to the simulated Linux.  It also takes the place of the binding, of which a process has only one."""
 
-    def __init__(self, directory: str, mount: Mount) -> None:
+    def __init__(self, directory: str, mount: Mount, node_started: Callable[[], None]) -> None:
         super().__init__(directory, mount.connection.number, DEVICE, is_fuseblk=True)
         self._mount = mount
+        self._node_started = node_started
         self._dispatcher: Any = None
         self._is_serving = False
 
@@ -164,6 +165,7 @@ class _Kernel(KernelConnection):
     def session(self, operations: Any) -> Iterator[None]:
         self._dispatcher = operations.raw_handler
         self._is_serving = True
+        self._node_started()
         yield
 
     async def serve(self) -> None:

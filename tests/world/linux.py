@@ -21,6 +21,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
+from scoutfs.mount.control.tree import NAME
 from scoutfs.mount.fuse import init_flags
 from tests.mount import requests
 from tests.mount.file_inode import PAGE, FileInode, Page
@@ -236,7 +237,9 @@ class Inode(FileInode):
         self.names = 0
         """Number of dentries that refer to it."""
         self.is_bad = False
-        self.has_write_error = False
+        self.write_errors = 0
+        """Number of failed write-backs.  Each open file reports new ones once."""
+        self.is_mount_point = False
         self.background_reads = 0
         self.background_ended = WaitQueue(mount.scheduler)
         self.children: dict[bytes, Dentry] = {}
@@ -283,7 +286,7 @@ class Inode(FileInode):
         try:
             await super().launder(thread, index, page)
         except Failed:
-            self.has_write_error = True
+            self.write_errors += 1
 
     def check(self) -> None:
         """Raise Failed (EIO) for an inode that has been replaced."""
@@ -391,6 +394,8 @@ class Mount:
             if dentry.inode is not None:
                 dentry.inode.names += 1
         if old is not None and old.inode is not None:
+            is_kept = (dentry is not None and dentry.inode is old.inode) or self.connection.has_ended
+            assert is_kept or not old.inode.is_mount_point, f"the mount on {name!r} was detached"
             old.inode.names -= 1
             self._evict_if_unused(old.inode)
 
@@ -411,11 +416,11 @@ class Mount:
             self.set_dentry(inode, name, None)
 
     def drop_unused(self, is_wanted: Callable[[Inode | None], bool] = lambda inode: True) -> None:
-        """Drop the dentries that nothing refers to, as under memory pressure."""
+        """Drop the dentries that nothing refers to, as under memory pressure.  The node keeps `.scoutfs` open."""
         for directory in reversed(list(self.inodes.values())):
             for name, dentry in list(directory.children.items()):
                 inode = dentry.inode
-                if is_wanted(inode) and (inode is None or not (inode.users or inode.children)):
+                if name != NAME and is_wanted(inode) and (inode is None or not (inode.users or inode.children)):
                     self.set_dentry(directory, name, None)
 
     # -- path walks ----------------------------------------------------------------------------------------------------
@@ -463,7 +468,7 @@ class Mount:
             entry = run(KernelThread(self).request("lookup", directory.ino, name))
         except Failed as failed:
             entry = None
-            if failed.errno == errno.EINTR:
+            if failed.errno in (errno.EINTR, errno.ENOTCONN, errno.ECONNABORTED):
                 self.put(inode)
                 raise
         if entry and entry.node and (entry.st_ino, entry.generation) == (inode.ino, inode.generation):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import json
+import math
 import signal
 from collections.abc import Callable
 from pathlib import Path
@@ -61,6 +62,7 @@ class MountCommand:
     def __init__(self, machine: Machine, request: MountRequest) -> None:
         self.process = machine.new_process("mount.scoutfs")
         self.host = SimulatedHost(machine)
+        self.is_read_only = request.options.read_only
         self.is_ready = False
         self.refusal = ""
         self._machine = machine
@@ -84,6 +86,45 @@ class MountCommand:
         has_returned = self._returned.wait_for(lambda: self.is_ready or self.process.has_exited, PATIENCE)
         assert has_returned, "mount.scoutfs hangs"
         return self.is_ready
+
+
+class NodeHistory:
+    """What has happened to one node, as an observer of its host and of the storage sees it."""
+
+    def __init__(self, machine: Machine) -> None:
+        self.machine = machine
+        self.has_predecessor = machine.node is not None
+        self.is_read_only = machine.command.is_read_only
+        self.fails_since = math.inf
+        """Time from which it may fail requests: it has reported a fence, or is being unmounted."""
+        self.was_stopped_uncleanly = False
+        """True once it has reported a fence or a forced unmount."""
+        self.has_left = False
+        """True after a clean unmount."""
+        self._process = machine.command.process
+        self._key = self._registered_key()
+
+    @property
+    def is_dead(self) -> bool:
+        return self._process.exit_code is not None
+
+    @property
+    def may_have_lost_changes(self) -> bool:
+        """True once its unsynced changes may be gone, even if it has not noticed that yet."""
+        if self.has_left:
+            return False
+        return self.was_stopped_uncleanly or self.is_dead or self._registered_key() != self._key
+
+    def logged(self, line: str) -> None:
+        if "all requests fail" in line or "forcing unmount" in line:
+            self.was_stopped_uncleanly = True
+            self.fails_since = min(self.fails_since, self.machine.scheduler.now)
+        elif line.endswith(": unmounted") and not self.was_stopped_uncleanly:
+            self.has_left = True
+
+    def _registered_key(self) -> list[int | None]:
+        [initiator] = self.machine.adapter.paths
+        return [self.machine.adapter.target.disks[path].keys.get(initiator) for path in (META, DATA)]
 
 
 class Machine:
@@ -110,6 +151,12 @@ class Machine:
         """Latest mount in its kernel."""
         self.command: MountCommand | None = None
         """Latest run of mount.scoutfs."""
+        self.node: NodeHistory | None = None
+        """Latest node of its mounts."""
+        self.resumed_at = -math.inf
+        """Time at which its last pause has ended; infinite during one."""
+        self.storage_failed_until = -math.inf
+        """Time at which its storage has last stopped failing; infinite while it fails."""
         self._processes: dict[int, Process] = {}
         self._programs: dict[int, SystemCalls] = {}
         self._is_paused = False
@@ -129,6 +176,7 @@ class Machine:
     def start_mount(self, options: str = "", *, data: str = DATA, meta: str = META) -> MountCommand:
         """Start mount.scoutfs, after unmounting a mount whose process has died."""
         assert not self.has_mount
+        self.node = None
         if self.linux is not None:
             self.linux.is_attached = False
         text = ",".join(filter(None, (f"metadev_path={meta}", self.world.options, options)))
@@ -140,6 +188,9 @@ class Machine:
         command = self.start_mount(f"wait=120,{options}")
         assert command.wait(), command.refusal
 
+    def node_started(self) -> None:
+        self.node = NodeHistory(self)
+
     @property
     def has_mount(self) -> bool:
         """True while its mount process exists."""
@@ -148,6 +199,8 @@ class Machine:
     def start_unmount(self, *, force: bool = False) -> None:
         """Ask the mount process to leave; with `force`, as by Ctrl-C twice."""
         self.note("forced unmount" if force else "unmount")
+        if self.node is not None:
+            self.node.fails_since = min(self.node.fails_since, self.scheduler.now)
         for number in (signal.SIGINT, signal.SIGINT) if force else (signal.SIGTERM,):
             self.command.host.defer_signal(number)
 
@@ -168,12 +221,18 @@ class Machine:
         return json.loads(self.control("metrics"))
 
     @property
+    def can_answer(self) -> bool:
+        """True if its mount is attached, and its processes are running."""
+        is_mounted = self.has_mount and self.command.is_ready and self.command.process.exit_code is None
+        return is_mounted and self.linux.is_attached and not self._is_paused
+
+    @property
     def is_usable(self) -> bool:
-        return self.has_mount and self.command.is_ready and not self.control("waiting")
+        return self.can_answer and not self.control("waiting")
 
     @property
     def is_leader(self) -> bool:
-        if not self.has_mount or self._is_paused or not self.command.is_ready:
+        if not self.can_answer:
             return False
         try:
             return self.control("quorum/is_leader") == "1"
@@ -189,6 +248,9 @@ class Machine:
         if self._is_paused:
             process.stop()
         return process
+
+    def has_process(self, name: str) -> bool:
+        return any(process.name == name for process in self._processes.values())
 
     def start(self, program: Callable[..., _Result], *arguments: Any, **keywords: Any) -> Job[_Result]:
         """Run `program(calls, *arguments, **keywords)` in a new process, with its `SystemCalls`."""
@@ -212,6 +274,7 @@ class Machine:
         """Stop all processes.  Its kernel still answers TCP."""
         self.note("pause")
         self._is_paused = True
+        self.resumed_at = math.inf
         for process in self._processes.values():
             process.stop()
 
@@ -227,6 +290,7 @@ class Machine:
     def fail_storage(self) -> None:
         self.note("storage fails")
         self.adapter.is_failing = True
+        self.storage_failed_until = math.inf
 
     def kill(self, name: str = "mount.scoutfs") -> None:
         """Send SIGKILL to the mount process, to `scoutfs-member` or to `scoutfs-restart`."""
@@ -258,6 +322,8 @@ class Machine:
         self.note("heal")
         self.adapter.is_hung = False
         self.adapter.is_failing = False
+        self.storage_failed_until = min(self.storage_failed_until, self.scheduler.now)
+        self.resumed_at = min(self.resumed_at, self.scheduler.now)
         if not self.is_on:
             self.power_on()
         self.world.network.cards_up.add(self.address)
@@ -273,6 +339,8 @@ class Machine:
     def syslog(self, data: bytes) -> None:
         line = data.decode().partition("]: scoutfs ")[2]
         self.log.append(line)
+        if self.node is not None:
+            self.node.logged(line)
         self.note(line.partition(".r.")[2])
 
     def send_signal(self, tid: int, number: int) -> None:

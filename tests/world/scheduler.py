@@ -127,6 +127,7 @@ class Scheduler:
     """
 
     def __init__(self, seed: int, on_error: Callable[[BaseException], NoReturn]) -> None:
+        self.seed = seed
         self.now = 0.0
         self.random = random.Random(seed)
         self.ids = itertools.count(FIRST_PID)

@@ -36,6 +36,7 @@ class File:
     flags: int
     direct_io: bool
     needs_flush: bool
+    write_errors_seen: int
     is_mapped: bool = False
 
 
@@ -145,6 +146,18 @@ class SystemCalls:
                 run(self._connection.releasedir(handle))
         return sorted(name.decode() for name in names)
 
+    @_repeated_after_estale
+    def mount_on(self, path: str) -> None:
+        """Mount another filesystem on a directory.  Path walks ignore it, but its dentry must never be dropped."""
+        with self._walk(path) as directory:
+            directory.is_mount_point = True
+            directory.users += 1
+
+    def free_blocks(self) -> int:
+        """Return `f_bfree` of statfs(2) for the mount point."""
+        with self._walk(""):
+            return run(self._thread.request("statfs")).f_bfree
+
     def _read_listing(self, directory: Inode, handle: int) -> list[bytes]:
         """Read a directory; without a handle, Linux caches the result."""
         mount = self.mount
@@ -218,7 +231,7 @@ class SystemCalls:
 
     def _opened(self, inode: Inode, opened: Any, flags: int) -> File:
         self.mount.open_files += 1
-        self.files.append(File(inode, opened.fh, flags, opened.direct_io, not opened.noflush))
+        self.files.append(File(inode, opened.fh, flags, opened.direct_io, not opened.noflush, inode.write_errors))
         return self.files[-1]
 
     def close(self, file: File) -> None:
@@ -236,7 +249,7 @@ class SystemCalls:
 
         try:
             if file.needs_flush:
-                self._write_back(inode)
+                self._write_back(file)
                 with contextlib.suppress(Failed):
                     owner = struct.pack("=Q8xQ", file.handle, self._thread.who.pid)
                     run(self._connection.send(requests.FLUSH, inode.ino, owner))
@@ -302,7 +315,7 @@ class SystemCalls:
 
     def fsync(self, file: File, *, data_only: bool = False) -> None:
         with file.inode.inode_lock.exclusive():
-            self._write_back(file.inode)
+            self._write_back(file)
             run(self._connection.send(requests.FSYNC, file.inode.ino, struct.pack("=QI4x", file.handle, data_only)))
 
     @_repeated_after_estale
@@ -325,17 +338,18 @@ class SystemCalls:
 
     def ioctl(self, file: File, number: int, argument: bytes) -> tuple[int, bytes]:
         file.inode.check()
-        return run(self._connection.ioctl(file.inode.ino, number, argument, file.handle))
+        return run(self._connection.ioctl(file.inode.ino, number, argument, file.handle, who=self._thread.who))
 
     def _write_dirty_pages(self, inode: Inode) -> None:
         if any(page.is_dirty for page in inode.pages.values()):
             run(inode.unmap(self._thread))
 
-    def _write_back(self, inode: Inode) -> None:
+    def _write_back(self, file: File) -> None:
+        inode = file.inode
         inode.check()
         self._write_dirty_pages(inode)
-        if inode.has_write_error:
-            inode.has_write_error = False
+        if file.write_errors_seen != inode.write_errors:
+            file.write_errors_seen = inode.write_errors
             raise failure(errno.EIO)
 
     # -- whole files ---------------------------------------------------------------------------------------------------

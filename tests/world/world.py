@@ -35,6 +35,7 @@ from tests.world.machine import PATIENCE, Machine
 from tests.world.network import Network
 from tests.world.scheduler import Scheduler
 from tests.world.storage import DATA, META, Storage
+from tests.world.system_calls import SystemCalls
 
 PORT = 7000
 REAL_TIMEOUT = 120
@@ -58,6 +59,7 @@ class World:
         """Mount options of all hosts."""
         self.history = history
         self._directory = directory
+        self._lines_taken = 0
         stdlib.install(scheduler, self.table, self.network)
 
     @property
@@ -67,6 +69,12 @@ class World:
     def note(self, text: str) -> None:
         """Add a line to the history."""
         self.history.append(f"{self.now:9.3f}  {text}".replace(str(self._directory), ""))
+
+    def take_new_lines(self) -> list[str]:
+        """Return the lines of the history since the last call."""
+        lines = self.history[self._lines_taken :]
+        self._lines_taken = len(self.history)
+        return lines
 
     def sleep(self, seconds: float) -> None:
         self.scheduler.sleep(seconds)
@@ -83,10 +91,16 @@ class World:
 
     def create(self, members: int, clients: int = 0, *, data_blocks: int = 1 << 18) -> list[Machine]:
         """Make a volume with persistent reservations, and return the hosts for it, the members first."""
-        self.hosts = [Machine(self, nr, self._directory / str(nr)) for nr in range(members + clients)]
-        slots = {host.nr: SlotAddress(host.address, PORT) for host in self.hosts[:members]}
+        hosts = [self.add_host() for _ in range(members + clients)]
+        slots = {host.nr: SlotAddress(host.address, PORT) for host in hosts[:members]}
         self.format(NewVolume(0x5C0FF5 << 40, bytes(16), 0, 2, 1 << 17, data_blocks, slots, uses_reservations=True))
-        return self.hosts
+        return hosts
+
+    def add_host(self) -> Machine:
+        """Return a new host that is switched on."""
+        nr = len(self.hosts)
+        self.hosts.append(Machine(self, nr, self._directory / str(nr)))
+        return self.hosts[-1]
 
     def format(self, volume: NewVolume) -> None:
         """Write a new volume on new devices."""
@@ -114,7 +128,7 @@ class World:
         """Assert that fsck finds no error in the committed state."""
         io = MemoryIO({path: image.copy() for path, image in self.storage.images.items()})
         report = check_volume(Device.open(META, io=io), Device.open(DATA, io=io)).report
-        assert not report.errors, list(report.findings)
+        assert not report.errors, [finding.text for finding in report.findings()]
 
     # -- the cluster ---------------------------------------------------------------------------------------------------
 
@@ -136,17 +150,18 @@ class World:
 
     def order(self, host: Machine, order: Order) -> str:
         """Send an order to a mount, as `scoutfs member` does; return the reason if it fails."""
+        return host.run(self.give_order, host, order)
 
-        def command(calls: Any) -> str:
-            # `send_order` reads the path of the socket from a real file.
-            (host.mount_point.parent / "control").write_bytes(calls.read_file(".scoutfs/control"))
-            try:
-                send_order(host.mount_point.parent, order, lambda text: None)
-            except ScoutfsError as refusal:
-                return str(refusal)
-            return ""
-
-        return host.run(command)
+    @staticmethod
+    def give_order(calls: SystemCalls, host: Machine, order: Order) -> str:
+        """Do the work of `order` in a program."""
+        # `send_order` reads the path of the socket from a real file.
+        (host.mount_point.parent / "control").write_bytes(calls.read_file(".scoutfs/control"))
+        try:
+            send_order(host.mount_point.parent, order, lambda text: None)
+        except ScoutfsError as refusal:
+            return str(refusal)
+        return ""
 
     def heal(self) -> None:
         """End all faults."""

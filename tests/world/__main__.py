@@ -1,0 +1,51 @@
+"""Search for broken guarantees in simulated clusters.
+
+    python -m tests.world --minutes 60     # search with new seeds
+    python -m tests.world --seed 17        # replay one seed, and show its history
+"""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import os
+import sys
+import time
+from collections import Counter
+
+from tests.world.search import search
+from tests.world.world import HISTORY_LINES, simulate
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser("python -m tests.world", description=__doc__.partition("\n")[0])
+    parser.add_argument("--seed", type=int, default=1, help="the first seed (default: 1)")
+    parser.add_argument("--minutes", type=float, default=0.0, help="go on with further seeds for this long")
+    parser.add_argument("--lines", type=int, default=HISTORY_LINES, help="number of lines of a history to show")
+    arguments = parser.parse_args()
+    if os.environ.get("PYTHONHASHSEED") != "0":
+        # The order of sets of strings is part of a run.
+        os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
+    started = time.monotonic()
+    injected = Counter[str]()
+    failed = []
+    seconds = 0.0
+    for seed in itertools.count(arguments.seed):
+        run = simulate(search, seed)
+        injected.update(run.value or {})
+        seconds += run.seconds
+        if run.failure:
+            failed.append(seed)
+        if run.failure or not arguments.minutes:
+            print(run.report(arguments.lines), flush=True)
+        minutes = (time.monotonic() - started) / 60
+        if minutes >= arguments.minutes:
+            break
+    faults = sum(count for name, count in injected.items() if name.startswith("fault_"))
+    print(f"seeds {arguments.seed} to {seed}: {seconds / 3600:.2f} simulated hours in {minutes:.1f} minutes")
+    print(f"{faults} faults ({faults / minutes:.0f} a minute), {injected.total() - faults} commands; failed: {failed}")
+    return 1 if failed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

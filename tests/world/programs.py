@@ -1,0 +1,287 @@
+"""Random programs that share a few files, and report everything that they observe to the `Model`."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import itertools
+import os
+import random
+import struct
+from collections.abc import Callable, Iterator
+
+from tests.mount.file_inode import PAGE
+from tests.mount.requests import Failed
+from tests.world.machine import Machine
+from tests.world.model import Model, Write
+from tests.world.system_calls import File, SystemCalls
+
+DIRECTORIES = ("a", "b")
+SPARSE_FILES = ("sparse", "a/sparse", "b/sparse")
+CELLS = (0, 1, PAGE + 7, 2 * PAGE, 3 * PAGE - 1)
+"""Offsets of the bytes of a sparse file that programs change."""
+SPARSE_SIZE = 3 * PAGE
+LOGS = ("a/log", "b/log")
+NAMES = ("name", "a/name", "b/name")
+"""Names that programs replace and remove."""
+LOCK = "a/lock"
+
+_RECORD = struct.Struct("=8sQ")
+_MAGIC = b"record: "
+
+
+def create_files(calls: SystemCalls) -> None:
+    """Create everything that the programs expect."""
+    for directory in DIRECTORIES:
+        calls.mkdir(directory)
+    for path in (*SPARSE_FILES, *LOGS, LOCK):
+        with calls.opened(path, os.O_WRONLY | os.O_CREAT) as file:
+            calls.truncate(file, SPARSE_SIZE if path in SPARSE_FILES else 0)
+    calls.syncfs()
+
+
+class Program:
+    """One process on one mount.
+
+    serials: source of numbers that are unique in the world
+    """
+
+    def __init__(self, calls: SystemCalls, host: Machine, model: Model, serials: itertools.count) -> None:
+        self._calls = calls
+        self._host = host
+        self._model = model
+        self._serials = serials
+        self._world = host.world
+        self._random = random.Random(host.scheduler.random.getrandbits(64))
+        self._unsynced: list[tuple[str, Write]] = []
+        """Its changes since its last error, each with the path whose sync covers it."""
+        self._node = host.node
+        """Node at the start of the current action."""
+
+    def run(self, goes_on: Callable[[], bool], pause: float) -> None:
+        """Do random actions with an average pause in seconds, until `goes_on` is false or the mount has ended."""
+        actions = [self.read_cells, self.read_log, self.read_name, self.list_names, self.read_mapping]
+        if not self._node.is_read_only:
+            actions += [self.write_cells, self.store_to_mapping, self.append, self.replace_name, self.remove_name]
+            actions += [self.sync_later, self.work_under_lock]
+        else:
+            actions.remove(self.read_mapping)
+        # Each program has its own mix, so that rare combinations occur.
+        weights = [self._random.random() ** 2 for _ in actions]
+        while goes_on() and self._calls.mount.is_attached and not self._calls.mount.connection.has_ended:
+            self.attempt(self._random.choices(actions, weights)[0])
+            self._world.sleep(self._random.expovariate(1 / pause))
+
+    def read_everything(self) -> None:
+        """Read all registers; no call may fail."""
+        for path in SPARSE_FILES:
+            self.read_cells(path)
+        for path in LOGS:
+            self.read_log(path)
+        for path in NAMES:
+            self.read_name(path)
+            self.list_names(path)
+
+    def attempt(self, action: Callable[[], None]) -> None:
+        """Run an action, and report its failure."""
+        if self._host.linux is self._calls.mount:
+            self._node = self._host.node or self._node
+        started = self._world.now
+        try:
+            action()
+        except Failed as failed:
+            self._unsynced.clear()
+            self._model.call_failed(self._node, started, failed, action.__name__)
+
+    # -- bytes of sparse files -----------------------------------------------------------------------------------------
+
+    def write_cells(self) -> None:
+        path = self._random.choice(SPARSE_FILES)
+        with self._opened(path, self._random.choice((os.O_WRONLY, os.O_RDWR))) as file:
+            for offset in self._some_cells():
+                value = self._new_byte()
+                self._write(path, (path, offset), value, self._calls.write, file, offset, bytes([value]))
+                self._sometimes_idle()
+            self._sometimes_sync(path, file)
+
+    def store_to_mapping(self) -> None:
+        def store(offset: int, value: int) -> None:
+            if not self._calls.access_mapping(file, offset, value):
+                raise Failed(errno.EFAULT, "SIGBUS")
+
+        path = self._random.choice(SPARSE_FILES)
+        with self._opened(path, os.O_RDWR) as file:
+            for offset in self._some_cells():
+                value = self._new_byte()
+                self._write(path, (path, offset), value, store, offset, value)
+                self._sometimes_idle()
+            self._sometimes_sync(path, file)
+
+    def read_cells(self, path: str = "") -> None:
+        path = path or self._random.choice(SPARSE_FILES)
+        with self._opened(path, os.O_RDONLY) as file:
+            for _ in range(self._random.randint(1, 2)):
+                started = self._world.now
+                data = bytearray(self._calls.read(file))
+                assert len(data) == SPARSE_SIZE, f"{self._host} has read {len(data)} bytes of {path}"
+                for offset in CELLS:
+                    self._read((path, offset), data[offset] or None, started)
+                    data[offset] = 0
+                assert not any(data), f"{self._host} has read bytes from {path} that no program has written"
+                self._sometimes_idle()
+
+    def read_mapping(self) -> None:
+        path = self._random.choice(SPARSE_FILES)
+        with self._opened(path, os.O_RDWR) as file:
+            for offset in self._some_cells():
+                started = self._world.now
+                if not (byte := self._calls.access_mapping(file, offset)):
+                    raise Failed(errno.EFAULT, "SIGBUS")
+                self._read((path, offset), byte[0] or None, started)
+                self._sometimes_idle()
+
+    # -- logs ----------------------------------------------------------------------------------------------------------
+
+    def append(self) -> None:
+        path = self._random.choice(LOGS)
+        with self._opened(path, os.O_WRONLY | os.O_APPEND) as file:
+            for _ in range(self._random.randint(1, 3)):
+                serial = next(self._serials)
+                self._write(path, (path, serial), True, self._calls.write, file, 0, _RECORD.pack(_MAGIC, serial))
+                self._sometimes_idle()
+            self._sometimes_sync(path, file)
+
+    def read_log(self, path: str = "") -> None:
+        path = path or self._random.choice(LOGS)
+        started = self._world.now
+        data = self._calls.read_file(path)
+        assert len(data) % _RECORD.size == 0, f"{self._host} has read {len(data)} bytes of {path}"
+        records = list(_RECORD.iter_unpack(data))
+        serials = {serial for magic, serial in records if magic == _MAGIC and (path, serial) in self._model.registers}
+        assert len(serials) == len(records), f"{self._host} has read duplicate or invalid records: {path} {records}"
+        for key in list(self._model.registers):
+            if key[0] == path:
+                self._read(key, key[1] in serials or None, started)
+
+    # -- names ---------------------------------------------------------------------------------------------------------
+
+    def replace_name(self) -> None:
+        path = self._random.choice(NAMES)
+        directory, _, name = path.rpartition("/")
+        serial = next(self._serials)
+        self._calls.write_file(f"{path}.{serial}", b"%d" % serial, syncs=True)
+        self._write(directory, ("name", path), serial, self._calls.rename, f"{path}.{serial}", name)
+        self._sometimes_sync(directory, None)
+
+    def remove_name(self) -> None:
+        path = self._random.choice(NAMES)
+        directory = path.rpartition("/")[0]
+        with self._unless_missing(path, self._world.now):
+            self._write(directory, ("name", path), None, self._calls.unlink, path)
+            self._sometimes_sync(directory, None)
+
+    def read_name(self, path: str = "") -> None:
+        path = path or self._random.choice(NAMES)
+        started = self._world.now
+        with self._unless_missing(path, started):
+            data = self._calls.read_file(path)
+            self._read(("name", path), int(data) if data.isdigit() else data, started)
+
+    def list_names(self, path: str = "") -> None:
+        path = path or self._random.choice(NAMES)
+        directory, _, name = path.rpartition("/")
+        started = self._world.now
+        exists = name in self._calls.listdir(directory)
+        self._model.read(("name", path), lambda value: (value is not None) == exists, self._node, started, exists)
+
+    @contextlib.contextmanager
+    def _unless_missing(self, path: str, started: float) -> Iterator[None]:
+        try:
+            yield
+        except Failed as failed:
+            if failed.errno != errno.ENOENT:
+                raise
+            self._read(("name", path), None, started)
+
+    # -- syncs and locks -----------------------------------------------------------------------------------------------
+
+    def sync_later(self) -> None:
+        """Sync earlier changes as PostgreSQL does, through a new descriptor, or with syncfs(2)."""
+        self._sometimes_idle()
+        if self._unsynced and self._random.random() < 0.7:
+            path = self._random.choice(self._unsynced)[0]
+            if path in (*SPARSE_FILES, *LOGS):
+                with self._opened(path, os.O_RDONLY) as file:
+                    self._sync(path, lambda: self._calls.fsync(file))
+            else:
+                self._sync(path, lambda: self._calls.sync_directory(path))
+        else:
+            self._sync(None, self._calls.syncfs)
+
+    def work_under_lock(self) -> None:
+        """Take the lock, idle, and then change a file that is opened by name, as SQLite does with its journal."""
+        is_flock = self._world.scheduler.seed % 2 == 0
+        with self._opened(LOCK, os.O_RDWR) as file:
+            self._calls.lock(file, is_flock=is_flock)
+            holder = self._model.lock_granted(self._node)
+            try:
+                self._world.sleep(self._random.choice((0.01, 0.1, 1.0, 15.0)) * self._random.random())
+                started = self._world.now
+                with self._opened("b/journal", os.O_WRONLY | os.O_CREAT) as journal:
+                    self._calls.write(journal, 0, b"x")
+                    self._model.changed_under_lock(holder, started)
+            finally:
+                self._model.lock_released(holder)
+            if self._random.random() < 0.5:
+                self._calls.lock(file, fcntl.F_UNLCK, is_flock=is_flock)
+
+    def _sometimes_sync(self, path: str, file: File | None) -> None:
+        if self._random.random() < 0.4:
+            if file is None:
+                self._sync(path, lambda: self._calls.sync_directory(path))
+            else:
+                self._sync(path, lambda: self._calls.fsync(file, data_only=self._random.random() < 0.5))
+
+    def _sync(self, path: str | None, call: Callable[[], None]) -> None:
+        """Sync the changes under a path, or all changes."""
+        try:
+            call()
+        except Failed as failed:
+            is_report_of_loss = failed.errno == errno.EIO and self._node.has_predecessor
+            # syncfs(2) gives up after 25 seconds without a leader.
+            if not (is_report_of_loss or (path is None and failed.errno == errno.ETIMEDOUT)):
+                raise
+            self._unsynced.clear()
+            return
+        self._model.synced(write for covered_by, write in self._unsynced if path in (None, covered_by))
+        self._unsynced = [entry for entry in self._unsynced if not entry[1].is_durable]
+
+    # -- helpers -------------------------------------------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def _opened(self, path: str, flags: int) -> Iterator[File]:
+        """Yield an open file; unlike most programs, this one checks the result of close(2)."""
+        file = self._calls.open(path, flags)
+        try:
+            yield file
+        finally:
+            self._calls.close(file)
+
+    def _write(self, covered_by: str, key: object, value: object, call: Callable[..., object], *arguments: object):
+        write = self._model.write(key, value, self._node, lambda: call(*arguments))
+        self._unsynced.append((covered_by, write))
+
+    def _read(self, key: object, seen: object, started: float) -> None:
+        self._model.read(key, lambda value: value == seen, self._node, started, seen)
+
+    def _some_cells(self) -> list[int]:
+        return self._random.choices(CELLS, k=self._random.randint(1, 3))
+
+    def _new_byte(self) -> int:
+        return next(self._serials) % 255 + 1
+
+    def _sometimes_idle(self) -> None:
+        """Idle now and then, so that faults find open files, mappings and unsynced changes."""
+        if self._random.random() < 0.1:
+            self._world.sleep(self._random.choice((0.1, 2.0, 10.0)) * self._random.random())

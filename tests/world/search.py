@@ -1,0 +1,278 @@
+"""Search for broken guarantees: random programs meet random faults and a random administrator."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+from collections import Counter
+from collections.abc import Callable
+
+from scoutfs.format import ioctl as abi
+from scoutfs.format.quorum import QuorumConfig, SlotAddress
+from scoutfs.member.orders import Order, Verb
+from tests.mount.requests import Failed
+from tests.world.machine import Job, Machine
+from tests.world.model import Model
+from tests.world.programs import Program, create_files
+from tests.world.storage import DATA, META
+from tests.world.system_calls import SystemCalls
+from tests.world.world import PORT, World
+
+DURATION = 90.0
+"""Virtual seconds for which faults are injected."""
+STATE_TIMEOUT = 10.0
+"""Seconds in which `df` and `.scoutfs` have to answer."""
+PROGRAMS = 2
+"""Number of programs on each mount."""
+
+
+class Search:
+    """One run.  The seed of the world decides the cluster, the load, and which faults are frequent."""
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.random = world.scheduler.random
+        self.model = Model(world)
+        self.injected = Counter[str]()
+        self._serials = itertools.count(1)
+        self._is_running = True
+        self._jobs: list[Job] = []
+        self._heal_at: dict[Machine, float] = {}
+        self._has_programs: set[object] = set()
+        """Mount commands whose programs were started."""
+        self._pause = self.random.choice((0.2, 0.5, 2.0))
+        world.scheduler.stall_rate = self.random.choice((0.0, 0.001, 0.02))
+        world.storage.latency *= self.random.choice((1, 1, 10))
+        world.options += f",evict_timeout_ms={self.random.choice((9000, 15000))}"
+        members = self.random.choice((1, 2, 2, 3, 3, 3))
+        self.hosts = world.start(members, self.random.randint(1 if members == 1 else 0, 1))
+        self.hosts[0].run(create_files)
+        self._read_only_host = world.add_host() if self.random.random() < 0.2 else None
+        self._spare_host = world.add_host()
+        """Host on which the administrator makes mistakes."""
+        if self._read_only_host is not None:
+            self.hosts.append(self._read_only_host)
+
+    def run(self, duration: float = DURATION) -> Counter[str]:
+        """Inject faults, then end them, and check the result; return the numbers of faults and commands by kind."""
+        events = [getattr(self, name) for name in dir(self) if name.startswith(("fault_", "admin_"))]
+        weights = [self.random.random() ** 3 for _ in events]
+        interval = self.random.choice((1.0, 3.0, 8.0))
+        end = self.world.now + duration
+        next_event = self.world.now + 1.0
+        while self.world.now < end:
+            self.tend_hosts()
+            if self.world.now >= next_event:
+                [event] = self.random.choices(events, weights)
+                host = self.random.choice(self.hosts)
+                if host.is_on:
+                    self.injected[event.__name__] += 1
+                    event(host)
+                    self.ask_for_state(self.random.choice(self.hosts))
+                next_event = self.world.now + self.random.expovariate(1 / interval)
+            self.world.sleep(min(0.5, max(0.0, next_event - self.world.now)))
+        self.finish()
+        return self.injected
+
+    def tend_hosts(self) -> None:
+        """End the faults that are due, mount again where a mount has ended, and start programs on new mounts."""
+        self.model.judge_failures()
+        for host in self.hosts:
+            if self._heal_at.get(host, self.world.now + 1) <= self.world.now:
+                del self._heal_at[host]
+                self.world.network.broken -= {link for link in self.world.network.broken if host.address in link}
+                self.world.network.loss_rate = 0.0
+                host.heal()
+            if host in self._heal_at:
+                continue
+            if not host.has_mount:
+                host.start_mount("ro" if host is self._read_only_host else "quorum_slot_nr=auto")
+            elif host.can_answer and self._is_running and host.command not in self._has_programs:
+                self._has_programs.add(host.command)
+                self._start(host, SystemCalls.mount_on, "b")
+                self._jobs += [host.start(self._program, host) for _ in range(PROGRAMS)]
+            elif host.can_answer and not host.has_process("scoutfs-restart") and host.node.fails_since > self.world.now:
+                host.kill()  # its log asks for a new mount
+        for line in self.world.take_new_lines():
+            assert "internal error" not in line, line
+
+    def ask_for_state(self, host: Machine) -> None:
+        """Check that `df` and `.scoutfs` answer, whatever the state of the cluster."""
+
+        def df(calls: SystemCalls) -> None:
+            started = self.world.now
+            calls.free_blocks()
+            calls.read_file(".scoutfs/waiting")
+            is_excused = host.resumed_at > started or host.node is None or host.node.fails_since < self.world.now
+            assert is_excused or self.world.now - started < STATE_TIMEOUT, f"df has blocked on {host}"
+
+        if host.can_answer and not host.adapter.is_hung:
+            self._start(host, df)
+
+    def finish(self) -> None:
+        """End all faults.  The cluster must heal by itself, and have everything that was synced."""
+        world = self.world
+        world.note("all faults end")
+        self._is_running = False
+        self._heal_at = dict.fromkeys(self._heal_at, 0.0)
+
+        def has_healed() -> bool:
+            self.tend_hosts()
+            is_staying = all(host.can_answer and host.node.fails_since > world.now for host in self.hosts)
+            return is_staying and all(job.has_ended for job in self._jobs) and all(map(self._is_usable, self.hosts))
+
+        world.wait_until(has_healed, "the cluster to heal", 600.0)
+        world.sleep(2.0)
+        world.wait_until(has_healed, "the cluster to stay healthy")
+        for host in self.hosts:
+            host.run(lambda calls, host=host: Program(calls, host, self.model, self._serials).read_everything())
+            assert "damage" not in host.control("errors"), f"{host}: {host.control('errors')}"
+        for host in self.hosts:
+            host.start_unmount()
+        world.wait_until(lambda: not any(host.has_mount for host in world.hosts), "the unmounts")
+        self.model.judge_failures()
+        world.check()
+
+    @staticmethod
+    def _is_usable(host: Machine) -> bool:
+        with contextlib.suppress(Failed):
+            return host.is_usable
+        return False
+
+    def _program(self, calls: SystemCalls, host: Machine) -> None:
+        Program(calls, host, self.model, self._serials).run(lambda: self._is_running, self._pause)
+
+    def _start(self, host: Machine, program: Callable[..., object], *arguments: object) -> None:
+        """Start a program that has to end some time, but may fail."""
+        self._jobs.append(host.start(program, *arguments))
+
+    def _lasts(self, host: Machine) -> None:
+        """Schedule the end of a fault: before the heartbeat timeout, around the fence, or long after it."""
+        seconds = self.random.choice((1.0, 5.0, 15.0, 40.0)) * self.random.random()
+        self._heal_at[host] = self.world.now + seconds
+
+    # -- faults --------------------------------------------------------------------------------------------------------
+
+    def fault_cut(self, host: Machine) -> None:
+        host.cut()
+        self._lasts(host)
+
+    def fault_one_way_link(self, host: Machine) -> None:
+        other = self.random.choice([other for other in self.hosts if other is not host])
+        host.note(f"its packets to {other} are dropped")
+        self.world.network.broken.add((host.address, other.address))
+        self._lasts(host)
+
+    def fault_lost_datagrams(self, host: Machine) -> None:
+        self.world.note("half of all datagrams are lost")
+        self.world.network.loss_rate = 0.5
+        self._lasts(host)
+
+    def fault_pause(self, host: Machine) -> None:
+        host.pause()
+        self._lasts(host)
+
+    def fault_freeze(self, host: Machine) -> None:
+        host.freeze()
+        self._lasts(host)
+
+    def fault_power_off(self, host: Machine) -> None:
+        host.power_off()
+        self._lasts(host)
+
+    def fault_blackout(self, host: Machine) -> None:
+        for each in self.hosts:
+            each.power_off()
+            self._heal_at[each] = self.world.now + 5.0 * self.random.random()
+        self.world.note("the storage loses its cache")
+        self.world.storage.lose_cache()
+
+    def fault_kill(self, host: Machine) -> None:
+        host.kill(self.random.choice(("mount.scoutfs", "scoutfs-member", "scoutfs-member", "scoutfs-restart")))
+
+    def fault_storage_hangs(self, host: Machine) -> None:
+        host.hang_storage()
+        self._lasts(host)
+
+    def fault_storage_fails(self, host: Machine) -> None:
+        host.fail_storage()
+        self._lasts(host)
+
+    def fault_late_write(self, host: Machine) -> None:
+        device = self.random.choice((META, DATA))
+        host.adapter.write_delays[device] = 40.0 * self.random.random()
+        host.note(f"its next write to {device} takes {host.adapter.write_delays[device]:.1f} s")
+
+    def fault_memory_pressure(self, host: Machine) -> None:
+        if host.linux is not None:
+            host.note("memory pressure")
+            host.linux.drop_unused()
+
+    # -- the administrator ---------------------------------------------------------------------------------------------
+
+    def admin_unmount(self, host: Machine) -> None:
+        if host.can_answer:
+            host.start_unmount(force=self.random.random() < 0.3)
+
+    def admin_change_members(self, host: Machine) -> None:
+        """Give a host a slot, or take its slot away."""
+        config = self.world.volume().quorum_config
+        changed = self.random.choice([each for each in self.hosts if each is not self._read_only_host])
+        slots = dict(config.slots)
+        if slots.pop(changed.nr, None) is None:
+            slots[changed.nr] = SlotAddress(changed.address, PORT)
+        if slots:
+            self._order(host, Order(Verb.SLOTS, config=QuorumConfig(config.version, slots), timeout=20.0))
+
+    def admin_choose_leader(self, host: Machine) -> None:
+        slot = self.random.choice(sorted(self.world.volume().quorum_config.slots))
+        self._order(host, Order(Verb.LEAD, slot, timeout=20.0))
+
+    def admin_take_over(self, host: Machine) -> None:
+        self._order(host, Order(Verb.TAKE_OVER, timeout=20.0))
+
+    def admin_grow(self, host: Machine) -> None:
+        self.world.storage.images[self.random.choice((META, DATA))].size += 64 << 20
+        self._ioctl(host, "grow", abi.GROW.number, b"")
+
+    def admin_trim(self, host: Machine) -> None:
+        self._ioctl(host, "trim", abi.FITRIM.number, abi.FITRIM.build({"start": 0, "length": 1 << 60, "minimum": 0}))
+
+    def admin_mount_snapshot(self, host: Machine) -> None:
+        """Mount a copy of one or both devices by mistake, which must be refused."""
+        spare = self._spare_host
+        if spare.has_mount:
+            return
+        copied = self.random.choice(((META,), (DATA,), (META, DATA)))
+        meta, data = (self.world.storage.snapshot(path) if path in copied else path for path in (META, DATA))
+        spare.note(f"mount a snapshot of {' and '.join(copied)}")
+        command = spare.start_mount("wait=10", meta=meta, data=data)
+
+        def assert_refusal(calls: SystemCalls) -> None:
+            assert not command.wait(), "a snapshot was mounted"
+
+        self._start(spare, assert_refusal)
+
+    def _order(self, host: Machine, order: Order) -> None:
+        def give_order(calls: SystemCalls) -> None:
+            host.note(f"order {order.verb} {order.slot} {sorted(order.config.slots)}")
+            host.note(f"order {order.verb}: {self.world.give_order(calls, host, order) or 'done'}")
+
+        if host.can_answer:
+            self._start(host, give_order)
+
+    def _ioctl(self, host: Machine, name: str, number: int, argument: bytes) -> None:
+        def call(calls: SystemCalls) -> None:
+            host.note(name)
+            with calls.opened("b/log", os.O_RDONLY) as file:
+                calls.ioctl(file, number, argument)
+            host.note(f"{name}: done")
+
+        if host.can_answer:
+            self._start(host, call)
+
+
+def search(world: World) -> Counter[str]:
+    """Run one search in a world."""
+    return Search(world).run()
