@@ -25,7 +25,7 @@ NetMembers = FixedStruct(
 """Payload of a MEMBERS request (496 bytes)."""
 
 
-class Wish(IntEnum):
+class MembersAction(IntEnum):
     """The kind of change that a MEMBERS request asks for."""
 
     SLOTS = 0
@@ -43,7 +43,7 @@ class MembersRequest:
     stays: True if the leader must not hand over, because earlier attempts failed
     """
 
-    wish: Wish
+    wish: MembersAction
     config: QuorumConfig = field(default_factory=lambda: QuorumConfig(0, {}))
     force: bool = False
     slot: int = 0
@@ -58,9 +58,9 @@ class MembersRequest:
     def parse(cls, data: bytes) -> MembersRequest:
         """Decode a MEMBERS request.  Raises FormatError."""
         raw = parse_payload(NetMembers, data, "MEMBERS")
-        if raw.wish > max(Wish):
+        if raw.wish > max(MembersAction):
             raise FormatError(f"MEMBERS: unknown subject {raw.wish}")
-        return cls(Wish(raw.wish), config_from_struct(raw.config), bool(raw.force), raw.slot, bool(raw.stays))
+        return cls(MembersAction(raw.wish), config_from_struct(raw.config), bool(raw.force), raw.slot, bool(raw.stays))
 
 
 class MembersOutcome(IntEnum):

@@ -325,7 +325,7 @@ class QuorumBlock:
         return elect if elect.term > self.event(Event.STOP).term else None
 
     @property
-    def agent_may_run(self) -> bool:
+    def may_be_running(self) -> bool:
         """True if the slot's member may still be running: it recorded BEGIN more recently than END."""
         return self.event(Event.BEGIN).write_nr > self.event(Event.END).write_nr
 

@@ -11,14 +11,14 @@ from collections.abc import Callable
 import trio
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.fencing.registration import Host, LocalFencer, live_mounts
+from scoutfs.fencing.registration import HostIdentity, LocalFencer, live_mounts
 from scoutfs.fencing.reservation_rules import KeyRemoved, ReservationError, Unit
 from scoutfs.host.paths import mounts_directory
 from scoutfs.host.workers import offload
 from scoutfs.log import Log
 from scoutfs.mount.cluster.duplicate_hosts import check_initiators, check_replaced_keys
 from scoutfs.mount.options import MountOptions
-from scoutfs.storage.reservations import MountKey, distinct, is_image, require_reservations
+from scoutfs.storage.reservations import NodeKey, distinct, is_image, require_reservations
 from scoutfs.storage.volume import Volume
 
 CHECK_INTERVAL = 2.0
@@ -62,8 +62,8 @@ def check_key(volume: Volume, ending_timeout: float) -> None:
                 f"the volume is fenced by persistent reservations: {error}: {remedy}", errno.EIO
             ) from error
     start = time.monotonic()
-    while not MountKey.claim_host(volume.meta, volume.data):
-        records = live_mounts(mounts_directory(), Host.current().boot_id)
+    while not NodeKey.claim_host(volume.meta, volume.data):
+        records = live_mounts(mounts_directory(), HostIdentity.current().boot_id)
         others = [record for record in records if record.fsid == volume.fsid]
         is_ending = any(process.is_ending for record in others for process in record.processes[:1])
         if time.monotonic() - start > (ending_timeout if is_ending else _CLOSING_TIMEOUT):
@@ -79,14 +79,14 @@ def register_key(volume: Volume, rid: int, address: str) -> None:
 
     address: IP address that servers know the mount by, empty if it is unknown
     """
-    volume.key = MountKey(volume.meta, volume.data, _units(volume), fsid=volume.fsid, rid=rid, address=address)
+    volume.key = NodeKey(volume.meta, volume.data, _units(volume), fsid=volume.fsid, rid=rid, address=address)
     # before any registration: on Linux's target, a key admits all sessions with the initiator name
     named = check_initiators(volume, volume.key)
-    dead = LocalFencer(fsid=volume.fsid, own_rid=rid).dead_mounts()
+    dead = LocalFencer(fsid=volume.fsid, own_rid=rid).dead_nodes()
     volume.key.join(dead, lambda keys: check_replaced_keys(volume, keys, named | dead))
 
 
-async def keep_key(key: MountKey, log: Log, ended: trio.Event, end: Callable[[str], None]) -> None:
+async def keep_key(key: NodeKey, log: Log, ended: trio.Event, end: Callable[[str], None]) -> None:
     """Check and mend the key until the mount has ended for good, then remove it.  Call `end` if it was fenced."""
     failure, was_mended = "", False
     while not ended.is_set():

@@ -18,11 +18,11 @@ from scoutfs.format.twins import build_question, question_offset
 from scoutfs.host.addresses import is_local
 from scoutfs.host.workers import offload
 from scoutfs.metadata.btree import tree_of
-from scoutfs.metadata.mounts import NO_ADDRESS, mount_addresses
+from scoutfs.metadata.mounts import NO_ADDRESS, node_addresses
 from scoutfs.quorum.leaders import fenced_rids
 from scoutfs.quorum.roster import Roster
 from scoutfs.storage.confirmations import is_confirmed
-from scoutfs.storage.reservations import MountKey
+from scoutfs.storage.reservations import NodeKey
 from scoutfs.storage.volume import Volume
 
 ANSWER_INTERVAL = 1.0
@@ -34,7 +34,7 @@ ANSWER_TIMEOUT = 5.0
 _POLL = 0.1
 
 
-def check_initiators(volume: Volume, key: MountKey) -> set[int]:
+def check_initiators(volume: Volume, key: NodeKey) -> set[int]:
     """Return the mounts that have used the initiator names of this host last.  Writes nothing.
 
     Raises ScoutfsError (EBUSY) if one of them has another address, and may still write.
@@ -94,7 +94,7 @@ def _refuse_living(volume: Volume, rids: Collection[int]) -> None:
                 raise ScoutfsError(f"{volume.data_path}: {text}: {remedy}", errno.EBUSY)
             # again if another question has taken the block
             if found != build_question(rid):
-                with contextlib.suppress(ScoutfsError):  # a refused path: `MountKey.join` mends or reports that
+                with contextlib.suppress(ScoutfsError):  # a refused path: `NodeKey.join` mends or reports that
                     volume.meta.write(question_offset(rid), build_question(rid))
                     asked.add(rid)
         time.sleep(_POLL)
@@ -115,7 +115,7 @@ def _running_members(volume: Volume) -> dict[int, int]:
 def _addresses(volume: Volume) -> dict[int, str]:
     """Return the addresses of all mounts that the volume records, by rid."""
     members = {rid: volume.quorum_config.slots[slot].address for slot, rid in _running_members(volume).items()}
-    clients = mount_addresses(tree_of(volume, volume.read_super().raw.mounted_clients))
+    clients = node_addresses(tree_of(volume, volume.read_super().raw.mounted_clients))
     return {rid: address for rid, address in clients.items() if address != NO_ADDRESS} | members
 
 

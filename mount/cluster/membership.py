@@ -13,7 +13,7 @@ import trio
 from scoutfs.client.connection.client import Client
 from scoutfs.client.connection.discovery import read_quorum
 from scoutfs.errors import ScoutfsError
-from scoutfs.format.members import MembersOutcome, MembersReply, MembersRequest, Wish
+from scoutfs.format.members import MembersAction, MembersOutcome, MembersReply, MembersRequest
 from scoutfs.format.message import MessageType
 from scoutfs.format.net import Command, GreetingFlag
 from scoutfs.format.quorum import QuorumConfig, SlotAddress
@@ -135,9 +135,9 @@ class Membership:
                 async with self._role_change:
                     await self._move(order.config, wait)
             elif order.verb is Verb.SLOTS:
-                await self._ask_until_done(MembersRequest(Wish.SLOTS, order.config, order.force), wait)
+                await self._ask_until_done(MembersRequest(MembersAction.SLOTS, order.config, order.force), wait)
             elif order.verb is Verb.LEAD:
-                await self._ask_until_done(MembersRequest(Wish.LEAD, slot=order.slot or 0), wait)
+                await self._ask_until_done(MembersRequest(MembersAction.LEAD, slot=order.slot or 0), wait)
             elif order.verb is Verb.KEYS:
                 async with self._role_change:
                     await self._change_keys(order.path)
@@ -185,7 +185,7 @@ class Membership:
         if response is not None:
             return MembersReply.parse(response)
         text = f"the leader at {server[0]} runs the kernel module or an earlier version"
-        if request.wish is not Wish.LEAD:
+        if request.wish is not MembersAction.LEAD:
             return MembersReply(MembersOutcome.REFUSED, f"{text}: unmount it first")
         if request.slot in our_members((await offload(read_quorum, self._volume)).blocks):
             return MembersReply(
@@ -210,7 +210,7 @@ class Membership:
             if slot is not None and slot != member.slot:
                 await self._check(slot)
             if member.alive:
-                await self._ask_until_done(MembersRequest(Wish.RESIGN), wait)
+                await self._ask_until_done(MembersRequest(MembersAction.RESIGN), wait)
             self._role.finds_slot, self._role.address, was_connected = False, None, self._client.connected
             await member.resign()
             if slot is not None:
@@ -244,7 +244,7 @@ class Membership:
         self._log(logging.INFO, f"quorum slot {slot} now has the address {wanted.slots[slot]}")
         if takes_slot:
             await self._join(slot)
-            await self._ask_until_done(MembersRequest(Wish.LEAD, slot=slot), wait)
+            await self._ask_until_done(MembersRequest(MembersAction.LEAD, slot=slot), wait)
 
     async def _check_host(self, slot: int, config: QuorumConfig) -> SlotAddress:
         """Return the address of a slot; raise ScoutfsError unless its member can run in this mount."""
@@ -301,7 +301,7 @@ class Membership:
                 await wait("checking that no leader is alive")
         finally:
             member.take_over(False)
-        await self._ask_until_done(MembersRequest(Wish.LEAD, slot=member.slot), wait)
+        await self._ask_until_done(MembersRequest(MembersAction.LEAD, slot=member.slot), wait)
 
     async def _read_config(self) -> QuorumConfig:
         return await offload(self._volume.read_later_config, self._volume.quorum_config)

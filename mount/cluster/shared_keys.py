@@ -40,7 +40,7 @@ def checked_keys(volume: Volume, path: str | None) -> KeyRing:
     return ring
 
 
-class MountKeys:
+class NodeSharedKeys:
     """Keys of the running mount `rid`.
 
     connect: makes a TCP connection

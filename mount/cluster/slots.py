@@ -12,7 +12,7 @@ from scoutfs.format.quorum import QuorumBlock, QuorumConfig, config_to_struct
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.host.addresses import is_local
 from scoutfs.mount.options import NOT_A_MEMBER, MountOptions
-from scoutfs.quorum.leaders import previous_leaders, with_mounts_ended
+from scoutfs.quorum.leaders import previous_leaders, with_nodes_ended
 from scoutfs.quorum.roster import running_rids
 from scoutfs.storage.confirmations import confirmed
 from scoutfs.storage.volume import SUPER_OFFSET, Volume
@@ -70,7 +70,7 @@ def move_only_slot(volume: Volume, wanted: QuorumConfig, rid: int) -> None:
     if raw.qconf.version != wanted.version:
         raise ScoutfsError("the slots were changed concurrently: see 'scoutfs member list'", errno.EBUSY)
     # a request to fence an earlier mount of the slot would name the new address
-    volume.write_quorum_block(with_mounts_ended(check_no_other_member(volume, slot, rid)))
+    volume.write_quorum_block(with_nodes_ended(check_no_other_member(volume, slot, rid)))
     raw.hdr = {**raw.hdr, "seq": raw.hdr.seq + 1}
     raw.qconf = config_to_struct(QuorumConfig(wanted.version + 1, wanted.slots))
     volume.meta.write(SUPER_OFFSET, SuperBlock(raw).build(), durable=True)

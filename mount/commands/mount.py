@@ -16,7 +16,7 @@ from scoutfs.errors import ScoutfsError, UsageError
 from scoutfs.host.mount_table import FUSE_TYPES, mounted_at
 from scoutfs.host.paths import absolute
 from scoutfs.host.standard_streams import open_missing_streams
-from scoutfs.mount.commands.usage import inform
+from scoutfs.mount.commands.usage import handle_help_or_version
 from scoutfs.mount.host.daemonize import ExitCode, ForegroundReadiness, Readiness, run_in_background
 from scoutfs.mount.options import MountFlag, MountOptions, parse_options, split_options
 
@@ -93,7 +93,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run `mount.scoutfs` with the arguments `argv` (default: `sys.argv`).  Return a mount(8) exit status."""
     open_missing_streams()
     arguments = list(sys.argv[1:] if argv is None else argv)
-    informed = inform(PROGRAM, USAGE, arguments)
+    informed = handle_help_or_version(PROGRAM, USAGE, arguments)
     if informed is not None:
         return informed
     try:

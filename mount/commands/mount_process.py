@@ -22,7 +22,7 @@ from scoutfs.host.waiting import await_readable, within
 from scoutfs.mount.host import syscalls
 
 if TYPE_CHECKING:
-    from scoutfs.fencing.registration import MountRecord
+    from scoutfs.fencing.registration import NodeRecord
 
 ANSWER_TIMEOUT = 5.0
 """Seconds to wait for a reply from the mount process."""
@@ -80,7 +80,7 @@ class MountProcess:
         return cls.of(found[0]) if len(found) == 1 else cls(None, [])
 
     @classmethod
-    def of(cls, record: MountRecord) -> MountProcess:
+    def of(cls, record: NodeRecord) -> MountProcess:
         """Find a node's processes from its registration record, which works even after the directory is detached."""
         from scoutfs.host.paths import mount_name, run_directory
         from scoutfs.mount.session import rundir
@@ -116,7 +116,7 @@ class MountProcess:
             with contextlib.suppress(OSError):
                 linux.pidfd_send_signal(handle, signal.SIGKILL)
 
-    def await_end(self, timeout: float | None) -> bool:
+    def wait_for_exit(self, timeout: float | None) -> bool:
         """Wait for all of the processes to exit.  Return False if that takes more than `timeout` seconds."""
         deadline = None if timeout is None else time.monotonic() + timeout
         for handle in self._handles:
@@ -135,21 +135,23 @@ class MountProcess:
         return None
 
 
-def registered(target: str) -> list[MountRecord]:
+def registered(target: str) -> list[NodeRecord]:
     """Return the registration records of the running nodes whose mount point is `target` in this mount namespace."""
     return live_records(lambda record: record.mount_point == target)
 
 
-def live_records(wanted: Callable[[MountRecord], bool]) -> list[MountRecord]:
+def live_records(wanted: Callable[[NodeRecord], bool]) -> list[NodeRecord]:
     """Return the registration records that satisfy `wanted`, among the running nodes in this mount namespace."""
-    from scoutfs.fencing.registration import Host, live_mounts
+    from scoutfs.fencing.registration import HostIdentity, live_mounts
     from scoutfs.host.paths import mounts_directory
 
-    records = live_mounts(mounts_directory(), Host.current().boot_id)
-    return [record for record in records if wanted(record) and any(map(syscalls.sees_our_mounts, _pids_of(record)))]
+    records = live_mounts(mounts_directory(), HostIdentity.current().boot_id)
+    return [
+        record for record in records if wanted(record) and any(map(syscalls.shares_mount_namespace, _pids_of(record)))
+    ]
 
 
-def _pids_of(record: MountRecord) -> list[int]:
+def _pids_of(record: NodeRecord) -> list[int]:
     from scoutfs.fencing.registration import Process
 
     return [process.pid for process in record.processes if Process.of(process.pid) == process]

@@ -25,7 +25,7 @@ from scoutfs.host.standard_streams import open_missing_streams
 from scoutfs.host.threads import NoThread, start_thread
 from scoutfs.mount.commands import kernel_module
 from scoutfs.mount.commands.mount_process import ANSWER_TIMEOUT, MountProcess, live_records, registered, registered_pids
-from scoutfs.mount.commands.usage import inform
+from scoutfs.mount.commands.usage import handle_help_or_version
 from scoutfs.mount.host import syscalls, utab
 from scoutfs.mount.host.daemonize import ExitCode
 from scoutfs.mount.options import MountFlag
@@ -86,7 +86,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run `umount.scoutfs` with the arguments `argv` (default: `sys.argv`).  Return a umount(8) exit status."""
     open_missing_streams()
     arguments = list(sys.argv[1:] if argv is None else argv)
-    informed = inform(PROGRAM, USAGE, arguments)
+    informed = handle_help_or_version(PROGRAM, USAGE, arguments)
     if informed is not None:
         return informed
     try:
@@ -260,7 +260,7 @@ def _leave(mounted: MountEntry, line: UmountCommandLine, *, has_bind_mounts: boo
         process = MountProcess(None, [])
     with process:
         try:
-            detach_patiently(target)
+            detach_with_retries(target)
         except syscalls.AttachError as error:
             if line.read_only and error.errno == errno.EBUSY:
                 syscalls.remount(target, MountFlag.RDONLY)
@@ -280,7 +280,7 @@ def _leave(mounted: MountEntry, line: UmountCommandLine, *, has_bind_mounts: boo
         delay = _TOGETHER_TIMEOUT if len(line.targets) > 1 else 0.0
         with _reasons_to_wait(target, delay) as say:
             process.follow(say, partial(_warn, target))
-            process.await_end(None)
+            process.wait_for_exit(None)
 
 
 @contextlib.contextmanager
@@ -307,7 +307,7 @@ def _reasons_to_wait(target: str, delay: float) -> Iterator[Callable[[str], None
             timer.cancel()
 
 
-def detach_patiently(target: str) -> None:
+def detach_with_retries(target: str) -> None:
     """Detach a mount point, retrying for up to `BUSY_TIMEOUT` seconds while it is busy.  Raises AttachError."""
     deadline = time.monotonic() + BUSY_TIMEOUT
     while True:
@@ -333,10 +333,10 @@ def _resume(given: str, line: UmountCommandLine) -> None:
         with MountProcess.of(record) as process:
             if line.force:
                 process.kill()
-                process.await_end(ANSWER_TIMEOUT)
+                process.wait_for_exit(ANSWER_TIMEOUT)
             else:
                 process.follow(lambda text: _print(target, f"waits: {text}"), partial(_warn, target))
-                process.await_end(None)
+                process.wait_for_exit(None)
 
 
 # -- a forced unmount --------------------------------------------------------------------------------------------------
@@ -349,10 +349,10 @@ def _force(target: str, line: UmountCommandLine) -> None:
     except ScoutfsError:
         process = MountProcess(None, registered_pids(target))
     with process:
-        has_exited = process.abandon() and process.await_end(ANSWER_TIMEOUT)
+        has_exited = process.abandon() and process.wait_for_exit(ANSWER_TIMEOUT)
         if not has_exited:
             process.kill()
-            process.await_end(ANSWER_TIMEOUT)
+            process.wait_for_exit(ANSWER_TIMEOUT)
     if line.verbose:
         _print(target, "its processes have exited")
     mounted = mounted_at(target)

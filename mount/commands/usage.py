@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 
-def inform(program: str, usage: str, arguments: Sequence[str]) -> int | None:
+def handle_help_or_version(program: str, usage: str, arguments: Sequence[str]) -> int | None:
     """Handle `--help` and `--version`.  Return the exit status, or None if `arguments` contain neither option."""
     wants_help = any(word in ("-h", "--help") for word in arguments)
     if not wants_help and not any(word in ("-V", "--version") for word in arguments):

@@ -41,7 +41,7 @@ class Requests(Protocol):
     def latencies(self) -> Callable[[], dict[str, Any]]: ...
 
 
-class MountMetrics:
+class NodeMetrics:
     """Numbers about a mount.
 
     statfs: returns the free space

@@ -17,7 +17,7 @@ from typing import Any
 
 import trio
 
-from scoutfs.client.connection.renewals import MountEnded
+from scoutfs.client.connection.renewals import NodeEnded
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.leases import LENGTH
 from scoutfs.files.acl import Access, may_access, overrides_permissions
@@ -123,7 +123,7 @@ class RootGuard:
         """
         try:
             root = await self._confirmed()
-        except (DamagedBlock, DamagedItem, MountEnded):
+        except (DamagedBlock, DamagedItem, NodeEnded):
             pass  # no later permissions will come; the handler meets the same error if it concerns the request
         else:
             if self.is_in_doubt() and not self._admits(root, request):

@@ -11,7 +11,7 @@ from typing import Any, Protocol
 from scoutfs.client.node_lifecycle import Lifecycle
 from scoutfs.counters import Counters
 from scoutfs.keys.current import CurrentKeys
-from scoutfs.mount.control.metrics import MountMetrics, Requests
+from scoutfs.mount.control.metrics import NodeMetrics, Requests
 from scoutfs.mount.control.tree import RunningOptions, ShownMember
 from scoutfs.mount.control.volume_options import LiveVolumeOptions
 from scoutfs.mount.fuse.free_space import SpaceNow
@@ -88,7 +88,7 @@ class ShownRequests:
 
 
 class NodeView:
-    """Implementation of `ShownMount`.  All texts come from memory, and end with a newline unless they are empty.
+    """Implementation of `ShownNode`.  All texts come from memory, and end with a newline unless they are empty.
 
     own_counters: counters of the mount process
     statfs: returns the free space
@@ -133,7 +133,7 @@ class NodeView:
         self._own_counters = own_counters
         self._fences = fences
         self._control_path = control_path
-        metrics = MountMetrics(statfs, requests.numbers, self.counters, participation.refresh_health, self._groups)
+        metrics = NodeMetrics(statfs, requests.numbers, self.counters, participation.refresh_health, self._groups)
         self.metrics_text = metrics.text
         self.refresh_metrics = metrics.refresh
 

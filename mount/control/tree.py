@@ -112,7 +112,7 @@ class LiveOptions(Protocol):
     async def set_zone_blocks(self, value: int | None, /) -> None: ...
 
 
-class ShownMount(Protocol):
+class ShownNode(Protocol):
     """The state of a mount that the directory shows.  Texts end with a newline or are empty."""
 
     @property
@@ -199,7 +199,7 @@ class RunningOptions:
                 on_change(name, value)
 
 
-def control_directory(mount: ShownMount) -> Directory:
+def control_directory(mount: ShownNode) -> Directory:
     """Return the root of the tree for `mount`."""
     files = _identity_files(mount) | _own_files(mount)
     if mount.options.given.key_file is not None:
@@ -294,7 +294,7 @@ class ControlTree:
         return node.entries()
 
 
-def _identity_files(mount: ShownMount) -> dict[str, TreeEntry]:
+def _identity_files(mount: ShownNode) -> dict[str, TreeEntry]:
     return {
         "data_device_maj_min": _text_file(lambda: "{}:{}\n".format(*mount.device)),
         "format_version": _text_file(lambda: f"{mount.fmt_vers}\n"),
@@ -303,7 +303,7 @@ def _identity_files(mount: ShownMount) -> dict[str, TreeEntry]:
     }
 
 
-def _own_files(mount: ShownMount) -> dict[str, TreeEntry]:
+def _own_files(mount: ShownNode) -> dict[str, TreeEntry]:
     """Files that the original does not have."""
     return {
         "connection": _text_file(mount.connection_text),
@@ -320,7 +320,7 @@ def _own_files(mount: ShownMount) -> dict[str, TreeEntry]:
     }
 
 
-def _locks_file(mount: ShownMount) -> File:
+def _locks_file(mount: ShownNode) -> File:
     """File locks of all mounts as JSON; null if those of this mount are local."""
     found: list[object] = [None]
 
@@ -330,14 +330,14 @@ def _locks_file(mount: ShownMount) -> File:
     return File(lambda: f"{json.dumps(found[0])}\n".encode(), refresh=refresh, private=True)
 
 
-def _counters(mount: ShownMount) -> Directory:
+def _counters(mount: ShownNode) -> Directory:
     def counter(name: str) -> File:
         return File(lambda: b"%d\n" % mount.counters().get(name, 0), _refuse_write)
 
     return _fixed({name: counter(name) for name in COUNTER_NAMES})
 
 
-def _mount_options(mount: ShownMount) -> Directory:
+def _mount_options(mount: ShownNode) -> Directory:
     files: dict[str, TreeEntry] = {
         name: _option_file(mount.options, option) for name, option in NUMBERS.items() if option.writable
     }
@@ -346,7 +346,7 @@ def _mount_options(mount: ShownMount) -> Directory:
     return _fixed(files)
 
 
-def _quorum(mount: ShownMount, member: ShownMember) -> Directory:
+def _quorum(mount: ShownNode, member: ShownMember) -> Directory:
     def status() -> str:
         return "" if member.status is None else format_status(member.status, mount.now())
 
@@ -355,11 +355,11 @@ def _quorum(mount: ShownMount, member: ShownMember) -> Directory:
     )
 
 
-def _fences(mount: ShownMount, member: ShownMember) -> Directory:
+def _fences(mount: ShownNode, member: ShownMember) -> Directory:
     return Directory(lambda: {f"{fence.rid:016x}": _fence(mount, member, fence) for fence in member.fences})
 
 
-def _fence(mount: ShownMount, member: ShownMember, fence: Fence) -> Directory:
+def _fence(mount: ShownNode, member: ShownMember, fence: Fence) -> Directory:
     def answer(which: Literal["fenced", "error"]) -> Callable[[bytes], None]:
         # any data counts, "0" too (spec 02 §6.2)
         return lambda data: member.answer_fence(fence.rid, which)
@@ -377,7 +377,7 @@ def _fence(mount: ShownMount, member: ShownMember, fence: Fence) -> Directory:
     )
 
 
-def _zone_blocks_file(mount: ShownMount) -> File:
+def _zone_blocks_file(mount: ShownNode) -> File:
     options = mount.volume_options
 
     def read() -> bytes:

@@ -58,7 +58,7 @@ class LostLocks:
         self._offspring: dict[Process, _Job] = {}
         """Descendants of the signaled holders, as of the last scan."""
 
-    async def are_given_up(self) -> bool:
+    async def are_all_released(self) -> bool:
         """Return True if all locks are released, and no descendant has outlived a signaled holder."""
         # The order matters.  A holder may die between the two checks, and must be seen either with its lock or with its
         # orphans.
@@ -67,7 +67,7 @@ class LostLocks:
         return not (is_locked or has_orphans)
 
     async def holders(self) -> list[HoldingProcess]:
-        """Return the visible processes that keep `are_given_up` from returning True."""
+        """Return the visible processes that keep `are_all_released` from returning True."""
         locked = await self._locked_files()
         return await in_own_thread(lambda: sorted(map(_named, {*self._holders(locked), *self._orphans()})))
 

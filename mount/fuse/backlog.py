@@ -58,7 +58,7 @@ class Backlog:
 
     def is_congested(self) -> bool:
         """Return True if a new read must be queued, because it would overtake many others or find no free buffer."""
-        return self._length >= LONG or self._buffers.are_awaited()
+        return self._length >= LONG or self._buffers.has_buffer_waiters()
 
     def has_thread(self, request: Request) -> bool:
         """Return True if an earlier request from the same thread is still queued."""

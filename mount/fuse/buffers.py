@@ -33,7 +33,7 @@ class ReplyBuffers:
         self._free = trio.Semaphore(AT_ONCE)
         self.few = Promptly(self._free)
 
-    def are_awaited(self) -> bool:
+    def has_buffer_waiters(self) -> bool:
         """Return True if any handler is waiting for a buffer."""
         return not self._free.value and self._free.statistics().tasks_waiting > 0
 

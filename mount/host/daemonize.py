@@ -120,7 +120,7 @@ def run_in_background(program: str, run: Callable[[Readiness], int]) -> int:
         return _await_child(program, child, reading, received)
 
 
-def not_ignored(*numbers: signal.Signals) -> list[signal.Signals]:
+def signals_to_handle(*numbers: signal.Signals) -> list[signal.Signals]:
     """Return the given signals, leaving out SIGINT and SIGHUP if the process was started with them ignored.
 
     nohup(1) and the background jobs of shell scripts rely on those signals staying ignored.
@@ -317,7 +317,7 @@ def _forward_signals() -> Iterator[_ReceivedSignals]:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(received.child, signal.SIGTERM)
 
-    old = {number: signal.signal(number, forward) for number in not_ignored(signal.SIGINT, signal.SIGTERM)}
+    old = {number: signal.signal(number, forward) for number in signals_to_handle(signal.SIGINT, signal.SIGTERM)}
     try:
         yield received
     finally:

@@ -65,7 +65,7 @@ def _mount_as(source: str, device: int, directory: str, flags: int, data: str) -
 
     def run() -> None:
         try:
-            syscalls.own_root_directory()
+            syscalls.unshare_root_directory()
             os.chdir(directory)
             mount_point = os.open(".", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
             root = syscalls.detached_mount("tmpfs")

@@ -18,7 +18,7 @@ DESCRIPTORS = 65536
 _PR_SET_IO_FLUSHER = 57
 
 
-def ask_for_protection() -> None:
+def protect_from_resource_shortage() -> None:
     """Lower this process's OOM score, mark it as an I/O flusher, and raise its limit on open files.
 
     Threads and processes started later inherit these settings.  Without CAP_SYS_RESOURCE, as in most containers, only

@@ -64,7 +64,7 @@ class AttachError(ScoutfsError):
     """The error raised when the kernel or fusermount3 refuses to mount or unmount."""
 
 
-def sees_our_mounts(pid: int) -> bool:
+def shares_mount_namespace(pid: int) -> bool:
     """Return True if a process shares our mount namespace, so that a path refers to the same mount for both of us."""
     own = os.stat("/proc/self/ns/mnt")
     with contextlib.suppress(OSError):
@@ -296,7 +296,7 @@ def enter_mount_namespace(namespace: str) -> None:
         os.close(fd)
 
 
-def own_root_directory() -> None:
+def unshare_root_directory() -> None:
     """Unshare this thread's root and working directories from the rest of the process.  Raises OSError."""
     if _libc().unshare(_CLONE_FS) != 0:
         number = ctypes.get_errno()

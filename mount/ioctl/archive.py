@@ -185,7 +185,7 @@ async def listen(call: Call, serial: int, rows: int, room: int) -> int:
     """List the requests that are waiting for an archiver.  If none is new since `serial`, wait briefly for one."""
     call.writable()
     found: list[tuple[WantedBlock, Waits]] = []
-    with call.thread.waits_by_choice():
+    with call.thread.interruptible_wait():
         serial, found = await call.mount.relay.listen(serial)
     call.output = abi.LISTEN.build({"serial": serial})
     return await call.put(rows, abi.ListenEntry, (entry._asdict() | {"op": op} for entry, op in found[:room]))

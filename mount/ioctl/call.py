@@ -44,7 +44,7 @@ class Cluster(ExtendedServer, Protocol):
         """Return the volume's size and free space."""
 
 
-class MountParts(NamedTuple):
+class IoctlNodeParts(NamedTuple):
     """The components of a node that ioctl handlers use.
 
     runner: runs operations that modify the volume; None on a read-only mount
@@ -70,7 +70,7 @@ class Call:
     """
 
     def __init__(
-        self, mount: MountParts, thread: CallingThread, ino: int, flags: int, address: int, envelope: bytearray
+        self, mount: IoctlNodeParts, thread: CallingThread, ino: int, flags: int, address: int, envelope: bytearray
     ) -> None:
         self.mount = mount
         self.thread = thread
@@ -145,7 +145,7 @@ class Call:
         """
         inode = await self.inode(ino)
         if inode.is_regular and self.mount.runner is not None:
-            return await self.mount.runner.client.with_lasting_version(inode)
+            return await self.mount.runner.client.with_durable_version(inode)
         if is_open(inode):
             # A read-only mount cannot close an open version, so report a random one that will never match.
             return InodeItem(inode.frozen()._replace(data_version=1 << 62 | secrets.randbits(62)))

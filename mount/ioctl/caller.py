@@ -67,7 +67,7 @@ class Callers:
         poll.register(self._fuse, 0)
         return bool(poll.poll(0))
 
-    def out_of_reach(self) -> NotPermitted:
+    def inaccessible_error(self) -> NotPermitted:
         """Return the error for a caller that cannot be inspected.  The first time, also log how to fix the problem."""
         if not self._is_logged:
             self._is_logged = True
@@ -114,7 +114,7 @@ class CallingThread:
         request = self._request
         return self._proven or Caller(request.uid, request.gid, {request.gid}, NO_CAPABILITIES)
 
-    def waits_by_choice(self) -> trio.CancelScope:
+    def interruptible_wait(self) -> trio.CancelScope:
         """Return a cancel scope for a deliberate wait, which any signal interrupts and which never counts as a hang."""
         scope = trio.CancelScope()
         self._request.interruptible = scope
@@ -135,7 +135,7 @@ class CallingThread:
         if self.has(capability):
             return
         if self._proven is None:
-            raise self._host.out_of_reach()
+            raise self._host.inaccessible_error()
         raise NotPermitted(f"this request needs CAP_{capability.name}{condition}")
 
     @cached_property
@@ -194,13 +194,13 @@ class CallingThread:
     @asynccontextmanager
     async def _worker(self) -> AsyncIterator[Worker]:
         if not self.tid:
-            raise self._host.out_of_reach()
+            raise self._host.inaccessible_error()
         worker = await self._host.workers.take()
         try:
             self._need_waiting()
             yield worker
         except PermissionError as error:
-            raise self._host.out_of_reach() from error
+            raise self._host.inaccessible_error() from error
         finally:
             if worker.is_ready:
                 self._host.workers.give_back(worker, lambda: None)

@@ -15,7 +15,7 @@ from scoutfs.format import ioctl as abi
 from scoutfs.mount.fuse.handlers import Ioctl, OpenedFile
 from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.ioctl import archive, attributes, by_number, indexes, inodes, volume
-from scoutfs.mount.ioctl.call import Call, MountParts
+from scoutfs.mount.ioctl.call import Call, IoctlNodeParts
 from scoutfs.mount.ioctl.caller import Callers
 from scoutfs.mount.readwrite.loss_reports import LOSS_TEXT, ChangesLost
 
@@ -106,13 +106,13 @@ _TABLE = (
 _ROWS = MappingProxyType({row.ioctl.number: row for row in _TABLE})
 
 
-def handlers(mount: MountParts, callers: Callers) -> dict[int, Ioctl]:
+def handlers(mount: IoctlNodeParts, callers: Callers) -> dict[int, Ioctl]:
     """Return {ioctl number: handler} for the FUSE dispatcher."""
     return {number: partial(_answer, mount, callers, number) for number in (*_ROWS, abi.ENVELOPE)}
 
 
 async def _answer(
-    mount: MountParts,
+    mount: IoctlNodeParts,
     callers: Callers,
     number: int,
     file: OpenedFile | None,

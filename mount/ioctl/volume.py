@@ -10,7 +10,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.files.errors import BadRange, Refused, Unsupported
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.files.quota import add_rule, delete_rule
-from scoutfs.files.quota_rules import decode_rule, encode_rule, placed_rules
+from scoutfs.files.quota_rules import decode_rule, encode_rule, rules_with_positions
 from scoutfs.files.store import QUOTA_READ_LOCK
 from scoutfs.format import ioctl as abi
 from scoutfs.format.net import Command
@@ -102,7 +102,7 @@ async def quota_rules(call: Call, hash: int, number: int, rows: int, room: int) 
         raise Unsupported("volumes of format version 1 have no quota rules")
     first = (hash, number)
     most = min(room, ROWS_MAX)
-    found = await call.ask_under(QUOTA_READ_LOCK, lambda items: list(islice(placed_rules(items, first), most)))
+    found = await call.ask_under(QUOTA_READ_LOCK, lambda items: list(islice(rules_with_positions(items, first), most)))
     if found:
         await call.write(rows, b"".join(encode_rule(rule) for _, rule in found))
         hash, number = found[-1][0]

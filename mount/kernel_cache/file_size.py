@@ -221,7 +221,7 @@ class FileSizes:
                     data = await read(held, accepts)
                     if data is not None:
                         if Action.DROP_PAGES in action:
-                            size.pages_doomed(1)
+                            size.count_pending_drop(1)
                             self._pages.defer(partial(self._drop, wait, start, end))
                         return data
                 with self._pages.staging(ino, start, end):
@@ -316,7 +316,7 @@ class FileSizes:
 
     async def _drop(self, wait: _Wait, start: int, end: int) -> None:
         await self._pages.drop(wait.ino, start, end)
-        wait.found.size_state().pages_doomed(-1)
+        wait.found.size_state().count_pending_drop(-1)
         self._wake()
 
     async def _probe(self, wait: _Wait, probe: Probe, locks_inode: bool) -> None:

@@ -179,7 +179,7 @@ class KernelInodeCache:
             found.count_handle(-found.opens, 0)
             self._drop_if_unused(ino, found)
 
-    def lost_a_name(self, ino: int) -> None:
+    def may_be_unlinked(self, ino: int) -> None:
         """Record that an inode may have lost its last link."""
         found = self._inodes.get(ino)
         if found is None:

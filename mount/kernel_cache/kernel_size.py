@@ -527,7 +527,7 @@ class KernelSize:
 
     # -- events of the node's own steps --------------------------------------------------------------------------------
 
-    def pages_doomed(self, change: int) -> None:
+    def count_pending_drop(self, change: int) -> None:
         """Record the start (1) or the end (-1) of an `Action.DROP_PAGES`."""
         self._doomed += change
         assert self._doomed >= 0

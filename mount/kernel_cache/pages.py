@@ -39,7 +39,7 @@ from scoutfs.mount.kernel_cache.stale_ranges import StaleRanges
 
 INVALIDATION_TIMEOUT = 0.002
 """Seconds that an invalidation may take before pending requests are admitted under the revoked lock."""
-LONGEST_RESERVE = 0.5
+LONGEST_HOLD_BACK = 0.5
 """Longest time, in seconds, for which writes by programs are held back so that an invalidation can finish."""
 APPEND_TIMEOUT = 1.0
 """Seconds for which a revocation waits for a preempted thread to send the rest of a split append."""
@@ -399,7 +399,7 @@ class PageCacheInvalidator:
         self.defer(drop)
         # If a suspect page has since been replaced, the writer keeps the new page locked until we reply.  The
         # invalidation then cannot finish, hence the timeout.
-        with trio.move_on_after(LONGEST_RESERVE, shield=True):
+        with trio.move_on_after(LONGEST_HOLD_BACK, shield=True):
             await dropped.wait()
 
     def will_clear(self, ino: int, start: int, end: int, pid: int) -> None:
@@ -527,7 +527,7 @@ class PageCacheInvalidator:
                 if dropped.is_set():
                     # Busy programs have new pages by now.  Hold them back longer each round, until none are left.
                     group.admits_programs = False
-                    reserve = min(2 * reserve, LONGEST_RESERVE)
+                    reserve = min(2 * reserve, LONGEST_HOLD_BACK)
                 nursery.cancel_scope.cancel()
             group.revoked = None
             group.invalidating = {}
@@ -556,7 +556,7 @@ class PageCacheInvalidator:
                 while not has_ended() and len(group.written_back) == count:
                     await self._changed.wait()
             if waiting.cancelled_caught:
-                reserve = min(2 * reserve, LONGEST_RESERVE)
+                reserve = min(2 * reserve, LONGEST_HOLD_BACK)
             group.admits_programs = waiting.cancelled_caught
 
     def _is_blocked(self, group: _Group, reasons: Locked) -> bool:

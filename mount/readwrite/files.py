@@ -457,7 +457,7 @@ class ReadWriteFiles(FileLookup):
 
     def _unlinked(self, inode: InodeItem | None) -> None:
         if inode is not None and not inode.nlink:
-            self._cache.lost_a_name(inode.ino)
+            self._cache.may_be_unlinked(inode.ino)
 
 
 async def _as_owner(

@@ -13,7 +13,7 @@ from typing import cast
 
 import trio
 
-from scoutfs.client.connection.renewals import MountEnded
+from scoutfs.client.connection.renewals import NodeEnded
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.acl import ACL_NAMES
@@ -97,7 +97,7 @@ class FileLookup:
                 if ino in self._staging.watched:
                     await self._staging.looked_up(ino, request.pid)
                 inode = await client.ask(read_lock(ino), read_inode_item, ino, client.fmt_vers)
-            except MountEnded:
+            except NodeEnded:
                 # Failing the lookup of a cached directory would detach the mounts below it.
                 unverified = self._unverified_entry(parent_ino, name, request.pid)
                 if unverified is None:

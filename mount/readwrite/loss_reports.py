@@ -59,7 +59,7 @@ async def before_link(client: VolumeClient, lost: LostChanges, ino: int) -> None
     lost.inherit(ino, await _predecessors(client, lost, ino, {ino}))
 
 
-def is_untold(lost: LostChanges, pid: int) -> bool:
+def has_unreported_loss(lost: LostChanges, pid: int) -> bool:
     """Return True if a sync of the whole volume by the process `pid` would report a loss."""
     return VOLUME in lost and lost.tell([VOLUME], [pid, *lineage(pid)], is_heard=False)
 

@@ -22,9 +22,9 @@ from scoutfs.host.mount_table import mounted_at
 from scoutfs.log import Log
 from scoutfs.member.supervisor import MemberMain, Supervisor, WantedSlot, fork_supervisor
 from scoutfs.mount.host import fuseblk, loop_devices, programs, syscalls
-from scoutfs.mount.host.daemonize import not_ignored
+from scoutfs.mount.host.daemonize import signals_to_handle
 from scoutfs.mount.host.malloc import reuse_freed_memory
-from scoutfs.mount.host.privileges import ask_for_protection
+from scoutfs.mount.host.privileges import protect_from_resource_shortage
 from scoutfs.mount.session.guardian import Guardian
 from scoutfs.mount.session.kernel_connection import KernelConnection
 from scoutfs.mount.session.preflight import Prepared
@@ -65,7 +65,7 @@ class Host:
         gc.set_threshold(*_GC_THRESHOLDS)
         # From here on there are steps to undo, so signals stay blocked until the event loop handles them.
         signal.pthread_sigmask(signal.SIG_BLOCK, ENDING_SIGNALS)
-        ask_for_protection()
+        protect_from_resource_shortage()
         self._guardian = Guardian()
         try:
             yield
@@ -90,7 +90,7 @@ class Host:
         with contextlib.ExitStack() as stack:
             stack.callback(os.close, kernel.fuse)
             # These handlers catch the signals that arrive between the event loops of two nodes.
-            for number in not_ignored(*ENDING_SIGNALS):
+            for number in signals_to_handle(*ENDING_SIGNALS):
                 old = signal.signal(number, lambda number, frame: self.defer_signal(number))
                 stack.callback(signal.signal, number, old)
             yield kernel
@@ -104,7 +104,7 @@ class Host:
     ) -> NoReturn:
         """Call `handle` with each signal that unmounts, until cancelled."""
         in_background = os.getsid(0) == os.getpid()
-        with trio.open_signal_receiver(*not_ignored(*ENDING_SIGNALS)) as signals:
+        with trio.open_signal_receiver(*signals_to_handle(*ENDING_SIGNALS)) as signals:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, ENDING_SIGNALS)
             task_status.started()
             while self._deferred_signals:

@@ -19,7 +19,7 @@ from scoutfs.mount.control.control_dentry import ControlDentry
 from scoutfs.mount.fuse.free_space import FreeSpace
 from scoutfs.mount.fuse.notify import BlockingNotifications
 from scoutfs.mount.ioctl.recalls import RecallRelay
-from scoutfs.mount.readwrite.loss_reports import LOSS_TEXT, is_untold
+from scoutfs.mount.readwrite.loss_reports import LOSS_TEXT, has_unreported_loss
 from scoutfs.mount.session.access import VolumeAccess
 from scoutfs.mount.session.context import MountContext
 from scoutfs.mount.session.dispatch import Operations
@@ -84,7 +84,7 @@ class Node:
                 failure = await self.startup.run(command)
                 await self.steps.run(functions | self.leaving.functions() | self.rejoining.functions())
                 if self.steps.lifecycle.step is Step.ENDED:
-                    self.leaving.commands.warn(LOSS_TEXT, partial(is_untold, mount.carried.lost_changes))
+                    self.leaving.commands.warn(LOSS_TEXT, partial(has_unreported_loss, mount.carried.lost_changes))
                 nursery.cancel_scope.cancel()
         lifecycle = self.steps.lifecycle
         if lifecycle.step is Step.ENDED:

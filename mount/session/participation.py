@@ -27,7 +27,7 @@ from scoutfs.mount.cluster.detached_fences import serve_detached_fences
 from scoutfs.mount.cluster.device_key import keep_key
 from scoutfs.mount.cluster.duplicate_hosts import answer_questions
 from scoutfs.mount.cluster.membership import Membership, WantedRole
-from scoutfs.mount.cluster.shared_keys import MountKeys
+from scoutfs.mount.cluster.shared_keys import NodeSharedKeys
 from scoutfs.mount.control.health import ClusterHealth
 from scoutfs.mount.control.state import ShownParticipation
 from scoutfs.mount.control.tree import RunningOptions
@@ -169,7 +169,7 @@ class ClusterParticipation:
         """Address of the node's slot when it took that slot.  Fence commands identify the host by it."""
         self._keeping_key = trio.CancelScope()
         self._key_removed = trio.Event()
-        self._shared_keys = MountKeys(resources.shared_keys, volume, rid, self._connect, log)
+        self._shared_keys = NodeSharedKeys(resources.shared_keys, volume, rid, self._connect, log)
         proofs = Proofs(LocalFencer(fsid=volume.fsid, own_rid=rid), volume) if first_options.local_fencing else None
         self.client = Client(
             volume,

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from scoutfs.advice import forced_unmount_advice
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing import daemon
-from scoutfs.fencing.registration import Host, MountRecord, live_mounts
+from scoutfs.fencing.registration import HostIdentity, NodeRecord, live_mounts
 from scoutfs.format.quorum import QuorumBlock
 from scoutfs.host.addresses import is_local
 from scoutfs.host.mount_table import mount_of, mount_table, mounted_at
@@ -156,7 +156,7 @@ def check_not_a_copy(volume: Volume) -> None:
 
     The mounts of a snapshot or clone would join the cluster of the original, and write to other devices than it does.
     """
-    for record in live_mounts(mounts_directory(), Host.current().boot_id):
+    for record in live_mounts(mounts_directory(), HostIdentity.current().boot_id):
         for device, place in zip((volume.meta, volume.data), record.places if record.fsid == volume.fsid else ()):
             if device.place != place:
                 text = f"this volume is mounted at {record.mount_point} from {' and '.join(record.devices)}"
@@ -197,33 +197,33 @@ def check_slot(volume: Volume, options: MountOptions, say: Callable[[str], None]
         time.sleep(_POLL)
 
 
-def _mount_in_slot(fsid: int, slot: int) -> MountRecord | None:
+def _mount_in_slot(fsid: int, slot: int) -> NodeRecord | None:
     """Return the record of the live mount of this host that is the member in `slot`, None if there is none."""
-    records = live_mounts(mounts_directory(), Host.current().boot_id)
+    records = live_mounts(mounts_directory(), HostIdentity.current().boot_id)
     return next((record for record in records if record.fsid == fsid and record.slot == slot), None)
 
 
-def _is_ending(record: MountRecord) -> bool:
+def _is_ending(record: NodeRecord) -> bool:
     """Return True if the mount process, which is the first one, has ended or was killed."""
-    is_visible = record.host.pid_namespace == Host.current().pid_namespace
+    is_visible = record.host.pid_namespace == HostIdentity.current().pid_namespace
     return is_visible and bool(record.processes) and record.processes[0].is_ending
 
 
-def _slot_refusal(record: MountRecord, *, is_ending: bool) -> str:
+def _slot_refusal(record: NodeRecord, *, is_ending: bool) -> str:
     """Return why no other mount can be the member in the slot of `record`, and the remedy."""
     where = f" at {record.mount_point}" if record.mount_point else ""
     slot, by = f"quorum_slot_nr={record.slot}", f"by {_pids(record)}"
     if is_ending:
         remedy = "a device may be hung; see the kernel log"
         return f"{slot} of this volume was mounted{where} {by}, whose last writes have not returned: {remedy}"
-    is_here = all(syscalls.sees_our_mounts(process.pid) for process in record.processes)
+    is_here = all(syscalls.shares_mount_namespace(process.pid) for process in record.processes)
     if record.mount_point and is_here and mounted_at(record.mount_point) is None:
         remedy = f"'umount.scoutfs {record.mount_point}' shows the reason and waits"
         return f"{slot} of this volume was mounted{where} {by}, and has not left yet: {remedy}"
     return f"{slot} of this volume is already mounted on this host,{where} {by}: unmount that, or choose another slot"
 
 
-def _pids(record: MountRecord) -> str:
+def _pids(record: NodeRecord) -> str:
     pids = " and ".join(str(process.pid) for process in record.processes)
     return f"process{'es' if len(record.processes) > 1 else ''} {pids}"
 
@@ -232,7 +232,7 @@ def _note_missing_members(volume: Volume, say: Callable[[str], None]) -> None:
     """Tell the user of a client that its files cannot be used yet, if no member may be running on any host."""
     slots = volume.super.quorum_config.slots
     blocks = volume.read_quorum_blocks(slots).values()
-    if all(isinstance(block, QuorumBlock) and not block.agent_may_run for block in blocks):
+    if all(isinstance(block, QuorumBlock) and not block.may_be_running for block in blocks):
         addresses = ", ".join(f"{slot} at {address}" for slot, address in sorted(slots.items()))
         text = "no member of this volume is mounted, so file operations will block until one is"
         say(f"{text}: to mount as a member, add quorum_slot_nr=N; slots: {addresses}")

@@ -140,7 +140,7 @@ class Rejoining:
         carried = self._mount.carried
         messages = RepeatFilter(self._log)
         search_at = -math.inf
-        while not await self._lost_locks.are_given_up():
+        while not await self._lost_locks.are_all_released():
             if trio.current_time() >= search_at:
                 carried.lock_holders = await self._lost_locks.holders()
                 text = (

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.fencing.registration import Host, live_mounts
+from scoutfs.fencing.registration import HostIdentity, live_mounts
 from scoutfs.host.mount_table import mount_table
 from scoutfs.host.paths import mount_name, mounts_directory, run_directory, sysfs_directory
 from scoutfs.mount.control.tree import NAME
@@ -52,7 +52,7 @@ def remove_stale_links(directory: Path) -> None:
 
     Links are not followed: the process of a mount may hang.
     """
-    records = list(live_mounts(mounts_directory(), Host.current().boot_id))
+    records = list(live_mounts(mounts_directory(), HostIdentity.current().boot_id))
     alive = {mount_name(record.fsid, record.rid) for record in records}
     # an unregistered mount is found by its mount point, unless that belongs to a registered one now
     mounted = {entry.target for entry in mount_table() if entry.is_scoutfs}

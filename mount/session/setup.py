@@ -21,7 +21,7 @@ from typing import TextIO, cast
 
 import trio
 
-from scoutfs.client.connection.discovery import find, lacking_members_text, read_quorum
+from scoutfs.client.connection.discovery import find, missing_members_text, read_quorum
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import FormatError
 from scoutfs.host.background_log import LogStream
@@ -244,7 +244,7 @@ class _MountSession:
         """Warn that files cannot be used yet, if too few members are running for an election."""
         with contextlib.suppress(ScoutfsError):
             quorum = read_quorum(self._resources.prepared.volume)
-            if find(quorum) is None and (lacking := lacking_members_text(quorum)):
+            if find(quorum) is None and (lacking := missing_members_text(quorum)):
                 self._readiness.say(f"{lacking}; until then, file operations will block")
 
     def _log_mounted(self) -> None:

@@ -19,7 +19,7 @@ from scoutfs.mount.control.state import NodeView, ShownRequests
 from scoutfs.mount.control.tree import control_directory
 from scoutfs.mount.fuse.backlog import Backlog
 from scoutfs.mount.fuse.free_space import FreeSpace
-from scoutfs.mount.ioctl.call import Cluster, MountParts
+from scoutfs.mount.ioctl.call import Cluster, IoctlNodeParts
 from scoutfs.mount.ioctl.caller import Callers
 from scoutfs.mount.ioctl.recalls import RecallRelay
 from scoutfs.mount.ioctl.requests import handlers
@@ -86,7 +86,7 @@ def build_node(mount: MountContext, resources: NodeResources, member: MemberHand
     callers = Callers(kernel.fuse, kernel.device, log)
     cluster = cast(Cluster, client)  # a mount without a cluster asks its client only for the free space
     relay = RecallRelay(access.waiters, cluster, unanswered.pending, log)
-    ioctl_parts = MountParts(access.runner, cluster, reader, resources.rid, kernel.is_fuseblk, options, relay)
+    ioctl_parts = IoctlNodeParts(access.runner, cluster, reader, resources.rid, kernel.is_fuseblk, options, relay)
     read_space = partial(run_in_thread, _stored_space, volume)
     free_space = FreeSpace(client.statfs, read_space, lambda: client.connected, access.space)
     control = ControlDentry(kernel.open_control, kernel.is_mounted, client)

@@ -116,7 +116,7 @@ def end_hold(volume: ArchivedVolume) -> None:
 def _policy_after_forced_adoption(volume: ArchivedVolume, last: int) -> Policy:
     policy = volume.policy
     with suppress(DamagedCatalog):  # the volume may be a snapshot with outdated settings
-        policy = policy.as_careful_as(Policy.parse(catalog.read(volume.target, last)[0].policy))
+        policy = policy.tightened_to(Policy.parse(catalog.read(volume.target, last)[0].policy))
     loss = "the archive may have files, or newer versions, that this volume lacked when it was adopted"
     return policy.held(f"{loss}: look at them with scoutfs archive undelete --at catalog:{last} --to DIR/old DIR")
 

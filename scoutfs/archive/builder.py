@@ -49,7 +49,7 @@ class PackSizes:
 
     def problem(self, record: CopyRecord) -> str:
         """Return a message if an object that the copy needs is missing or too short, otherwise ""."""
-        for name, least in record.least_sizes().items():
+        for name, least in record.min_object_sizes().items():
             size = self._size(name)
             if size is None:
                 return f"its copy is missing: the archive has no {name}"

@@ -89,7 +89,7 @@ def summary(collected: Collected, *, dry_run: bool = False) -> str:
     return text
 
 
-def count_time(volume: ArchivedVolume) -> None:
+def update_round_ages(volume: ArchivedVolume) -> None:
     """Add the uptime since the last call to the ages of past rounds.  Call it often: a reboot loses unsaved uptime."""
     with volume.locked(RECORDS):
         _save_log(volume, _read_log(volume))
@@ -239,7 +239,7 @@ class _Round:
             self._problems.append(f"{error}: {remedy}")
         if not expiry.may_delete(volume.policy, survey.references):
             return head, survey, CollectionPlan()
-        ripe = self._ripe_packs(expiry.last_ripe_verdict(log, ages))
+        ripe = self._ripe_packs(expiry.last_ripe_list(log, ages))
         plan = expiry.plan_collection(catalogs, first, idle, survey.references, ripe)
         if not expiry.may_condemn(log, ages, volume.policy):
             plan = plan._replace(condemned=frozenset(), deleted=frozenset())

@@ -89,7 +89,7 @@ def has_waited(since: float, now: float, seconds: float) -> bool:
     return abs(now - since) >= seconds
 
 
-class RestWatch:
+class IdleFileTracker:
     """Tracker that decides whether files have stopped changing, over repeated passes through a queue.
 
     The mtime settles most cases, but programs can set it freely and clocks can be wrong.  A file therefore also counts

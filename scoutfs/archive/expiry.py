@@ -110,7 +110,7 @@ def may_condemn(log: RoundLog, target_ages: Mapping[int, float], policy: Policy)
     return log.newest_older_than(policy.keep_deleted, target_ages) is not None
 
 
-def last_ripe_verdict(log: RoundLog, target_ages: Mapping[int, float]) -> int:
+def last_ripe_list(log: RoundLog, target_ages: Mapping[int, float]) -> int:
     """Return the highest number that a condemned list can have if its grace period is over, or 0 if none is over."""
     found = log.newest_older_than(GRACE, target_ages)
     return found.last if found else 0

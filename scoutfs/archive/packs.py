@@ -76,9 +76,9 @@ class CopyRecord(NamedTuple):
 
     def objects(self) -> list[str]:
         """Return the names of the objects that the copy needs."""
-        return list(self.least_sizes())
+        return list(self.min_object_sizes())
 
-    def least_sizes(self) -> dict[str, int]:
+    def min_object_sizes(self) -> dict[str, int]:
         """Return {object name: minimum size in bytes} for the objects that hold the copy."""
         end = self.list_offset + self.pieces * LINE_SIZE
         numbers = range(self.offset // OBJECT_SIZE, end // OBJECT_SIZE + 1)

@@ -82,7 +82,7 @@ class Policy(NamedTuple):
         reasons = dict.fromkeys(filter(None, [*self.hold.split(_AND), *reason.split(_AND)]))
         return self._replace(hold=_AND.join(list(reasons)[-_REASONS_MAX:]))
 
-    def as_careful_as(self, other: Policy) -> Policy:
+    def tightened_to(self, other: Policy) -> Policy:
         """Return this policy, tightened so that it deletes nothing that `other` would keep."""
         return self._replace(keep_deleted=max(self.keep_deleted, other.keep_deleted)).held(other.hold)
 

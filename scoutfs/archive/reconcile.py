@@ -66,7 +66,7 @@ def repair_effect(row: CatalogRow, record: CopyRecord, file: Description | None,
     return RepairEffect.NONE if is_newer and is_readable and not row.in_conflict else RepairEffect.ROLLED_BACK
 
 
-def has_later_work(row: CatalogRow, record: CopyRecord, file: Description) -> bool:
+def has_later_edits(row: CatalogRow, record: CopyRecord, file: Description) -> bool:
     """Return True if a file may contain edits made after the copy in `record`.  Pure."""
     is_rebuilt = file.inode.crtime != row.crtime
     if not is_rebuilt and file.inode.data_version != record.version:
@@ -77,7 +77,7 @@ def has_later_work(row: CatalogRow, record: CopyRecord, file: Description) -> bo
 
 def _has_true_conflict(row: CatalogRow, record: CopyRecord, file: Description) -> bool:
     """Return True if a file has a conflict mark that is accurate, meaning that it conceals no later edits."""
-    return bool(marks.conflict(file)) and (marks.is_changed_in_conflict(file) or not has_later_work(row, record, file))
+    return bool(marks.conflict(file)) and (marks.is_changed_in_conflict(file) or not has_later_edits(row, record, file))
 
 
 def reconcile(volume: ArchivedVolume) -> None:
@@ -98,7 +98,7 @@ def reconcile(volume: ArchivedVolume) -> None:
             if hold:
                 _log.warning("%s: %s", volume.name, hold)
             # The repair may also have reverted the policy to an older version.
-            volume.set_policy(volume.policy.as_careful_as(comparison.policy).held(hold))
+            volume.set_policy(volume.policy.tightened_to(comparison.policy).held(hold))
             head = CatalogHead(**volume.note("head"))
             volume.set_note("head", **head._replace(base=0)._asdict())  # forces a new full catalog
             volume.set_hidden(ROOT_INO, {marks.REPAIRED: None})
@@ -156,7 +156,7 @@ class _Comparison:
                 missing.append(row)
             elif effect is not RepairEffect.NONE:
                 reason = OLDER if effect is RepairEffect.ROLLED_BACK else UNCOMPARED
-                is_changed = has_later_work(row, record, file) or marks.is_changed_in_conflict(file)
+                is_changed = has_later_edits(row, record, file) or marks.is_changed_in_conflict(file)
                 changes = marks.in_conflict(file, reason, is_changed=is_changed)
                 marker.mark(file, changes | {marks.RECORD: record.build(), marks.FAILURE: None})
         return missing

@@ -24,7 +24,7 @@ from scoutfs.api import MountedVolume, ScoutfsError
 from scoutfs.archive import catalog, collector, copier, index, marks, quotas, recall, space, status
 from scoutfs.archive.catalog import CatalogHead, CatalogKeeper
 from scoutfs.archive.copier import FILES_MAX
-from scoutfs.archive.decisions import RestWatch, has_waited
+from scoutfs.archive.decisions import IdleFileTracker, has_waited
 from scoutfs.archive.expiry import round_interval
 from scoutfs.archive.lanes import SizeLanes
 from scoutfs.archive.lock_files import SERVICE
@@ -138,7 +138,7 @@ class _Background:
         """{job name: error message} for the jobs that are currently failing."""
         self._scanner: Scanner | None = None
         self._keeper: CatalogKeeper | None = None
-        self._watches = {queue: RestWatch() for queue in (WorkQueue.NEW, WorkQueue.FAILED)}
+        self._watches = {queue: IdleFileTracker() for queue in (WorkQueue.NEW, WorkQueue.FAILED)}
         self._lanes = SizeLanes()
 
     def run(self) -> NoReturn:
@@ -161,7 +161,7 @@ class _Background:
             "copying": (partial(self._copy, WorkQueue.NEW), lambda: volume.policy.copy_after / 4),
             "copying large files": (partial(self._drain, 0), lambda: TICK),
             "copying huge files": (partial(self._drain, 1), lambda: TICK),
-            "releasing": (partial(space.keep_marks, volume), lambda: min(volume.policy.copy_after, 10)),
+            "releasing": (partial(space.enforce_watermarks, volume), lambda: min(volume.policy.copy_after, 10)),
             "releasing for users": (self._serve_requests, lambda: TICK),
             "cataloging": (self._catalog, lambda: min(volume.policy.copy_after, 60)),
             "reviewing": (self._review, lambda: min(6 * max(volume.policy.copy_after, 1), REVIEW_INTERVAL)),
@@ -268,7 +268,7 @@ class _Background:
         if not note or not volume.note("head").get("volume"):
             volume.set_note("collect", time=now)
             return
-        collector.count_time(volume)
+        collector.update_round_ages(volume)
         interval = DAY if note.get("error") else round_interval(volume.policy)
         if has_waited(note["time"], now, interval):
             collected = collector.collect(volume, is_scheduled=True)

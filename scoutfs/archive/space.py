@@ -9,7 +9,7 @@ from scoutfs.api import Inode
 from scoutfs.archive import catalog, copier, decisions, releaser
 from scoutfs.archive.contents import BadCopy, FileChanged
 from scoutfs.archive.copier import Outcome, Progress, no_progress
-from scoutfs.archive.decisions import CopyPurpose, RestWatch
+from scoutfs.archive.decisions import CopyPurpose, IdleFileTracker
 from scoutfs.archive.marks import WorkQueue
 from scoutfs.archive.scanner import FileMarker, Scanner, readable_files
 from scoutfs.archive.targets import TargetError, UnreadableObject
@@ -25,7 +25,7 @@ _QUEUED_AT_ONCE = 256
 _log = logging.getLogger(__name__)
 
 
-def resting(volume: ArchivedVolume, queue: WorkQueue, watch: RestWatch) -> Iterator[Inode]:
+def resting(volume: ArchivedVolume, queue: WorkQueue, watch: IdleFileTracker) -> Iterator[Inode]:
     """Yield the files of a queue whose data has not changed for `copy-after`."""
     rest = volume.policy.copy_after
     watch.begin_pass()
@@ -34,7 +34,7 @@ def resting(volume: ArchivedVolume, queue: WorkQueue, watch: RestWatch) -> Itera
             yield inode
 
 
-def keep_marks(volume: ArchivedVolume) -> None:
+def enforce_watermarks(volume: ArchivedVolume) -> None:
     """Enforce the watermarks: if usage exceeds `release-above`, release the oldest files down to `release-to`."""
     policy = volume.policy
     if _excess(volume, policy.release_above) > 0:

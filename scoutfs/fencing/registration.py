@@ -41,7 +41,7 @@ _PF_EXITING = 0x4
 
 
 @dataclass(frozen=True, slots=True)
-class Host:
+class HostIdentity:
     """The identity of a machine, its current boot, and a process's namespaces.
 
     hardware_id: the firmware UUID, which differs between clones of a virtual machine; empty if unknown
@@ -54,7 +54,7 @@ class Host:
     hardware_id: str = ""
 
     @classmethod
-    def current(cls) -> Host:
+    def current(cls) -> HostIdentity:
         """Return the identity of the host this process runs on.  An ID that cannot be read is left empty."""
         return cls(
             Path("/proc/sys/kernel/random/boot_id").read_text().strip(),
@@ -64,7 +64,7 @@ class Host:
             _optional_text("/sys/class/dmi/id/product_uuid"),
         )
 
-    def is_same_machine(self, other: Host) -> bool:
+    def is_same_machine(self, other: HostIdentity) -> bool:
         """Return True if the machine IDs match, and so do the hardware IDs if both are known."""
         return self.machine_id == other.machine_id and len({self.hardware_id, other.hardware_id} - {""}) <= 1
 
@@ -125,7 +125,7 @@ class Process:
 
 
 @dataclass(frozen=True, slots=True)
-class MountRecord:
+class NodeRecord:
     """The contents of a node's lock file.  `slot` is -1 if the node is not a quorum member.
 
     places: the `Device.place` of the metadata and data devices
@@ -135,7 +135,7 @@ class MountRecord:
 
     fsid: int
     rid: int
-    host: Host
+    host: HostIdentity
     processes: tuple[Process, ...]
     slot: int
     mount_point: str
@@ -170,11 +170,11 @@ class MountRecord:
         return data.ljust(_RECORD_SIZE - 1) + b"\n"
 
     @classmethod
-    def parse(cls, data: bytes) -> MountRecord:
+    def parse(cls, data: bytes) -> NodeRecord:
         """Decode a record; raises ValueError if it is invalid."""
         try:
             fields = json.loads(data)
-            host = Host(
+            host = HostIdentity(
                 _text(fields["boot_id"]),
                 _text(fields["machine_id"]),
                 _number(fields["pid_namespace"]),
@@ -200,7 +200,7 @@ class MountRecord:
 class Registration:
     """This node's lock file and the lock on it.  Child processes that inherit the descriptor share the lock."""
 
-    def __init__(self, path: Path, fd: int, record: MountRecord) -> None:
+    def __init__(self, path: Path, fd: int, record: NodeRecord) -> None:
         self.path = path
         self.record = record
         self._fd = fd
@@ -218,7 +218,7 @@ class Registration:
         places: Iterable[str] = (),
         address: str = "",
         directory: Path | None = None,
-        host: Host | None = None,
+        host: HostIdentity | None = None,
     ) -> Registration:
         """Register the calling process as node `rid`.  Raises ScoutfsError if the file cannot be created.
 
@@ -227,8 +227,16 @@ class Registration:
         directory = directory or mounts_directory()
         process = Process.of(os.getpid())
         processes = (process,) if process else ()
-        record = MountRecord(
-            fsid, rid, host or Host.current(), processes, slot, mount_point, tuple(devices), tuple(places), address
+        record = NodeRecord(
+            fsid,
+            rid,
+            host or HostIdentity.current(),
+            processes,
+            slot,
+            mount_point,
+            tuple(devices),
+            tuple(places),
+            address,
         )
         path = directory / _file_name(fsid, rid)
         unfinished = directory / f".{path.name}.new"
@@ -339,7 +347,7 @@ class LocalFencer:
         fsid: int,
         own_rid: int,
         directory: Path | None = None,
-        host: Host | None = None,
+        host: HostIdentity | None = None,
         deadline: float = KILL_DEADLINE,
         clock: Callable[[], float] = time.monotonic,
         sleep: Callable[[float], None] = time.sleep,
@@ -365,7 +373,7 @@ class LocalFencer:
         """Check whether node `rid` is dead, without killing anything."""
         return self._examine(rid, lambda: True)
 
-    def dead_mounts(self) -> frozenset[int]:
+    def dead_nodes(self) -> frozenset[int]:
         """Return the rids of all of this volume's nodes that this host can prove are dead."""
         try:
             names = os.listdir(self._directory)
@@ -382,7 +390,7 @@ class LocalFencer:
         """
         path = self._directory / _file_name(self._fsid, rid)
         with contextlib.suppress(OSError, ValueError):
-            if MountRecord.parse(path.read_bytes()).places in ((), places):
+            if NodeRecord.parse(path.read_bytes()).places in ((), places):
                 path.unlink()
 
     def _examine(self, rid: int, given_up: Callable[[], bool]) -> Verdict:
@@ -409,7 +417,7 @@ class LocalFencer:
         record = self._read(fd)
         if record.rid != rid or record.fsid != self._fsid:
             return _unknown("its record names another node")
-        host = self._host or Host.current()
+        host = self._host or HostIdentity.current()
         if _lock_is_free(fd):
             return _verdict_of_free_lock(record, host, (info.st_dev, info.st_ino))
         if record.host.boot_id != host.boot_id:
@@ -438,17 +446,17 @@ class LocalFencer:
             return _dead("its processes have just exited")
         return _dead(f"killed {_pids(killed)}")
 
-    def _read(self, fd: int) -> MountRecord:
+    def _read(self, fd: int) -> NodeRecord:
         """Read the record, retrying if the read raced with an update."""
         for _ in range(5):
             try:
-                return MountRecord.parse(os.pread(fd, _RECORD_SIZE, 0))
+                return NodeRecord.parse(os.pread(fd, _RECORD_SIZE, 0))
             except ValueError:
                 self._sleep(_POLL)
-        return MountRecord.parse(os.pread(fd, _RECORD_SIZE, 0))
+        return NodeRecord.parse(os.pread(fd, _RECORD_SIZE, 0))
 
 
-def live_mounts(directory: Path, boot_id: str) -> Iterator[MountRecord]:
+def live_mounts(directory: Path, boot_id: str) -> Iterator[NodeRecord]:
     """Yield the records, readable by this user, of the live nodes that were started during boot `boot_id`."""
     with contextlib.suppress(OSError):
         for path in sorted(directory.iterdir()):
@@ -458,7 +466,7 @@ def live_mounts(directory: Path, boot_id: str) -> Iterator[MountRecord]:
                     yield record
 
 
-def _read_live(path: Path) -> MountRecord | None:
+def _read_live(path: Path) -> NodeRecord | None:
     """Return the record in the file at `path` if its lock is held, else None."""
     try:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
@@ -468,7 +476,7 @@ def _read_live(path: Path) -> MountRecord | None:
         fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
         with contextlib.suppress(OSError, ValueError):
-            return MountRecord.parse(os.pread(fd, _RECORD_SIZE, 0))
+            return NodeRecord.parse(os.pread(fd, _RECORD_SIZE, 0))
     except OSError:
         pass
     finally:
@@ -476,7 +484,7 @@ def _read_live(path: Path) -> MountRecord | None:
     return None
 
 
-def _verdict_of_free_lock(record: MountRecord, host: Host, file: tuple[int, int]) -> Verdict:
+def _verdict_of_free_lock(record: NodeRecord, host: HostIdentity, file: tuple[int, int]) -> Verdict:
     """Decide whether a free lock proves death.  It does not if the file is a copy in a cloned machine or container."""
     same_boot = record.host.boot_id == host.boot_id
     if same_boot and record.file in ((), file):

@@ -17,7 +17,7 @@ import trio
 
 from scoutfs.advice import confirm_dead_advice
 from scoutfs.errors import ScoutfsError
-from scoutfs.fencing.registration import FenceOutcome, Host, LocalFencer, Registration, Verdict
+from scoutfs.fencing.registration import FenceOutcome, HostIdentity, LocalFencer, Registration, Verdict
 from scoutfs.host.addresses import is_local
 from scoutfs.host.workers import offload
 from scoutfs.log import Log

@@ -17,7 +17,7 @@ from scoutfs.files.namespace.entries import set_changed
 from scoutfs.files.quota import transfer
 from scoutfs.files.quota_ledger import Attributes
 from scoutfs.files.xattr.reading import locate_xattr
-from scoutfs.files.xattr.writing import CAPABILITIES, take_capabilities
+from scoutfs.files.xattr.writing import CAPABILITIES, remove_file_capabilities
 
 
 class NewAttributes(NamedTuple):
@@ -99,11 +99,11 @@ def has_privileges(items: Items, ino: int, fmt_vers: int) -> bool:
 def written_by(batch: WriteBatch, inode: InodeItem, caller: Caller) -> None:
     """Strip a file's privileges for a write: its capabilities, and its set-id bits unless the caller has CAP_FSETID."""
     if inode.next_xattr_id:
-        take_capabilities(batch, inode)
-    take_set_ids(inode, caller)
+        remove_file_capabilities(batch, inode)
+    clear_set_id_bits(inode, caller)
 
 
-def take_set_ids(inode: InodeItem, caller: Caller) -> None:
+def clear_set_id_bits(inode: InodeItem, caller: Caller) -> None:
     """Clear the set-id bits of a file that is being modified, unless the caller has CAP_FSETID."""
     if inode.mode & (stat.S_ISUID | stat.S_ISGID) and Capability.FSETID not in caller.capabilities:
         versions.set_mode(inode, without_privileges(inode, caller))

@@ -44,10 +44,10 @@ def read_rules(items: Items) -> Iterator[Rule]:
 
     Raises DamagedItem for an invalid rule, and errors from reading items.
     """
-    return (rule for _, rule in placed_rules(items, (0, 0)))
+    return (rule for _, rule in rules_with_positions(items, (0, 0)))
 
 
-def placed_rules(items: Items, first: tuple[int, int]) -> Iterator[tuple[tuple[int, int], Rule]]:
+def rules_with_positions(items: Items, first: tuple[int, int]) -> Iterator[tuple[tuple[int, int], Rule]]:
     """Yield (position, rule) starting at position `first`, where a position is (hash, collision number)."""
     low = key_of(Zone.QUOTA, 0, QUOTA_RULE_TYPE, *first, 0)
     for key, value in items.items(low, key_of(Zone.QUOTA, 0, QUOTA_RULE_TYPE, NUMBER_MAX, NUMBER_MAX, 255)):

@@ -36,7 +36,7 @@ def check_blocks(meta: Device, fsid: int, config: QuorumConfig, report: Report) 
                 report.add(Kind.QUORUM_BLOCK_DAMAGED, where, problem=str(error))
                 continue
         _check_events(block, where, report)
-        if block.agent_may_run and slot in config.slots:
+        if block.may_be_running and slot in config.slots:
             report.add(Kind.QUORUM_SLOT_USED, where, rid=block.event(Event.BEGIN).rid)
 
 

@@ -35,7 +35,7 @@ from scoutfs.keys.current import CurrentKeys
 from scoutfs.member.link import LinkOutbox, encode_fences
 from scoutfs.member.supervisor import traceback_lines
 from scoutfs.metadata.btree import tree_of
-from scoutfs.metadata.mounts import mount_addresses, of_other_hosts
+from scoutfs.metadata.mounts import node_addresses, of_other_hosts
 from scoutfs.quorum.agent import Agent, bind_socket
 from scoutfs.quorum.blocks import update_block
 from scoutfs.quorum.leaders import dead_leader
@@ -46,7 +46,7 @@ from scoutfs.quorum.suspicion import DurableDoubt
 from scoutfs.server.fencing.earlier_leaders import read_all_blocks
 from scoutfs.server.fencing.eviction import EVICT_TIMEOUT_DEFAULT_MS, Limits
 from scoutfs.storage.confirmations import is_confirmed
-from scoutfs.storage.reservations import MountKey
+from scoutfs.storage.reservations import NodeKey
 from scoutfs.storage.volume import Volume
 
 if TYPE_CHECKING:
@@ -284,7 +284,7 @@ class _Member:
         )
         self._server.limits = self._options.limits
         self._server.may_serve = self._options.may_serve
-        dead = frozenset() if self._fencer is None else self._fencer.dead_mounts()
+        dead = frozenset() if self._fencer is None else self._fencer.dead_nodes()
         self._agent = Agent(
             self._volume,
             self._config,
@@ -301,7 +301,7 @@ class _Member:
             keys=self._options.keys,
         )
         self._server.members = lambda: self._agent.watch
-        self._server.on_fenced = self._agent.mount_fenced
+        self._server.on_fenced = self._agent.node_fenced
         self._server.on_reconfigured = self._agent.reconfigure
         self._server.on_hand_over = self._agent.hand_over
 
@@ -409,9 +409,9 @@ class _Member:
         )
         return self._fences
 
-    def _fence_by_device(self, key: MountKey, rid: int, address: str) -> None:
+    def _fence_by_device(self, key: NodeKey, rid: int, address: str) -> None:
         # from the disk: a new leader fences before its server has read the volume
-        mounts = mount_addresses(tree_of(self._volume, self._volume.read_super().raw.mounted_clients))
+        mounts = node_addresses(tree_of(self._volume, self._volume.read_super().raw.mounted_clients))
         for other in sorted(key.fence(self._slot, rid, of_other_hosts(mounts, rid, address))):
             self._log(logging.INFO, f"also removed key {other:#x}: it may belong to the host of rid {rid:016x}")
 

@@ -128,19 +128,21 @@ class BtreeWriter(Btree):
         while start < len(items.keys):
             start = self._apply(columns, start, ParentNode.space // PARENT_ITEM_SIZE, replaced)
 
-    def merge_list(self, items: Leaf, may_go_on: Callable[[], bool] = lambda: True, *, keeps_root: bool = False) -> int:
+    def merge_list(
+        self, items: Leaf, may_continue: Callable[[], bool] = lambda: True, *, keeps_root: bool = False
+    ) -> int:
         """Merge items from log trees into this tree, and return the number of items that were applied.
 
         A deletion item removes the existing item.  Deltas are added to any existing delta with the same key, and the
         item is removed if the sum is zero (spec 04 §12.5).
 
         items: items with strictly ascending keys
-        may_go_on: called before each leaf; the merge stops if it returns False
-        keeps_root: True to never split the root; `may_go_on` must then ensure that the root has room for another child
+        may_continue: called before each leaf; the merge stops if it returns False
+        keeps_root: True to never split the root; `may_continue` must then ensure that the root has room for another child
         """
         columns = _checked(items)
         start = 0
-        while start < len(items.keys) and may_go_on():
+        while start < len(items.keys) and may_continue():
             key = items.keys[start]
             start = self._apply(columns, start, PIECES_MAX, None, keeps_root)
             self._join_above(key)

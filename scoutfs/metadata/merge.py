@@ -20,18 +20,18 @@ def merge(
     last: bytes,
     *,
     subtree: bool,
-    may_go_on: Callable[[], bool] = lambda: True,
+    may_continue: Callable[[], bool] = lambda: True,
 ) -> bytes | None:
     """Merge the items of `inputs` from `first` to `last` into `tree`; return the key to resume from, or None if done.
 
     Passes on errors from `inputs` and `tree`.  After an error, the blocks of `tree` must be discarded.
 
     subtree: True if `tree` is part of a taller tree; the merge then stops before its root needs a split or a join
-    may_go_on: called before each leaf, which needs fewer than ten blocks; the merge stops if it returns False
+    may_continue: called before each leaf, which needs fewer than ten blocks; the merge stops if it returns False
     """
 
     def goes_on() -> bool:
-        return may_go_on() and not (subtree and _is_at_a_limit(tree))
+        return may_continue() and not (subtree and _is_at_a_limit(tree))
 
     for items in merged_items(inputs, first, last, tree.writer.reader.device.path):
         done = tree.merge_list(items, goes_on, keeps_root=subtree)

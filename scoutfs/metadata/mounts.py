@@ -9,7 +9,7 @@ from scoutfs.metadata.btree import Btree
 NO_ADDRESS = "0.0.0.0"
 
 
-def mount_addresses(clients: Btree) -> dict[int, str]:
+def node_addresses(clients: Btree) -> dict[int, str]:
     """Return {rid: IP address} for a tree of mounted clients, with 0.0.0.0 if unknown.  Passes on `Btree` errors."""
     return {Key.from_sort_bytes(item.key).first: _address(bytes(item.value)) for item in clients.items()}
 

@@ -141,5 +141,5 @@ class Rules(NamedTuple):
 STRICT_RULES = Rules()
 """The default rules, with every deviation from the kernel module enabled."""
 
-ORIGINAL_RULES = Rules(*(False for _ in Rules._fields))
+KERNEL_MODULE_RULES = Rules(*(False for _ in Rules._fields))
 """The kernel module's behaviour, with every deviation disabled."""

@@ -210,9 +210,9 @@ class Agent:
         """Report that our node cannot connect to the leader's server."""
         self._post(lambda now: self._election.report_unreachable_server(now))
 
-    def mount_fenced(self, rid: int) -> None:
+    def node_fenced(self, rid: int) -> None:
         """Report that our server has fenced a node."""
-        self._post(lambda now: self._election.mount_fenced(rid, now))
+        self._post(lambda now: self._election.node_fenced(rid, now))
 
     def reconfigure(self, config: QuorumConfig) -> None:
         """Report that our server has committed a new quorum configuration."""

@@ -152,7 +152,7 @@ class Campaign:
             self._challenges = self._challenges.made(now)
             self._challenged = heard
             self._count_voters(blocks)
-            self._leadership.watch_anew(blocks, self._isolated_at + RETURN_TIME, now)
+            self._leadership.restart_watch(blocks, self._isolated_at + RETURN_TIME, now)
             self._campaign(max(voter.term, greatest_term(blocks)) + 1, now)
 
     def term_is_durable(self, now: float) -> None:
@@ -232,7 +232,7 @@ class Campaign:
             self._isolated_at = now
         self._has_joined = self._has_joined or greatest_stop(blocks) > self._start_stop
         self._count_voters(blocks)
-        self._leadership.watch_anew(blocks, self._isolated_at + RETURN_TIME, now)
+        self._leadership.restart_watch(blocks, self._isolated_at + RETURN_TIME, now)
         if term == voter.term:
             self._request_votes(now)
             self.lead_if_elected(now)

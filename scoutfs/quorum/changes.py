@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping
 from typing import NamedTuple, TypeAlias
 
 from scoutfs.advice import confirm_dead_advice
-from scoutfs.format.members import MembersOutcome, MembersReply, MembersRequest, Wish
+from scoutfs.format.members import MembersAction, MembersOutcome, MembersReply, MembersRequest
 from scoutfs.format.quorum import Event, MemberFeature, QuorumConfig, SlotAddress
 from scoutfs.keys.ring import can_talk
 from scoutfs.quorum.leaders import Blocks, named_successor, was_fenced_while_serving
@@ -72,14 +72,14 @@ class Situation(NamedTuple):
         """The configured slots that have a connected member, in ascending order."""
         return [slot for slot in sorted(self.config.slots) if self.occupant(slot) in self.connected]
 
-    def last_mount(self, slot: int) -> int:
+    def last_node(self, slot: int) -> int:
         """Return the rid that recorded BEGIN but not END in `slot`, or 0 if there is none."""
         block = self.blocks[slot]
-        return block.event(Event.BEGIN).rid if block is not None and block.agent_may_run else 0
+        return block.event(Event.BEGIN).rid if block is not None and block.may_be_running else 0
 
     def occupant(self, slot: int) -> int:
         """Return the rid of the node that may still write the quorum block of `slot`, or 0 if there is none."""
-        rid = self.last_mount(slot)
+        rid = self.last_node(slot)
         used = self.used_blocks
         is_gone = rid in {*self.dead, *marked_as_fenced(used)} or was_fenced_while_serving(used, slot, rid)
         return 0 if is_gone else rid
@@ -94,9 +94,9 @@ def next_step(situation: Situation, rid: int, request: MembersRequest) -> Step:
         return _again(f"{text}; 'scoutfs status' on its host shows whether a fence has failed")
     if situation.slot not in situation.running:
         return _again("the leader's node is disconnected or leaving")
-    if request.wish is Wish.LEAD:
+    if request.wish is MembersAction.LEAD:
         step = _lead(situation, request.slot)
-    elif request.wish is Wish.RESIGN:
+    elif request.wish is MembersAction.RESIGN:
         step = _resign(situation, rid)
     else:
         step = _change(situation, request.config, force=request.force)
@@ -155,7 +155,7 @@ def _change(situation: Situation, wanted: QuorumConfig, *, force: bool) -> Step:
     rest = without_moved(config.slots, wanted.slots)
     slots = wanted.slots if rest == config.slots else rest
     removed = (slot for slot in sorted(config.slots) if slot not in slots and not situation.occupant(slot))
-    dead = tuple(filter(None, map(situation.last_mount, removed)))
+    dead = tuple(filter(None, map(situation.last_node, removed)))
     # R3: the block of an added slot may hold records from old leaders, so it is emptied.
     added = tuple(sorted(slots.keys() - config.slots.keys()))
     return Commit(QuorumConfig(config.version + 1, slots), added, dead)

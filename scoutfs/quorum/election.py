@@ -131,7 +131,7 @@ class Election:
         elif rules.remember_overwritten_leader and own is not None:
             block.inherit(own, rid)
         recorded = find_server(blocks)
-        has_crashed = own is not None and own.agent_may_run and own.event(Event.BEGIN).rid in dead
+        has_crashed = own is not None and own.may_be_running and own.event(Event.BEGIN).rid in dead
         # If our host crashed, the leader's host may have lost power too and still be booting.
         self._awaits_boot = has_crashed and recorded is not None and recorded.rid not in dead
         own_slot = slot if rules.campaign_after_own_death else None
@@ -340,11 +340,11 @@ class Election:
             return []
         return self._finish_input(now)
 
-    def mount_fenced(self, rid: int, now: float) -> list[Action]:
+    def node_fenced(self, rid: int, now: float) -> list[Action]:
         """Handle our server's fencing of a node.  A fenced member loses its vote, so it is listed in our mark."""
         if self.finished or self._ending or self.mark is None:
             return []
-        self._leadership.mount_fenced(rid)
+        self._leadership.node_fenced(rid)
         return self._take_actions()
 
     def keys_changed(self, now: float) -> list[Action]:

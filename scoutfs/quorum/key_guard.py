@@ -59,7 +59,7 @@ class KeyGuard:
         return {
             slot: Message(0, MessageType.VOTE, self._slot)
             for slot, block in self._blocks.items()
-            if slot != self._slot and block and block.agent_may_run and self.ids and can_talk(self.ids, block.key_ids)
+            if slot != self._slot and block and block.may_be_running and self.ids and can_talk(self.ids, block.key_ids)
         }
 
     def sealed(self, to: int, message: bytes) -> bytes:

@@ -14,7 +14,7 @@ from scoutfs.format.block import FormatError
 from scoutfs.format.quorum import Event, QuorumBlock
 from scoutfs.keys.ring import can_talk, ids_text
 from scoutfs.metadata.btree import tree_of
-from scoutfs.metadata.mounts import mount_addresses
+from scoutfs.metadata.mounts import node_addresses
 from scoutfs.quorum.leaders import Blocks, fenced_rids, find_server
 from scoutfs.quorum.roster import Roster
 from scoutfs.storage.confirmations import is_confirmed
@@ -72,7 +72,7 @@ def refusal(volume: Volume, blocks: Blocks, ids: Collection[int]) -> str:
     last = max(readable, key=lambda block: block.event(Event.FENCE).term)
     if members or not last.event(Event.FENCE).term or can_talk(ids, last.key_ids):
         return ""
-    recorded = mount_addresses(tree_of(volume, volume.read_super().raw.mounted_clients))
+    recorded = node_addresses(tree_of(volume, volume.read_super().raw.mounted_clients))
     clients = [rid for rid in recorded if not _is_dead(volume, rid)]
     if clients:
         return f"{mismatch_text('the volume is still mounted with', last.key_ids, ids)}; {_if_crashed(clients)}"

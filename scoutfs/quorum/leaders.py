@@ -18,10 +18,10 @@ Blocks = Mapping[int, QuorumBlock | None]
 TIME_TO_NOTICE = 1.5
 """Seconds that a live leader, polling once a second, needs to notice its successor and record that it has."""
 
-KNOCKS = 2
+HOST_PROBES = 2
 """Number of connection attempts to the host of a `silent_predecessor` before it is considered down."""
 
-KNOCK_TIMEOUT = 0.3
+HOST_PROBE_TIMEOUT = 0.3
 """Seconds allowed for each connection attempt to the host of a `silent_predecessor`."""
 
 TIME_TO_STOP = 5.0
@@ -96,7 +96,7 @@ def expects_leader(blocks: Blocks, own_slot: int | None) -> bool:
 def may_have_started_in(blocks: Blocks, term: int, own_slot: int) -> bool:
     """Return True if another running member started in `term` or later, and so will not vote in `term`."""
     return any(
-        block is not None and slot != own_slot and block.agent_may_run and block.event(Event.BEGIN).term >= term
+        block is not None and slot != own_slot and block.may_be_running and block.event(Event.BEGIN).term >= term
         for slot, block in blocks.items()
     )
 
@@ -217,20 +217,20 @@ def may_name(blocks: Blocks, rid: int) -> bool:
     """Return True if any block names `rid` as a running member or an unstopped leader, or is unreadable."""
     return any(
         block is None
-        or (block.agent_may_run and block.event(Event.BEGIN).rid == rid)
+        or (block.may_be_running and block.event(Event.BEGIN).rid == rid)
         or any(record.rid == rid for record in _unstopped_records(block))
         for block in blocks.values()
     )
 
 
-def with_mounts_ended(block: QuorumBlock) -> QuorumBlock:
+def with_nodes_ended(block: QuorumBlock) -> QuorumBlock:
     """Return the block with the STOP and END records added that its nodes never wrote.
 
     This keeps later leaders from fencing those nodes, so they must be known to be dead.
     """
     if (leader := block.leader) is not None:
         block = block.updated(Event.STOP, leader.rid, leader.term, leader.ts)
-    if block.agent_may_run:
+    if block.may_be_running:
         begin = block.event(Event.BEGIN)
         block = block.updated(Event.END, begin.rid, block.greatest_term, begin.ts)
     return block

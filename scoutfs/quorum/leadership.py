@@ -140,7 +140,7 @@ class Leadership:
 
     # -- other members -----------------------------------------------------------------------------------------------
 
-    def watch_anew(self, blocks: Blocks, wary_until: float, now: float) -> None:
+    def restart_watch(self, blocks: Blocks, wary_until: float, now: float) -> None:
         """Start monitoring the members afresh from the blocks that we read as a candidate; see `MemberWatch`."""
         self.watch = MemberWatch(wary_until).polled(blocks, now)
 
@@ -153,7 +153,7 @@ class Leadership:
         if None not in blocks.values():
             self.fenced = (self.fenced | rids) & running_rids(blocks)
 
-    def mount_fenced(self, rid: int) -> None:
+    def node_fenced(self, rid: int) -> None:
         """List a node that our server has fenced in our mark, if it was a member."""
         if rid in self.watch.roster.rids - self.fenced:
             self.fenced = self.fenced & running_rids(self.watch.blocks) | {rid}

@@ -53,9 +53,9 @@ class SlotView:
         return self.block.event(Event.BEGIN).rid if self.block else 0
 
     @property
-    def agent_may_run(self) -> bool:
+    def may_be_running(self) -> bool:
         """True if a member may be running in the slot."""
-        return self.block is not None and self.block.agent_may_run and self.state is not SlotState.FENCED
+        return self.block is not None and self.block.may_be_running and self.state is not SlotState.FENCED
 
     @property
     def text(self) -> str:
@@ -74,9 +74,9 @@ class SlotView:
                 parts.append(f"{prefix}led term {elect.term}, did not stop, was fenced")
             else:
                 parts.append(f"{prefix}led term {elect.term}, did not stop, is not fenced")
-        if not self.block.agent_may_run:
+        if not self.block.may_be_running:
             parts.append("has left")
-        elif self.agent_may_run and (elect is None or elect.rid != self.rid or self.state is not SlotState.SERVER):
+        elif self.may_be_running and (elect is None or elect.rid != self.rid or self.state is not SlotState.SERVER):
             parts.append("member")
         return "; ".join(parts)
 
@@ -116,7 +116,7 @@ class Overview:
     @property
     def members(self) -> tuple[int, ...]:
         """Slots in which a member may be running."""
-        return tuple(slot.slot for slot in self.slots if slot.agent_may_run)
+        return tuple(slot.slot for slot in self.slots if slot.may_be_running)
 
 
 def overview(super_block: SuperBlock, blocks: Mapping[int, QuorumBlock | str]) -> Overview:
@@ -149,7 +149,7 @@ def overview(super_block: SuperBlock, blocks: Mapping[int, QuorumBlock | str]) -
         roster=Roster.of(readable),
         change=change_in_progress(config, readable),
         unfinished={block.slot: block.event(Event.BEGIN).rid for block in _removed_but_running(config, blocks)},
-        doubtful=frozenset(slot for slot, block in blocks.items() if isinstance(block, str) or block.agent_may_run),
+        doubtful=frozenset(slot for slot, block in blocks.items() if isinstance(block, str) or block.may_be_running),
     )
 
 
@@ -169,7 +169,7 @@ def _state(slot: int, block: QuorumBlock, server: Leader | None, fenced_below: i
     elect = block.leader
     if elect is not None and elect.term < fenced_below and elect.rid == block.event(Event.BEGIN).rid:
         return SlotState.FENCED
-    return SlotState.MEMBER if block.agent_may_run else SlotState.LEFT
+    return SlotState.MEMBER if block.may_be_running else SlotState.LEFT
 
 
 def _problems(config: QuorumConfig, slots: tuple[SlotView, ...], blocks: Mapping[int, QuorumBlock | str]) -> list[str]:
@@ -199,4 +199,4 @@ def _problems(config: QuorumConfig, slots: tuple[SlotView, ...], blocks: Mapping
 
 def _removed_but_running(config: QuorumConfig, blocks: Mapping[int, QuorumBlock | str]) -> list[QuorumBlock]:
     unused = (block for slot, block in sorted(blocks.items()) if slot not in config.slots)
-    return [block for block in unused if isinstance(block, QuorumBlock) and block.agent_may_run]
+    return [block for block in unused if isinstance(block, QuorumBlock) and block.may_be_running]

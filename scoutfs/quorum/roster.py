@@ -28,7 +28,7 @@ def marked_as_fenced(blocks: Blocks) -> frozenset[int]:
 
 def running_rids(blocks: Blocks) -> frozenset[int]:
     """Return the rids of the nodes that have recorded BEGIN but not END."""
-    return frozenset(block.event(Event.BEGIN).rid for block in blocks.values() if block and block.agent_may_run)
+    return frozenset(block.event(Event.BEGIN).rid for block in blocks.values() if block and block.may_be_running)
 
 
 def may_resume(blocks: Blocks, slot: int, rid: int) -> bool:
@@ -57,7 +57,7 @@ class Roster(NamedTuple):
             block is not None and (block.event(Event.BEGIN).rid not in rids or block.has(MemberFeature.HAND_OVER))
             for block in blocks.values()
         )
-        ended = (block.event(Event.BEGIN).rid for block in blocks.values() if block and not block.agent_may_run)
+        ended = (block.event(Event.BEGIN).rid for block in blocks.values() if block and not block.may_be_running)
         return cls(rids, len(blocks), hands_over, frozenset(ended) - {0} - rids)
 
     @property

@@ -188,7 +188,7 @@ class SenderFilter:
                 term = _FOREVER
                 elected = _FOREVER
             else:
-                term = block.greatest_term if block.agent_may_run else -1
+                term = block.greatest_term if block.may_be_running else -1
                 elected = block.event(Event.ELECT).term
             old = self._records.get(slot, _Record())
             since = old.since if old.term == term else now

@@ -54,7 +54,7 @@ class UnheardLeader(NamedTuple):
         leader = find_server(blocks)
         own = blocks.get(own_slot)
         block = None if leader is None or leader.slot == own_slot else blocks[leader.slot]
-        if block is None or not block.agent_may_run or not block.own_mark.leads:
+        if block is None or not block.may_be_running or not block.own_mark.leads:
             return UnheardLeader()
         own_write = self.own_write if own is None else own.write_nr
         if block != self.block or not is_recent:

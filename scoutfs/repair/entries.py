@@ -15,7 +15,7 @@ from scoutfs.format.hashes import dirent_name_hash
 from scoutfs.format.keys import FsType, Key, Zone
 from scoutfs.host.sorter import Sorter
 from scoutfs.repair.output import NEW_SEQ, NewItems
-from scoutfs.repair.suspect_inodes import Named, Reason
+from scoutfs.repair.suspect_inodes import AffectedFiles, Reason
 from scoutfs.repair.table import ROOT, InodeTable
 
 LOST_FOUND = b"lost+found"
@@ -53,7 +53,7 @@ class Entries:
     doubts: inodes whose items may be outdated
     """
 
-    def __init__(self, table: InodeTable, output: NewItems, doubts: Container[int], named: Named) -> None:
+    def __init__(self, table: InodeTable, output: NewItems, doubts: Container[int], named: AffectedFiles) -> None:
         self._table = table
         self._output = output
         self._doubts = doubts

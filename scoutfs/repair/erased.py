@@ -14,7 +14,7 @@ from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.btree import Root
 from scoutfs.metadata.snapshot import Roots, Snapshot
 from scoutfs.repair.rebuild import COUNTER_MAX, paths_of
-from scoutfs.repair.suspect_inodes import Named, Reason
+from scoutfs.repair.suspect_inodes import AffectedFiles, Reason
 from scoutfs.storage.damaged import rootless_super_block
 from scoutfs.storage.device import Device
 from scoutfs.storage.identity import Identity
@@ -38,14 +38,16 @@ def searching_super_block(found: Identity) -> SuperBlock:
     return SuperBlock.parse(SuperBlock(raw).build())
 
 
-def files_in(meta: Device, super_block: SuperBlock, is_doubtful: Callable[[int], bool], *, is_unproven: bool) -> Named:
+def files_in(
+    meta: Device, super_block: SuperBlock, is_doubtful: Callable[[int], bool], *, is_unproven: bool
+) -> AffectedFiles:
     """Return the files that have data in doubtful blocks.  Reads every item, so the metadata must be intact.
 
     is_unproven: True to list every file with data, because the data device might belong to another volume
     """
     roots = Roots(Root.of(super_block.raw.fs_root), Root.of(super_block.raw.logs_root))
     items = Snapshot(BlockReader(meta, super_block.fsid), roots)
-    named = Named()
+    named = AffectedFiles()
     for sort_key, value in items.items(Key(Zone.FS).sort_bytes, Key(Zone.FS + 1).sort_bytes):
         key = Key.from_sort_bytes(sort_key)
         if key.type == FsType.DATA_EXTENT and not value[_FLAGS_AT] & ExtentFlag.UNWRITTEN:

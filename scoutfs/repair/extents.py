@@ -15,7 +15,7 @@ from scoutfs.format.extent import Extent, ExtentFlag, data_extent_key
 from scoutfs.host.sorter import Sorter
 from scoutfs.metadata.claims import Claim, conflicts
 from scoutfs.repair.output import NewItems
-from scoutfs.repair.suspect_inodes import Named, Reason
+from scoutfs.repair.suspect_inodes import AffectedFiles, Reason
 
 _BLOCKS_MAX = 1 << 52
 _VALUE = struct.Struct("<QB7x")
@@ -93,7 +93,7 @@ class Extents:
     copied: number of extents that shared blocks with another extent, and were given their own copy
     """
 
-    def __init__(self, data_total: int, output: NewItems, named: Named) -> None:
+    def __init__(self, data_total: int, output: NewItems, named: AffectedFiles) -> None:
         self._total = data_total
         self._output = output
         self._named = named

@@ -23,7 +23,7 @@ from scoutfs.repair.attributes import AttributeMender
 from scoutfs.repair.entries import Copy, Entries
 from scoutfs.repair.extents import Extents, FileExtent, without_overlaps
 from scoutfs.repair.output import NEW_SEQ, NewItems
-from scoutfs.repair.suspect_inodes import Named, Reason
+from scoutfs.repair.suspect_inodes import AffectedFiles, Reason
 from scoutfs.repair.table import ROOT, InodeTable
 
 _FORMATS: Mapping[DirentType, int] = MappingProxyType(
@@ -63,7 +63,7 @@ class InodeMender:
         extents: Extents,
         archive: ArchiveEvidence,
         doubts: Container[int],
-        named: Named,
+        named: AffectedFiles,
         fmt_vers: int,
         now: int,
     ) -> None:

@@ -39,7 +39,7 @@ from scoutfs.repair.inodes import InodeMender
 from scoutfs.repair.new_blocks import NewBlocks, new_seq
 from scoutfs.repair.output import NEW_SEQ, NewItems
 from scoutfs.repair.surviving import SurvivingItems
-from scoutfs.repair.suspect_inodes import Named, Reason
+from scoutfs.repair.suspect_inodes import AffectedFiles, Reason
 from scoutfs.repair.table import ROOT, InodeTable
 from scoutfs.repair.tree import TreeBuilder
 from scoutfs.storage.device import Device
@@ -62,7 +62,7 @@ class Rebuilt:
     """
 
     fields: Mapping[str, Any]
-    named: Named
+    named: AffectedFiles
     counts: Mapping[str, int]
     advice: list[str]
 
@@ -89,7 +89,7 @@ def rebuild(
     table = InodeTable()
     data_total = min(super_block.total_data_blocks, data.size // SMALL_BLOCK_SIZE)
     survivors = SurvivingItems(meta, super_block, evidence, progress)
-    named = Named()
+    named = AffectedFiles()
     entries = Entries(table, output, survivors.doubts, named)
     extents = Extents(max(data_total, DATA_START_BLKNO), output, named)
     archive = ArchiveEvidence(super_block.fsid, seq_max, partial(_read_block, data))

@@ -26,7 +26,7 @@ from scoutfs.repair.small_blocks import (
     possible_super_blocks,
     possible_totals,
 )
-from scoutfs.repair.suspect_inodes import Named, NamedFile
+from scoutfs.repair.suspect_inodes import AffectedFile, AffectedFiles
 from scoutfs.repair.transaction import Replacement, commit, count_write, counted
 from scoutfs.storage.damaged import doubtful_blocks
 from scoutfs.storage.device import Device
@@ -63,11 +63,11 @@ class Repaired:
     after: Outcome
     changed: bool = False
     rebuilt: list[Rebuilt] = field(default_factory=list)
-    overwritten: Named = field(default_factory=Named)
+    overwritten: AffectedFiles = field(default_factory=AffectedFiles)
     advice: list[str] = field(default_factory=list)
     reason: str = ""
 
-    def files(self) -> Iterator[NamedFile]:
+    def files(self) -> Iterator[AffectedFile]:
         """Yield the files that may have been lost or changed."""
         for named in (*(rebuilt.named for rebuilt in self.rebuilt), self.overwritten):
             yield from named

@@ -19,7 +19,7 @@ from scoutfs.format.superblock import (
 from scoutfs.fsck import quorum, superblock
 from scoutfs.fsck.kinds import Kind
 from scoutfs.fsck.report import Report
-from scoutfs.quorum.leaders import with_mounts_ended
+from scoutfs.quorum.leaders import with_nodes_ended
 from scoutfs.repair.transaction import counted
 from scoutfs.storage.device import Device
 from scoutfs.storage.overlay import Overlay
@@ -40,7 +40,7 @@ def new_quorum_blocks(meta: Device, super_block: SuperBlock) -> dict[int, bytes]
     blocks = {}
     for slot in range(QUORUM_MAX_SLOTS):
         old = None if f"quorum slot {slot}" in damaged else read_quorum_block(meta, super_block.fsid, slot)
-        new = QuorumBlock(super_block.fsid, slot) if old is None else with_mounts_ended(old)
+        new = QuorumBlock(super_block.fsid, slot) if old is None else with_nodes_ended(old)
         if new != old:
             blocks[QUORUM_OFFSET + slot * SMALL_BLOCK_SIZE] = new.build()
     return blocks

@@ -99,7 +99,7 @@ class Reason(IntFlag):
     """Some extents were lost or removed, but an archive has their data, so those blocks are now offline."""
 
 
-class NamedFile(NamedTuple):
+class AffectedFile(NamedTuple):
     """A file listed in the report of a repair.  `path` starts with a slash, or is empty if no path is known."""
 
     ino: int
@@ -107,7 +107,7 @@ class NamedFile(NamedTuple):
     path: bytes
 
 
-class Named:
+class AffectedFiles:
     """The list of affected files, kept in bounded memory.  Call `add` for each, then `find_paths`, then iterate."""
 
     def __init__(self) -> None:
@@ -138,8 +138,8 @@ class Named:
                 self._files.add(_FILE.pack(ino, reasons) + path)
         self._notes.close()
 
-    def __iter__(self) -> Iterator[NamedFile]:
+    def __iter__(self) -> Iterator[AffectedFile]:
         """Yield the files in order of inode number, once for each path."""
         for record in self._files:
             ino, reasons = _FILE.unpack_from(record)
-            yield NamedFile(ino, Reason(reasons), record[_FILE.size :])
+            yield AffectedFile(ino, Reason(reasons), record[_FILE.size :])

@@ -27,7 +27,7 @@ from scoutfs.format.net import EXTENSIONS, Greeting, GreetingFlag, Header
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.network.session import PeerRequest, ServerSession
 from scoutfs.quorum.roster import QUIET_TIME, Roster
-from scoutfs.server.trees.mounted_clients import RecordedMount
+from scoutfs.server.trees.mounted_clients import RecordedNode
 
 RECOVERY_TIME = 30.0
 """Seconds after startup during which a server assumes that the previous server's missing clients are still mounted."""
@@ -54,7 +54,7 @@ RID_MAX = (1 << 64) - 1
 class Newcomer(NamedTuple):
     """A node that has sent its first greeting to this server.  `is_new` is True if no earlier server accepted it."""
 
-    mount: RecordedMount
+    mount: RecordedNode
     is_new: bool
 
 
@@ -135,7 +135,7 @@ class Clients:
     started: float
     expected: dict[int, int] = field(default_factory=dict)
     refused: set[int] = field(default_factory=set)
-    recorded: dict[int, RecordedMount] = field(default_factory=dict)
+    recorded: dict[int, RecordedNode] = field(default_factory=dict)
     clients: dict[int, ClientRecord] = field(default_factory=dict)
     is_closing: bool = False
     took_over: bool = False
@@ -163,7 +163,7 @@ class Clients:
         if greeting.rid in self.clients or greeting.rid in self.refused:
             return None
         flags = greeting.flags
-        node = RecordedMount(greeting.rid, GreetingFlag.QUORUM in flags, peer, GreetingFlag.PROGRESS in flags)
+        node = RecordedNode(greeting.rid, GreetingFlag.QUORUM in flags, peer, GreetingFlag.PROGRESS in flags)
         return Newcomer(node, greeting.server_term == 0)
 
     def greet(self, header: Header, payload: bytes, peer: SlotAddress, *, recorded: bool = True) -> Welcome:
@@ -254,7 +254,7 @@ class Clients:
         client.parked_since = now
         return True
 
-    def parked_ones(self) -> list[ClientRecord]:
+    def parked_clients(self) -> list[ClientRecord]:
         """Return the clients that have lost their connection and may still reconnect."""
         return [client for client in self.clients.values() if client.parked_since is not None]
 

@@ -38,8 +38,8 @@ from scoutfs.network.listener import Listener, listen
 from scoutfs.network.socket_owners import PeerCheck
 from scoutfs.quorum.leader_check import LeaderCheck
 from scoutfs.quorum.leaders import (
-    KNOCK_TIMEOUT,
-    KNOCKS,
+    HOST_PROBE_TIMEOUT,
+    HOST_PROBES,
     Leader,
     fenced_rids,
     has_stepped_down,
@@ -63,7 +63,7 @@ from scoutfs.server.requests import MERGE_WAIT_DEFAULT_MS
 from scoutfs.server.service import Service
 from scoutfs.server.trees.group_commit import GroupCommit, OpenTransactions
 from scoutfs.server.trees.log_trees import all_log_trees
-from scoutfs.server.trees.mounted_clients import RecordedMount, recorded_mounts
+from scoutfs.server.trees.mounted_clients import RecordedNode, recorded_nodes
 from scoutfs.storage.lease import boot_time
 from scoutfs.storage.volume import Volume
 
@@ -475,8 +475,8 @@ class ServerRun:
         leader = silent_predecessor(blocks, self._own.term, server.last_received)
         if leader is None or time.monotonic() < server.members().wary_until:
             return
-        for _ in range(KNOCKS):
-            with trio.move_on_after(KNOCK_TIMEOUT):
+        for _ in range(HOST_PROBES):
+            with trio.move_on_after(HOST_PROBE_TIMEOUT):
                 if await self._host_answers(server.config.slots[leader.slot].address):
                     return
         self._lost = leader.rid
@@ -565,12 +565,12 @@ class ServerRun:
         self.info = ServerInfo(self._status, self._own.term, str(self._address), infos, awaited)
 
 
-def _read_recorded(transactions: OpenTransactions) -> list[RecordedMount]:
+def _read_recorded(transactions: OpenTransactions) -> list[RecordedNode]:
     """Return the nodes recorded on the volume, and advance the sequence counter past the seq of every item."""
     volume = transactions.current
     for trees in all_log_trees(volume):
         volume.seqs.raise_to(trees.max_item_seq)
-    return recorded_mounts(volume)
+    return recorded_nodes(volume)
 
 
 def _hosts_of(clients: Clients) -> set[str]:
@@ -589,5 +589,5 @@ def _running_members(blocks: Blocks) -> dict[int, int]:
     return {
         block.event(Event.BEGIN).rid: slot
         for slot, block in blocks.items()
-        if block.agent_may_run and block.event(Event.BEGIN).rid
+        if block.may_be_running and block.event(Event.BEGIN).rid
     }

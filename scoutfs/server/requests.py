@@ -21,11 +21,11 @@ from scoutfs.network.session import PeerRequest, ServerSession
 from scoutfs.server.trees import compaction, lending, log_merge, merge_splicing, mounted_clients, volume_options
 from scoutfs.server.trees.data_recall import Recalls
 from scoutfs.server.trees.get_log_trees import Next, Opened, get_log_trees, open_ahead
-from scoutfs.server.trees.group_commit import BlocksOfMount, GroupCommit, Pending
+from scoutfs.server.trees.group_commit import BlocksOfNode, GroupCommit, Pending
 from scoutfs.server.trees.items import Declined
 from scoutfs.server.trees.log_trees import commit_transaction, drain_freed_data, finalize, is_finalized, newest
 from scoutfs.server.trees.merge_splicing import AGAIN, get_log_merge
-from scoutfs.server.trees.mounted_clients import RecordedMount, is_recorded, record
+from scoutfs.server.trees.mounted_clients import RecordedNode, is_recorded, record
 from scoutfs.server.trees.volume import ServerVolume
 
 MERGE_WAIT_DEFAULT_MS = 500
@@ -110,7 +110,7 @@ class VolumeRequests:
         finally:
             self.without_transaction.remove(rid)
 
-    async def record(self, mount: RecordedMount) -> None:
+    async def record(self, mount: RecordedNode) -> None:
         """Add a node to the volume's mounted-clients tree."""
         await self._volume.change(partial(record, mount=mount))
 
@@ -264,7 +264,7 @@ class VolumeRequests:
         """
         rid = self._own_rid
         assert rid is not None
-        blocks = BlocksOfMount()
+        blocks = BlocksOfNode()
         unwritten = None if respond is None else blocks
         failed_flushes = self._failed_flushes
 
@@ -349,7 +349,7 @@ class _OwnCommit:
     payload: bytes
     committed: Pending[None]
     opened: Pending[Opened | None]
-    blocks: BlocksOfMount
+    blocks: BlocksOfNode
     respond: Callable[[], object]
 
     async def result(self) -> bytes:

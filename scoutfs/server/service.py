@@ -37,7 +37,7 @@ from scoutfs.server.locks.lock_and_omap import LockAndOmapService
 from scoutfs.server.membership import MembersHandler
 from scoutfs.server.requests import MERGE_WAIT_DEFAULT_MS, VolumeRequests
 from scoutfs.server.trees.group_commit import GroupCommit
-from scoutfs.server.trees.mounted_clients import RecordedMount, forget, set_member
+from scoutfs.server.trees.mounted_clients import RecordedNode, forget, set_member
 
 RECLAIM_INTERVAL = 1.0
 """Maximum seconds between checks for fenced nodes to reclaim."""
@@ -282,7 +282,7 @@ class Service:
             if connection.closed:
                 self._disconnected(connection)  # it closed before this task ran; start the reconnect timeout
 
-    async def _record(self, node: RecordedMount, connection: Connection) -> None:
+    async def _record(self, node: RecordedNode, connection: Connection) -> None:
         """Record a new node on the volume.
 
         If the connection closes before the node can be answered, the record is removed again.  The node holds nothing
@@ -377,7 +377,7 @@ class Service:
     def _health(self, rid: int, session: ServerSession, request: PeerRequest) -> None:
         """Handle GET_HEALTH.  A node is reported absent if it is disconnected, or its lease lapsed unexpectedly."""
         clients = self.clients
-        nodes: list[ClientRecord | RecordedMount] = [*clients.recorded.values(), *clients.clients.values()]
+        nodes: list[ClientRecord | RecordedNode] = [*clients.recorded.values(), *clients.clients.values()]
         leaving = clients.held_back(trio.current_time())
         absent = [
             node.rid

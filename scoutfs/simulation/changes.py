@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TypeAlias
 
-from scoutfs.format.members import MembersOutcome, MembersReply, MembersRequest, Wish
+from scoutfs.format.members import MembersAction, MembersOutcome, MembersReply, MembersRequest
 from scoutfs.format.message import MessageType
 from scoutfs.format.quorum import QuorumBlock, QuorumConfig
 from scoutfs.quorum.changes import Commit, HandOver, Situation, Slots, next_step, without_moved
@@ -69,7 +69,7 @@ class MemberChanges:
         """Request a new set of quorum slots, and check that it is on disk once the server confirms it (C2)."""
         cluster = self._cluster
         first = cluster.disk.config
-        request = MembersRequest(Wish.SLOTS, QuorumConfig(first.version, slots), force)
+        request = MembersRequest(MembersAction.SLOTS, QuorumConfig(first.version, slots), force)
         halfway = QuorumConfig(first.version + 1, without_moved(first.slots, slots))
         for pause in self._attempts():
             reply = yield from self._ask(0, request)
@@ -85,11 +85,11 @@ class MemberChanges:
 
     def lead(self, slot: int) -> Command:
         """Request that the member in `slot` become the leader."""
-        return self._ask_until_answered(0, MembersRequest(Wish.LEAD, slot=slot))
+        return self._ask_until_answered(0, MembersRequest(MembersAction.LEAD, slot=slot))
 
     def resign(self, member: SimulatedMember) -> Command:
         """Ask the server to let a member give up its slot, and unmount the member if it agrees."""
-        reply = yield from self._ask_until_answered(member.rid, MembersRequest(Wish.RESIGN))
+        reply = yield from self._ask_until_answered(member.rid, MembersRequest(MembersAction.RESIGN))
         if reply.outcome is MembersOutcome.DONE:
             member.unmount()
         return reply

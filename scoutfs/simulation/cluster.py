@@ -8,9 +8,9 @@ from random import Random
 from scoutfs.format.members import MembersOutcome, MembersReply
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import Event
-from scoutfs.quorum.actions import ORIGINAL_RULES, Rules
+from scoutfs.quorum.actions import KERNEL_MODULE_RULES, Rules
 from scoutfs.simulation.changes import MemberChanges
-from scoutfs.simulation.config import ORIGINAL_SERVER_RULES, ClusterConfig
+from scoutfs.simulation.config import KERNEL_MODULE_SERVER_RULES, ClusterConfig
 from scoutfs.simulation.departures import Departures
 from scoutfs.simulation.disk import DiskPath
 from scoutfs.simulation.invariants import Violation
@@ -48,8 +48,8 @@ class SimulatedCluster(World[SimulatedMember]):
             self,
             slot,
             (slot + 0xA) << 12 | self._incarnations,
-            rules=rules or (ORIGINAL_RULES if original else self.config.rules),
-            server_rules=ORIGINAL_SERVER_RULES if original else self.config.server_rules,
+            rules=rules or (KERNEL_MODULE_RULES if original else self.config.rules),
+            server_rules=KERNEL_MODULE_SERVER_RULES if original else self.config.server_rules,
             heartbeat_timeout=self.config.heartbeat_timeout,
             clock=self._clocks[slot],
             random=random or self.random,
@@ -87,7 +87,7 @@ class SimulatedCluster(World[SimulatedMember]):
         """Send a forged message on behalf of each slot that was never mounted or was unmounted cleanly."""
         known = max(block.greatest_term for block in self.disk.blocks.values())
         for slot, block in self.disk.blocks.items():
-            if slot not in self.members and not block.agent_may_run:
+            if slot not in self.members and not block.may_be_running:
                 message = Message(max(1, known + random.randrange(-1, 3)), random.choice(list(MessageType)), slot)
                 for other in self.slots:
                     if other != slot:
@@ -106,7 +106,7 @@ class SimulatedCluster(World[SimulatedMember]):
         )
 
     @property
-    def recorded_mounts(self) -> set[int]:
+    def recorded_nodes(self) -> set[int]:
         """The rids of the members that the volume records as mounted."""
         return self.departures.recorded_members | self.changes.mounted
 

@@ -27,7 +27,7 @@ class ServerRules(NamedTuple):
 
 
 STRICT_SERVER_RULES = ServerRules()
-ORIGINAL_SERVER_RULES = ServerRules(*(False for _ in ServerRules._fields))
+KERNEL_MODULE_SERVER_RULES = ServerRules(*(False for _ in ServerRules._fields))
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,10 +15,10 @@ from __future__ import annotations
 import math
 
 from scoutfs.quorum.roster import Roster
-from scoutfs.server.trees.mounted_clients import RecordedMount
+from scoutfs.server.trees.mounted_clients import RecordedNode
 from scoutfs.simulation.invariants import Violation
 from scoutfs.simulation.member import SimulatedMember
-from scoutfs.simulation.service import SimulatedMount, SimulatedService
+from scoutfs.simulation.service import SimulatedClientNode, SimulatedService
 from scoutfs.simulation.world import World
 
 UNMOUNT_LIMIT = 10.0
@@ -38,9 +38,9 @@ class Departures:
 
     def __init__(self, cluster: World[SimulatedMember]) -> None:
         self._cluster = cluster
-        self.writers = [SimulatedMount(rid) for rid in range(1, 1 + (cluster.config.writers or 0))]
-        self._mounts: dict[SimulatedMember, SimulatedMount] = {}
-        self._recorded: dict[int, RecordedMount] = {}
+        self.writers = [SimulatedClientNode(rid) for rid in range(1, 1 + (cluster.config.writers or 0))]
+        self._mounts: dict[SimulatedMember, SimulatedClientNode] = {}
+        self._recorded: dict[int, RecordedNode] = {}
         self._service: SimulatedService | None = None
         self._calm_from = -math.inf
         self._checked: set[SimulatedMember] = set()
@@ -89,7 +89,7 @@ class Departures:
         self._mounts = {member: mount for member, mount in self._mounts.items() if member.alive}
         for member in cluster.members.values():
             if member.participates and not member.leaving and member not in self._mounts:
-                self._mounts[member] = SimulatedMount(member.rid, member)
+                self._mounts[member] = SimulatedClientNode(member.rid, member)
                 self._successor_due = math.inf
         # The server takes one more step before these nodes notice its reply.
         released = [member for member in self._mounts if member.rid in self.waiting - self._recorded.keys()]

@@ -46,7 +46,7 @@ class Evictor:
         now = member.now
         path = cluster.paths[member.slot]
         heard = {other.rid for other in cluster.members.values() if cluster.network.connects(member.slot, other.slot)}
-        watched = sorted(watch.roster.rids | cluster.recorded_mounts)
+        watched = sorted(watch.roster.rids | cluster.recorded_nodes)
         self._heard_at = {rid: now if rid in heard else self._heard_at.get(rid, now) for rid in watched}
         self._answered |= heard
         mounts = {

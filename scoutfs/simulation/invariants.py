@@ -276,7 +276,7 @@ class Invariants:
         block = self._disk.blocks[slot]
         rid = block.event(Event.BEGIN).rid
         self._last_blocks[rid] = block
-        if block.agent_may_run and rid in self._alive and slot not in self._shared_slots:
+        if block.may_be_running and rid in self._alive and slot not in self._shared_slots:
             self._fail("C7", leader, f"empties the block of slot {slot}, which node {rid:x} still uses")
 
     def committed(self, leader: MemberView, old: QuorumConfig) -> None:
@@ -414,7 +414,7 @@ class Invariants:
 
     def _running_now(self) -> set[int]:
         blocks = self._disk.used_blocks.values()
-        return {block.event(Event.BEGIN).rid for block in blocks if block.agent_may_run}
+        return {block.event(Event.BEGIN).rid for block in blocks if block.may_be_running}
 
     def _greatest_recorded(self) -> int:
         return max(self._greatest_term, *(block.greatest_term for block in self._disk.blocks.values()))

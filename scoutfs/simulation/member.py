@@ -326,7 +326,7 @@ class SimulatedMember:
 
     def _mount_fenced(self, rid: int) -> None:
         if self.election is not None and self.alive:
-            self._perform(self.election.mount_fenced(rid, self.now))
+            self._perform(self.election.node_fenced(rid, self.now))
 
     def _input(self, take: Callable[[Election], list[Action]]) -> None:
         if self.election is not None and self.alive:

@@ -124,7 +124,7 @@ class Rejoins:
             case Step.AWAIT_IO:
                 return not mount.is_writing
             case Step.AWAIT_RECLAIM:
-                return mount.node.rid not in cluster.recorded_mounts
+                return mount.node.rid not in cluster.recorded_nodes
             case Step.PAUSE:
                 return False
             case Step.REGISTER:

@@ -8,8 +8,8 @@ from typing import Any
 
 from scoutfs.quorum.actions import StartServer
 from scoutfs.quorum.leaders import (
-    KNOCK_TIMEOUT,
-    KNOCKS,
+    HOST_PROBE_TIMEOUT,
+    HOST_PROBES,
     Blocks,
     Leader,
     later_leader,
@@ -153,7 +153,7 @@ class SimulatedServer:
         blocks = {nr: cluster.disk.blocks[nr] for nr in self.config.slots}
         leader = silent_predecessor(blocks, self.term, member.election.status.last_recv)
         if leader is not None and member.now >= member.election.watch.wary_until and not self._reaches(leader):
-            cluster.schedule.at(cluster.now + KNOCKS * KNOCK_TIMEOUT, self._knocked, self._run, leader)
+            cluster.schedule.at(cluster.now + HOST_PROBES * HOST_PROBE_TIMEOUT, self._knocked, self._run, leader)
 
     def _knocked(self, run: int, leader: Leader) -> None:
         if run == self._run and not self._reaches(leader):

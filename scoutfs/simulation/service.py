@@ -9,7 +9,7 @@ from scoutfs.format.net import EXTENSIONS, Command, Greeting, GreetingFlag, Head
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.network.session import PeerRequest, ServerSession
 from scoutfs.server.clients import Clients
-from scoutfs.server.trees.mounted_clients import RecordedMount
+from scoutfs.server.trees.mounted_clients import RecordedNode
 from scoutfs.simulation.member import SimulatedMember
 
 RENEWAL_INTERVAL = 1.0
@@ -23,7 +23,7 @@ _FORMAT_VERSION = 2
 
 
 @dataclass(slots=True, eq=False)
-class SimulatedMount:
+class SimulatedClientNode:
     """A simulated node in its role as a client of the server.  Times are in virtual seconds.
 
     member: None for a writer, which has no slot, is always reachable, and has changes whenever it has a transaction
@@ -48,7 +48,7 @@ class SimulatedService:
     recorded: the nodes that the volume records as mounted, by rid.  The service updates this dict.
     """
 
-    def __init__(self, leader: SimulatedMember, recorded: dict[int, RecordedMount]) -> None:
+    def __init__(self, leader: SimulatedMember, recorded: dict[int, RecordedNode]) -> None:
         election = leader.election
         cluster = leader.cluster
         assert election is not None
@@ -68,7 +68,7 @@ class SimulatedService:
         self._sessions: dict[int, ServerSession | None] = {}
         self._farewells: set[int] = set()
 
-    def step(self, mounts: list[SimulatedMount]) -> None:
+    def step(self, mounts: list[SimulatedClientNode]) -> None:
         """Receive messages from the nodes in `mounts`, and remove the records of nodes that may leave or are fenced."""
         leader = self.leader
         clients = self.clients
@@ -89,14 +89,14 @@ class SimulatedService:
         if clients.must_step_down(leader.now, self._may_fence):
             leader.server.fail("steps down to leave as a follower")
 
-    def _reaches(self, mount: SimulatedMount) -> bool:
+    def _reaches(self, mount: SimulatedClientNode) -> bool:
         member = mount.member
         cluster = self.leader.cluster
         if member is None:
             return True
         return cluster.now >= member.paused_until and cluster.network.connects(member.slot, self.leader.slot)
 
-    def _receive(self, mount: SimulatedMount) -> None:
+    def _receive(self, mount: SimulatedClientNode) -> None:
         rid = mount.rid
         now = self.leader.cluster.now
         if rid not in self._sessions:
@@ -111,7 +111,7 @@ class SimulatedService:
             mount.next_renewal = now + RENEWAL_INTERVAL
             self.clients.heard(rid)
 
-    def _greet(self, mount: SimulatedMount) -> ServerSession | None:
+    def _greet(self, mount: SimulatedClientNode) -> ServerSession | None:
         clients = self.clients
         is_member = mount.member is not None
         flags = EXTENSIONS | (GreetingFlag.QUORUM if is_member else GreetingFlag.NONE)
@@ -119,12 +119,12 @@ class SimulatedService:
             flags |= GreetingFlag.FAREWELL
         payload = Greeting(clients.fsid, clients.fmt_vers, mount.server_term, mount.rid, flags).build()
         if mount.server_term == 0:
-            self._recorded[mount.rid] = RecordedMount(mount.rid, is_member, _ADDRESS, reports=True)
+            self._recorded[mount.rid] = RecordedNode(mount.rid, is_member, _ADDRESS, reports=True)
         header = Header(1, 0, 1, len(payload), Command.GREETING)
         mount.server_term = clients.term
         return clients.greet(header, payload, _ADDRESS, recorded=mount.rid in self._recorded).session
 
-    def _transact(self, writer: SimulatedMount) -> None:
+    def _transact(self, writer: SimulatedClientNode) -> None:
         """Advance a writer: commit if the server is closing, or else open a transaction once recovery is over."""
         cluster = self.leader.cluster
         is_closing = self.clients.is_closing

@@ -157,7 +157,7 @@ class World(Generic[_Member]):
         return self.disk.config.votes_needed
 
     @property
-    def recorded_mounts(self) -> set[int]:
+    def recorded_nodes(self) -> set[int]:
         """The rids of the members that the volume records as mounted.  Empty unless a subclass simulates clients."""
         return set()
 

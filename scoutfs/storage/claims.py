@@ -17,7 +17,7 @@ from collections.abc import Callable
 from enum import Enum
 from typing import TypeVar
 
-from scoutfs.fencing.registration import Host, live_mounts
+from scoutfs.fencing.registration import HostIdentity, live_mounts
 from scoutfs.host.paths import mounts_directory
 from scoutfs.storage.system import SystemIO
 
@@ -100,7 +100,7 @@ def hold(io: SystemIO, path: str, fd: int, keep: Callable[[int], None]) -> bool:
         keep(own)
         io.lock_bytes(own, _HOLDER_MARK, 1, exclusive=False)
         return True
-    for mount in live_mounts(mounts_directory(), Host.current().boot_id):
+    for mount in live_mounts(mounts_directory(), HostIdentity.current().boot_id):
         for process in mount.processes:
             for copy in io.copies(fd, process.pid):
                 # An open file description does not conflict with its own lock.  So if `fd` sees the lock and the copy

@@ -54,7 +54,7 @@ def require_reservations(devices: Sequence[Device], remedy: str) -> list[Unit]:
         raise ScoutfsError(text, errno.EOPNOTSUPP) from error
 
 
-def exclude_mounts(meta: Device, data: Device, fsid: int, *, release: bool = False) -> None:
+def fence_all_nodes(meta: Device, data: Device, fsid: int, *, release: bool = False) -> None:
     """Fence every node that has a key on the devices, which a tool has claimed exclusively.  Raises ScoutfsError.
 
     release: release the reservation when the devices are closed, even if a fenced node might still try to write
@@ -129,7 +129,7 @@ class FenceRecords:
         self._data.write((RECORDS_BLKNO + index) * SMALL_BLOCK_SIZE, block.build(), durable=True)
 
 
-class MountKey:
+class NodeKey:
     """A node's reservation key on its devices, shared with any processes that the node forks later.  Thread-safe.
 
     The methods block.  They raise ScoutfsError, specifically KeyRemoved if the node has been fenced.

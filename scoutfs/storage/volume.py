@@ -15,7 +15,7 @@ from scoutfs.format.superblock import FORMAT_VERSION_MAX, FORMAT_VERSION_MIN, Ge
 from scoutfs.storage.claims import Sharing
 from scoutfs.storage.device import RESCAN, Device, DeviceError, DeviceTooSmall, VolumeSizes
 from scoutfs.storage.lease import Lease
-from scoutfs.storage.reservations import MountKey
+from scoutfs.storage.reservations import NodeKey
 from scoutfs.storage.system import SystemIO
 
 SUPER_OFFSET = SUPER_BLKNO * SMALL_BLOCK_SIZE
@@ -71,7 +71,7 @@ class Volume(VolumeSizes):
         self.is_whole = is_whole
         self.is_doubtful: Callable[[int], bool] | None = None
         self.is_unproven = False
-        self.key: MountKey | None = None
+        self.key: NodeKey | None = None
 
     @classmethod
     def open(

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Collection, Sequence
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.fencing.registration import Host, MountRecord, live_mounts
+from scoutfs.fencing.registration import HostIdentity, NodeRecord, live_mounts
 from scoutfs.host.paths import absolute, mounts_directory
 from scoutfs.storage import Device, DeviceError, Sharing
 from scoutfs.storage.confirmations import confirm
@@ -44,7 +44,7 @@ examples:
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command and return its exit status.  Raises ScoutfsError."""
     args = _parser().parse(argv)
-    here = list(live_mounts(mounts_directory(), Host.current().boot_id))
+    here = list(live_mounts(mounts_directory(), HostIdentity.current().boot_id))
     paths = _metadata_devices(args, here)
     found = [(volume, _in_removed_slots(volume, args.mounts) | _mounts(volume)) for volume in map(read_volume, paths)]
     if args.force:
@@ -78,7 +78,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     return 0
 
 
-def _metadata_devices(args: argparse.Namespace, here: Sequence[MountRecord]) -> list[str]:
+def _metadata_devices(args: argparse.Namespace, here: Sequence[NodeRecord]) -> list[str]:
     """Return the metadata device of each volume that the command covers.  Raises ScoutfsError.
 
     A mount point is looked up in the registrations of this host, `here`, because the mount itself may be blocked.
@@ -115,7 +115,9 @@ def _mounts(volume: VolumeState) -> dict[int, str]:
     leaders = (*quorum.to_fence, *filter(None, [quorum.server]))
     recorded = {} if volume.trees is None else volume.trees.clients
     members = {
-        view.rid: view.address.address for view in quorum.slots if view.agent_may_run and view.rid in quorum.roster.rids
+        view.rid: view.address.address
+        for view in quorum.slots
+        if view.may_be_running and view.rid in quorum.roster.rids
     }
     return {**members, **recorded, **{leader.rid: quorum.config.slots[leader.slot].address for leader in leaders}}
 

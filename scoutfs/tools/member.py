@@ -20,7 +20,7 @@ from scoutfs.tools.parser import CommandParser, Omitted
 from scoutfs.tools.quorum.control import NAME
 from scoutfs.tools.quorum_slots import parse_address
 from scoutfs.tools.status.gather import read_reports
-from scoutfs.tools.status.mounts import MountState
+from scoutfs.tools.status.mounts import LocalNodeState
 from scoutfs.tools.status.report import StatusReport, Thresholds
 
 _READ_TIMEOUT = 20.0
@@ -130,7 +130,7 @@ def _take_over(report: StatusReport, args: argparse.Namespace) -> None:
         _change(report, running, force=False, timeout=args.timeout)
 
 
-def _send(mount: MountState, order: Order) -> None:
+def _send(mount: LocalNodeState, order: Order) -> None:
     if not (control := Path(mount.directory, NAME)).is_dir():
         text = "this mount uses the kernel module: run the command on a host with a user-space mount"
         raise ScoutfsError(f"{mount.directory}: {text}", errno.EOPNOTSUPP)
@@ -159,7 +159,7 @@ def _quorum(report: StatusReport) -> Overview:
     return report.volume.quorum
 
 
-def _mount(report: StatusReport) -> MountState:
+def _mount(report: StatusReport) -> LocalNodeState:
     """Return the mount of this host that gets the order: a member that has a server, if there is one."""
     mounts = [mount for mount in report.mounts if mount.view and not mount.is_offline]
     if not mounts:

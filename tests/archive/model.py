@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 from scoutfs.api import ScoutfsError
 from scoutfs.archive import administration, collector, conflicts, copier, recall, releaser, restore, space
 from scoutfs.archive.catalog import CatalogKeeper
-from scoutfs.archive.decisions import RestWatch
+from scoutfs.archive.decisions import IdleFileTracker
 from scoutfs.archive.lock_files import ROOT_INO
 from scoutfs.archive.marks import WorkQueue
 from scoutfs.archive.reconcile import reconcile
@@ -267,7 +267,7 @@ class ArchiveModel:
 
         def jobs() -> None:
             volume = self.volume
-            watches = {WorkQueue.NEW: RestWatch(), WorkQueue.FAILED: RestWatch()}
+            watches = {WorkQueue.NEW: IdleFileTracker(), WorkQueue.FAILED: IdleFileTracker()}
             reconcile(volume)
             CatalogKeeper(volume).update()
             for _ in range(3):

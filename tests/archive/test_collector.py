@@ -171,9 +171,9 @@ def test_a_reboot_loses_no_time_that_the_service_has_counted(model: ArchiveModel
     pack = deleted_pack(model)
     for _ in range(KEEP_DELETED + 1):
         model.let_pass(DAY)
-        collector.count_time(model.volume)
+        collector.update_round_ages(model.volume)
         model.clock.reboot()
-        collector.count_time(model.volume)
+        collector.update_round_ages(model.volume)
     model.let_days_pass(0, 2)
     assert pack not in model.store.data
 

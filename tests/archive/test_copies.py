@@ -7,7 +7,7 @@ import pytest
 from scoutfs.api import ScoutfsError
 from scoutfs.archive import copier, marks, recall, releaser, space
 from scoutfs.archive.contents import BadCopy, FileChanged, PackReader
-from scoutfs.archive.decisions import RestWatch
+from scoutfs.archive.decisions import IdleFileTracker
 from scoutfs.archive.marks import WorkQueue
 from scoutfs.archive.targets import TargetError, UnreadableObject
 from tests.archive.model import COPY_AFTER, DAY, ArchiveModel
@@ -129,7 +129,7 @@ def test_a_file_from_a_clock_that_was_ahead_gets_its_copy(model: ArchiveModel):
 
 
 def test_a_file_whose_times_keep_changing_is_at_rest_if_its_data_is(model: ArchiveModel):
-    ino, watch = model.write("a"), RestWatch()
+    ino, watch = model.write("a"), IdleFileTracker()
     model.scan()
     passes = []
     for _ in range(2):

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.fsck.check import check_volume
 from scoutfs.fsck.kinds import Severity
-from scoutfs.server.trees.mounted_clients import recorded_mounts
+from scoutfs.server.trees.mounted_clients import recorded_nodes
 from scoutfs.storage import Device
 from scoutfs.storage.volume import SUPER_OFFSET
 from tests.client.file_trees import ABSENT, Found, State, found_tree
@@ -168,9 +168,9 @@ async def opened(images: dict[str, Image], names: list[bytes], where: str) -> Op
     before = dict(meta.pages)
     server = Server(images)
     async with server.running():
-        for mount in await server.volume.change(recorded_mounts):
+        for mount in await server.volume.change(recorded_nodes):
             await server.requests.reclaim(mount.rid)
-        assert await server.volume.change(recorded_mounts) == []
+        assert await server.volume.change(recorded_nodes) == []
     found = {}
     items = snapshot(server.device_volume)
     for name in names:

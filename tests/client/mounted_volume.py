@@ -10,7 +10,7 @@ from typing import Any
 
 from scoutfs.client.volume.dirty_data import DirtyData
 from scoutfs.client.volume.item_cache import ItemCache
-from scoutfs.client.volume.transaction import MountTransaction, OwnLog
+from scoutfs.client.volume.transaction import NodeTransaction, OwnLog
 from scoutfs.files.batch import run_operation
 from scoutfs.files.caller import ROOT
 from scoutfs.files.inode import Inode
@@ -67,7 +67,7 @@ class Mount:
         self.own_log = OwnLog()
         self.now = 1_700_000_000_000_000_000
         self.data = DirtyData(server.volume.data)
-        self.transaction: MountTransaction
+        self.transaction: NodeTransaction
         self.open()
 
     def open(self) -> None:
@@ -76,7 +76,7 @@ class Mount:
         cluster.open(self.rid)
         cluster.commit()
         opened = LogTrees.build(cluster.log_trees(self.rid))
-        self.transaction = MountTransaction(
+        self.transaction = NodeTransaction(
             self.server.volume, self.data, self.writer, opened, self.own_log, lambda inode: True
         )
         self.cache.transaction_seq = self.transaction.seq

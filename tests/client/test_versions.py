@@ -46,7 +46,7 @@ async def new_file(files: VolumeClient, name: bytes = b"file", mode: int = 0o666
 
 async def told(files: VolumeClient, ino: int) -> int:
     """Return the version as the ioctls do."""
-    return (await files.with_lasting_version(await files.run(WriteBatch.open, ino))).data_version
+    return (await files.with_durable_version(await files.run(WriteBatch.open, ino))).data_version
 
 
 def committed(mount: MemoryMount, ino: int) -> Inode:

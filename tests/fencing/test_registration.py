@@ -21,9 +21,9 @@ from hypothesis import strategies as st
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import (
     FenceOutcome,
-    Host,
+    HostIdentity,
     LocalFencer,
-    MountRecord,
+    NodeRecord,
     Process,
     Registration,
 )
@@ -83,11 +83,11 @@ def fencer(directory: Path, *, own_rid: int = OWN_RID, host: Host | None = None,
     return LocalFencer(fsid=FSID, own_rid=own_rid, directory=directory, host=host, deadline=deadline)
 
 
-def rewrite(directory: Path, change: Callable[[MountRecord], MountRecord]) -> None:
+def rewrite(directory: Path, change: Callable[[NodeRecord], NodeRecord]) -> None:
     """Change the record in place, which keeps its lock."""
     (path,) = directory.iterdir()
     with path.open("r+b") as file:
-        record = MountRecord.parse(file.read())
+        record = NodeRecord.parse(file.read())
         file.seek(0)
         file.write(change(record).build())
 
@@ -142,7 +142,7 @@ def test_start_times_tell_processes_apart() -> None:
 
 names = st.text(max_size=40)
 records = st.builds(
-    MountRecord,
+    NodeRecord,
     st.integers(0, 2**64 - 1),
     st.integers(0, 2**64 - 1),
     st.builds(Host, names, names, st.integers(0, 2**32), st.integers(0, 2**32)),
@@ -154,15 +154,15 @@ records = st.builds(
 
 
 @given(records)
-def test_records_come_back_as_they_were(record: MountRecord) -> None:
+def test_records_come_back_as_they_were(record: NodeRecord) -> None:
     built = record.build()
     assert len(built) == 4096
-    assert MountRecord.parse(built) == record
+    assert NodeRecord.parse(built) == record
 
 
 def test_a_record_with_endless_paths_still_fits() -> None:
-    record = MountRecord(FSID, RID, Host("b", "m", 1, 2), (Process(1, 2),), 0, "/" + "x" * 5000, ("/dev/y",) * 3)
-    parsed = MountRecord.parse(record.build())
+    record = NodeRecord(FSID, RID, HostIdentity("b", "m", 1, 2), (Process(1, 2),), 0, "/" + "x" * 5000, ("/dev/y",) * 3)
+    parsed = NodeRecord.parse(record.build())
     assert (parsed.rid, parsed.processes, parsed.mount_point) == (RID, (Process(1, 2),), "")
 
 
@@ -171,7 +171,7 @@ def test_a_record_with_endless_paths_still_fits() -> None:
 )
 def test_an_invalid_record_is_a_value_error(data: bytes) -> None:
     with pytest.raises(ValueError):
-        MountRecord.parse(data)
+        NodeRecord.parse(data)
 
 
 # proof of death
@@ -204,7 +204,7 @@ def test_a_stopped_mount_is_killed(directory: Path, start: Callable[[], subproce
 def test_every_recorded_process_is_killed(directory: Path, start: Callable[[str], subprocess.Popen[str]]) -> None:
     process = start(FORK.format(record="registration.set_children(child)"))
     (path,) = directory.iterdir()
-    record = MountRecord.parse(path.read_bytes())
+    record = NodeRecord.parse(path.read_bytes())
     assert len(record.processes) == 2
     verdict = fencer(directory).fence(RID)
     assert verdict.dead
@@ -244,7 +244,7 @@ def test_an_unknown_mount_stays_unknown(directory: Path) -> None:
 
 
 def test_another_boot_of_this_machine_proves_death(directory: Path) -> None:
-    host = replace(Host.current(), boot_id="11111111-1111-1111-1111-111111111111")
+    host = replace(HostIdentity.current(), boot_id="11111111-1111-1111-1111-111111111111")
     Registration.create(fsid=FSID, rid=RID, directory=directory, host=host).release(clean=False)
     verdict = fencer(directory).fence(RID)
     assert verdict.dead
@@ -252,7 +252,7 @@ def test_another_boot_of_this_machine_proves_death(directory: Path) -> None:
 
 
 def test_another_machine_proves_nothing(directory: Path) -> None:
-    host = replace(Host.current(), boot_id="11111111-1111-1111-1111-111111111111", machine_id="f" * 32)
+    host = replace(HostIdentity.current(), boot_id="11111111-1111-1111-1111-111111111111", machine_id="f" * 32)
     Registration.create(fsid=FSID, rid=RID, directory=directory, host=host).release(clean=False)
     assert not fencer(directory).fence(RID).dead
 
@@ -267,7 +267,7 @@ def test_a_lock_holder_that_the_record_does_not_name_is_not_killed(
             other = Process.of(bystander.pid)
             assert other is not None
 
-            def changed(record: MountRecord) -> MountRecord:
+            def changed(record: NodeRecord) -> NodeRecord:
                 holder = record.processes[0]
                 return {
                     "boot_id": replace(record, host=replace(record.host, boot_id="x")),
@@ -328,7 +328,7 @@ def test_a_copy_of_the_record_of_a_live_mount_proves_nothing(directory: Path, tm
     alive = Registration.create(fsid=FSID, rid=RID, directory=directory)
     copy = shutil.copytree(directory, tmp_path / "copy")
     assert fencer(copy).look(RID).text == "its record is a copy"
-    assert fencer(copy).dead_mounts() == set()
+    assert fencer(copy).dead_nodes() == set()
     alive.release(clean=True)
 
 
@@ -337,9 +337,9 @@ def test_a_copy_of_the_record_of_a_live_mount_proves_nothing(directory: Path, tm
     [("a", "127.0.0.1", True), ("", "127.0.0.1", True), ("clone", "127.0.0.1", False), ("a", "192.0.2.77", False)],
 )
 def test_a_clone_of_a_machine_is_no_reboot(directory: Path, hardware_id: str, address: str, dead: bool) -> None:
-    original = Host("first boot", "machine", 1, 1, "a")
+    original = HostIdentity("first boot", "machine", 1, 1, "a")
     Registration.create(fsid=FSID, rid=RID, address=address, directory=directory, host=original).release(clean=False)
-    assert fencer(directory, host=Host("second boot", "machine", 1, 1, hardware_id)).look(RID).dead == dead
+    assert fencer(directory, host=HostIdentity("second boot", "machine", 1, 1, hardware_id)).look(RID).dead == dead
 
 
 # records of dead mounts
@@ -350,14 +350,14 @@ def test_the_dead_mounts_of_the_volume_are_listed_however_old(directory: Path) -
         Registration.create(fsid=fsid, rid=rid, directory=directory).release(clean=False)
     os.utime(directory / f"{FSID:016x}.{1:016x}", (1000, 1000))
     alive = Registration.create(fsid=FSID, rid=4, directory=directory)
-    assert fencer(directory).dead_mounts() == {1, 2}
+    assert fencer(directory).dead_nodes() == {1, 2}
     alive.release(clean=True)
 
 
 def test_a_copy_of_the_volume_does_not_remove_the_records_of_the_original(directory: Path) -> None:
     Registration.create(fsid=FSID, rid=RID, places=("meta", "data"), directory=directory).release(clean=False)
     fencer(directory).forget(RID, ("copy of meta", "copy of data"))
-    assert fencer(directory).dead_mounts() == {RID}
+    assert fencer(directory).dead_nodes() == {RID}
     fencer(directory).forget(RID, ("meta", "data"))
     assert list(directory.iterdir()) == []
 

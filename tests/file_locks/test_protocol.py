@@ -8,8 +8,8 @@ from functools import partial
 
 import pytest
 
-from scoutfs.file_locks import mount_side, server_side
-from scoutfs.file_locks.mount_side import MountLocks
+from scoutfs.file_locks import node_side, server_side
+from scoutfs.file_locks.node_side import NodeFileLocks
 from scoutfs.file_locks.server_side import ServerLocks
 from scoutfs.format.file_locks import EXCLUSIVE, SHARED, UNLOCKED, FileLockMessage, Lock, Op, Owner, Result
 from tests.budget import SEED, budget, soak
@@ -24,7 +24,7 @@ class World:
     """
 
     def __init__(self) -> None:
-        self.mounts = {rid: MountLocks(rid) for rid in (1, 2, 3)}
+        self.mounts = {rid: NodeFileLocks(rid) for rid in (1, 2, 3)}
         self.calls: dict[Owner, FileLockMessage] = {}
         self.believed: dict[tuple[int, Owner], dict[int, int]] = {}
         self.results: list[Result] = []
@@ -41,7 +41,7 @@ class World:
         self.calls = {owner: call for owner, call in self.calls.items() if owner.rid != rid}
         self.believed = {key: modes for key, modes in self.believed.items() if key[1].rid != rid}
         new = max(self.mounts) + 1
-        self.mounts[new] = MountLocks(new)
+        self.mounts[new] = NodeFileLocks(new)
         for each in (self.mounts, self.up, self.down):
             each.pop(rid, None)
         self.server.leave(rid)
@@ -124,7 +124,7 @@ class World:
 @soak
 @pytest.mark.parametrize("seed", range(SEED, SEED + budget(4, 2000)))
 def test_locks_exclude_each_other_and_none_is_left(seed: int, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(mount_side, "DELEGATIONS_MAX", 2)
+    monkeypatch.setattr(node_side, "DELEGATIONS_MAX", 2)
     monkeypatch.setattr(server_side, "STREAK", 2)
     monkeypatch.setattr(server_side, "SHARED_MAX", 2)
     chance, world = random.Random(seed), World()

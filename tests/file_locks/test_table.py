@@ -9,9 +9,9 @@ from contextlib import ExitStack
 
 import pytest
 
-from scoutfs.file_locks import mount_side
+from scoutfs.file_locks import node_side
 from scoutfs.file_locks import table as tables
-from scoutfs.file_locks.mount_side import MountLocks
+from scoutfs.file_locks.node_side import NodeFileLocks
 from scoutfs.file_locks.table import LockTable
 from scoutfs.format.block import FormatError
 from scoutfs.format.file_locks import (
@@ -34,15 +34,15 @@ FLOCK = struct.Struct("hhqqi4x")
 FLOCK_MODES = {SHARED: fcntl.LOCK_SH, EXCLUSIVE: fcntl.LOCK_EX, UNLOCKED: fcntl.LOCK_UN}
 
 
-def delegate(*inos: int) -> MountLocks:
-    mount = MountLocks(1)
+def delegate(*inos: int) -> NodeFileLocks:
+    mount = NodeFileLocks(1)
     mount.server_changed(is_served=True)
     for ino in inos:
         mount.received(FileLockMessage(Op.DELEGATE, Lock(ino, Owner(1))))
     return mount
 
 
-def ask(mount: MountLocks, op: Op, lock: Lock) -> FileLockMessage:
+def ask(mount: NodeFileLocks, op: Op, lock: Lock) -> FileLockMessage:
     mount.request(op, lock)
     return mount.answers[-1]
 
@@ -164,8 +164,8 @@ def test_a_cycle_over_a_delegated_and_a_shared_file_is_a_deadlock():
 
 
 def test_a_user_at_the_limit_can_only_release(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(mount_side, "USER_MAX", 3)
-    monkeypatch.setattr(mount_side, "MOUNT_MAX", 4)
+    monkeypatch.setattr(node_side, "USER_MAX", 3)
+    monkeypatch.setattr(node_side, "NODE_MAX", 4)
     mount = delegate(7)
 
     def works(uid: int, mode: int, start: int, end: int) -> bool:

@@ -399,6 +399,6 @@ def test_a_killed_cluster(contents_of: Callable[[str], Contents]) -> None:
     assert len(found) == 3
     leader = contents.quorum[0]
     assert leader.leader == leader.event(Event.ELECT)
-    assert (leader.event(Event.FENCE).term, leader.event(Event.STOP).term, leader.agent_may_run) == (1, 0, True)
+    assert (leader.event(Event.FENCE).term, leader.event(Event.STOP).term, leader.may_be_running) == (1, 0, True)
     assert len(contents.log_trees) == 3
     assert {f"{log.rid:016x}" for log in contents.log_trees} == {rid for rid, _, _ in rids}

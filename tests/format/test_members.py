@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from scoutfs.format.block import FormatError
-from scoutfs.format.members import MembersOutcome, MembersReply, MembersRequest, Wish
+from scoutfs.format.members import MembersAction, MembersOutcome, MembersReply, MembersRequest
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.net import MAX_DATA_LEN
 from scoutfs.format.quorum import Event, Mark, MarkStruct, MemberFeature, QuorumBlock, QuorumConfig, SlotAddress
@@ -15,7 +15,7 @@ from scoutfs.format.quorum import Event, Mark, MarkStruct, MemberFeature, Quorum
 
 @pytest.mark.parametrize("address", ["10.0.0.1", "fd00::1"])
 def test_a_request_has_its_layout_and_is_read_back(address: str) -> None:
-    request = MembersRequest(Wish.RESIGN, QuorumConfig(9, {14: SlotAddress(address, 5000)}), True, 3)
+    request = MembersRequest(MembersAction.RESIGN, QuorumConfig(9, {14: SlotAddress(address, 5000)}), True, 3)
     data = request.build()
     assert (len(data), data[:16].hex()) == (496, "0201030000000000" + "0900000000000000")
     assert MembersRequest.parse(data) == request
@@ -29,7 +29,7 @@ def test_a_request_of_another_size_or_subject_is_refused(data: bytes) -> None:
 
 def test_a_slot_out_of_range_is_not_encoded() -> None:
     with pytest.raises(FormatError):
-        MembersRequest(Wish.LEAD, slot=256).build()
+        MembersRequest(MembersAction.LEAD, slot=256).build()
 
 
 def test_a_reply_is_its_outcome_and_printable_text() -> None:

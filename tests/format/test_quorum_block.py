@@ -88,16 +88,16 @@ def test_an_update_leaves_the_other_events_and_the_seq_alone() -> None:
 
 def test_derived_properties() -> None:
     empty = QuorumBlock(FSID, 3)
-    assert (empty.leader, empty.greatest_term, empty.agent_may_run) == (None, 0, False)
+    assert (empty.leader, empty.greatest_term, empty.may_be_running) == (None, 0, False)
     begun = empty.updated(Event.BEGIN, RID, 4, 0)
-    assert (begun.leader, begun.greatest_term, begun.agent_may_run) == (None, 4, True)
+    assert (begun.leader, begun.greatest_term, begun.may_be_running) == (None, 4, True)
     elected = begun.updated(Event.TERM, RID, 5, 0).updated(Event.ELECT, RID, 5, 0)
     assert elected.leader == elected.event(Event.ELECT)
     stopped = elected.updated(Event.STOP, RID, 5, 0)
     assert stopped.leader is None
-    assert stopped.agent_may_run
+    assert stopped.may_be_running
     ended = stopped.updated(Event.END, RID, 6, 0)
-    assert (ended.agent_may_run, ended.greatest_term) == (False, 6)
+    assert (ended.may_be_running, ended.greatest_term) == (False, 6)
 
 
 def test_terms_of_records_without_a_rid_do_not_count() -> None:

@@ -192,7 +192,7 @@ async def test_a_member_without_the_key_of_the_leader_leaves(tmp_path: Path, our
         await nursery.start(other.run)
         await trio.sleep(3 * TIMEOUT)
         assert other.result.startswith("no common key: the leader in slot 0 has")
-        assert (other.server.log, cluster.disk.block(1).agent_may_run) == ([], False)
+        assert (other.server.log, cluster.disk.block(1).may_be_running) == ([], False)
         assert (leader.leads, len(leader.server.log)) == (True, 1)
 
 

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from scoutfs.fencing.registration import MountRecord
+from scoutfs.fencing.registration import NodeRecord
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import Event, QuorumConfig
 from scoutfs.storage.volume import Volume
@@ -160,7 +160,7 @@ def test_a_killed_leader_starts_again_and_records_its_stop(start: Start, disk: D
     facts = mount.wait_for(alive=True, event=3, term=2)
     assert disk.terms(0) == {"BEGIN": 1, "STOP": 1, "TERM": 2, "ELECT": 2, "FENCE": 2}
     (record,) = (tmp_path / "registrations").iterdir()
-    assert MountRecord.parse(record.read_bytes()).processes[1].pid == facts["pid"] != mount.member
+    assert NodeRecord.parse(record.read_bytes()).processes[1].pid == facts["pid"] != mount.member
     assert mount.leave() is None
 
 
@@ -327,7 +327,7 @@ def test_three_members_on_a_loop_device_elect_fence_fail_over_and_leave(tmp_path
             assert [mount.leave() for mount in others] == [None, None]
             for mount in others:
                 block = volume.read_quorum_block(mount.slot)
-                assert not block.agent_may_run
+                assert not block.may_be_running
                 assert block.leader is None
         finally:
             volume.close()

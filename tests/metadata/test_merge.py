@@ -103,7 +103,7 @@ def test_any_inputs(base, inputs, low, high, pace, data) -> None:
         steps = 0
         writes_early = data.draw(st.lists(st.booleans(), min_size=1, max_size=8))
 
-        def may_go_on() -> bool:
+        def may_continue() -> bool:
             nonlocal steps
             if writes_early[steps % len(writes_early)]:
                 t.writer.write_leaves_early()
@@ -111,7 +111,7 @@ def test_any_inputs(base, inputs, low, high, pace, data) -> None:
             return steps % (pace + 1) > 0
 
         while wanted is not None:
-            wanted = merge(t.tree, trees, wanted, key(high), subtree=False, may_go_on=may_go_on)
+            wanted = merge(t.tree, trees, wanted, key(high), subtree=False, may_continue=may_continue)
             assert steps < 1000
         assert {item.key: item[1:] for item in check_tree(t.device, t.tree.root, t.writer).items} == model
 

@@ -223,7 +223,7 @@ class MemoryClient:
         """Commit; no other mounts depend on the open transaction."""
         await self.sync()
 
-    async def with_lasting_version(self, inode: InodeItem) -> InodeItem:
+    async def with_durable_version(self, inode: InodeItem) -> InodeItem:
         """Commit if the inode has changes; versions are never open here."""
         await self.sync(inode.ino)
         return inode

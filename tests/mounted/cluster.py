@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from scoutfs.fencing.registration import MountRecord, Process
+from scoutfs.fencing.registration import NodeRecord, Process
 from scoutfs.format.ioctl import GET_SPACE
 from scoutfs.format.quorum import QuorumBlock
 from scoutfs.host.mount_table import MountEntry, mount_table
@@ -357,13 +357,13 @@ class Cluster:
 
     # -- inspection --------------------------------------------------------------------------------------------------
 
-    def records(self) -> list[MountRecord]:
+    def records(self) -> list[NodeRecord]:
         """Return the registrations of the mounts of this test."""
         records = []
         with contextlib.suppress(FileNotFoundError):
             for path in (self.directory / "state" / "mounts").iterdir():
                 with contextlib.suppress(OSError, ValueError):
-                    records.append(MountRecord.parse(path.read_bytes()))
+                    records.append(NodeRecord.parse(path.read_bytes()))
         return records
 
     def live_pids(self) -> list[int]:

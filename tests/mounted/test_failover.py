@@ -133,7 +133,7 @@ def kill_a_follower(hosts: Hosts, roles: tuple[str, ...]) -> None:
     assert caught.value.errno in (errno.ENOTCONN, errno.ECONNABORTED)
     assert answers(leader)
     assert answers(members[other])
-    assert hosts.volume.quorum_blocks()[slot].agent_may_run, "that is what a killed member leaves behind"
+    assert hosts.volume.quorum_blocks()[slot].may_be_running, "that is what a killed member leaves behind"
 
     hosts.mount(slot, "wait=20")
     assert hosts.await_leader(*members) == nr

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from scoutfs.fencing.registration import Host, live_mounts
+from scoutfs.fencing.registration import HostIdentity, live_mounts
 from scoutfs.tools.cluster.storage import StorageFault, can_hang
 from tests.mounted.cluster import wait_until
 from tests.mounted.hosts import Hosts
@@ -32,7 +32,7 @@ def test_readers_can_be_killed_and_so_can_the_mount(make_hosts: Callable[..., Ho
     records = Path(hosts[1].environment["SCOUTFS_STATE_DIR"]) / "mounts"
 
     def is_alive() -> bool:
-        return any(live_mounts(records, Host.current().boot_id))
+        return any(live_mounts(records, HostIdentity.current().boot_id))
 
     def reader(block: int) -> subprocess.Popen[bytes]:
         words = [f"if={path}", "iflag=direct", "bs=4096", "count=1", f"skip={block}", "status=none"]

@@ -185,7 +185,7 @@ def members_do_not_wait_for_a_dead_client(make: MakeHosts) -> None:
     hosts[3].power_off()
     for member in (leader, *followers):
         Umount(member).leaves()
-    assert not any(block.agent_may_run or block.leader for block in hosts.volume.quorum_blocks().values())
+    assert not any(block.may_be_running or block.leader for block in hosts.volume.quorum_blocks().values())
 
 
 def an_interrupted_umount_goes_on_in_the_background(make: MakeHosts) -> None:

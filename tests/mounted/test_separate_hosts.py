@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from scoutfs.fencing.registration import Host
+from scoutfs.fencing.registration import HostIdentity
 from scoutfs.storage.device import Device, DeviceError
 from scoutfs.tools.cluster.storage import StorageFault, can_hang
 from tests.mounted.cluster import is_running, wait_until
@@ -110,5 +110,5 @@ def test_a_reboot_ends_all_processes_and_changes_the_boot_id(make_hosts: Callabl
     assert not mount.is_mounted()
     assert hosts.clusters[0].links() == ["fenced.lock"]
     (record,) = (hosts[0].state_directory / "mounts").iterdir()
-    assert json.loads(record.read_text())["boot_id"] != Host.current().boot_id
+    assert json.loads(record.read_text())["boot_id"] != HostIdentity.current().boot_id
     assert "is dead: recording its STOP" in hosts.mount(0, "wait=30").log()

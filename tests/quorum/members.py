@@ -215,7 +215,7 @@ def peer(config: QuorumConfig, slot: int) -> Iterator[socket.socket]:
 def datagram(disk: Disk, kind: MessageType, term: int, sender: int, *, recorded: bool = True) -> bytes:
     """Return a message of a fake member; its block has the term unless `recorded` is False or the term is absurd."""
     event = Event.ELECT if kind is MessageType.HEARTBEAT else Event.TERM
-    if recorded and not disk.block(sender).agent_may_run:
+    if recorded and not disk.block(sender).may_be_running:
         disk.change(sender, (Event.BEGIN, 0xF000 + sender, 0))
     if recorded and disk.block(sender).event(event).term < term < 2**32:
         disk.change(sender, (event, 0xF000 + sender, term))

@@ -17,7 +17,7 @@ import trio.testing
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import Event, QuorumConfig, SlotAddress
-from scoutfs.quorum.actions import ORIGINAL_RULES, STRICT_RULES
+from scoutfs.quorum.actions import KERNEL_MODULE_RULES, STRICT_RULES
 from scoutfs.quorum.agent import bind_socket
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.preference import HEAD_START
@@ -156,7 +156,7 @@ async def test_a_leader_that_leaves_records_stop_and_is_replaced_immediately(
         for member in others:
             member.agent.leave()
         await until(lambda: all(m.result is None for m in members), 2)
-        assert not any(disk.block(slot).agent_may_run for slot in range(3))
+        assert not any(disk.block(slot).may_be_running for slot in range(3))
         assert all(disk.block(slot).leader is None for slot in range(3))
 
 
@@ -437,7 +437,7 @@ async def test_thousands_of_valid_datagrams_keep_the_block_valid_and_the_agent_a
             assert greatest < 2**33
             member.agent.leave()
             await until(lambda: member.result is None, 2)
-            assert not disk.block(0).agent_may_run
+            assert not disk.block(0).may_be_running
 
 
 # failures
@@ -595,7 +595,7 @@ async def test_failed_heartbeats_are_counted(disk: Disk, config: QuorumConfig, a
             assert counted["quorum_send_heartbeat_dropped"] == 2 * counted["quorum_send_heartbeat"]
 
 
-@pytest.mark.parametrize("rules", [STRICT_RULES, ORIGINAL_RULES])
+@pytest.mark.parametrize("rules", [STRICT_RULES, KERNEL_MODULE_RULES])
 async def test_both_sets_of_rules_work_on_a_real_volume(
     disk: Disk, config: QuorumConfig, autojump_clock: Clock, rules: object
 ) -> None:

@@ -107,7 +107,7 @@ def check(disk: Disk, member: Member) -> None:
     assert block.event(Event.STOP).term <= block.greatest_term
     errors = [text for level, text in member.lines if level == logging.ERROR]
     if member.result is None:
-        assert not block.agent_may_run
+        assert not block.may_be_running
         assert block.leader is None
         assert member.server.log[-1:] in ([], ["stop"])
     else:

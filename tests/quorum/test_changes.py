@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from scoutfs.format.members import MembersOutcome, MembersReply, MembersRequest, Wish
+from scoutfs.format.members import MembersAction, MembersOutcome, MembersReply, MembersRequest
 from scoutfs.format.quorum import Event, Mark, MemberFeature, QuorumBlock, QuorumConfig, SlotAddress
 from scoutfs.quorum.changes import Commit, HandOver, Situation, Step, change_in_progress, next_step
 from tests.quorum.machine import FSID, block_with
@@ -49,15 +49,15 @@ def situation(blocks: dict[int, QuorumBlock | None] | None = None, **fields: Any
 
 
 def change(given: Situation, wanted: dict[int, SlotAddress], *, force: bool = False, version: int = VERSION) -> Step:
-    return next_step(given, B, MembersRequest(Wish.SLOTS, QuorumConfig(version, wanted), force))
+    return next_step(given, B, MembersRequest(MembersAction.SLOTS, QuorumConfig(version, wanted), force))
 
 
 def lead(given: Situation, slot: int) -> Step:
-    return next_step(given, B, MembersRequest(Wish.LEAD, slot=slot))
+    return next_step(given, B, MembersRequest(MembersAction.LEAD, slot=slot))
 
 
 def resign(given: Situation, rid: int) -> Step:
-    return next_step(given, rid, MembersRequest(Wish.RESIGN))
+    return next_step(given, rid, MembersRequest(MembersAction.RESIGN))
 
 
 def commit(wanted: dict[int, SlotAddress], added: tuple[int, ...] = (), dead: tuple[int, ...] = ()) -> Commit:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from scoutfs.format.message import MessageType
 from scoutfs.format.quorum import Event
-from scoutfs.quorum.actions import ORIGINAL_RULES
+from scoutfs.quorum.actions import KERNEL_MODULE_RULES
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Role
 from tests.quorum.machine import OTHER, Machine, block_with
@@ -13,7 +13,7 @@ REQUEST, VOTE, HEARTBEAT, RESIGNATION = MessageType
 
 
 def original(**arguments: object) -> Machine:
-    return Machine(rules=ORIGINAL_RULES, **arguments)  # type: ignore[arg-type]
+    return Machine(rules=KERNEL_MODULE_RULES, **arguments)  # type: ignore[arg-type]
 
 
 def test_single_slot_on_an_empty_volume_with_a_clean_unmount() -> None:

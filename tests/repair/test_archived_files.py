@@ -93,7 +93,7 @@ def contents(ino: int) -> list[bytes]:
 
 async def live(files: VolumeClient, ino: int, steps: str) -> None:
     for step in steps.split():
-        inode = await files.with_lasting_version(await files.run(WriteBatch.open, ino))
+        inode = await files.with_durable_version(await files.run(WriteBatch.open, ino))
         if step in ("copy", "foreign"):
             numbers = 0, BLOCK_SIZE + 100, 0, 2, SIZE, inode.data_version, inode.data_seq, 0
             record = CopyRecord(ARCHIVE, "b" * 32, "c" * 64, *numbers, FSID, ino + (step == "foreign"))

@@ -9,11 +9,11 @@ from hypothesis import strategies as st
 from scoutfs.format.extent import Extent
 from scoutfs.repair.extents import Extents, FileExtent, without_overlaps
 from scoutfs.repair.output import NewItems
-from scoutfs.repair.suspect_inodes import Named, Reason
+from scoutfs.repair.suspect_inodes import AffectedFiles, Reason
 
 
-def _extents(*extents: tuple[int, FileExtent], named: Named | None = None) -> Extents:
-    made = Extents(200, NewItems(100), named or Named())
+def _extents(*extents: tuple[int, FileExtent], named: AffectedFiles | None = None) -> Extents:
+    made = Extents(200, NewItems(100), named or AffectedFiles())
     for ino, extent in extents:
         made.add(ino, extent)
     return made
@@ -31,7 +31,7 @@ def test_the_last_owner_keeps_its_blocks():
 
 
 def test_an_extent_in_free_space_becomes_a_hole_if_it_may_be_outdated():
-    named = Named()
+    named = AffectedFiles()
     extents = _extents(*((ino, FileExtent(0, 10, 60 + 10 * ino, 0, 5)) for ino in (1, 2, 3)), named=named)
     assert extents.resolve([Extent(79, 2)], {1, 3}, lambda ino: False, may_copy=False) == {1: 10}
     assert list(extents.free()) == [Extent(64, 16), Extent(100, 100)]

@@ -12,7 +12,7 @@ from scoutfs.format.block import BlockError
 from scoutfs.format.quorum import Event, QuorumBlock, QuorumConfig, QuorumConfigStruct, SlotAddress, config_to_struct
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.server.trees.group_commit import OpenTransactions, QueuedChange
-from scoutfs.server.trees.mounted_clients import RecordedMount, record
+from scoutfs.server.trees.mounted_clients import RecordedNode, record
 from scoutfs.storage.lease import Lease
 from scoutfs.storage.volume import SUPER_OFFSET, Volume
 from tests import images
@@ -29,7 +29,7 @@ def memory_volume(name: str = RECORDED) -> Volume:
 
 def record_mount(volume: Volume, rid: int, *, member: bool = True) -> None:
     """Record a mount like the server that accepts its first greeting."""
-    change = QueuedChange(lambda current: record(current, RecordedMount(rid, member, SlotAddress("10.0.0.9", 50000))))
+    change = QueuedChange(lambda current: record(current, RecordedNode(rid, member, SlotAddress("10.0.0.9", 50000))))
     OpenTransactions(volume).run([change])
     assert change.error is None
 

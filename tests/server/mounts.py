@@ -37,7 +37,7 @@ from scoutfs.metadata.writer import BlockWriter, RawBlock
 from scoutfs.server.requests import VolumeRequests
 from scoutfs.server.trees.group_commit import GroupCommit, OpenTransactions
 from scoutfs.server.trees.items import KEY_MAX, srch_key
-from scoutfs.server.trees.mounted_clients import RecordedMount
+from scoutfs.server.trees.mounted_clients import RecordedNode
 from scoutfs.storage import Device
 from scoutfs.storage.creation import NewVolume, write_volume
 from scoutfs.storage.volume import Volume
@@ -91,7 +91,7 @@ class Server:
 
     async def mounted(self, rid: int, seed: int = 0) -> Mount:
         """Record a mount."""
-        await self.requests.record(RecordedMount(rid, True, SlotAddress("10.0.0.9", 50000)))
+        await self.requests.record(RecordedNode(rid, True, SlotAddress("10.0.0.9", 50000)))
         self.mounts.add(rid)
         return self.mount(rid, seed)
 

@@ -16,7 +16,7 @@ from scoutfs.network.listener import GREETING_TIMEOUT
 from scoutfs.network.session import UNACKNOWLEDGED_MAX
 from scoutfs.server.clients import RECOVERY_TIME
 from scoutfs.server.fencing.client_recovery import RECONNECT_TIMEOUT
-from scoutfs.server.trees.mounted_clients import recorded_mounts
+from scoutfs.server.trees.mounted_clients import recorded_nodes
 from tests.network.peer import Peer
 from tests.server.fakes import memory_volume, record_mount
 from tests.server.world import FAREWELL, MEMBER, OTHER, TERM, World, serving
@@ -25,7 +25,7 @@ KEY = Key(16, 1024).sort_bytes
 
 
 def rids(world: World) -> list[int]:
-    return [mount.rid for mount in recorded_mounts(world.volume._transactions.current)]
+    return [mount.rid for mount in recorded_nodes(world.volume._transactions.current)]
 
 
 async def request_of_server(peer: Peer, command: Command):

@@ -13,10 +13,10 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.metadata.blocks import StaleBlockError
 from scoutfs.server.requests import allocate_inodes
-from scoutfs.server.trees.group_commit import BlocksOfMount, NotWritten, OpenTransactions, QueuedChange, VolumeLost
+from scoutfs.server.trees.group_commit import BlocksOfNode, NotWritten, OpenTransactions, QueuedChange, VolumeLost
 from scoutfs.server.trees.items import Declined
 from scoutfs.server.trees.log_trees import next_trees, open_transaction
-from scoutfs.server.trees.mounted_clients import RecordedMount, record, recorded_mounts
+from scoutfs.server.trees.mounted_clients import RecordedNode, record, recorded_nodes
 from scoutfs.server.trees.volume import ServerVolume
 from scoutfs.storage.volume import SUPER_OFFSET, Volume
 from tests.memory import Image
@@ -43,7 +43,7 @@ class World:
 
     def rids(self) -> list[int]:
         """Return the state on the device."""
-        return [mount.rid for mount in recorded_mounts(OpenTransactions(self.volume).current)]
+        return [mount.rid for mount in recorded_nodes(OpenTransactions(self.volume).current)]
 
     @property
     def seq(self) -> int:
@@ -52,7 +52,7 @@ class World:
 
 def mount(rid: int):
     def make(volume: ServerVolume) -> int:
-        record(volume, RecordedMount(rid, True, SlotAddress("10.0.0.9", 1)))
+        record(volume, RecordedNode(rid, True, SlotAddress("10.0.0.9", 1)))
         return rid
 
     return make
@@ -97,7 +97,7 @@ def test_a_failed_change_is_undone_and_the_others_are_committed() -> None:
 
 
 def test_a_commit_waits_for_the_blocks_that_a_mount_still_writes() -> None:
-    world, blocks = World(), BlocksOfMount()
+    world, blocks = World(), BlocksOfNode()
     for rid in (7, 8):
         world.run(mount(rid))  # all blocks are cached now: a change would not read blocks before they are written
     before = len(world.io.log)
@@ -114,7 +114,7 @@ def test_a_commit_waits_for_the_blocks_that_a_mount_still_writes() -> None:
 
 
 def test_only_changes_that_refer_to_lost_blocks_are_undone() -> None:
-    world, blocks = World(), BlocksOfMount()
+    world, blocks = World(), BlocksOfNode()
     blocks.lost()
     changes = [QueuedChange(mount(1)), QueuedChange(mount(2), blocks), QueuedChange(mount(3))]
     world.transactions.run(changes)
@@ -124,7 +124,7 @@ def test_only_changes_that_refer_to_lost_blocks_are_undone() -> None:
 
 
 def test_a_change_reads_no_blocks_that_a_mount_still_writes() -> None:
-    world, blocks = World(), BlocksOfMount()
+    world, blocks = World(), BlocksOfNode()
     read = []
 
     def reads(volume: ServerVolume) -> None:
@@ -158,7 +158,7 @@ def test_a_stale_block_is_reported_as_damage() -> None:
 def test_nothing_is_written_when_nothing_changes() -> None:
     world = World()
     world.io.log.clear()
-    world.run(recorded_mounts, refused)
+    world.run(recorded_nodes, refused)
     assert world.io.log == []
 
 

@@ -17,7 +17,7 @@ from scoutfs.metadata.snapshot import Roots, Snapshot
 from scoutfs.server.trees import get_log_trees
 from scoutfs.server.trees.log_trees import all_log_trees
 from scoutfs.server.trees.merge_splicing import free_merged
-from scoutfs.server.trees.mounted_clients import recorded_mounts
+from scoutfs.server.trees.mounted_clients import recorded_nodes
 from scoutfs.storage import Device
 from tests import kernel_images
 from tests.memory import Image, MemoryIO
@@ -55,7 +55,7 @@ async def test_a_new_server_completes_open_work(
     before = findings(_loaded(name))
     async with Server(copied(_loaded(name))).running() as server:
         expected = items(server)
-        for mount in await server.volume.change(recorded_mounts):
+        for mount in await server.volume.change(recorded_nodes):
             await server.requests.reclaim(mount.rid)
             assert findings(server.images) <= before
         assert items(server) == expected

@@ -20,7 +20,7 @@ from scoutfs.server import requests
 from scoutfs.server.fencing.client_recovery import FENCE_RETRY_INTERVAL, RECONNECT_TIMEOUT
 from scoutfs.server.locks.lock_and_omap import REVOKE_WARNING
 from scoutfs.server.service import RECLAIM_RETRY_INTERVAL
-from scoutfs.server.trees.mounted_clients import recorded_mounts
+from scoutfs.server.trees.mounted_clients import recorded_nodes
 from scoutfs.server.trees.volume import ServerVolume
 from tests.server.world import FAREWELL, FREE, FSID, TERM, serving
 
@@ -315,10 +315,10 @@ async def test_a_failed_reclaim_does_not_block_other_mounts(
         assert "btree block 7: crc is 1, expected 2" in line
         assert (await peers[0].call(Command.ALLOC_INODES, NetCount.build({"count": 1}))).error is NetError.NONE
         assert (await peers[0].call(Command.FAREWELL)).error is NetError.NONE
-        assert 2 in [mount.rid for mount in await world.volume.change(recorded_mounts)]
+        assert 2 in [mount.rid for mount in await world.volume.change(recorded_nodes)]
         damaged.clear()
         await trio.sleep(2 * RECLAIM_RETRY_INTERVAL)
-        assert [mount.rid for mount in await world.volume.change(recorded_mounts)] == [3, 4]
+        assert [mount.rid for mount in await world.volume.change(recorded_nodes)] == [3, 4]
         if how == "farewell":
             assert (await peers[1].answer()) is not None
 
@@ -467,12 +467,12 @@ async def test_a_mount_that_dies_during_its_greeting_is_fenced_and_reclaimed(
             await trio.lowlevel.checkpoint()
         await peer.close()
         await trio.sleep(RECONNECT_TIMEOUT + 1)
-        recorded = await world.volume.change(recorded_mounts)
+        recorded = await world.volume.change(recorded_nodes)
         assert [view.rid for view in world.fences.pending()] == [mount.rid for mount in recorded]
         if recorded:
             world.fences.mark_fenced(0x1234)
             await wait_all_tasks_blocked()
-        assert await world.volume.change(recorded_mounts) == []
+        assert await world.volume.change(recorded_nodes) == []
 
 
 async def test_a_mount_above_the_limit_is_not_recorded(
@@ -485,7 +485,7 @@ async def test_a_mount_above_the_limit_is_not_recorded(
         await late.send_greeting()
         assert await late.is_closed()
         await wait_all_tasks_blocked()
-        assert [mount.rid for mount in await world.volume.change(recorded_mounts)] == [1]
+        assert [mount.rid for mount in await world.volume.change(recorded_nodes)] == [1]
 
 
 async def test_a_client_that_reconnects_in_time_is_not_fenced(autojump_clock: MockClock) -> None:

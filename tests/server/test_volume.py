@@ -14,7 +14,7 @@ from scoutfs.format.extent import Extent
 from scoutfs.metadata.block_lists import NO_LIST, BlockList, ListHead, read_first
 from scoutfs.metadata.btree import Btree, Root, TreeItem
 from scoutfs.metadata.writer import NoBlocks
-from scoutfs.server.trees.watermarks import ORIGINAL_TARGETS
+from scoutfs.server.trees.watermarks import KERNEL_MODULE_TARGETS
 from scoutfs.storage.device import DeviceError
 from tests.memory import Image
 from tests.server.servers import Cluster, crashes, damage, index_key, new_volume, super_seq
@@ -140,7 +140,7 @@ def test_trees_are_swapped_if_one_runs_low(left: int, others: int, swaps: bool) 
 def test_freed_blocks_are_collected_before_they_become_extents() -> None:
     c = cluster()
     allocator = c.server.allocator
-    allocator.targets = replace(ORIGINAL_TARGETS, gathered=25)
+    allocator.targets = replace(KERNEL_MODULE_TARGETS, gathered=25)
     emptied = []
     for _ in range(20):
         c.open(1)

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from scoutfs.metadata.allocator import reserved_blocks
-from scoutfs.server.trees.watermarks import ORIGINAL_TARGETS, AllocatorWatermarks
+from scoutfs.server.trees.watermarks import KERNEL_MODULE_TARGETS, AllocatorWatermarks
 
 GIB_META, GIB_DATA = 1 << 14, 1 << 18
 
@@ -15,7 +15,7 @@ GIB_META, GIB_DATA = 1 << 14, 1 << 18
 def test_large_volumes_have_the_watermarks_of_the_original() -> None:
     # spec 03 §7.5
     targets = AllocatorWatermarks.of_volume(64 * GIB_META, 64 * GIB_DATA)
-    assert replace(targets, gathered=1) == ORIGINAL_TARGETS
+    assert replace(targets, gathered=1) == KERNEL_MODULE_TARGETS
     assert (targets.server, targets.server_low, targets.client, targets.client_low) == (8185, 4092, 8185, 4092)
     assert (targets.merge, targets.data, targets.data_low) == (1028, 1 << 20, 1 << 18)
     assert [targets.reserved(clients) for clients in (1, 2, 3, 5)] == [34681, 52992, 71303, 107925]

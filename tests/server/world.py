@@ -28,7 +28,7 @@ from scoutfs.server.fencing.eviction import Limits
 from scoutfs.server.membership import MembersHandler
 from scoutfs.server.service import Service
 from scoutfs.server.trees.group_commit import GroupCommit, OpenTransactions, RunInThread
-from scoutfs.server.trees.mounted_clients import RecordedMount, record, recorded_mounts
+from scoutfs.server.trees.mounted_clients import RecordedNode, record, recorded_nodes
 from scoutfs.storage.volume import Volume
 from tests.network.peer import Peer
 from tests.server.fakes import RecordedLog, memory_volume
@@ -93,7 +93,7 @@ class World:
         self.device_volume = volume or memory_volume()
         transactions = OpenTransactions(self.device_volume)
         self.volume = GroupCommit(transactions, run_in_thread)
-        recorded = {mount.rid: mount for mount in recorded_mounts(transactions.current)}
+        recorded = {mount.rid: mount for mount in recorded_nodes(transactions.current)}
         self.clients = Clients(
             fsid, 2, term, votes_needed, trio.current_time(), expected, refused or set(), recorded=recorded
         )
@@ -194,7 +194,7 @@ class World:
 
     async def mounted(self, rid: int, flags: GreetingFlag = MEMBER, term: int = 0) -> Peer:
         if term:
-            mount = RecordedMount(rid, bool(flags & MEMBER), ADDRESS)
+            mount = RecordedNode(rid, bool(flags & MEMBER), ADDRESS)
             await self.volume.change(lambda current: record(current, mount))
         peer = self.connect(rid, flags)
         peer.session.server_term = term

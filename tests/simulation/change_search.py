@@ -15,7 +15,7 @@ from functools import cache
 from itertools import product
 from typing import NamedTuple, TypeAlias
 
-from scoutfs.format.members import MembersRequest, Wish
+from scoutfs.format.members import MembersAction, MembersRequest
 from scoutfs.format.quorum import Event, EventRecord, Mark, MemberFeature, QuorumBlock, QuorumConfig
 from scoutfs.quorum.changes import Commit, Situation, Step, next_step
 from scoutfs.quorum.leaders import greatest_fence, greatest_term, later_leader, previous_leaders, rival
@@ -273,7 +273,9 @@ class _Model:
         situation = Situation(_config(old), leader.slot, leader.term, decoded, mounted, (), confirmed | leader.fenced)
         commits = set()
         for hosts in product(*({None, host, old.version} for host in old.hosts)):
-            step = self._decide(situation, 0, MembersRequest(Wish.SLOTS, _config(old._replace(hosts=hosts)), True))
+            step = self._decide(
+                situation, 0, MembersRequest(MembersAction.SLOTS, _config(old._replace(hosts=hosts)), True)
+            )
             if isinstance(step, Commit):
                 kept = tuple(host if slot in step.config.slots else None for slot, host in enumerate(hosts))
                 commits.add((_Config(step.config.version, kept), step.added, step.dead))

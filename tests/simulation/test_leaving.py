@@ -26,7 +26,7 @@ def leave(scene: Scene, *members: SimulatedMember, seconds: float = 10.5) -> flo
     for member in members:
         scene.fault(FaultKind.UNMOUNT, member.slot)
     took = scene.until(lambda: not any(member.alive for member in members), seconds)
-    assert not any(scene.block(member).agent_may_run or scene.block(member).leader for member in members)
+    assert not any(scene.block(member).may_be_running or scene.block(member).leader for member in members)
     return took
 
 

@@ -45,7 +45,7 @@ def await_service(scene: Scene, members: int) -> None:
 
     def serves() -> bool:
         rids = {member.rid for member in scene.members.values() if member.participates}
-        return len(rids) == members and scene.serving_leader is not None and scene.recorded_mounts == rids
+        return len(rids) == members and scene.serving_leader is not None and scene.recorded_nodes == rids
 
     scene.until(serves, LIMIT)
 

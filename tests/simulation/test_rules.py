@@ -13,7 +13,7 @@ import pytest
 
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import Event
-from scoutfs.quorum.actions import ORIGINAL_RULES, STRICT_RULES, Rules
+from scoutfs.quorum.actions import KERNEL_MODULE_RULES, STRICT_RULES, Rules
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Role
 from scoutfs.simulation.cluster import links_between
@@ -587,5 +587,5 @@ def test_a_leader_is_fenced_even_if_the_next_mount_of_its_slot_crashes_first(see
 def test_an_isolated_member_that_returns_deposes_the_originals_leader_and_never_ours() -> None:
     """W8; spec 02 §13.2 has 60 of 60 for the original."""
     seeds = range(50)
-    assert sum(isolation_return(seed, rules=ORIGINAL_RULES) for seed in seeds) >= 48
+    assert sum(isolation_return(seed, rules=KERNEL_MODULE_RULES) for seed in seeds) >= 48
     assert sum(isolation_return(seed) for seed in seeds) == 0

@@ -14,7 +14,7 @@ import trio
 
 from scoutfs import cli
 from scoutfs.errors import ScoutfsError
-from scoutfs.fencing.registration import Host, Registration
+from scoutfs.fencing.registration import HostIdentity, Registration
 from scoutfs.format.quorum import Event, Mark, MemberFeature
 from scoutfs.format.twins import InitiatorUse, build_initiators, initiator_id, initiator_offset, parse_initiators
 from scoutfs.mount.cluster import duplicate_hosts
@@ -133,7 +133,9 @@ def test_a_clone_with_the_same_address_keeps_the_key_of_a_live_mount(
     Mount(storage, 1, "a")
     original = mount(storage, 2, "b/1")
     begin(original, 1, 2)
-    copied = Registration.create(fsid=original.fsid, rid=2, address=HERE, host=replace(Host.current(), boot_id="other"))
+    copied = Registration.create(
+        fsid=original.fsid, rid=2, address=HERE, host=replace(HostIdentity.current(), boot_id="other")
+    )
     copied.release(clean=False)
     with monkeypatch.context() as patch:
         answers(patch, original, 2)

@@ -21,7 +21,7 @@ from scoutfs.metadata.mounts import of_other_hosts
 from scoutfs.mount.cluster.device_key import check_key, needs_key
 from scoutfs.mount.options import parse_options
 from scoutfs.storage import Device, DeviceError, Sharing, SystemIO, Volume
-from scoutfs.storage.reservations import FenceRecords, MountKey
+from scoutfs.storage.reservations import FenceRecords, NodeKey
 from scoutfs.tools.offline import mkfs
 from tests.reservation_model import Initiator, Target
 
@@ -37,7 +37,7 @@ class Mount:
         self.volume = storage.open(self.host)
         meta, data = self.volume.meta, self.volume.data
         units = [meta.logical_unit(), data.logical_unit()]
-        self.key = self.volume.key = MountKey(meta, data, units, fsid=self.volume.fsid, rid=rid)
+        self.key = self.volume.key = NodeKey(meta, data, units, fsid=self.volume.fsid, rid=rid)
         if joins:
             self.key.join(frozenset({dead}))
 

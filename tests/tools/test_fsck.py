@@ -182,7 +182,7 @@ def test_after_offline_no_mount_is_left_to_be_fenced(damage, status, capsys):
     def to_fence() -> tuple[bool, bool, bool]:
         with Volume.open("/d", "/m", writable=False, io=io) as opened:
             blocks = {slot: opened.read_quorum_block(slot) for slot in opened.super.quorum_config.slots}
-        running = any(block.agent_may_run for block in blocks.values())
+        running = any(block.may_be_running for block in blocks.values())
         return bool(previous_leaders(blocks, rid=0, term=2**62)), running, bool(volume.super.mounted_clients.height)
 
     assert fsck.main(["-y", "/m", "/d"], io=io) == 4 * status

@@ -25,8 +25,8 @@ from scoutfs.archive.status import ArchiveStatus
 from scoutfs.format.faults import NodeFault, NodeFaultKind
 from scoutfs.quorum.status import Delay, QuorumStatus, Role
 from scoutfs.tools.metrics.families import Families, families
-from scoutfs.tools.quorum.live import LiveMount
-from scoutfs.tools.status.mounts import MountState
+from scoutfs.tools.quorum.live import LiveNode
+from scoutfs.tools.status.mounts import LocalNodeState
 from scoutfs.tools.status.report import Thresholds, judge
 from scoutfs.tools.status.volume import read_volume
 from tests import kernel_images
@@ -62,8 +62,8 @@ STATUS = QuorumStatus(0, 7, Role.LEADER, -1, 3, 0.0, 7, 3, {}, {}, {1: Delay(4, 
 def complete(tmp_path_factory: pytest.TempPathFactory) -> Families:
     """Metrics of a mount and a volume that have all of them."""
     volume = read_volume(str(kernel_images.unpack("fresh-v2", "meta", tmp_path_factory.mktemp("v") / "m")))
-    view = LiveMount('/mnt/"a"\n', volume.quorum.fsid, 2, 0, STATUS, True)
-    mount = MountState(view.path, "", view, True, "10.0.0.1:1", 7, metrics=METRICS, read_at=1000.0)
+    view = LiveNode('/mnt/"a"\n', volume.quorum.fsid, 2, 0, STATUS, True)
+    mount = LocalNodeState(view.path, "", view, True, "10.0.0.1:1", 7, metrics=METRICS, read_at=1000.0)
     sums = {"lost": 1}
     archive = ArchiveStatus(
         policy=Policy("a", "/t"),
@@ -114,7 +114,7 @@ def test_the_text_is_valid_openmetrics(complete: Families) -> None:
 
 def test_unknown_volumes_share_one_state() -> None:
     """Two samples with the same name must differ in their labels."""
-    mounts = [MountState(directory, f"{directory}: killed") for directory in ("/a", "/b")]
+    mounts = [LocalNodeState(directory, f"{directory}: killed") for directory in ("/a", "/b")]
     found = families([judge(None, None, (mount,), Thresholds()) for mount in mounts])
     samples = [(sample.name, tuple(sample.labels.values())) for metric in found for sample in metric.samples]
     assert sorted(samples) == [

@@ -18,7 +18,7 @@ from scoutfs.quorum.status import Delay, QuorumStatus, Role
 from scoutfs.quorum.status_parser import parse_status
 from scoutfs.storage.creation import NewVolume
 from scoutfs.tools.quorum.as_json import snapshot_fields
-from scoutfs.tools.quorum.live import FenceRequest, LiveCluster, LiveMount
+from scoutfs.tools.quorum.live import FenceRequest, LiveCluster, LiveNode
 from scoutfs.tools.quorum.report import Table
 from scoutfs.tools.quorum.screen import parts, plain_text
 from scoutfs.tools.quorum.terminal import rich_text
@@ -29,7 +29,7 @@ NOW = 1_795_550_400_123_456_789
 TIME = datetime.fromtimestamp(NOW // 10**9).astimezone().isoformat(sep=" ")
 
 
-def recorded_views() -> list[LiveMount]:
+def recorded_views() -> list[LiveNode]:
     """Return a view for every status of the recorded failover, in chronological order."""
     views = []
     for part in re.split(r"(?m)^### ", SERIES.read_text("ascii"))[1:]:
@@ -40,11 +40,11 @@ def recorded_views() -> list[LiveMount]:
         path = heading.split()[2]
         status = parse_status(text, 0.0)
         rid = int(path.rpartition(".")[2], 16) << 40
-        views.append(LiveMount(path, FSID, rid, status.slot, status, heading.endswith("is_leader=1")))
+        views.append(LiveNode(path, FSID, rid, status.slot, status, heading.endswith("is_leader=1")))
     return views
 
 
-def latest(views: list[LiveMount]) -> tuple[LiveMount, ...]:
+def latest(views: list[LiveNode]) -> tuple[LiveNode, ...]:
     """Return the last view of each slot, sorted by slot."""
     return tuple(view for _, view in sorted({view.slot: view for view in views}.items()))
 
@@ -124,7 +124,7 @@ slot  node              role              term  vote  votes  timeout
 
 def test_a_recorded_failover() -> None:
     leaders = []
-    seen: list[LiveMount] = []
+    seen: list[LiveNode] = []
     for view in recorded_views():
         seen.append(view)
         table = tables(LiveCluster("/mnt", NOW, None, (view,)))[0]
@@ -140,10 +140,10 @@ def test_a_recorded_failover() -> None:
     assert leaders[1][0] in ("1", "2")
 
 
-def leader(**fields: object) -> LiveMount:
+def leader(**fields: object) -> LiveNode:
     status = QuorumStatus(slot=0, term=3, role=Role.LEADER, vote_for=-1, votes=1, timeout=0.1)
     defaults: dict[str, object] = {"path": "/mnt", "fsid": FSID, "rid": 0xA, "slot": 0, "status": status}
-    return LiveMount(**{**defaults, "is_leader": True, **fields})  # type: ignore[arg-type]
+    return LiveNode(**{**defaults, "is_leader": True, **fields})  # type: ignore[arg-type]
 
 
 def test_delays_and_fence_requests() -> None:

@@ -19,8 +19,8 @@ from scoutfs.format.faults import NodeFault, NodeFaultKind
 from scoutfs.format.message import MessageType
 from scoutfs.format.quorum import Event, SlotAddress
 from scoutfs.quorum.status import Exchange, QuorumStatus, Role
-from scoutfs.tools.quorum.live import FenceRequest, LiveMount
-from scoutfs.tools.status.mounts import MountState
+from scoutfs.tools.quorum.live import FenceRequest, LiveNode
+from scoutfs.tools.status.mounts import LocalNodeState
 from scoutfs.tools.status.output import plugin_line, text
 from scoutfs.tools.status.report import Problem, ProblemSeverity, Thresholds, judge
 from scoutfs.tools.status.volume import VolumeState, read_volume
@@ -201,18 +201,18 @@ def test_without_mounts(status: Status, tmp_path: Path, capsys: pytest.CaptureFi
 SPACE = {"free_meta_blocks": 600, "total_meta_blocks": 1000, "free_data_blocks": 50, "total_data_blocks": 1000}
 
 
-def mounted(waiting: str = "", **metrics: Any) -> MountState:
-    view = LiveMount("/mnt/a", 1, 2, 0, None, True, metrics.pop("fences", ()))
+def mounted(waiting: str = "", **metrics: Any) -> LocalNodeState:
+    view = LiveNode("/mnt/a", 1, 2, 0, None, True, metrics.pop("fences", ()))
     is_connected = "server" not in waiting
     server = "10.0.0.1:1" if is_connected else ""
     found = {"space": SPACE, "commits": {"age_secs": 3.0}, "errors": {"damage": 0, "internal": 0}, **metrics}
-    return MountState("/mnt/a", "", view, is_connected, server, 3, waiting, metrics=found)
+    return LocalNodeState("/mnt/a", "", view, is_connected, server, 3, waiting, metrics=found)
 
 
-HUNG = MountState("/mnt/b", "/mnt/b: no response for 3.0 s", is_late=True)
-DEAD = MountState("/mnt/e", "/mnt/e: killed")
-READER = MountState("/mnt/c", is_offline=True)
-DEAD_READER = MountState("/mnt/d", "/mnt/d: killed", is_offline=True)
+HUNG = LocalNodeState("/mnt/b", "/mnt/b: no response for 3.0 s", is_late=True)
+DEAD = LocalNodeState("/mnt/e", "/mnt/e: killed")
+READER = LocalNodeState("/mnt/c", is_offline=True)
+DEAD_READER = LocalNodeState("/mnt/d", "/mnt/d: killed", is_offline=True)
 FENCE = FenceRequest(7, "10.0.0.2", "client_reconnect", 12, fenced=False, error=False)
 
 
@@ -247,7 +247,7 @@ FENCE = FenceRequest(7, "10.0.0.2", "client_reconnect", 12, fenced=False, error=
         ),
     ],
 )
-def test_problems_of_mounts(mounts: list[MountState], severity: ProblemSeverity, problem: str) -> None:
+def test_problems_of_mounts(mounts: list[LocalNodeState], severity: ProblemSeverity, problem: str) -> None:
     report = judge(1, None, tuple(mounts), Thresholds())
     assert report.severity is severity
     assert any(found.text.startswith(problem) for found in report.problems)
@@ -297,11 +297,11 @@ def test_wrong_options_of_a_plugin(words: list[str], capsys: pytest.CaptureFixtu
     assert capsys.readouterr().out.startswith("SCOUTFS UNKNOWN - ")
 
 
-def member(slot: int, role: Role, heard: dict[int, float], waiting: str = "", **cluster: Any) -> MountState:
+def member(slot: int, role: Role, heard: dict[int, float], waiting: str = "", **cluster: Any) -> LocalNodeState:
     """Return a mount of the recorded volume that got heartbeats of slots, some seconds ago."""
     received = {nr: Exchange(1, MessageType.HEARTBEAT, -age) for nr, age in heard.items()}
-    view = LiveMount("/mnt/a", BUSY_FSID, 2, slot, QuorumStatus(slot, 1, role, -1, 0, 0.0, last_recv=received), False)
-    return MountState("/mnt/a", "", view, True, "10.0.0.1:1", 1, waiting, metrics={"cluster": cluster})
+    view = LiveNode("/mnt/a", BUSY_FSID, 2, slot, QuorumStatus(slot, 1, role, -1, 0, 0.0, last_recv=received), False)
+    return LocalNodeState("/mnt/a", "", view, True, "10.0.0.1:1", 1, waiting, metrics={"cluster": cluster})
 
 
 NO_LEASE = "waiting for a server for 1.0 s: the server at 10.0.0.1:1 is not renewing the lease"
@@ -315,7 +315,9 @@ NO_LEASE = "waiting for a server for 1.0 s: the server at 10.0.0.1:1 is not rene
         pytest.param(member(1, Role.FOLLOWER, {0: 0.1}, NO_LEASE), ProblemSeverity.DOWN, [], id="slow server"),
         pytest.param(member(1, Role.CANDIDATE, {0: 20.0}, NO_LEASE), ProblemSeverity.DOWN, [0, 2], id="lost majority"),
         pytest.param(member(1, Role.CANDIDATE, {0: 20.0, 2: 0.2}, NO_LEASE), ProblemSeverity.DOWN, [0], id="election"),
-        pytest.param(MountState("/mnt/a", waiting=NO_LEASE), ProblemSeverity.DOWN, [0], id="client of a frozen leader"),
+        pytest.param(
+            LocalNodeState("/mnt/a", waiting=NO_LEASE), ProblemSeverity.DOWN, [0], id="client of a frozen leader"
+        ),
         pytest.param(member(1, Role.FOLLOWER, {}, absent=["17"]), ProblemSeverity.DEGRADED, [], id="lost client"),
         pytest.param(
             member(1, Role.FOLLOWER, {}, member_lacks_fencing=True), ProblemSeverity.DEGRADED, [], id="no daemon"
@@ -326,7 +328,7 @@ NO_LEASE = "waiting for a server for 1.0 s: the server at 10.0.0.1:1 is not rene
     ],
 )
 def test_what_mounts_know_beyond_the_device(
-    busy: Path, mount: MountState, severity: ProblemSeverity, missing: list[int]
+    busy: Path, mount: LocalNodeState, severity: ProblemSeverity, missing: list[int]
 ):
     report = judge(BUSY_FSID, read_volume(str(busy)), (mount,), Thresholds())
     assert (report.severity, [slot.slot for slot in report.slots if slot.missing]) == (severity, missing)
@@ -347,7 +349,7 @@ def test_a_timeout_is_no_outage(status: Status, busy: Path, tmp_path: Path, monk
     assert (number, view["state"]) == (3, "unknown")
 
 
-def told(kind: NodeFaultKind, seconds: float, **flags: bool) -> MountState:
+def told(kind: NodeFaultKind, seconds: float, **flags: bool) -> LocalNodeState:
     return member(1, Role.FOLLOWER, {0: 0.1}, faults=[NodeFault(kind, 0x17, "10.0.0.9", seconds, **flags).fields()])
 
 
@@ -367,7 +369,7 @@ NODE = "node 0000000000000017 at 10.0.0.9"
         (member(1, Role.FOLLOWER, {0: 0.1}, faults=[{"kind": "of a later version"}]), "fine", ""),
     ],
 )
-def test_faults_of_other_hosts(busy: Path, mount: MountState, verdict: str, line: str) -> None:
+def test_faults_of_other_hosts(busy: Path, mount: LocalNodeState, verdict: str, line: str) -> None:
     lines = text(judge(BUSY_FSID, read_volume(str(busy)), (mount,), Thresholds())).splitlines()
     assert lines[0].endswith(f": {verdict}")
     assert any(each.startswith(line) for each in lines), lines
@@ -375,9 +377,11 @@ def test_faults_of_other_hosts(busy: Path, mount: MountState, verdict: str, line
 
 @pytest.mark.parametrize(
     ("mount", "is_recorded"),
-    [(member(1, Role.FOLLOWER, {0: 0.1}), False), (MountState("/mnt/a", waiting=NO_LEASE), True), (HUNG, True)],
+    [(member(1, Role.FOLLOWER, {0: 0.1}), False), (LocalNodeState("/mnt/a", waiting=NO_LEASE), True), (HUNG, True)],
 )
-def test_without_a_server_the_members_are_those_on_the_device(busy: Path, mount: MountState, is_recorded: bool) -> None:
+def test_without_a_server_the_members_are_those_on_the_device(
+    busy: Path, mount: LocalNodeState, is_recorded: bool
+) -> None:
     lines = text(judge(BUSY_FSID, read_volume(str(busy)), (mount,), Thresholds())).splitlines()
     [line] = [line for line in lines if line.startswith("Members")]
     assert ("as recorded on the device" in line) == is_recorded
@@ -419,7 +423,7 @@ def test_the_headline_of_a_host_without_a_server(first_leader: list[tuple[Event,
         },
         {slot: ADDRESSES[slot] for slot in (0, 1)},
     )
-    waiting = MountState("/mnt/a", waiting=NO_LEASE)
+    waiting = LocalNodeState("/mnt/a", waiting=NO_LEASE)
     report = judge(view.fsid, VolumeState("meta", view, frozenset(), None), (waiting,), Thresholds())
     assert text(report).splitlines()[0].endswith(f": {verdict}")
 

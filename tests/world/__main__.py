@@ -1,7 +1,7 @@
 """Search for broken guarantees in simulated clusters.
 
-    python -m tests.world --minutes 60     # search with new seeds
-    python -m tests.world --seed 17        # replay one seed, and show its history
+python -m tests.world --minutes 60     # search with new seeds
+python -m tests.world --seed 17        # replay one seed, and show its history
 """
 
 from __future__ import annotations

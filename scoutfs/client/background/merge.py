@@ -79,7 +79,7 @@ def _merged(device: Device, fsid: int, asked: Any, new_seq: Callable[[], int]) -
 
     first, last = sort_form(asked.start), sort_form(asked.end)
     subtree = bool(asked.flags & MergeRequestFlag.SUBTREE)
-    remain = merge(tree, inputs, first, last, subtree=subtree, may_go_on=has_room)
+    remain = merge(tree, inputs, first, last, subtree=subtree, may_continue=has_room)
     avail, freed = allocator.prepare()
     writer.write()
     device.flush(since=failures)

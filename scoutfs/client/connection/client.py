@@ -21,9 +21,9 @@ from scoutfs.client.connection.conversation import Conversation, NoConversation
 from scoutfs.client.connection.discovery import (
     FoundServer,
     Quorum,
+    farewell_delay_text,
     find,
     has_left,
-    held_back_text,
     is_deserted,
     lost_address_text,
     no_leader_text,
@@ -32,7 +32,7 @@ from scoutfs.client.connection.discovery import (
 )
 from scoutfs.client.connection.file_locks import FileLocks
 from scoutfs.client.connection.proofs import Proofs
-from scoutfs.client.connection.renewals import MountEnded, Renewals
+from scoutfs.client.connection.renewals import NodeEnded, Renewals
 from scoutfs.client.connection.requests import PendingRequests, request_error
 from scoutfs.client.connection.search import search_server
 from scoutfs.client.connection.server_wait import SERVER_TIMEOUT, ServerWait
@@ -366,8 +366,8 @@ class Client:
             raise ScoutfsError(str(error), errno.EMSGSIZE) from error
 
     def _aborted(self, error: ScoutfsError) -> ScoutfsError:
-        """Return the exception for an aborted request: MountEnded if `end` was called, otherwise `error`."""
-        return MountEnded(self.lease.ended) if self.ended.is_set() else error
+        """Return the exception for an aborted request: NodeEnded if `end` was called, otherwise `error`."""
+        return NodeEnded(self.lease.ended) if self.ended.is_set() else error
 
     def _wake(self) -> None:
         if self._connection is not None:
@@ -391,7 +391,7 @@ class Client:
             quorum = await self._read_quorum()
             text = str(quorum)
             if isinstance(quorum, Quorum):
-                text = held_back_text(quorum, self._rid, self._member, self._waiting.reason)
+                text = farewell_delay_text(quorum, self._rid, self._member, self._waiting.reason)
             if text != last_text:
                 last_text = text
                 report_delay(text)
@@ -541,7 +541,7 @@ class Client:
             self._connection = None
             self._server_rid = None
             self._session.detach()
-            self._requests.fail_unsendable()
+            self._requests.fail_unresendable()
             self._ended(connection, accepted)
         return accepted and trio.current_time() - started > RETRY_DELAY
 

@@ -44,7 +44,7 @@ class Quorum:
         return [
             slot
             for slot, block in self.blocks.items()
-            if block is None or (block.agent_may_run and block.event(Event.BEGIN).rid not in gone)
+            if block is None or (block.may_be_running and block.event(Event.BEGIN).rid not in gone)
         ]
 
 
@@ -95,13 +95,13 @@ def no_leader_text(quorum: Quorum | ScoutfsError) -> str:
     if isinstance(quorum, ScoutfsError):
         return str(quorum)
     reasons = [f"the block of slot {slot} cannot be read" for slot in quorum.unreadable]
-    lacking = lacking_members_text(quorum)
+    lacking = missing_members_text(quorum)
     if lacking:
         reasons.append(lacking)
     return "; ".join(["no quorum slot has a leader", *reasons])
 
 
-def lacking_members_text(quorum: Quorum) -> str:
+def missing_members_text(quorum: Quorum) -> str:
     """Return a message about how many more members an election needs, or "" if enough of them may be running."""
     config = quorum.config
     mounted = len(quorum.mounted_slots(but_rid=0))
@@ -165,7 +165,7 @@ def is_shut_down(volume: Volume, but_rid: int) -> bool:
     return not volume.read_super().raw.mounted_clients.ref.blkno and not read_quorum(volume).mounted_slots(but_rid)
 
 
-def held_back_text(quorum: Quorum, rid: int, member: bool, waiting_for: str) -> str:
+def farewell_delay_text(quorum: Quorum, rid: int, member: bool, waiting_for: str) -> str:
     """Return a message that explains why a node's farewell is still pending and what to do about it (spec 02 §8.3).
 
     member: True if the node has a quorum slot

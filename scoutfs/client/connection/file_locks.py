@@ -1,4 +1,4 @@
-"""Async interface to a node's flock and fcntl locks: a thin I/O shell around `MountLocks` (spec 07 §8)."""
+"""Async interface to a node's flock and fcntl locks: a thin I/O shell around `NodeFileLocks` (spec 07 §8)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import trio
 
 from scoutfs.client.connection.renewals import Renewals
 from scoutfs.client.connection.requests import PendingRequests
-from scoutfs.file_locks.mount_side import MountLocks
+from scoutfs.file_locks.node_side import NodeFileLocks
 from scoutfs.file_locks.stream import Stream
 from scoutfs.format.file_locks import (
     EXCLUSIVE,
@@ -72,7 +72,7 @@ class FileLocks:
         self._renewals = renewals
         self._log = log
         self.wait_for_releases: Callable[[int], Awaitable[None]] = lambda ino: trio.lowlevel.checkpoint()
-        self.state = MountLocks(rid)
+        self.state = NodeFileLocks(rid)
         self._stream = Stream(partial(requests.send, Command.FILE_LOCKS))
         self._calls: dict[int, _Call] = {}
         """Requests that are waiting for an answer, by request ID."""
@@ -87,7 +87,7 @@ class FileLocks:
         """True once the log says that the current server does not support file locks."""
 
     async def request(self, op: Op, lock: Lock, interruptible: trio.CancelScope | None = None) -> Lock:
-        """Execute a TRY, WAIT or TEST request, and return the lock in the answer.  Raises OSError or MountEnded.
+        """Execute a TRY, WAIT or TEST request, and return the lock in the answer.  Raises OSError or NodeEnded.
 
         interruptible: cancelling this scope ends the wait with EINTR, unless the lock has already been granted
 

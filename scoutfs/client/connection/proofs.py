@@ -42,7 +42,7 @@ class Proofs:
         forget_at = -math.inf
         while True:
             with contextlib.suppress(ScoutfsError):  # the next round tries again
-                dead = await offload(self._fencer.dead_mounts)
+                dead = await offload(self._fencer.dead_nodes)
                 for rid in sorted(dead - reported):
                     await tell(rid)
                     reported.add(rid)

@@ -21,7 +21,7 @@ RETRY_DELAY = 0.1
 """Minimum seconds between renewal requests, which applies when a request fails to extend the lease."""
 
 
-class MountEnded(ScoutfsError):
+class NodeEnded(ScoutfsError):
     """Error for a request on a node that has permanently stopped (EIO).  The reason has already been logged."""
 
     def __init__(self, reason: str) -> None:
@@ -42,10 +42,10 @@ class Renewals:
         return self._lease.until > -math.inf and not self._lease.is_valid()
 
     async def wait_valid(self) -> None:
-        """Wait until the lease is valid, without yielding if it already is.  Raises MountEnded."""
+        """Wait until the lease is valid, without yielding if it already is.  Raises NodeEnded."""
         while not self._lease.is_valid():
             if self._lease.ended:
-                raise MountEnded(self._lease.ended)
+                raise NodeEnded(self._lease.ended)
             await self._changed.wait()
 
     async def wait_expired(self) -> None:
@@ -95,7 +95,7 @@ class Renewals:
                 self._log(logging.INFO, "the lease has expired: requests block until a server renews it")
                 await self._check_until_valid(check_fenced)
                 self._log(logging.INFO, f"the lease was renewed after a pause of {self._lease.now() - since:.1f} s")
-        except MountEnded:
+        except NodeEnded:
             return
 
     async def _check_until_valid(self, check_fenced: Callable[[], Awaitable[None]]) -> None:

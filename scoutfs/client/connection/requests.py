@@ -142,7 +142,7 @@ class PendingRequests:
         start_times = [*(waiter.since for waiter in self._waiters.values()), *self._sent.values()]
         return max(min(start_times), connected) if start_times else None
 
-    def fail_unsendable(self) -> None:
+    def fail_unresendable(self) -> None:
         """Fail the pending requests that must not be resent, after their connection has closed."""
         for id, waiter in list(self._waiters.items()):
             if not waiter.resent:

@@ -17,8 +17,8 @@ import trio
 from scoutfs.client.volume.item_cache import ItemCache, RootsNeeded
 from scoutfs.client.volume.lock_client import LockClient
 from scoutfs.client.volume.mutex import MetadataMutex
-from scoutfs.client.volume.quotas import MountQuotas, TotalsNeeded
-from scoutfs.client.volume.transaction import RESERVE, MountTransaction
+from scoutfs.client.volume.quotas import NodeQuotas, TotalsNeeded
+from scoutfs.client.volume.transaction import RESERVE, NodeTransaction
 from scoutfs.client.volume.transactions import MANY_ITEMS, Transactions
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.errors import NoSpace
@@ -68,7 +68,7 @@ class Attempts:
         cache: ItemCache,
         mutex: MetadataMutex,
         transactions: Transactions,
-        quotas: MountQuotas,
+        quotas: NodeQuotas,
         lease: Lease,
         fmt_vers: int,
         waiting: Waiting,
@@ -130,7 +130,7 @@ class Attempts:
         except _RUN_AGAIN as error:
             raise trio.WouldBlock from error
 
-    def has_room(self, transaction: MountTransaction) -> bool:
+    def has_room(self, transaction: NodeTransaction) -> bool:
         """Return True if the open transaction has room for another operation.
 
         Also requests a commit if the transaction has grown large, and decides when the next check is due.

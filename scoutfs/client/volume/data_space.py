@@ -20,7 +20,7 @@ LOW = 1
 """Allocator flag that the server sets when it has no more free blocks to give out.  Other nodes may still have some."""
 
 
-class MountSpace:
+class DataAllocator:
     """Data block allocator of one transaction; implements `scoutfs.files.store.DataSpace`.
 
     data: buffer that receives written blocks and writes them back later

@@ -9,7 +9,7 @@ from contextlib import suppress
 import trio
 
 from scoutfs.client.connection.client import Client
-from scoutfs.client.connection.renewals import MountEnded
+from scoutfs.client.connection.renewals import NodeEnded
 from scoutfs.client.volume import lock_client
 from scoutfs.client.volume.held_locks import KernelSide, NoKernel
 from scoutfs.client.volume.lock_client import Downgrade, Holder, LockClient
@@ -72,7 +72,7 @@ class Locking:
     # -- tasks -----------------------------------------------------------------------------------------------------
 
     async def take(self, holder: Holder, request: LockRequest) -> None:
-        """Wait for a valid lease, and then take one more lock for a task.  Raises Deadlock or MountEnded."""
+        """Wait for a valid lease, and then take one more lock for a task.  Raises Deadlock or NodeEnded."""
         await self._client.renewals.wait_valid()
         self._act(self.locks.take(holder, request))
         if holder.waiting is None:
@@ -87,9 +87,9 @@ class Locking:
             del self._waits[holder]
 
     def check_alive(self) -> None:
-        """Raise MountEnded if the node was fenced or forcibly unmounted."""
+        """Raise NodeEnded if the node was fenced or forcibly unmounted."""
         if self._client.abandoned:
-            raise MountEnded(self._client.lease.ended)
+            raise NodeEnded(self._client.lease.ended)
 
     def release(self, holder: Holder) -> None:
         """Release all locks of a task."""
@@ -113,7 +113,7 @@ class Locking:
             self._tenures.used(request.start, now)
 
     def abandon(self) -> None:
-        """Wake all tasks that are waiting for locks, so that they fail with MountEnded."""
+        """Wake all tasks that are waiting for locks, so that they fail with NodeEnded."""
         for granted in self._waits.values():
             granted.set()
 

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 import trio
 
-from scoutfs.client.volume.data_space import MountSpace
+from scoutfs.client.volume.data_space import DataAllocator
 from scoutfs.client.volume.quick_reads import QuickReads
 from scoutfs.host.workers import run_in_thread
 from scoutfs.metadata.blocks import BlockReader, NotCached
@@ -25,7 +25,7 @@ class MetadataMutex:
     """
 
     def __init__(self, reader: BlockReader) -> None:
-        self.space: MountSpace | None = None
+        self.space: DataAllocator | None = None
         self._reader = reader
         self._guard, self._quick_reads = _Guard(), QuickReads()
         self._is_trying = self._has_read = False

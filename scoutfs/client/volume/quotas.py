@@ -31,7 +31,7 @@ class RecountNeeded(TotalsNeeded):
         self.account = account
 
 
-class MountQuotas:
+class NodeQuotas:
     """A node's cache of quota rules and totals; implements `scoutfs.files.store.Quotas`.
 
     now: returns the monotonic time in seconds

@@ -9,7 +9,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Callable
 
-from scoutfs.client.volume.data_space import LOW, MountSpace
+from scoutfs.client.volume.data_space import LOW, DataAllocator
 from scoutfs.client.volume.dirty_data import DirtyData
 from scoutfs.client.volume.item_cache import DirtyItems, ItemCache
 from scoutfs.client.volume.search_log import SearchLog
@@ -68,7 +68,7 @@ class OwnLog:
         self._bloomed.update(starts)
 
 
-class MountTransaction:
+class NodeTransaction:
     """A node's open transaction; implements `scoutfs.files.store.Transaction`.
 
     data: buffer that receives the file data
@@ -102,7 +102,7 @@ class MountTransaction:
         self._tree = BtreeWriter(writer, self.allocator, Root.of(parsed.item_root))
         avail = FreeExtents(writer, self.allocator, AllocatorRoot.of(parsed.data_avail))
         freed = FreeExtents(writer, self.allocator, AllocatorRoot.of(parsed.data_freed))
-        self.space = MountSpace(data, volume.data.size // BLOCK_SIZE, avail, freed)
+        self.space = DataAllocator(data, volume.data.size // BLOCK_SIZE, avail, freed)
         self.seq: int = parsed.get_trans_seq
         self.log = own_log.number
         """Number that identifies this transaction's log tree; see `OwnLog`."""
@@ -124,7 +124,7 @@ class MountTransaction:
         """Number of delta items already added to the log tree, which a retry of `prepare` must skip."""
         self.was_tried = False
         """True after the first attempt to commit."""
-        self.is_unclear = False
+        self.is_outcome_unknown = False
         """True if the response to the commit request was lost, so that it is unknown whether the commit happened."""
 
     # -- while it is open --------------------------------------------------------------------------------------------

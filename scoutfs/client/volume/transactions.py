@@ -10,12 +10,12 @@ from typing import Protocol
 
 import trio
 
-from scoutfs.client.volume.data_space import MountSpace
+from scoutfs.client.volume.data_space import DataAllocator
 from scoutfs.client.volume.dirty_data import DirtyData, InflightReads
 from scoutfs.client.volume.item_cache import ItemCache
 from scoutfs.client.volume.mutex import MetadataMutex
 from scoutfs.client.volume.open_versions import OpenVersions
-from scoutfs.client.volume.transaction import MountTransaction, OwnLog
+from scoutfs.client.volume.transaction import NodeTransaction, OwnLog
 from scoutfs.client.volume.trim import Trim
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
@@ -105,7 +105,7 @@ class Transactions:
         counters: Counters,
     ) -> None:
         self.is_open = False
-        self.current: MountTransaction | None = None
+        self.current: NodeTransaction | None = None
         self.commits = 0
         """Number of committed transactions."""
         self.commit_secs = 0.0
@@ -118,7 +118,7 @@ class Transactions:
         """Total number of free data blocks that servers have given to this node."""
         self.is_refused = False
         """True while the server refuses this node's first transaction for lack of metadata space."""
-        self._open_space: MountSpace | None = None
+        self._open_space: DataAllocator | None = None
         """Data block allocator of the uncommitted transaction; None while the next one is being opened."""
         self.failing = ""
         """Error message of the step that is being retried; empty if nothing is failing."""
@@ -207,7 +207,7 @@ class Transactions:
         """Return how many seconds this node has been failing to write its commit; 0 if it is merely waiting or slow."""
         return 0.0 if self._unwritten_since is None else trio.current_time() - self._unwritten_since
 
-    async def wait_open(self) -> MountTransaction:
+    async def wait_open(self) -> NodeTransaction:
         """Wait for an open transaction and return it.  Raises ScoutfsError if the node is abandoned or refused."""
         while not self.is_open:
             self._check()
@@ -348,7 +348,7 @@ class Transactions:
         await trio.lowlevel.checkpoint()
         await self._open()
 
-    def _count_shortage(self, transaction: MountTransaction) -> None:
+    def _count_shortage(self, transaction: NodeTransaction) -> None:
         if transaction.space.wants_commit:
             self._counters.add("trans_commit_data_alloc_low")
         elif transaction.blocks_left(self._cache) < 0:
@@ -356,7 +356,7 @@ class Transactions:
         elif self._cache.dirty_count > MANY_ITEMS:
             self._counters.add("trans_commit_dirty_meta_full")
 
-    async def _commit_once(self, transaction: MountTransaction) -> None:
+    async def _commit_once(self, transaction: NodeTransaction) -> None:
         self._begin_step(f"commit of transaction {transaction.seq} is writing blocks")
         self._is_writing = True
         prepare = partial(transaction.prepare, self._cache)
@@ -379,14 +379,14 @@ class Transactions:
             if self._server.is_abandoned() or not await self._is_recorded(payload):
                 raise
 
-    async def _wait_for_server(self, transaction: MountTransaction) -> None:
+    async def _wait_for_server(self, transaction: NodeTransaction) -> None:
         """Begin the last step of a commit, once its blocks are written: wait for the reads that are in flight."""
         self._unwritten_since = None
         self._is_writing = False
         await self.reads.ended()
         self._begin_step(f"commit of transaction {transaction.seq} is waiting for the server")
 
-    async def _is_committed_by_own_server(self, transaction: MountTransaction) -> bool:
+    async def _is_committed_by_own_server(self, transaction: NodeTransaction) -> bool:
         """Try to commit through this node's own server, which saves a flush; return True if that succeeded.
 
         The server flushes the metadata device anyway before it writes the superblock, and on the same host that flush
@@ -406,7 +406,7 @@ class Transactions:
             await self.data.write_dirty()
             await self._mutex.in_thread(transaction.write_unflushed)
             await self._wait_for_server(transaction)
-            transaction.is_unclear = True
+            transaction.is_outcome_unknown = True
             try:
                 self._next = await own.ask_own_server(Command.COMMIT_LOG_TREES, transaction.payload)
             except ScoutfsError:
@@ -415,15 +415,15 @@ class Transactions:
             else:
                 await self._end_unflushed(transaction, is_committed=True)
                 return True
-        if not transaction.is_unclear:
+        if not transaction.is_outcome_unknown:
             return False
         await self._server.wait_usable()
         is_committed = await self._mutex.in_thread(transaction.is_recorded)
         await self._end_unflushed(transaction, is_committed=is_committed)
         return is_committed
 
-    async def _end_unflushed(self, transaction: MountTransaction, *, is_committed: bool) -> None:
-        transaction.is_unclear = False
+    async def _end_unflushed(self, transaction: NodeTransaction, *, is_committed: bool) -> None:
+        transaction.is_outcome_unknown = False
         self._is_writing = not is_committed
         async with self._mutex.lock():
             if is_committed:
@@ -461,7 +461,7 @@ class Transactions:
             opened = await self._trim.borrow(opened)
         async with self._mutex.lock():
             available_before = 0 if self.current is None else self.current.space.available
-            self.current = MountTransaction(
+            self.current = NodeTransaction(
                 self._volume, self.data, self._writer, opened, self._own_log, self._versions.may_overwrite
             )
             self._open_space = self.current.space

@@ -18,7 +18,7 @@ from typing import Any, ParamSpec, Protocol, TypeVar
 import trio
 
 from scoutfs.client.connection.client import Client
-from scoutfs.client.connection.renewals import MountEnded
+from scoutfs.client.connection.renewals import NodeEnded
 from scoutfs.client.volume.attempts import KERNEL_CLOCK, Attempts
 from scoutfs.client.volume.growth import Growth
 from scoutfs.client.volume.held_locks import (
@@ -36,7 +36,7 @@ from scoutfs.client.volume.lock_client import Downgrade, Holder
 from scoutfs.client.volume.locking import Locking
 from scoutfs.client.volume.mutex import MetadataMutex
 from scoutfs.client.volume.open_versions import OpenVersions
-from scoutfs.client.volume.quotas import MountQuotas, RecountNeeded, TotalsNeeded
+from scoutfs.client.volume.quotas import NodeQuotas, RecountNeeded, TotalsNeeded
 from scoutfs.client.volume.recounts import Recounts
 from scoutfs.client.volume.roots import RootsRefresher
 from scoutfs.client.volume.transactions import ServerLink, Transactions
@@ -165,7 +165,7 @@ class VolumeClient:
         self.dirty_data = self.transactions.data
         self.reads = self.transactions.reads
         self._writeback = Writeback(self.dirty_data, log)
-        self.quotas = MountQuotas(time.monotonic)
+        self.quotas = NodeQuotas(time.monotonic)
         self.recounts = Recounts(
             volume, self.transactions, self._mutex, partial(self.finish_deletions, DELETION_TIMEOUT)
         )
@@ -400,7 +400,7 @@ class VolumeClient:
                 return
         await self.sync(ino)
 
-    async def with_lasting_version(self, inode: InodeItem) -> InodeItem:
+    async def with_durable_version(self, inode: InodeItem) -> InodeItem:
         """Close and commit the data version of a file that was just read, and return its inode.  Raises NotFound."""
         if is_open(inode):
             inode = await self.run(self.upkeep.run, self._versions.close, inode.ino)
@@ -522,7 +522,7 @@ class VolumeClient:
     async def announce_growth(self, sizes: Mapping[int, int]) -> set[int]:
         """Send new file sizes to the other nodes, wait until they are applied, and return the inodes open there.
 
-        If the server does not support GROWTH, all the files are assumed to be open.  Raises MountEnded.
+        If the server does not support GROWTH, all the files are assumed to be open.  Raises NodeEnded.
         """
         return await self._growth.announce(sizes)
 
@@ -548,7 +548,7 @@ class VolumeClient:
             await commit_for_the_last_time(self.transactions, self.client, report_delay)
         else:
             await self.transactions.stop()  # the farewell must not overtake the request for the first transaction
-        self._writeback.stop(MountEnded("the node is leaving"))
+        self._writeback.stop(NodeEnded("the node is leaving"))
         await self.client.farewell(report_delay)
 
     # -- helpers ---------------------------------------------------------------------------------------------------
@@ -620,7 +620,7 @@ class VolumeClient:
 
     def abandoned(self) -> None:
         """Handle a fence or a forced unmount by failing all tasks that are waiting for locks or commits."""
-        error = MountEnded(self.client.lease.ended)
+        error = NodeEnded(self.client.lease.ended)
         self.transactions.fail(error)
         self._writeback.stop(error)
         self._locking.abandon()

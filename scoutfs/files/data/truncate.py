@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from scoutfs.files.attributes import take_set_ids, written_by
+from scoutfs.files.attributes import clear_set_id_bits, written_by
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import Caller
 from scoutfs.files.data.extent_changes import extent_at, remove_extents, set_extent
@@ -44,7 +44,7 @@ def set_size(batch: WriteBatch, ino: int, size: int, caller: Caller) -> InodeIte
     if size == inode.size:
         # overlayfs does this during copy-up, and the copy must keep its capabilities.  For truncate(2), Linux removes
         # them itself.
-        take_set_ids(inode, caller)
+        clear_set_id_bits(inode, caller)
     else:
         written_by(batch, inode, caller)
     if size < inode.size:

@@ -128,7 +128,7 @@ def delete_xattr(batch: WriteBatch, ino: int, name: bytes, found: StoredXattr) -
         batch.delete(fs_key(ino, FsType.XATTR, xattr_name_hash(name), found.id, part))
 
 
-def take_capabilities(batch: WriteBatch, inode: InodeItem) -> bool:
+def remove_file_capabilities(batch: WriteBatch, inode: InodeItem) -> bool:
     """Remove the file capabilities of an inode, see capabilities(7); return True if it had any."""
     return inode.next_xattr_id != 0 and _remove(batch, inode, CAPABILITIES, NO_TAGS)
 

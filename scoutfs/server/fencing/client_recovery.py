@@ -348,7 +348,7 @@ class ClientRecovery:
         return self._clients.recorded[rid].reports if client is None else GreetingFlag.PROGRESS in client.extensions
 
     def _disconnected(self) -> list[int]:
-        rids = [*self._clients.recorded, *(client.rid for client in self._clients.parked_ones())]
+        rids = [*self._clients.recorded, *(client.rid for client in self._clients.parked_clients())]
         return [rid for rid in rids if rid not in self._clients.refused]
 
     def _address(self, rid: int) -> SlotAddress:

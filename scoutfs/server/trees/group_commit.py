@@ -51,7 +51,7 @@ class NotWritten(ScoutfsError):
         super().__init__(f"a node has not written its blocks within {WRITE_TIMEOUT:.0f} s", errno.ETIMEDOUT)
 
 
-class BlocksOfMount:
+class BlocksOfNode:
     """Thread-safe completion flag for blocks that a node is still writing while the server prepares their commit."""
 
     def __init__(self) -> None:
@@ -81,7 +81,7 @@ class QueuedChange(Generic[_Result]):
     change refers to blocks that a node is still writing.
     """
 
-    def __init__(self, make: Callable[[ServerVolume], _Result], blocks: BlocksOfMount | None = None) -> None:
+    def __init__(self, make: Callable[[ServerVolume], _Result], blocks: BlocksOfNode | None = None) -> None:
         self.make = make
         self.blocks = blocks
         self.result: _Result | None = None
@@ -178,7 +178,7 @@ class OpenTransactions:
         except ScoutfsError:
             return  # the remaining blocks may suffice; otherwise the change fails with a better message
 
-    def _commit(self, *, force: bool = False, unwritten: Collection[BlocksOfMount] = ()) -> None:
+    def _commit(self, *, force: bool = False, unwritten: Collection[BlocksOfNode] = ()) -> None:
         """Commit pending changes.  Raises ScoutfsError after a rollback, or VolumeLost if the outcome is unknown."""
         if not force and not self.current.is_changed:
             return
@@ -237,12 +237,12 @@ class OpenTransactions:
         return opened
 
 
-def _wait(unwritten: Iterable[BlocksOfMount]) -> None:
+def _wait(unwritten: Iterable[BlocksOfNode]) -> None:
     for blocks in unwritten:
         blocks.wait()
 
 
-def _check_written(unwritten: Iterable[BlocksOfMount]) -> None:
+def _check_written(unwritten: Iterable[BlocksOfNode]) -> None:
     """Wait until the nodes have written their blocks.  Raises NotWritten."""
     if not all(blocks.wait() for blocks in unwritten):
         raise NotWritten
@@ -260,7 +260,7 @@ def _blocks(super_block: SuperBlock) -> tuple[int, int]:
 class Pending(Generic[_Result]):
     """A handle for awaiting the result of a queued change."""
 
-    def __init__(self, make: Callable[[ServerVolume], _Result], blocks: BlocksOfMount | None = None) -> None:
+    def __init__(self, make: Callable[[ServerVolume], _Result], blocks: BlocksOfNode | None = None) -> None:
         self.change = QueuedChange(make, blocks)
         self.done = trio.Event()
 
@@ -309,7 +309,7 @@ class GroupCommit:
         """
         return await self.begin(make).result()
 
-    def begin(self, make: Callable[[ServerVolume], _Result], blocks: BlocksOfMount | None = None) -> Pending[_Result]:
+    def begin(self, make: Callable[[ServerVolume], _Result], blocks: BlocksOfNode | None = None) -> Pending[_Result]:
         """Queue a change without waiting for it; see `QueuedChange` for `blocks`.
 
         Changes queued with no trio checkpoint between them share a commit, space permitting.

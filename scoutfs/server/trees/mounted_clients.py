@@ -10,7 +10,7 @@ from scoutfs.server.trees.items import mounted_client_key, parsed
 from scoutfs.server.trees.volume import ServerVolume
 
 
-class RecordedMount(NamedTuple):
+class RecordedNode(NamedTuple):
     """A node's record.  `member` is True if it has a quorum slot, and `reports` if it supports PROGRESS."""
 
     rid: int
@@ -30,7 +30,7 @@ def is_member(volume: ServerVolume, rid: int) -> bool:
     return item is not None and bool(parsed(MountedClient, item, volume).flags & MountedClientFlag.QUORUM)
 
 
-def record(volume: ServerVolume, mount: RecordedMount) -> None:
+def record(volume: ServerVolume, mount: RecordedNode) -> None:
     """Add a record for a node, unless one already exists."""
     key = mounted_client_key(mount.rid)
     if volume.mounted_clients.lookup(key) is None:
@@ -55,7 +55,7 @@ def forget(volume: ServerVolume, rid: int) -> None:
         volume.mounted_clients.delete(mounted_client_key(rid))
 
 
-def recorded_mounts(volume: ServerVolume) -> list[RecordedMount]:
+def recorded_nodes(volume: ServerVolume) -> list[RecordedNode]:
     """Return all nodes recorded on the volume.  Raises DamagedBlock."""
     nodes = []
     for item in volume.mounted_clients.items():
@@ -63,7 +63,7 @@ def recorded_mounts(volume: ServerVolume) -> list[RecordedMount]:
         address = address_from_struct(client.addr) or _NO_ADDRESS
         member = bool(client.flags & MountedClientFlag.QUORUM)
         reports = bool(client.flags & MountedClientFlag.PROGRESS)
-        nodes.append(RecordedMount(Key.from_sort_bytes(item.key).first, member, address, reports))
+        nodes.append(RecordedNode(Key.from_sort_bytes(item.key).first, member, address, reports))
     return nodes
 
 

@@ -19,7 +19,7 @@ from scoutfs.metadata.btree_writer import BtreeWriter
 from scoutfs.metadata.free_extents import AllocatorRoot, FreeExtents
 from scoutfs.metadata.writer import BlockWriter
 from scoutfs.server.trees.allocator import ServerAllocator
-from scoutfs.server.trees.watermarks import ORIGINAL_TARGETS, AllocatorWatermarks
+from scoutfs.server.trees.watermarks import KERNEL_MODULE_TARGETS, AllocatorWatermarks
 from scoutfs.storage.volume import SUPER_OFFSET
 
 _FIELDS = ("flags", "inode_count", "next_ino", "volopt", "qconf", "total_meta_blocks", "total_data_blocks")
@@ -71,7 +71,7 @@ class ServerVolume:
         reader: BlockReader,
         super_block: SuperBlock,
         new_seq: Callable[[], int],
-        targets: AllocatorWatermarks = ORIGINAL_TARGETS,
+        targets: AllocatorWatermarks = KERNEL_MODULE_TARGETS,
         seqs: SequenceNumbers | None = None,
     ) -> None:
         raw = super_block.raw

@@ -159,7 +159,7 @@ class AllocatorWatermarks:
         return min(self.data - had, free if free <= DATA_COMMIT_LOW // _DATA_SHARE else free // (1 + others))
 
 
-ORIGINAL_TARGETS = AllocatorWatermarks()
+KERNEL_MODULE_TARGETS = AllocatorWatermarks()
 """The kernel module's watermarks, which do not depend on the volume size."""
 
 

@@ -24,7 +24,7 @@ from pathlib import Path
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing import daemon
-from scoutfs.fencing.registration import Host, Process, live_mounts
+from scoutfs.fencing.registration import HostIdentity, Process, live_mounts
 from scoutfs.host.mount_table import mount_table
 from scoutfs.tools.cluster.network import IsolatedNetwork
 from scoutfs.tools.cluster.programs import run
@@ -291,14 +291,14 @@ class SeparateHost:
 
     def _change_boot_id(self) -> None:
         """Give the files of the state directory another boot ID, since that of the kernel cannot change."""
-        present, earlier = Host.current().boot_id.encode(), str(uuid.uuid4()).encode()
+        present, earlier = HostIdentity.current().boot_id.encode(), str(uuid.uuid4()).encode()
         for path in filter(Path.is_file, self.state_directory.rglob("*")):
             status = path.stat()
             path.write_bytes(path.read_bytes().replace(present, earlier))
             os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
 
     def _has_live_mounts(self) -> bool:
-        return any(live_mounts(self.state_directory / "mounts", Host.current().boot_id))
+        return any(live_mounts(self.state_directory / "mounts", HostIdentity.current().boot_id))
 
     def _mount_processes(self) -> list[Process]:
         return [process for _, process in mount_processes(self.state_directory)]
@@ -317,7 +317,7 @@ class SeparateHost:
 
 def mount_processes(state_directory: Path) -> list[tuple[str, Process]]:
     """Return the running processes of the mounts that are registered in a directory, each with its mount point."""
-    records = live_mounts(state_directory / "mounts", Host.current().boot_id)
+    records = live_mounts(state_directory / "mounts", HostIdentity.current().boot_id)
     found = [(record.mount_point, process) for record in records for process in record.processes]
     return [(mount_point, process) for mount_point, process in found if Process.of(process.pid) == process]
 

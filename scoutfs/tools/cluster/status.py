@@ -16,7 +16,7 @@ from scoutfs.tools.cluster.local import LocalCluster
 from scoutfs.tools.cluster.network import CUT_OFF
 from scoutfs.tools.json_output import json_address, json_name
 from scoutfs.tools.quorum.control import control_directory, read_mount
-from scoutfs.tools.quorum.live import LiveMount
+from scoutfs.tools.quorum.live import LiveNode
 
 _ANSWER_TIMEOUT = 5.0
 
@@ -42,7 +42,7 @@ class MemberState:
     nr: int
     condition: Condition
     pids: tuple[int, ...]
-    view: LiveMount | None
+    view: LiveNode | None
     faults: tuple[str, ...]
 
     @property
@@ -136,7 +136,7 @@ def state_fields(cluster: LocalCluster, members: Sequence[MemberState]) -> dict[
     }
 
 
-def _read(directory: Path) -> LiveMount:
+def _read(directory: Path) -> LiveNode:
     return read_mount(control_directory(directory), str(directory))
 
 

@@ -20,7 +20,7 @@ from scoutfs.repair.policy import MOUNTS
 from scoutfs.repair.repair import Repaired, repair_volume
 from scoutfs.storage import SystemIO, read_super_block
 from scoutfs.storage.identity import DataDeviceOnly
-from scoutfs.storage.reservations import exclude_mounts
+from scoutfs.storage.reservations import fence_all_nodes
 from scoutfs.tools.arguments import Option, expand_devices, output_lost, scan
 from scoutfs.tools.fsck.devices import open_devices, reason_not_to_accept, reason_not_to_repair
 from scoutfs.tools.fsck.output import ProgressBar, json_text, repair_lines, text
@@ -221,7 +221,7 @@ def _repair(request: _Request, outcome: Outcome, automatic: bool, io: SystemIO |
             return Repaired(outcome, outcome, reason=reason)
         if outcome.super_block is not None and read_super_block(meta).raw.hdr.seq != outcome.super_block.raw.hdr.seq:
             raise ScoutfsError(f"{meta.path}: the volume has changed since the check: it is in use", errno.EBUSY)
-        exclude_mounts(meta, data, found.fsid)
+        fence_all_nodes(meta, data, found.fsid)
         undo = Path(request.undo) if request.undo else None
         return repair_volume(
             meta,

@@ -22,7 +22,7 @@ from scoutfs.archive.status import ArchiveStatus
 from scoutfs.format.faults import NodeFaultKind
 from scoutfs.tools.json_output import json_id
 from scoutfs.tools.status.faults import told_fences, told_stalls
-from scoutfs.tools.status.mounts import MountState
+from scoutfs.tools.status.mounts import LocalNodeState
 from scoutfs.tools.status.report import ProblemSeverity, StatusReport, votes_needed, worst
 
 
@@ -168,7 +168,7 @@ def _add_archive(found: Families, archive: ArchiveStatus, labels: dict[str, str]
         found.counter("scoutfs_archive_requests", text, labels | {"method": method}, count)
 
 
-def _add_mount(found: Families, mount: MountState, labels: Mapping[str, str]) -> None:
+def _add_mount(found: Families, mount: LocalNodeState, labels: Mapping[str, str]) -> None:
     found.gauge("scoutfs_mount_up", "1 if the node answers.", labels, not mount.error)
     if mount.view is None:
         return
@@ -215,7 +215,7 @@ _COUNTERS = (
 """Names of metrics, and the counters of the original with their values."""
 
 
-def _add_requests(found: Families, mount: MountState, labels: Mapping[str, str]) -> None:
+def _add_requests(found: Families, mount: LocalNodeState, labels: Mapping[str, str]) -> None:
     requests = mount.metrics.get("requests") or {}
     for kind, seen in sorted(requests.get("kinds", {}).items()):
         text = "Time from the arrival of a kernel request to its reply."
@@ -237,7 +237,7 @@ def _add_requests(found: Families, mount: MountState, labels: Mapping[str, str])
         found.counter("scoutfs_request_errors", text, {**labels, "reason": reason}, mount.number("errors", reason))
 
 
-def _add_work(found: Families, mount: MountState, labels: Mapping[str, str]) -> None:
+def _add_work(found: Families, mount: LocalNodeState, labels: Mapping[str, str]) -> None:
     commits = mount.metrics.get("commits")
     if commits is not None:
         text = "Duration of the commits of the node."

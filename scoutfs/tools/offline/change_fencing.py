@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.superblock import SuperFlag
 from scoutfs.storage import SystemIO
-from scoutfs.storage.reservations import distinct, exclude_mounts
+from scoutfs.storage.reservations import distinct, fence_all_nodes
 from scoutfs.storage.volume import SUPER_OFFSET
 from scoutfs.tools.fsck.devices import open_devices
 from scoutfs.tools.offline.fencing_method import DAEMON, RESERVATIONS, no_reservations, try_reservations
@@ -44,7 +44,7 @@ def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None) -> in
             )
         if not args.force:
             check_unused(meta, meta_super, "change its fencing (on a copy of the volume, use --force)", is_dead_here)
-        exclude_mounts(meta, data, meta_super.fsid, release=args.method == DAEMON)
+        fence_all_nodes(meta, data, meta_super.fsid, release=args.method == DAEMON)
         if args.method == RESERVATIONS and (obstacle := try_reservations(distinct(meta, data))):
             raise no_reservations(obstacle)
         flag = int(SuperFlag.RESERVATIONS)

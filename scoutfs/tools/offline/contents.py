@@ -73,7 +73,7 @@ def check_empty(device: Device) -> None:
     _check_signatures(device)
     if has_super_block(device):
         text = f"{device.path}: appears to contain an existing ScoutFS superblock"
-        raise ScoutfsError("\n".join([text, *running_mounts(device)]), errno.EINVAL)
+        raise ScoutfsError("\n".join([text, *running_node_warnings(device)]), errno.EINVAL)
 
 
 def wipe_signatures(device: Device) -> None:
@@ -114,7 +114,7 @@ def has_super_block(device: Device) -> bool:
     return int.from_bytes(raw[4:8], "little") == Magic.SUPER
 
 
-def running_mounts(device: Device) -> list[str]:
+def running_node_warnings(device: Device) -> list[str]:
     """Return a line for each sign that the volume of this metadata device is mounted on any host.
 
     Unreadable blocks and other devices give no lines.
@@ -133,6 +133,6 @@ def running_mounts(device: Device) -> list[str]:
             block = read_quorum_block(device, super_block.fsid, slot)
         except (DeviceError, BlockError):
             continue
-        if block.agent_may_run:
+        if block.may_be_running:
             lines.append(f"{device.path}: a node in quorum slot {slot} could still be running")
     return lines

@@ -12,7 +12,7 @@ from scoutfs.fencing.reservation_rules import PLACEHOLDER, ReservationError, Res
 from scoutfs.format.block import FormatError
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.metadata.btree import tree_of
-from scoutfs.metadata.mounts import mount_addresses
+from scoutfs.metadata.mounts import node_addresses
 from scoutfs.quorum.leaders import fenced_rids
 from scoutfs.quorum.roster import Roster
 from scoutfs.storage import Device, Volume, read_super_block
@@ -59,7 +59,7 @@ def _add_records(found: dict[int, str], meta: Device, super_block: SuperBlock) -
         if block is not None and block.own_mark.rid in running:
             found[block.own_mark.rid] = config.slots[slot].address
     with contextlib.suppress(ScoutfsError, FormatError):
-        found |= mount_addresses(tree_of(volume, super_block.raw.mounted_clients))
+        found |= node_addresses(tree_of(volume, super_block.raw.mounted_clients))
     fencer, dead = LocalFencer(fsid=volume.fsid, own_rid=0), confirmed(meta, volume.fsid, config)
     for rid in list(found):
         if rid in dead or fencer.look(rid).dead:

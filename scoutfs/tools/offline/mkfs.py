@@ -35,7 +35,7 @@ from scoutfs.tools.arguments import (
 )
 from scoutfs.tools.json_output import json_address, json_id, json_line, json_name
 from scoutfs.tools.offline.change_kernel_hosts import module_obstacle
-from scoutfs.tools.offline.contents import refuse_contents, running_mounts, wipe_signatures
+from scoutfs.tools.offline.contents import refuse_contents, running_node_warnings, wipe_signatures
 from scoutfs.tools.offline.fencing_method import AUTO, DAEMON, RESERVATIONS, choose_method
 from scoutfs.tools.offline.live_mounts import refuse_mounted
 from scoutfs.tools.offline.super_blocks import parse_format_version
@@ -280,7 +280,7 @@ def _make(request: _Request, io: SystemIO, environment: Mapping[str, str]) -> No
             refuse_mounted(whole, "give -f twice")
         method, note = choose_method(request.fencing, whole, request.slots, force=bool(request.force))
         if request.force:
-            warnings += [f"warning: {line}" for line in running_mounts(meta)]
+            warnings += [f"warning: {line}" for line in running_node_warnings(meta)]
             for device in whole:
                 wipe_signatures(device)
         new = NewVolume(

@@ -13,7 +13,7 @@ from scoutfs.fencing.registration import LocalFencer
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE, SUPER_BLKNO, BlockError, build, seal
 from scoutfs.format.quorum import Event, EventRecord, QuorumBlock
 from scoutfs.format.superblock import FORMAT_VERSION_MAX, FORMAT_VERSION_MIN, SuperBlock, SuperBlockStruct
-from scoutfs.quorum.leaders import greatest_fence, with_mounts_ended
+from scoutfs.quorum.leaders import greatest_fence, with_nodes_ended
 from scoutfs.storage import Device, DeviceError, Sharing, SystemIO, read_quorum_block
 from scoutfs.storage.volume import QUORUM_OFFSET, SUPER_OFFSET
 from scoutfs.tools.arguments import parse_number, run_command
@@ -143,7 +143,7 @@ def check_unused(device: Device, super_block: SuperBlock, purpose: str, is_dead:
         raise ScoutfsError(text, errno.EBUSY)
     found = _read_blocks(device, super_block)
     blocks = {slot: block for slot, block in found.items() if isinstance(block, QuorumBlock)}
-    running = running_mount(blocks, lambda rid: is_dead(super_block.fsid, rid))
+    running = first_running_member(blocks, lambda rid: is_dead(super_block.fsid, rid))
     if running is not None:
         slot, begin, end = running
         lines = (
@@ -162,12 +162,12 @@ def end_mounts(device: Device, super_block: SuperBlock) -> None:
     The record that a leader was fenced is in the block of another slot: it does not count once that slot is removed.
     """
     for slot, block in _read_blocks(device, super_block).items():
-        new = with_mounts_ended(block) if isinstance(block, QuorumBlock) else QuorumBlock(super_block.fsid, slot)
+        new = with_nodes_ended(block) if isinstance(block, QuorumBlock) else QuorumBlock(super_block.fsid, slot)
         if new != block:
             device.write(QUORUM_OFFSET + slot * SMALL_BLOCK_SIZE, new.build(), durable=True)
 
 
-def running_mount(
+def first_running_member(
     blocks: Mapping[int, QuorumBlock], is_dead: Callable[[int], bool]
 ) -> tuple[int, EventRecord, EventRecord] | None:
     """Return (slot, BEGIN, END) of the first slot whose mount may still be running, None if there is none.
@@ -183,7 +183,7 @@ def running_mount(
         begin = block.event(Event.BEGIN)
         leader = block.leader
         is_fenced = leader is not None and leader.rid == begin.rid and leader.term < fenced_below
-        if block.agent_may_run and not is_fenced and not is_dead(begin.rid):
+        if block.may_be_running and not is_fenced and not is_dead(begin.rid):
             return slot, begin, block.event(Event.END)
     return None
 

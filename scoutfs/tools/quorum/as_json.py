@@ -11,7 +11,7 @@ from scoutfs.quorum.leaders import Leader
 from scoutfs.quorum.overview import Overview, SlotState, SlotView
 from scoutfs.quorum.status import Exchange, QuorumStatus
 from scoutfs.tools.json_output import json_address, json_id, json_name, json_time
-from scoutfs.tools.quorum.live import FenceRequest, LiveCluster, LiveMount, type_name
+from scoutfs.tools.quorum.live import FenceRequest, LiveCluster, LiveNode, type_name
 
 _DECIMALS = 9
 
@@ -44,7 +44,7 @@ def snapshot_fields(snapshot: LiveCluster) -> dict[str, Any]:
     }
 
 
-def mount_fields(mount: LiveMount) -> dict[str, Any]:
+def mount_fields(mount: LiveNode) -> dict[str, Any]:
     """Return the state that a mount publishes."""
     return json_name("directory", mount.path) | {
         "fsid": json_id(mount.fsid),
@@ -71,7 +71,7 @@ def _slot(view: SlotView) -> dict[str, Any]:
             "state": str(view.state),
             "text": view.text,
             "rid": json_id(view.rid) if view.rid else None,
-            "member_may_run": view.agent_may_run,
+            "member_may_run": view.may_be_running,
             "server_may_run": view.state is SlotState.SERVER,
             "write_nr": block.write_nr if block else None,
             "events": {

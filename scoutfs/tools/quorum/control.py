@@ -13,7 +13,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.daemon import address_file
 from scoutfs.host.paths import KERNEL_DIRECTORY, absolute, mount_name, walked_once
 from scoutfs.quorum.status_parser import parse_status
-from scoutfs.tools.quorum.live import FenceRequest, LiveMount
+from scoutfs.tools.quorum.live import FenceRequest, LiveNode
 
 NAME = ".scoutfs"
 _FILE_MAX = 65536
@@ -71,11 +71,11 @@ def reading(control: Path) -> Iterator[Path]:
         raise ControlError(f"{control}: {error}", errno.EPROTO) from error
 
 
-def read_mount(control: Path, shown_as: str) -> LiveMount:
+def read_mount(control: Path, shown_as: str) -> LiveNode:
     """Read the state that a mount publishes; `shown_as` is its name in the output. Raises ControlError. May block."""
     with reading(control) as opened:
         status = optional_text(opened / "quorum" / "status")
-        return LiveMount(
+        return LiveNode(
             path=shown_as,
             fsid=_hexadecimal(opened / "fsid"),
             rid=_hexadecimal(opened / "rid"),

@@ -30,7 +30,7 @@ class FenceRequest:
 
 
 @dataclass(frozen=True, slots=True)
-class LiveMount:
+class LiveNode:
     """State of a mount from its control directory.
 
     slot: quorum slot, -1 for a mount that is not a member
@@ -63,7 +63,7 @@ class LiveCluster:
     target: str
     time: int
     volume: Overview | None
-    mounts: tuple[LiveMount, ...]
+    mounts: tuple[LiveNode, ...]
     problems: tuple[str, ...] = ()
     device: str = ""
 
@@ -76,7 +76,7 @@ def type_name(number: int) -> str:
         return f"type {number}"
 
 
-def heard_from(slot: int, mounts: Iterable[LiveMount]) -> Exchange | None:
+def heard_from(slot: int, mounts: Iterable[LiveNode]) -> Exchange | None:
     """Return the latest message from `slot` that any of the mounts has received."""
     heard = [mount.status.last_recv[slot] for mount in mounts if mount.status and slot in mount.status.last_recv]
     return max(heard, key=lambda exchange: exchange.time, default=None)

@@ -7,7 +7,7 @@ from datetime import datetime
 
 from scoutfs.format.message import MessageType
 from scoutfs.quorum.status import Exchange
-from scoutfs.tools.quorum.live import LiveCluster, LiveMount, heard_from, type_name
+from scoutfs.tools.quorum.live import LiveCluster, LiveNode, heard_from, type_name
 from scoutfs.tools.quorum.report import Table, leader_lines, plain_lines
 
 _NONE = "-"
@@ -87,7 +87,7 @@ def _slot_table(snapshot: LiveCluster) -> Table:
     return Table("", header, tuple(rows), tuple(styles))
 
 
-def _member_cells(mount: LiveMount) -> tuple[str, str, str, str, str]:
+def _member_cells(mount: LiveNode) -> tuple[str, str, str, str, str]:
     """Return role, term, vote, votes and timeout from the status of a local member."""
     status = mount.status
     if status is None:
@@ -159,7 +159,7 @@ def _mount_table(snapshot: LiveCluster) -> Table:
     return Table("Nodes on this host", (">slot", "node", "at", "client"), rows)
 
 
-def _slot_text(mount: LiveMount) -> str:
+def _slot_text(mount: LiveNode) -> str:
     return _NONE if mount.slot < 0 else str(mount.slot)
 
 

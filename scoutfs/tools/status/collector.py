@@ -20,7 +20,7 @@ from scoutfs.host.isolated import Isolated, NoAnswer
 from scoutfs.host.mount_table import mount_table, recorded_options
 from scoutfs.host.paths import KERNEL_DIRECTORY, absolute, run_directory
 from scoutfs.tools.quorum.control import control_directory, control_path, kernel_controls, mounts_of
-from scoutfs.tools.status.mounts import MountState, Place, places, read_quorum_state, read_state, registered
+from scoutfs.tools.status.mounts import LocalNodeState, Place, places, read_quorum_state, read_state, registered
 from scoutfs.tools.status.volume import VolumeState, identify, read_quorum, read_volume
 
 _FIRST_SHARE = 0.6
@@ -59,7 +59,7 @@ class CollectedVolume:
     volume: VolumeState | None
     device_error: ScoutfsError | None
     places: tuple[Place, ...]
-    mounts: tuple[MountState, ...]
+    mounts: tuple[LocalNodeState, ...]
 
 
 class StateCollector:
@@ -149,7 +149,7 @@ class StateCollector:
         """Read some mounts, group them by volume, and then read the metadata device of each volume."""
         states = self._read_mounts(chosen, first_deadline)
         # The key is the fsid, or for an unidentified volume the mounted device or the directory.
-        groups: dict[int | str, list[tuple[Place, MountState]]] = {}
+        groups: dict[int | str, list[tuple[Place, LocalNodeState]]] = {}
         for place, state in zip(self._identify(chosen, states, deadline), states, strict=True):
             unidentified = place.source or place.directory
             groups.setdefault(unidentified if place.fsid is None else place.fsid, []).append((place, state))
@@ -166,7 +166,7 @@ class StateCollector:
             collected.append(CollectedVolume(fsid, device, volume, error, group_places, group_states))
         return collected
 
-    def _identify(self, chosen: list[Place], states: list[MountState], deadline: float) -> list[Place]:
+    def _identify(self, chosen: list[Place], states: list[LocalNodeState], deadline: float) -> list[Place]:
         """Return the mounts with their fsids and metadata devices filled in, as far as possible.
 
         For a mount that does not respond, the fsid comes from its registration, from another mount of the same device,
@@ -199,7 +199,7 @@ class StateCollector:
 
     def _read_mounts_of(
         self, fsid: int | None, candidates: list[Place], deadline: float
-    ) -> tuple[tuple[Place, ...], tuple[MountState, ...]]:
+    ) -> tuple[tuple[Place, ...], tuple[LocalNodeState, ...]]:
         """Read mounts, and return them and their states without those that turn out to be of another volume."""
         pairs = [
             (place, state)
@@ -208,7 +208,7 @@ class StateCollector:
         ]
         return tuple(place for place, _ in pairs), tuple(state for _, state in pairs)
 
-    def _read_mounts(self, chosen: list[Place], deadline: float) -> list[MountState]:
+    def _read_mounts(self, chosen: list[Place], deadline: float) -> list[LocalNodeState]:
         function = read_quorum_state if self._quorum_only else read_state
         reads = [self._start_read(place.directory, function, place.control, place.directory) for place in chosen]
         return [_mount_result(place, read, deadline) for place, read in zip(chosen, reads, strict=True)]
@@ -284,14 +284,14 @@ def _device_result(read: Read | None, deadline: float) -> tuple[VolumeState | No
         return None, error
 
 
-def _mount_result(place: Place, read: Read, deadline: float) -> MountState:
+def _mount_result(place: Place, read: Read, deadline: float) -> LocalNodeState:
     """Return the result of reading a mount, or a state that holds only the error."""
     try:
-        state: MountState = read.result(deadline)
+        state: LocalNodeState = read.result(deadline)
     except NoAnswer as error:
         text = f"{error}: this host may be busy, the mount process stopped, or a device hung"
-        return MountState(place.directory, text, is_offline=place.is_offline, is_late=True)
+        return LocalNodeState(place.directory, text, is_offline=place.is_offline, is_late=True)
     except ScoutfsError as error:
         text = f"{place.directory}: {str(error).removeprefix(f'{place.control}: ')}"
-        return MountState(place.directory, text, is_offline=place.is_offline)
+        return LocalNodeState(place.directory, text, is_offline=place.is_offline)
     return state

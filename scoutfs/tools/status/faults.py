@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from types import MappingProxyType
 
 from scoutfs.format.faults import NodeFault, NodeFaultKind
-from scoutfs.tools.status.mounts import MountState
+from scoutfs.tools.status.mounts import LocalNodeState
 
 _STALLS = MappingProxyType(
     {NodeFaultKind.HANGING: "an I/O has been pending for", NodeFaultKind.FAILING: "changes have been failing for"}
@@ -21,17 +21,17 @@ _CAUSES = MappingProxyType(
 )
 
 
-def told_stalls(mounts: Sequence[MountState]) -> list[NodeFault]:
+def told_stalls(mounts: Sequence[LocalNodeState]) -> list[NodeFault]:
     """Return the stalls of all nodes, the longest first."""
     return [fault for fault in _told(mounts) if fault.kind in _STALLS]
 
 
-def told_fences(mounts: Sequence[MountState]) -> list[NodeFault]:
+def told_fences(mounts: Sequence[LocalNodeState]) -> list[NodeFault]:
     """Return the last fences of the present leader, the latest first."""
     return [fault for fault in _told(mounts) if fault.kind in _CAUSES]
 
 
-def stalls_by_place(mounts: Sequence[MountState]) -> Iterator[tuple[float, str]]:
+def stalls_by_place(mounts: Sequence[LocalNodeState]) -> Iterator[tuple[float, str]]:
     """Yield the duration and the description of each stall.  Mounts of this host know theirs without a leader."""
     own = {mount.view.rid for mount in mounts if mount.view}
     found = [
@@ -61,7 +61,7 @@ def _node(fault: NodeFault) -> str:
     return f"node {fault.rid:016x} at {fault.address}"
 
 
-def _told(mounts: Sequence[MountState]) -> list[NodeFault]:
+def _told(mounts: Sequence[LocalNodeState]) -> list[NodeFault]:
     lists = (mount.cluster.get("faults") for mount in mounts if mount.is_served)
     return [
         NodeFault(kind, int(each["rid"], 16), each["address"], each["secs"], each["is_member"], each["is_back"])

@@ -28,7 +28,7 @@ def _holders(report: StatusReport) -> dict[str, tuple[list[int], list[str]]]:
     found: dict[str, tuple[list[int], list[str]]] = {}
     if (volume := report.volume) is not None:
         for view in volume.quorum.slots:
-            if view.block and view.agent_may_run and view.rid in volume.quorum.roster.rids - volume.dead:
+            if view.block and view.may_be_running and view.rid in volume.quorum.roster.rids - volume.dead:
                 for number in view.block.key_ids:
                     found.setdefault(json_id(number), ([], []))[0].append(view.slot)
     for mount in report.mounts:

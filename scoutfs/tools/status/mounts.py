@@ -11,11 +11,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from scoutfs.fencing.registration import Host, MountRecord
+from scoutfs.fencing.registration import HostIdentity, NodeRecord
 from scoutfs.host.mount_table import MountEntry, metadata_path
 from scoutfs.host.paths import mounts_directory
 from scoutfs.tools.quorum.control import NAME, optional_text, read_mount, reading
-from scoutfs.tools.quorum.live import LiveMount
+from scoutfs.tools.quorum.live import LiveNode
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +46,7 @@ class Place:
 
 
 @dataclass(frozen=True, slots=True)
-class MountState:
+class LocalNodeState:
     """State of a mount; only `directory`, `error`, `is_offline` and `is_late` are set if it does not answer.
 
     is_connected: False without a server; True for kernel mounts, which do not publish this
@@ -64,7 +64,7 @@ class MountState:
 
     directory: str
     error: str = ""
-    view: LiveMount | None = None
+    view: LiveNode | None = None
     is_connected: bool = False
     server: str = ""
     term: int = 0
@@ -115,7 +115,7 @@ class MountState:
 
 def places(
     table: Iterable[MountEntry],
-    records: Iterable[MountRecord],
+    records: Iterable[NodeRecord],
     kernel_controls: Mapping[str, Path],
     options: Mapping[str, str],
 ) -> list[Place]:
@@ -151,31 +151,31 @@ def places(
     return [place for _, place in sorted(found.items())]
 
 
-def registered() -> list[MountRecord]:
+def registered() -> list[NodeRecord]:
     """Return the registrations of this host since its boot, the oldest first, as far as this user may read them."""
-    boot_id = Host.current().boot_id
+    boot_id = HostIdentity.current().boot_id
     found = []
     with contextlib.suppress(OSError):
         for path in mounts_directory().iterdir():
             with contextlib.suppress(OSError, ValueError):
-                record = MountRecord.parse(path.read_bytes())
+                record = NodeRecord.parse(path.read_bytes())
                 if record.host.boot_id == boot_id:
                     found.append((path.stat().st_mtime_ns, record))
     return [record for _, record in sorted(found, key=lambda each: each[0])]
 
 
-def read_state(control: Path, directory: str) -> MountState:
+def read_state(control: Path, directory: str) -> LocalNodeState:
     """Read the state that a mount publishes.  Blocks; raises ControlError."""
     view = read_mount(control, directory)
     with reading(control) as opened:
         return _state(opened, directory, view)
 
 
-def read_quorum_state(control: Path, directory: str) -> MountState:
+def read_quorum_state(control: Path, directory: str) -> LocalNodeState:
     """Read only the election state of a mount and the path of its metadata device.  Blocks; raises ControlError."""
     view = read_mount(control, directory)
     with reading(control) as opened:
-        return MountState(directory, view=view, metadata=_metadata_device(opened))
+        return LocalNodeState(directory, view=view, metadata=_metadata_device(opened))
 
 
 def _metadata_device(control: Path) -> str:
@@ -185,7 +185,7 @@ def _metadata_device(control: Path) -> str:
         return ""  # the options disappear early during an unmount
 
 
-def _state(control: Path, directory: str, view: LiveMount) -> MountState:
+def _state(control: Path, directory: str, view: LiveNode) -> LocalNodeState:
     server, _, term = optional_text(control / "connection").partition("\n")
     requests = ""
     with contextlib.suppress(PermissionError):
@@ -193,7 +193,7 @@ def _state(control: Path, directory: str, view: LiveMount) -> MountState:
     metrics = {}
     with contextlib.suppress(ValueError):
         metrics = json.loads(optional_text(control / "metrics") or "{}")
-    return MountState(
+    return LocalNodeState(
         directory,
         view=view,
         is_connected=server != "server none",

@@ -13,7 +13,7 @@ from scoutfs.tools.sizes import size_text
 from scoutfs.tools.status.archive import archive_rows
 from scoutfs.tools.status.faults import fence_text, told_fences, told_stalls
 from scoutfs.tools.status.keys import key_fields, keys_text
-from scoutfs.tools.status.mounts import MountState
+from scoutfs.tools.status.mounts import LocalNodeState
 from scoutfs.tools.status.report import (
     Leading,
     ProblemSeverity,
@@ -179,7 +179,7 @@ def _volume_lines(report: StatusReport) -> list[str]:
     return [f"{label:<10} {value}" for label, value in rows]
 
 
-def _mount_lines(mounts: Sequence[MountState]) -> list[str]:
+def _mount_lines(mounts: Sequence[LocalNodeState]) -> list[str]:
     rows = []
     for mount in mounts:
         age, blocked = mount.number("commits", "age_secs"), mount.number("blocked_requests", "count")
@@ -198,7 +198,7 @@ def _mount_lines(mounts: Sequence[MountState]) -> list[str]:
     return lines
 
 
-def _role(mount: MountState) -> str:
+def _role(mount: LocalNodeState) -> str:
     if mount.view is None:
         return "is not responding"
     if mount.is_offline:
@@ -224,7 +224,7 @@ def _leader_fields(leader: Leading) -> dict[str, Any]:
     }
 
 
-def _mount_fields(mount: MountState) -> dict[str, Any]:
+def _mount_fields(mount: LocalNodeState) -> dict[str, Any]:
     view = mount.view
     return json_name("directory", mount.directory) | {
         "error": mount.error or None,

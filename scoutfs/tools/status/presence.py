@@ -8,7 +8,7 @@ from scoutfs.format.message import MessageType
 from scoutfs.quorum.overview import Overview
 from scoutfs.quorum.status import QuorumStatus, Role
 from scoutfs.quorum.timeouts import REPEAT_DELAY_MAX
-from scoutfs.tools.status.mounts import MountState
+from scoutfs.tools.status.mounts import LocalNodeState
 
 HEARTBEAT_SILENCE = 2.0
 """Seconds without a heartbeat after which a leader counts as silent; it sends ten a second."""
@@ -17,12 +17,12 @@ ELECTION_SILENCE = 2 * REPEAT_DELAY_MAX
 """Seconds without a message after which a member does not take part in an election."""
 
 
-def absent_mounts(mounts: Sequence[MountState]) -> set[int]:
+def absent_mounts(mounts: Sequence[LocalNodeState]) -> set[int]:
     """Return the rids of the mounts that have no contact with the server, as it has told the mounts of this host."""
     return {int(rid, 16) for mount in mounts if mount.is_served for rid in mount.cluster.get("absent") or ()}
 
 
-def silent_slots(quorum: Overview, mounts: Sequence[MountState]) -> dict[int, str]:
+def silent_slots(quorum: Overview, mounts: Sequence[LocalNodeState]) -> dict[int, str]:
     """Return the reasons, by slot, why members do not count."""
     found = {} if any(mount.is_served for mount in mounts) else _unheard(quorum, mounts)
     absent = absent_mounts(mounts)
@@ -35,7 +35,7 @@ def silent_slots(quorum: Overview, mounts: Sequence[MountState]) -> dict[int, st
     return found
 
 
-def _unheard(quorum: Overview, mounts: Sequence[MountState]) -> dict[int, str]:
+def _unheard(quorum: Overview, mounts: Sequence[LocalNodeState]) -> dict[int, str]:
     """Return the slots that do not answer while this host has no server."""
     waiting = [mount for mount in mounts if mount.lacks_server]
     members = [mount.view.status for mount in waiting if mount.view and mount.view.status]

@@ -15,7 +15,7 @@ from scoutfs.format.quorum import SlotAddress
 from scoutfs.quorum.overview import SlotState, SlotView
 from scoutfs.tools.quorum.live import FenceRequest
 from scoutfs.tools.status.faults import stalls_by_place, told_fences
-from scoutfs.tools.status.mounts import MountState
+from scoutfs.tools.status.mounts import LocalNodeState
 from scoutfs.tools.status.presence import absent_mounts, silent_slots
 from scoutfs.tools.status.redundancy import indispensable_hosts
 from scoutfs.tools.status.volume import VolumeState
@@ -143,7 +143,7 @@ class StatusReport:
 
     fsid: int | None
     volume: VolumeState | None
-    mounts: tuple[MountState, ...]
+    mounts: tuple[LocalNodeState, ...]
     leader: Leading | None
     slots: tuple[SlotReport, ...]
     space: tuple[SpaceUsage, ...]
@@ -182,7 +182,7 @@ def unreachable(text: str, severity: ProblemSeverity) -> StatusReport:
 def judge(
     fsid: int | None,
     volume: VolumeState | None,
-    mounts: tuple[MountState, ...],
+    mounts: tuple[LocalNodeState, ...],
     thresholds: Thresholds,
     *,
     failure: Problem | None = None,
@@ -219,7 +219,7 @@ def judge(
     return StatusReport(fsid, volume, mounts, leader, slots, space, fences, tuple(problems), notes)
 
 
-def _leader(volume: VolumeState | None, mounts: tuple[MountState, ...]) -> Leading | None:
+def _leader(volume: VolumeState | None, mounts: tuple[LocalNodeState, ...]) -> Leading | None:
     connected = max((mount for mount in mounts if mount.server), key=lambda mount: mount.term, default=None)
     recorded = volume.quorum.server if volume is not None else None
     if recorded is not None and volume is not None and recorded.rid not in volume.dead:
@@ -232,7 +232,7 @@ def _leader(volume: VolumeState | None, mounts: tuple[MountState, ...]) -> Leadi
     return Leading(connected.term, connected.server, None, None, connected.is_served)
 
 
-def _slots(volume: VolumeState, mounts: tuple[MountState, ...]) -> tuple[SlotReport, ...]:
+def _slots(volume: VolumeState, mounts: tuple[LocalNodeState, ...]) -> tuple[SlotReport, ...]:
     silent = silent_slots(volume.quorum, mounts)
     return tuple(
         SlotReport(view.slot, view.address, view.rid, _missing(volume, view, silent) or silent.get(view.slot, ""))
@@ -250,7 +250,7 @@ def _missing(volume: VolumeState, view: SlotView, silent: Collection[int]) -> st
         return "the processes of its node have exited"
     if _is_fenced(volume, view):
         return "its node was fenced: if its host is running, 'scoutfs status' there says why it has not rejoined"
-    if not view.agent_may_run:
+    if not view.may_be_running:
         is_mounted = volume.trees is not None and view.rid in volume.trees.clients
         as_client = f"its node is only a client now: remount it with quorum_slot_nr={view.slot}, or remove the slot"
         return as_client if is_mounted else "it was unmounted"
@@ -264,11 +264,14 @@ def _missing(volume: VolumeState, view: SlotView, silent: Collection[int]) -> st
 
 def _is_fenced(volume: VolumeState, view: SlotView) -> bool:
     """Return True if a later leader has recorded the fence of the mount of a slot."""
-    return view.state is SlotState.FENCED or (view.agent_may_run and view.rid not in volume.quorum.roster.rids)
+    return view.state is SlotState.FENCED or (view.may_be_running and view.rid not in volume.quorum.roster.rids)
 
 
 def _problems_of_the_quorum(
-    volume: VolumeState | None, leader: Leading | None, slots: tuple[SlotReport, ...], mounts: tuple[MountState, ...]
+    volume: VolumeState | None,
+    leader: Leading | None,
+    slots: tuple[SlotReport, ...],
+    mounts: tuple[LocalNodeState, ...],
 ) -> Iterator[Problem]:
     if volume is None:
         return
@@ -277,7 +280,7 @@ def _problems_of_the_quorum(
         yield Problem(ProblemSeverity.DOWN, "the volume is not mounted: no quorum slot has a member")
         return
     are_mounted = all(
-        view.agent_may_run and not _is_fenced(volume, view) and view.rid not in volume.dead
+        view.may_be_running and not _is_fenced(volume, view) and view.rid not in volume.dead
         for view in volume.quorum.slots
     )
     remedy = "check their hosts, the network and the storage" if are_mounted else "mount more slots"
@@ -315,7 +318,7 @@ def _problems_of_redundancy(volume: VolumeState | None) -> Iterator[Problem]:
         yield Problem(ProblemSeverity.DEGRADED, f"{text}: give more hosts a slot with 'scoutfs member add HOST'")
 
 
-def _problems_of_mounts(mounts: tuple[MountState, ...]) -> Iterator[Problem]:
+def _problems_of_mounts(mounts: tuple[LocalNodeState, ...]) -> Iterator[Problem]:
     online = [mount for mount in mounts if not mount.is_offline]
     # one mount that fails is a problem of that mount; if all fail, nobody can write on this host
     may_write = any(mount.is_usable or mount.is_late for mount in online)
@@ -347,7 +350,7 @@ def _problems_of_mounts(mounts: tuple[MountState, ...]) -> Iterator[Problem]:
             yield Problem(ProblemSeverity.DEGRADED, f"{mount.directory}: {text}")
 
 
-def _problems_of_nodes(mounts: tuple[MountState, ...]) -> Iterator[Problem]:
+def _problems_of_nodes(mounts: tuple[LocalNodeState, ...]) -> Iterator[Problem]:
     """Yield the stalls of the nodes of all hosts, and the fenced clients; a fenced member is a problem of its slot."""
     for seconds, text in stalls_by_place(mounts):
         if seconds >= LONG_STALL:
@@ -362,7 +365,7 @@ def _problems_of_nodes(mounts: tuple[MountState, ...]) -> Iterator[Problem]:
             yield Problem(ProblemSeverity.DEGRADED, text)
 
 
-def _space(volume: VolumeState | None, mounts: tuple[MountState, ...]) -> tuple[SpaceUsage, ...]:
+def _space(volume: VolumeState | None, mounts: tuple[LocalNodeState, ...]) -> tuple[SpaceUsage, ...]:
     """Return the used space: as the server of a mount counts it, or as it is on the device."""
     for mount in mounts:
         if mount.metrics.get("space"):
@@ -383,7 +386,7 @@ _SPACE_FIELDS = ("free_meta_blocks", "total_meta_blocks", "free_data_blocks", "t
 
 
 def _problems_of_space(
-    space: tuple[SpaceUsage, ...], mounts: tuple[MountState, ...], thresholds: Thresholds
+    space: tuple[SpaceUsage, ...], mounts: tuple[LocalNodeState, ...], thresholds: Thresholds
 ) -> Iterator[Problem]:
     for part in space:
         if part.percent >= min(thresholds.warning, thresholds.critical):
@@ -404,7 +407,7 @@ def _problems_of_fencing(fences: tuple[FenceRequest, ...]) -> Iterator[Problem]:
             yield Problem(ProblemSeverity.DEGRADED, text)
 
 
-def _problems_of_the_cluster(volume: VolumeState | None, mounts: tuple[MountState, ...]) -> Iterator[Problem]:
+def _problems_of_the_cluster(volume: VolumeState | None, mounts: tuple[LocalNodeState, ...]) -> Iterator[Problem]:
     """Yield missing means of fencing, absent mounts that no slot shows, and leaders that hold up a server."""
     lacking = [name for name in ("member", "leader") if any(m.cluster.get(f"{name}_lacks_fencing") for m in mounts)]
     if lacking:

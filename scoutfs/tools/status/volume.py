@@ -11,7 +11,7 @@ from scoutfs.metadata.blocks import BlockReader, StaleBlockError
 from scoutfs.metadata.btree import Btree, Root
 from scoutfs.metadata.free_space import Statfs, count_free
 from scoutfs.metadata.log_trees import read_log_trees, read_merge_seq
-from scoutfs.metadata.mounts import mount_addresses
+from scoutfs.metadata.mounts import node_addresses
 from scoutfs.quorum.overview import Overview
 from scoutfs.storage.device import Device
 from scoutfs.storage.volume import read_super_block
@@ -83,7 +83,7 @@ def read_volume(path: str) -> VolumeState:
         except ScoutfsError as error:
             damage = str(error)
     fencer = LocalFencer(fsid=quorum.fsid, own_rid=_NO_RID)
-    recorded = {slot.rid for slot in quorum.slots if slot.agent_may_run} - {_NO_RID}
+    recorded = {slot.rid for slot in quorum.slots if slot.may_be_running} - {_NO_RID}
     if quorum.server is not None:
         recorded.add(quorum.server.rid)
     return VolumeState(path, quorum, frozenset(rid for rid in recorded if fencer.look(rid).dead), trees, damage)
@@ -104,7 +104,7 @@ def _trees_of(device: Device, super_block: SuperBlock) -> Trees:
     logs = read_log_trees(blocks, Root.of(raw.logs_root))
     return Trees(
         count_free(blocks, super_block),
-        mount_addresses(Btree(blocks, Root.of(raw.mounted_clients))),
+        node_addresses(Btree(blocks, Root.of(raw.mounted_clients))),
         len(logs),
         sum(tree.finalized for tree in logs),
         read_merge_seq(blocks, Root.of(raw.log_merge)) != 0,

@@ -12,7 +12,7 @@ from trio.testing import MockClock
 from scoutfs.fencing.leases import LENGTH
 from scoutfs.format.net import Command
 from scoutfs.format.quorum import QuorumConfig
-from scoutfs.server.trees.mounted_clients import forget, recorded_mounts
+from scoutfs.server.trees.mounted_clients import forget, recorded_nodes
 from scoutfs.storage import DeviceError
 from tests.client.connection.test_client import SLOTS, US, B, C, Cluster, mounted
 from tests.server.fakes import FakeVolume, record_mount
@@ -41,7 +41,7 @@ async def assert_refused(cluster: Cluster, world: World, text: str) -> None:
     assert text in cluster.client.refusal
     with trio.fail_after(10):
         await cluster.leave()
-    assert await world.volume.change(recorded_mounts) == []
+    assert await world.volume.change(recorded_nodes) == []
 
 
 async def test_a_snapshot_of_the_data_device_is_refused(autojump_clock: MockClock) -> None:
@@ -87,7 +87,7 @@ async def test_a_new_node_is_not_recorded_while_the_data_device_of_the_leader_ha
     monkeypatch.setattr(World, "test_storage", lambda _: trio.sleep_forever())
     async with mounted(member=False) as cluster, cluster.server(1, B, 5) as world:
         assert not await gets_lease(cluster)
-        assert await world.volume.change(recorded_mounts) == []
+        assert await world.volume.change(recorded_nodes) == []
 
 
 async def test_a_server_on_a_snapshot_gets_no_request(autojump_clock: MockClock) -> None:

@@ -9,9 +9,9 @@ import pytest
 
 from scoutfs.client.connection.discovery import (
     Quorum,
+    farewell_delay_text,
     find,
     has_left,
-    held_back_text,
     is_deserted,
     read_quorum,
     refused_text,
@@ -85,14 +85,14 @@ def test_reasons_for_a_pending_farewell() -> None:
         volume.record(slot, Event.BEGIN, rid, 1)
     volume.record(2, Event.END, C, 1)
     quorum = quorum_of(volume)
-    assert held_back_text(quorum, US, True, "") == (
+    assert farewell_delay_text(quorum, US, True, "") == (
         "the last 2 quorum members leave together, after every node without a quorum slot: "
         "unmount slot 1 at 10.0.0.2 too, if it is still running"
     )
-    assert "the server has not answered yet" in held_back_text(quorum, 0x99, False, "")
-    assert "no quorum slot has a leader" in held_back_text(quorum, US, True, "no quorum slot has a leader")
+    assert "the server has not answered yet" in farewell_delay_text(quorum, 0x99, False, "")
+    assert "no quorum slot has a leader" in farewell_delay_text(quorum, US, True, "no quorum slot has a leader")
     volume.record(1, Event.END, B, 1)
-    assert "the last quorum member gives every node" in held_back_text(quorum_of(volume), US, True, "")
+    assert "the last quorum member gives every node" in farewell_delay_text(quorum_of(volume), US, True, "")
 
 
 def test_beside_hosts_with_the_kernel_module_a_client_waits_for_a_server() -> None:
@@ -111,7 +111,7 @@ def test_fenced_mounts_are_not_listed_for_unmounting() -> None:
     volume.elected(1, B, 2)
     volume.elected(2, C, 3)
     volume.record(2, Event.FENCE, C, 3)
-    text = held_back_text(quorum_of(volume), US, True, "")
+    text = farewell_delay_text(quorum_of(volume), US, True, "")
     assert text.endswith("unmount slot 2 at 10.0.0.3 too, if it is still running")
 
 

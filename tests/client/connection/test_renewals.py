@@ -9,7 +9,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from scoutfs.client.connection.renewals import MountEnded, Renewals
+from scoutfs.client.connection.renewals import NodeEnded, Renewals
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.leases import LENGTH
 from scoutfs.format.net import GreetingFlag
@@ -90,7 +90,7 @@ async def test_a_mount_without_its_record_ends(autojump_clock: MockClock) -> Non
         async with cluster.server(1, B, 5) as world:
             await client.renewals.wait_valid()
             await world.volume.change(lambda current: forget(current, US))
-        with trio.fail_after(LENGTH + 2), pytest.raises(MountEnded):
+        with trio.fail_after(LENGTH + 2), pytest.raises(NodeEnded):
             await client.roots()
         for call in (client.statfs, client.wait_usable, client.renewals.wait_valid):
             with pytest.raises(ScoutfsError) as caught:

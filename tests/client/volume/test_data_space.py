@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 
-from scoutfs.client.volume.data_space import CACHED_BLOCKS, LOW, MountSpace
+from scoutfs.client.volume.data_space import CACHED_BLOCKS, LOW, DataAllocator
 from scoutfs.client.volume.dirty_data import DirtyData
 from scoutfs.files.errors import NoSpace
 from scoutfs.files.store import CommitNeeded
@@ -34,7 +34,7 @@ class World:
         io = MemoryIO({"data": Image(TOTAL << 12)})
         self.device = Device.open("data", writable=True, io=io)
         self.data = DirtyData(self.device)
-        self.space = MountSpace(self.data, TOTAL, self.avail, self.freed)
+        self.space = DataAllocator(self.data, TOTAL, self.avail, self.freed)
 
     def damage_reports(self) -> list[str]:
         """Return a list that receives the reports of damage from now on."""

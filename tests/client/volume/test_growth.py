@@ -10,7 +10,7 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from scoutfs.client.connection import client
-from scoutfs.client.connection.renewals import MountEnded
+from scoutfs.client.connection.renewals import NodeEnded
 from scoutfs.client.volume.growth import WINDOW
 from scoutfs.client.volume.held_locks import NoKernel
 from scoutfs.fencing.requests import FenceReason
@@ -145,7 +145,7 @@ async def test_errors(monkeypatch: pytest.MonkeyPatch):
         monkeypatch.setattr(ServerSession, "respond", falsify)
         await expect(first, [6], {6})
         first.client.abandon()
-        with pytest.raises(MountEnded):
+        with pytest.raises(NodeEnded):
             await first.files.announce_growth({5: 2})
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from scoutfs.client.volume import quotas as mount_quotas
-from scoutfs.client.volume.quotas import TOTALS_AGE, MountQuotas, TotalsNeeded
+from scoutfs.client.volume.quotas import TOTALS_AGE, NodeQuotas, TotalsNeeded
 from scoutfs.files.acl import set_attribute
 from scoutfs.files.caller import ROOT, Caller, Capability
 from scoutfs.files.errors import QuotaExceeded
@@ -31,7 +31,7 @@ def test_totals_in_reused_blocks_are_read_again(monkeypatch: pytest.MonkeyPatch)
     blocks = Blocks()
     key = key_of(Zone.XATTR_TOTL, 1, 0, 2, 3, 0)
     value = (5).to_bytes(8, "little") + (1).to_bytes(8, "little")
-    quotas, now = MountQuotas(lambda: now), 100.0
+    quotas, now = NodeQuotas(lambda: now), 100.0
     with pytest.raises(TotalsNeeded):
         quotas.total((1, 2, 3))
     roots = Roots(blocks.add_tree([Given(Key.from_sort_bytes(key), value)]))

@@ -139,7 +139,7 @@ def test_unmounting_retries_while_the_directory_is_busy(monkeypatch: pytest.Monk
 
     monkeypatch.setattr(syscalls, "detach", detach)
     with pytest.raises(syscalls.AttachError) if tries == len(errors) else contextlib.nullcontext():
-        umount.detach_patiently("/mnt")
+        umount.detach_with_retries("/mnt")
     assert tried == ["/mnt"] * tries
 
 
@@ -153,7 +153,7 @@ def test_unmounting_a_busy_directory_fails(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(syscalls, "detach", detach)
     monkeypatch.setattr(umount, "BUSY_TIMEOUT", 0.1)
     with pytest.raises(syscalls.AttachError):
-        umount.detach_patiently("/mnt")
+        umount.detach_with_retries("/mnt")
     assert len(tried) > 1
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import trio
 
-from scoutfs.mount.control.metrics import ANSWER_TIMEOUT, MountMetrics
+from scoutfs.mount.control.metrics import ANSWER_TIMEOUT, NodeMetrics
 from scoutfs.mount.control.tree import FIRST_INO
 from scoutfs.mount.fuse.free_space import SpaceNow
 from scoutfs.mount.session.dispatch import RequestErrors
@@ -43,7 +43,7 @@ async def test_a_mount_without_writing(autojump_clock: trio.testing.MockClock) -
     async def statfs() -> SpaceNow:
         return SPACE
 
-    metrics = MountMetrics(
+    metrics = NodeMetrics(
         statfs, requests(), lambda: {"quorum_elected": 2, "statfs": 0}, trio.lowlevel.checkpoint, dict
     )
     await metrics.refresh()
@@ -60,7 +60,7 @@ async def test_a_device_that_hangs_does_not_block_the_reader(autojump_clock: tri
         await trio.sleep_forever()
         return SPACE
 
-    metrics = MountMetrics(statfs, requests(), dict, trio.lowlevel.checkpoint, dict)
+    metrics = NodeMetrics(statfs, requests(), dict, trio.lowlevel.checkpoint, dict)
     begun = trio.current_time()
     await metrics.refresh()
     assert trio.current_time() - begun == pytest.approx(ANSWER_TIMEOUT)

@@ -27,7 +27,7 @@ def test_protection_is_only_ever_increased(tmp_path: Path, monkeypatch, score, l
     monkeypatch.setattr(linux, "prctl", prctl)
     monkeypatch.setattr(resource, "getrlimit", lambda _: limits)
     monkeypatch.setattr(resource, "setrlimit", setrlimit)
-    privileges.ask_for_protection()
+    privileges.protect_from_resource_shortage()
     assert path.read_text() == new_score
     prctl.assert_called_once_with(57, 1)  # PR_SET_IO_FLUSHER in linux/prctl.h
     setrlimit.assert_called_once_with(resource.RLIMIT_NOFILE, new_limits)

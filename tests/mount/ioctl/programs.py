@@ -17,7 +17,7 @@ from scoutfs.ioctl.client import ROOM, Reply
 from scoutfs.metadata.free_space import Statfs
 from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.fuse.protocol import Request
-from scoutfs.mount.ioctl.call import MountParts
+from scoutfs.mount.ioctl.call import IoctlNodeParts
 from scoutfs.mount.ioctl.caller import CallingThread
 from scoutfs.mount.ioctl.recalls import RecallRelay
 from scoutfs.mount.ioctl.requests import handlers
@@ -78,7 +78,7 @@ class Served:
         volume = SimpleNamespace(fsid=0x0123456789ABCDEF, fmt_vers=2, data=data)
         reader = SimpleNamespace(files=SimpleNamespace(volume=volume))
         relay = RecallRelay(self.runner.staging.waiters, self.server, list, print)
-        parts = MountParts(self.runner, self.server, reader, 7, True, parse_options(options), relay)
+        parts = IoctlNodeParts(self.runner, self.server, reader, 7, True, parse_options(options), relay)
         self._serve = handlers(parts, self)[abi.ENVELOPE]
 
     @contextlib.asynccontextmanager

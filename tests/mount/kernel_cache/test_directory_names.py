@@ -7,7 +7,7 @@ import stat
 
 import pytest
 
-from scoutfs.client.connection.renewals import MountEnded
+from scoutfs.client.connection.renewals import NodeEnded
 from scoutfs.files.namespace.rename import RenameFlag
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.mount.kernel_cache.directory_names import DirectoryNames
@@ -19,7 +19,7 @@ WALKER = caller(pid=4711)
 
 
 async def fenced(*arguments: object) -> None:
-    raise MountEnded("this node was fenced")
+    raise NodeEnded("this node was fenced")
 
 
 async def test_only_the_lookup_of_a_cached_directory_succeeds_on_a_fenced_node(monkeypatch: pytest.MonkeyPatch):

@@ -572,7 +572,7 @@ async def test_growth_waits_for_a_reader_that_may_hold_the_old_last_page(file: F
 async def test_a_truncate_does_not_extend_while_a_page_that_was_answered_early_is_cached(file: File, autojump_clock):
     """The kernel may have cleared that page past its size, and the new size would expose those zeros."""
     linux = file.linux
-    linux.mounted.cache.known(linux.ino).size_state().pages_doomed(1)
+    linux.mounted.cache.known(linux.ino).size_state().count_pending_drop(1)
     await refused(errno.EINTR, linux.setattr(file.thread, size=12_000))
     assert len(file.contents()) == 10_000
 

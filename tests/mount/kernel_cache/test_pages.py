@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from scoutfs.files.store import inode_request
 from scoutfs.format.payloads import LockMode
 from scoutfs.mount.kernel_cache.inode_state import MAPS, Locked, Pages
-from scoutfs.mount.kernel_cache.pages import LONGEST_RESERVE
+from scoutfs.mount.kernel_cache.pages import LONGEST_HOLD_BACK
 from tests import from_thread
 from tests.deadlines import until
 from tests.mount.file_inode import Page
@@ -295,7 +295,7 @@ async def test_a_program_that_keeps_storing_to_a_mapping_does_not_block_a_revoca
         launder = linux.launder
 
         async def launder_slowly(thread: Thread, index: int, page: Page) -> None:
-            await trio.sleep(page.is_dirty * LONGEST_RESERVE / 8)
+            await trio.sleep(page.is_dirty * LONGEST_HOLD_BACK / 8)
             await launder(thread, index, page)
 
         async def store() -> None:
@@ -307,6 +307,6 @@ async def test_a_program_that_keeps_storing_to_a_mapping_does_not_block_a_revoca
         linux.launder = launder_slowly
         linux.nursery.start_soon(store)
         await trio.sleep(1)
-        with trio.fail_after(2 * 16 * LONGEST_RESERVE / 8):  # two passes
+        with trio.fail_after(2 * 16 * LONGEST_HOLD_BACK / 8):  # two passes
             await linux.mounted.client.lose(linux.ino)
         assert not any(page.is_uptodate for page in linux.pages.values())

@@ -106,7 +106,7 @@ async def test_eviction_waits_for_a_forget_that_the_kernel_has_queued(nursery):
     world = World()
     evicted, used = make(world, b"evicted"), make(world, b"used")
     for ino in (evicted, used):
-        world.cache.lost_a_name(ino)
+        world.cache.may_be_unlinked(ino)
     world.kernel.unknown.add(evicted)
 
     async def forget_late() -> None:

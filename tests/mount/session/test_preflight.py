@@ -11,7 +11,7 @@ import pytest
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing import daemon
-from scoutfs.fencing.registration import Host, Registration, live_mounts
+from scoutfs.fencing.registration import HostIdentity, Registration, live_mounts
 from scoutfs.format.block import FormatError
 from scoutfs.host.mount_table import MountEntry
 from scoutfs.mount.host import syscalls
@@ -165,10 +165,10 @@ def test_a_slot_that_is_mounted_on_this_host(images, tmp_path):
 
 
 def test_only_live_mounts_of_this_boot_count(state):
-    host = Host.current()
+    host = HostIdentity.current()
     alive = Registration.create(fsid=1, rid=1)
     dead = Registration.create(fsid=1, rid=2)
-    elsewhere = Registration.create(fsid=1, rid=3, host=Host("other boot", "", 0, 0))
+    elsewhere = Registration.create(fsid=1, rid=3, host=HostIdentity("other boot", "", 0, 0))
     dead.release(clean=False)
     (state / "garbage").write_bytes(b"\xff" * 10)
     try:

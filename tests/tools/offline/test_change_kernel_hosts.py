@@ -82,7 +82,7 @@ def test_members_of_the_module_are_forgotten_once_they_are_dead() -> None:
     assert cli.main(["change-kernel-hosts", "no", "m"]) == 0
     with Volume.open("d", "m") as volume:
         block = volume.read_quorum_block(1)
-    assert (flags(), block.is_of_module, block.agent_may_run, block.greatest_term) == (META, False, False, 3)
+    assert (flags(), block.is_of_module, block.may_be_running, block.greatest_term) == (META, False, False, 3)
 
 
 def test_what_the_module_cannot_use_is_refused(capsys: pytest.CaptureFixture[str]) -> None:

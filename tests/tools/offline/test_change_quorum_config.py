@@ -21,7 +21,7 @@ from scoutfs.format.superblock import SuperBlock
 from scoutfs.quorum.leaders import previous_leaders
 from scoutfs.storage import Device, Sharing, Volume
 from scoutfs.tools.offline import change_quorum_config
-from scoutfs.tools.offline.super_blocks import running_mount
+from scoutfs.tools.offline.super_blocks import first_running_member
 from tests.faults import BadSectors, NthFails, Recorder
 from tests.images import load, manifest, unpack_volume
 from tests.memory import Image, MemoryIO
@@ -66,7 +66,7 @@ def test_a_fenced_leader_is_not_fenced_again_after_the_slot_of_its_successor_is_
     assert main({"m": image}, "-F", "-Q", "0,127.0.0.1,6000", "m") == 0
     block = QuorumBlock.parse(image.read(17 * 4096, 4096), fsid=int(FSID, 16), slot=0)
     assert previous_leaders({0: block}, rid=3, term=3) == []
-    assert not block.agent_may_run
+    assert not block.may_be_running
 
 
 def test_a_leader_in_the_block_of_an_added_slot_is_not_fenced():
@@ -270,7 +270,7 @@ def test_an_ignored_mount_has_ended_or_is_fenced_or_dead(events, dead):
     blocks = {slot: QuorumBlock(1, slot) for slot in range(4)}
     for slot, event, rid, term in events:
         blocks[slot] = blocks[slot].updated(event, rid, term, 0)
-    if running_mount(blocks, dead.__contains__) is not None:
+    if first_running_member(blocks, dead.__contains__) is not None:
         return
     would_fence = {leader.rid for leader in previous_leaders(blocks, rid=0xFFFF, term=2**63)}
     for block in blocks.values():

@@ -16,7 +16,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.format.quorum import Event, QuorumBlock
 from scoutfs.storage import Device, DeviceError
 from scoutfs.storage.signatures import probe
-from scoutfs.tools.offline.contents import check_empty, has_super_block, running_mounts
+from scoutfs.tools.offline.contents import check_empty, has_super_block, running_node_warnings
 from tests.faults import BadSectors
 from tests.images import load, unpack
 from tests.loops import loop_device, needs_loop_devices
@@ -189,20 +189,20 @@ def running(image: Image, slot: int, *events: Event) -> None:
 def test_running_mounts():
     image = load("v2-3slot", "meta")
     io = MemoryIO({"m": image})
-    assert running_mounts(Device.open("m", io=io)) == []
+    assert running_node_warnings(Device.open("m", io=io)) == []
     running(image, 0, Event.BEGIN, Event.END)
     running(image, 2, Event.BEGIN, Event.TERM)
     running(image, 3, Event.BEGIN)
-    assert running_mounts(Device.open("m", io=io)) == ["m: a node in quorum slot 2 could still be running"]
+    assert running_node_warnings(Device.open("m", io=io)) == ["m: a node in quorum slot 2 could still be running"]
     image.write(19 * 4096, b"garbage")
-    assert running_mounts(Device.open("m", io=io)) == []
+    assert running_node_warnings(Device.open("m", io=io)) == []
     assert has_super_block(Device.open("m", io=io))
 
 
 def test_data_devices_have_no_running_mounts():
     image = load("v2-3slot", "data")
     running(image, 0, Event.BEGIN)
-    assert running_mounts(Device.open("d", io=MemoryIO({"d": image}))) == []
+    assert running_node_warnings(Device.open("d", io=MemoryIO({"d": image}))) == []
 
 
 def test_the_refusal_of_a_volume_names_running_mounts(tmp_path):

@@ -62,5 +62,5 @@ def test_the_state_of_the_archiver_is_not_copied(
     assert sorted(names) == sorted(COPIED)
     copied = sorted(str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*"))
     assert copied == ["directory", "directory/.scoutfs-archive", "file"]
-    report.sum_up(None)
+    report.print_error_summary(None)
     assert "'scoutfs archive restore --merge DIR TARGET'" in capsys.readouterr().err

@@ -60,7 +60,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     if args.json:
         print(json_line(report.to_dict()), end="")
     else:
-        report.sum_up(args.errors)
+        report.print_error_summary(args.errors)
     return status
 
 

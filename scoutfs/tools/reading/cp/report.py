@@ -77,7 +77,7 @@ class CopyReport:
         """Record the reason why the copy stopped early."""
         self._fatal = text
 
-    def sum_up(self, path: str | None) -> None:
+    def print_error_summary(self, path: str | None) -> None:
         """Print a summary of the errors on standard error; `path` is the file that lists them, or None."""
         if self._fatal:
             print(f"scoutfs: cp: {self._fatal}; run the same command again to continue", file=sys.stderr)

@@ -12,13 +12,13 @@ USER_MAX = 16_384
 """Maximum number of locks and pending requests that one user may have on one node."""
 WAITER_WEIGHT = 16
 """Number of locks that one waiter counts as.  Waiters are costly, because every change to a file rechecks them all."""
-MOUNT_MAX = 8 * USER_MAX
+NODE_MAX = 8 * USER_MAX
 """Number of locks and pending requests of all users on one node above which only root may add more."""
 DELEGATIONS_MAX = 4096
 """Maximum number of files that are delegated to one node.  The oldest delegation is returned first."""
 
 
-class MountLocks:
+class NodeFileLocks:
     """State machine for the file locks of the node `rid`.  The caller drains `outgoing` and `answers` after each call.
 
     table: this node's locks.  It is authoritative for delegated files, and mirrors the server's answers for the rest.
@@ -186,7 +186,7 @@ class MountLocks:
         """Return True if a request would exceed the limit on locks.  An unlock only counts if it splits a lock."""
         lock = request.lock
         usage = self.table.usage
-        if usage.get(lock.uid, 0) < USER_MAX and (not lock.uid or usage.total() < MOUNT_MAX):
+        if usage.get(lock.uid, 0) < USER_MAX and (not lock.uid or usage.total() < NODE_MAX):
             return False
         if lock.mode != UNLOCKED or request.op is Op.TEST:
             return True
