@@ -50,7 +50,7 @@ def files(tmp_path_factory: pytest.TempPathFactory) -> Iterator[api.Filesystem]:
         yield opened
 
 
-def test_every_name_may_be_given_as_text_or_path(files: api.Filesystem):
+def test_every_name_may_be_given_as_str_or_path(files: api.Filesystem):
     visits = list(api.walk(files, files.resolve(PurePath("/names")), PurePath("/names")))
     assert any(not visited.name.isascii() for visited in visits)
     for visited in visits:
@@ -60,7 +60,7 @@ def test_every_name_may_be_given_as_text_or_path(files: api.Filesystem):
     assert files.getxattr(ino, "system.posix_acl_access") == files.getxattr(ino, b"system.posix_acl_access")
 
 
-def test_a_file_object_behaves_like_that_of_a_copy(files: api.Filesystem, tmp_path: Path):
+def test_a_file_object_behaves_like_an_ordinary_file_with_the_same_contents(files: api.Filesystem, tmp_path: Path):
     inode = files.resolve("/files/sparse")
     with (tmp_path / "copy").open("w+b") as copy, files.open(inode.ino) as file:
         for offset, data in files.contents(inode.ino):
@@ -91,6 +91,6 @@ def test_a_file_object_reads_up_to_the_first_offline_byte(files: api.Filesystem)
     ("path", "mode", "error"),
     [("/files", "rb", api.IsADirectory), ("/nothing", "rb", api.NotFound), ("/files/sz7", "r+b", ValueError)],
 )
-def test_open_refuses(files: api.Filesystem, path: str, mode: str, error: type[Exception]):
+def test_open_refuses_invalid_paths_and_modes(files: api.Filesystem, path: str, mode: str, error: type[Exception]):
     with pytest.raises(error):
         files.open(path, mode)

@@ -120,7 +120,7 @@ def test_an_interrupt_is_quiet(command, capsys):
     assert capsys.readouterr().err == ""
 
 
-def test_a_closed_pipe_is_no_error():
+def test_a_closed_pipe_is_not_an_error():
     code = (
         "import sys, types; from scoutfs import cli; m = types.ModuleType('m');"
         "m.main = lambda argv: print('x' * 1000000) or 0;"
@@ -150,7 +150,7 @@ PRINTS = (
     ],
 )
 @pytest.mark.parametrize("buffered", [True, False])
-def test_a_full_output_device_is_an_error_in_one_line(words, text, buffered):
+def test_a_full_output_device_is_reported_in_one_line(words, text, buffered):
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONUNBUFFERED"}
     with open("/dev/full", "w") as full:
         done = subprocess.run(
@@ -208,7 +208,7 @@ def test_the_full_help_lists_each_command_once_in_a_short_group(capsys):
 
 
 @pytest.mark.parametrize("name", sorted(set(cli.COMMANDS) - {"fsck"}))
-def test_wrong_command_lines_have_one_status_and_a_hint(capsys, name):
+def test_invalid_command_lines_have_the_same_status_and_a_hint(capsys, name):
     status, out, errors = run_main(capsys, name, "--no-such-option")
     assert (status, out) == (64, "")
     assert " --help'" in errors

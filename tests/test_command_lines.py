@@ -91,7 +91,7 @@ def accepts(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[[str], 
     return accepts
 
 
-def test_messages_advise_complete_commands(accepts: Callable[[str], bool]) -> None:
+def test_messages_suggest_complete_commands(accepts: Callable[[str], bool]) -> None:
     assert not accepts("scoutfs change-kernel-hosts no")
     assert not accepts("fsck.scoutfs --offline")
     lines = sorted(_advised_commands())

@@ -13,7 +13,7 @@ from scoutfs.counters import COUNTER_NAMES, Counters
 CAPTURE = Path(__file__).parent / "data/kernel/sysfs/sysfs-mount0-leader.txt"
 
 
-def test_the_names_are_those_of_a_real_mount() -> None:
+def test_the_names_match_a_real_mount() -> None:
     seen = re.findall(r"^== .*/counters/(\w+)$", CAPTURE.read_text(), re.MULTILINE)
     assert len(seen) == 202
     assert sorted(COUNTER_NAMES) == sorted(seen)

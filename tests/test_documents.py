@@ -66,14 +66,14 @@ def test_links_to_sections_of_other_documents_are_valid() -> None:
             assert anchor in anchors, f"{document.name}: {path}#{anchor}"
 
 
-def test_the_figures_of_the_readme_are_those_of_the_reports() -> None:
+def test_the_figures_in_the_readme_match_the_reports() -> None:
     checks = _rows(README.partition("\n## Guarantees\n")[2].partition("\n## ")[0])[1:]
     assert len(checks) > 3
     results = [row[1] for row in _rows((ROOT / "docs/conformance.md").read_text())]
     assert [row for row in checks if not any(result.startswith(row[1]) for result in results)] == []
 
 
-def test_the_figures_are_those_of_the_last_benchmark() -> None:
+def test_the_figures_match_the_last_benchmark() -> None:
     generated = runpy.run_path(str(ROOT / "scripts/bench/documents.py"))["generated"]()
     assert [path for path, text in generated.items() if path.read_text() != text] == []
     results = json.loads((ROOT / "docs/bench/results.json").read_text())

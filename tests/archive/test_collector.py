@@ -63,7 +63,7 @@ def test_a_condemned_pack_stays_for_a_day(model: ArchiveModel):
     assert pack not in model.store.data
 
 
-def test_a_condemned_pack_stays_if_it_has_a_reference_again(model: ArchiveModel):
+def test_a_condemned_pack_is_kept_if_it_is_referenced_again(model: ArchiveModel):
     volume, ino = model.volume, model.add_copied("a")
     pack, record = model.recorded_pack(ino), volume.nodes[ino].xattrs[RECORD]
     volume.set_hidden(ino, {RECORD: None})
@@ -143,7 +143,7 @@ def test_a_dry_run_changes_nothing(model: ArchiveModel):
 
 
 @pytest.mark.parametrize(("host", "target"), [(0, 1), (1, 0), (1, 1)], ids=["target", "host", "both"])
-def test_jumps_of_wall_clocks_do_not_end_keep_deleted(model: ArchiveModel, host: int, target: int):
+def test_wall_clock_jumps_do_not_shorten_keep_deleted(model: ArchiveModel, host: int, target: int):
     pack = deleted_pack(model)
     for years in 1, 2:
         model.set_clocks(host * years * YEAR, target * years * YEAR)
@@ -151,7 +151,7 @@ def test_jumps_of_wall_clocks_do_not_end_keep_deleted(model: ArchiveModel, host:
     assert pack in model.store.data
 
 
-def test_uptime_alone_does_not_end_keep_deleted(model: ArchiveModel):
+def test_uptime_alone_does_not_expire_keep_deleted(model: ArchiveModel):
     pack = deleted_pack(model)
     for _ in range(2):
         model.clock.uptime_error += YEAR
@@ -179,7 +179,7 @@ def test_a_reboot_loses_no_time_that_the_service_has_counted(model: ArchiveModel
 
 
 @pytest.mark.parametrize("text", ["6m", "6M"])
-def test_keep_deleted_takes_no_unit_that_could_mean_months(model: ArchiveModel, text: str):
+def test_keep_deleted_rejects_a_unit_that_could_mean_months(model: ArchiveModel, text: str):
     with pytest.raises(ScoutfsError, match="minutes or months"):
         administration.change(model.volume, [f"keep-deleted={text}"])
 
@@ -188,7 +188,7 @@ def test_keep_deleted_takes_no_unit_that_could_mean_months(model: ArchiveModel, 
 
 
 @pytest.mark.parametrize("how", ["lose", "truncate"])
-def test_a_round_notices_missing_copies_and_replaces_those_of_online_files(model: ArchiveModel, how: str):
+def test_collection_detects_missing_copies_and_replaces_those_of_online_files(model: ArchiveModel, how: str):
     online, offline = model.add_copied("online"), model.add_released("offline")
     pack = model.recorded_pack(online)
     model.damage_pack(online, how)
@@ -242,7 +242,7 @@ def test_an_incomplete_mirror_is_refused_even_if_the_old_target_is_gone(model: A
 # -- holds -------------------------------------------------------------------------------------------------------------
 
 
-def test_a_forced_adoption_keeps_the_files_that_the_volume_lacks(model: ArchiveModel):
+def test_forced_adoption_keeps_the_copies_of_files_missing_from_the_volume(model: ArchiveModel):
     other = MemoryVolume(model.host)
     model.restore_to(other)
     pack = model.recorded_pack(model.add_released("later"))

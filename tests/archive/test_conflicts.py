@@ -30,7 +30,7 @@ def rotten(model: ArchiveModel) -> int:
     return ino
 
 
-def test_other_bytes_under_the_same_version_prevent_the_release(model: ArchiveModel):
+def test_different_contents_under_the_same_version_prevent_release(model: ArchiveModel):
     model.rot(ino := model.add_copied("a"))
     pack = model.recorded_pack(ino)
     ((_, error),) = releaser.release(model.volume, [ino])
@@ -41,7 +41,7 @@ def test_other_bytes_under_the_same_version_prevent_the_release(model: ArchiveMo
     assert not model.volume.inode(ino).offline_blocks
 
 
-def test_a_conflict_outlasts_a_write(model: ArchiveModel):
+def test_a_conflict_survives_a_write(model: ArchiveModel):
     ino = rotten(model)
     pack = model.recorded_pack(ino)
     model.write("a")
@@ -50,7 +50,7 @@ def test_a_conflict_outlasts_a_write(model: ArchiveModel):
     assert (model.state(ino), model.recorded_pack(ino)) == ("conflict", pack)
 
 
-def test_rot_does_not_replace_a_copy_that_is_missing(model: ArchiveModel):
+def test_rotted_data_does_not_replace_a_missing_copy(model: ArchiveModel):
     """The pack may come back from a mirror."""
     ino = model.add_copied("a")
     pack = model.recorded_pack(ino)
@@ -61,7 +61,7 @@ def test_rot_does_not_replace_a_copy_that_is_missing(model: ArchiveModel):
 
 
 @pytest.mark.parametrize("take", conflicts.SIDES)
-def test_the_administrator_takes_either_side(model: ArchiveModel, take: str):
+def test_a_conflict_can_be_resolved_in_favour_of_either_side(model: ArchiveModel, take: str):
     ino = rotten(model)
     pack = model.recorded_pack(ino)
     model.resolve(ino, take)
@@ -72,7 +72,7 @@ def test_the_administrator_takes_either_side(model: ArchiveModel, take: str):
     assert model.state(ino) == ("offline" if take == "copy" else "copied")
 
 
-def test_the_copy_does_not_replace_what_a_user_has_written_since(model: ArchiveModel):
+def test_the_copy_does_not_overwrite_later_user_writes(model: ArchiveModel):
     ino = rotten(model)
     model.write("a")
     ((_, error),) = conflicts.resolve(model.volume, [ino], "copy", named=[ino])
@@ -80,7 +80,7 @@ def test_the_copy_does_not_replace_what_a_user_has_written_since(model: ArchiveM
     model.check()
 
 
-def test_a_damaged_copy_is_not_taken(model: ArchiveModel):
+def test_a_conflict_is_not_resolved_with_a_damaged_copy(model: ArchiveModel):
     ino = rotten(model)
     model.damage_pack(ino, "data")
     ((_, error),) = conflicts.resolve(model.volume, [ino], "copy")
@@ -106,7 +106,7 @@ def test_nothing_is_written_between_a_repair_and_the_comparison(model: ArchiveMo
     assert model.store.data == before
 
 
-def test_a_file_gets_its_record_back(model: ArchiveModel):
+def test_reconcile_restores_a_record_lost_in_a_repair(model: ArchiveModel):
     ino = model.add_released("a")
     model.repair(ino, "record")
     reconcile(model.volume)
@@ -127,7 +127,7 @@ def test_a_file_that_has_lost_data_is_in_conflict(model: ArchiveModel, loss: str
 
 
 @pytest.mark.parametrize("second_loss", ["write", "record"])
-def test_a_conflict_outlasts_a_second_repair(model: ArchiveModel, second_loss: str):
+def test_a_conflict_survives_a_second_repair(model: ArchiveModel, second_loss: str):
     model.add_copied("a")
     ino = model.add_copied("a")
     for loss in ("write", second_loss):
@@ -136,7 +136,7 @@ def test_a_conflict_outlasts_a_second_repair(model: ArchiveModel, second_loss: s
         assert model.state(ino) == "conflict"
 
 
-def test_a_restore_returns_the_copy_of_a_file_that_a_repair_has_emptied(model: ArchiveModel):
+def test_restore_returns_the_copy_of_a_file_emptied_by_a_repair(model: ArchiveModel):
     model.repair(ino := model.add_copied("a"), "write")
     assert not model.volume.inode(ino).size
     reconcile(model.volume)
@@ -144,7 +144,7 @@ def test_a_restore_returns_the_copy_of_a_file_that_a_repair_has_emptied(model: A
     assert model.volume.inode(model.ino("a")).size
 
 
-def test_a_restore_reports_a_file_that_writes_have_given_the_version_of_its_copy(model: ArchiveModel):
+def test_restore_reports_a_rolled_back_file_rewritten_up_to_the_version_of_its_copy(model: ArchiveModel):
     model.repair(model.add_copied("a"), "write")
     reconcile(model.volume)
     model.write("a")
@@ -162,7 +162,7 @@ def test_a_lost_file_puts_the_archive_on_hold(model: ArchiveModel):
     assert model.recorded_pack(model.ino("a")) == pack
 
 
-def test_a_conflict_outlasts_writes_and_the_loss_of_its_mark(model: ArchiveModel):
+def test_a_conflict_survives_writes_and_the_loss_of_its_mark(model: ArchiveModel):
     ino = rotten(model)
     pack = model.recorded_pack(ino)
     model.write("a")
@@ -209,7 +209,7 @@ def test_a_repair_does_not_shorten_keep_deleted(model: ArchiveModel):
     assert volume.policy.settings()["keep-deleted"] == "3650d"
 
 
-def test_a_pack_that_only_a_lost_last_object_has_named_stays_for_keep_deleted(model: ArchiveModel):
+def test_a_pack_referenced_only_by_a_lost_last_object_is_kept_for_keep_deleted(model: ArchiveModel):
     volume = model.volume
     ino = model.add_copied("a")
     pack = model.recorded_pack(ino)
@@ -234,7 +234,7 @@ def test_a_repair_does_not_bring_a_resolved_conflict_back(model: ArchiveModel):
 
 @pytest.mark.parametrize("before", ["copied", "conflict"])
 @pytest.mark.parametrize("keeps_record", [False, True])
-def test_the_copy_does_not_replace_an_edit_whose_inode_a_repair_has_rebuilt(
+def test_the_copy_does_not_overwrite_an_edited_file_whose_inode_was_rebuilt(
     model: ArchiveModel, before: str, keeps_record: bool
 ):
     volume = model.volume

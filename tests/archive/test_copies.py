@@ -25,7 +25,7 @@ def test_a_file_with_a_good_copy_is_released(model: ArchiveModel):
     model.check()
 
 
-def test_a_catalog_object_that_reads_back_differently_gives_no_record(model: ArchiveModel):
+def test_no_record_is_written_if_the_catalog_object_fails_read_back(model: ArchiveModel):
     ino = model.write("a")
     with (
         model.host.once("after put catalog/", lambda: model.damage_catalog(0, "truncate")),
@@ -43,14 +43,14 @@ def test_a_file_that_changes_during_its_copy_gets_no_record(model: ArchiveModel)
     assert model.recorded_pack(ino) is None
 
 
-def test_a_pack_on_the_previous_target_gives_no_record(model: ArchiveModel):
+def test_no_record_is_written_for_a_pack_on_the_previous_target(model: ArchiveModel):
     ino = model.write("a")
     with model.host.once("put packs/", model.move_target), pytest.raises(TargetError, match="moved"):
         list(copier.copy(model.volume, [ino]))
     assert model.recorded_pack(ino) is None
 
 
-def test_an_upload_holds_up_no_other_copy(model: ArchiveModel):
+def test_an_upload_does_not_block_other_copies(model: ArchiveModel):
     slow, quick = model.write("slow"), model.write("quick")
     with model.host.once("put packs/", lambda: model.release([quick])):
         model.copy([slow])
@@ -64,7 +64,7 @@ def test_the_copy_of_an_earlier_version_does_not_count(model: ArchiveModel):
     assert model.state(ino) == "new"
 
 
-def test_a_file_that_gets_another_record_during_its_comparison_is_not_released(model: ArchiveModel):
+def test_a_file_is_not_released_if_its_record_changes_during_comparison(model: ArchiveModel):
     ino = model.add_copied("a")
 
     def replace_copy() -> None:
@@ -110,14 +110,14 @@ def test_verify_replaces_a_copy_whose_list_is_damaged(model: ArchiveModel):
 
 
 @pytest.mark.parametrize("work", [releaser.verify, recall.recall_all])
-def test_a_copy_that_cannot_be_read_now_changes_no_state(model: ArchiveModel, work):
+def test_a_temporarily_unreadable_copy_does_not_change_the_file_state(model: ArchiveModel, work):
     online, offline = model.add_copied("online"), model.add_released("offline")
     model.store.throttled = ("packs/",)
     assert isinstance(dict(work(model.volume, [online, offline]))[offline], UnreadableObject)
     assert (model.state(online), model.state(offline)) == ("copied", "offline")
 
 
-def test_a_file_from_a_clock_that_was_ahead_gets_its_copy(model: ArchiveModel):
+def test_a_file_with_a_timestamp_in_the_future_is_copied(model: ArchiveModel):
     model.set_clocks(host=365 * DAY, target=0)
     ino = model.write("a")
     model.scan()
@@ -128,7 +128,7 @@ def test_a_file_from_a_clock_that_was_ahead_gets_its_copy(model: ArchiveModel):
     assert model.state(ino) == "copied"
 
 
-def test_a_file_whose_times_keep_changing_is_at_rest_if_its_data_is(model: ArchiveModel):
+def test_a_file_with_unchanged_data_is_at_rest_even_if_its_times_keep_changing(model: ArchiveModel):
     ino, watch = model.write("a"), IdleFileTracker()
     model.scan()
     passes = []

@@ -16,13 +16,13 @@ def make_old(model: ArchiveModel, ino: int) -> None:
     model.volume.set_hidden(ino, {RECORD: b" ".join(words[:11])})
 
 
-def test_a_record_does_not_count_on_another_inode(model: ArchiveModel):
+def test_a_record_is_not_valid_on_another_inode(model: ArchiveModel):
     model.add_copied("a")
     model.copy_attributes("a", "b")
     assert model.state(model.ino("b")) == "new"
 
 
-def test_a_record_does_not_count_on_another_volume(model: ArchiveModel):
+def test_a_record_is_not_valid_on_another_volume(model: ArchiveModel):
     ino = model.add_copied("a")
     words = model.volume.nodes[ino].xattrs[RECORD].split()
     words[11] = b"0" * 16
@@ -30,7 +30,7 @@ def test_a_record_does_not_count_on_another_volume(model: ArchiveModel):
     assert model.state(ino) == "new"
 
 
-def test_a_record_without_an_inode_counts_but_not_on_a_duplicate(model: ArchiveModel):
+def test_a_record_without_an_inode_number_is_valid_except_on_a_duplicate(model: ArchiveModel):
     make_old(model, model.add_copied("a"))
     model.copy_attributes("a", "b")
     assert [model.state(model.ino(path)) for path in "ab"] == ["copied", "new"]
@@ -52,7 +52,7 @@ def test_a_volume_with_copied_attributes_has_no_policy_and_no_notes(model: Archi
     model.check()
 
 
-def test_a_policy_without_a_volume_gets_one_at_the_first_write(model: ArchiveModel):
+def test_a_policy_without_an_fsid_gets_one_on_the_first_write(model: ArchiveModel):
     volume = model.volume
     fields = json.loads(volume.nodes[ROOT_INO].xattrs[XATTR])
     old = {name: value for name, value in fields.items() if name not in ("fsid", "hold", "scrub")} | {"generation": 1}

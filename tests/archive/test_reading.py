@@ -129,7 +129,7 @@ def test_a_list_in_a_missing_object_is_rebuilt(store: Store, monkeypatch: pytest
 
 
 @pytest.mark.parametrize("place", [5, -510], ids=["data", "map"])
-def test_a_rebuilt_list_needs_the_digest_of_the_record(store: Store, place: int):
+def test_a_rebuilt_list_must_match_the_digest_in_the_record(store: Store, place: int):
     (file,) = store.pack([6 * MIB], SPARSE)
     store.flip(file.record.list_offset)
     store.flip(file.record.offset + place)
@@ -145,7 +145,9 @@ def test_any_sparse_map_is_parsed_or_refused(data: bytes):
 @pytest.mark.parametrize("size", [1000, 3 * MIB, 9 * MIB])
 @pytest.mark.parametrize("working", range(3))
 @pytest.mark.parametrize("kind", [TargetError, ColdObject])
-def test_a_failing_request_is_never_a_bad_copy(store: Store, size: int, working: int, kind: type[TargetError]):
+def test_a_failed_request_is_never_reported_as_a_bad_copy(
+    store: Store, size: int, working: int, kind: type[TargetError]
+):
     def throttle(start: int, end: int) -> None:
         if len(store.downloads) >= working:
             raise kind("503", errno.EHOSTUNREACH)
@@ -157,7 +159,7 @@ def test_a_failing_request_is_never_a_bad_copy(store: Store, size: int, working:
         verify(store.reader(), file)
 
 
-def test_one_answer_that_an_object_is_missing_is_not_enough(store: Store):
+def test_a_single_not_found_response_does_not_prove_an_object_missing(store: Store):
     def fail(start: int, end: int) -> None:
         raise errors.pop()
 
@@ -168,7 +170,7 @@ def test_one_answer_that_an_object_is_missing_is_not_enough(store: Store):
         read(store.reader(), file)
 
 
-def test_an_unmounted_share_is_no_bad_copy(store: Store, tmp_path: Path):
+def test_an_unmounted_share_is_not_reported_as_a_bad_copy(store: Store, tmp_path: Path):
     (file,) = store.pack([1000])
     store.path.unlink()
     (tmp_path / MARKER).unlink()
@@ -191,7 +193,7 @@ def test_a_bad_sector_affects_only_its_own_file(store: Store, is_shared: bool):
         read(reader, bad)
 
 
-def test_wrong_bytes_do_not_stay_in_the_cache(store: Store):
+def test_corrupt_bytes_do_not_stay_in_the_cache(store: Store):
     files, reader = store.pack([10_000] * 20), store.reader(SharedWindows())
     store.flip(files[9].record.offset)
     for file in files[:9]:
@@ -200,7 +202,7 @@ def test_wrong_bytes_do_not_stay_in_the_cache(store: Store):
     read(reader, files[9])
 
 
-def test_a_check_sees_damage_that_came_after_a_recall(store: Store):
+def test_a_check_detects_damage_that_occurred_after_a_recall(store: Store):
     (file,) = store.pack([10_000])
     read(store.reader(SharedWindows()), file)
     assert verify(store.reader(), file)
@@ -228,7 +230,7 @@ def test_an_isolated_read_downloads_only_its_file(store: Store):
     assert store.downloads == [10_000]
 
 
-def test_scattered_reads_do_not_fetch_the_same_windows_again_and_again(store: Store, monkeypatch: pytest.MonkeyPatch):
+def test_scattered_reads_do_not_keep_refetching_the_same_windows(store: Store, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(SharedWindows, "CAPACITY", 8 * MIB)
     files, reader = store.pack([102_400] * 300), store.reader(SharedWindows())
     Random(1).shuffle(files)
@@ -256,7 +258,7 @@ def test_a_check_of_few_files_skips_the_others(store: Store):
 
 
 @pytest.mark.parametrize("action", [read, verify])
-def test_a_large_file_comes_in_parallel_requests(store: Store, action):
+def test_a_large_file_is_downloaded_with_parallel_requests(store: Store, action):
     def meet(start: int, end: int) -> None:
         if 10 * MIB < start < 18 * MIB:
             together.wait(30)
@@ -266,7 +268,7 @@ def test_a_large_file_comes_in_parallel_requests(store: Store, action):
     action(store.reader(), file)
 
 
-def test_a_recall_jumps_only_to_blocks_that_are_not_on_their_way(store: Store):
+def test_a_recall_seeks_only_to_blocks_that_are_not_already_in_flight(store: Store):
     def extents(ino: int, offset: int) -> Iterator[SimpleNamespace]:
         for start, end in packs.joined((at, at + MIB) for at in range(offset, 24 * MIB, MIB) if at not in staged):
             yield SimpleNamespace(offline=True, start=start // 4096, end=end // 4096)
@@ -281,7 +283,9 @@ def test_a_recall_jumps_only_to_blocks_that_are_not_on_their_way(store: Store):
 
 
 @given(st.integers(0, 3), st.integers(1, 100), st.lists(st.tuples(st.none() | st.integers(0, 100), st.integers(1, 9))))
-def test_reading_ahead_returns_the_bytes_and_its_slots(free: int, size: int, reads: list[tuple[int | None, int]]):
+def test_read_ahead_returns_the_right_bytes_and_releases_its_slots(
+    free: int, size: int, reads: list[tuple[int | None, int]]
+):
     def fetch(start: int, end: int) -> bytes:
         assert start < end <= size
         return NOISE[start:end]

@@ -47,7 +47,7 @@ def volume(tmp_path: Path, catalog: WrittenCatalog) -> DirectoryVolume:
 # -- rows that contradict each other -----------------------------------------------------------------------------------
 
 
-def test_rows_of_different_times_lose_no_file(catalog: WrittenCatalog, volume: DirectoryVolume):
+def test_rows_from_different_points_in_time_lose_no_file(catalog: WrittenCatalog, volume: DirectoryVolume):
     catalog.full(directory(2, 3, "a"), copied(4, 2, "in-cycle"), copied(5, 1, "gone"), directory(7, 1, "removed"))
     catalog.append(directory(3, 2, "b"), copied(6, 9, "orphan"), deleted(5), deleted(7), copied(8, 7, "stale"))
     catalog.append(directory(10, 1, "taken"), copied(11, 10, "displaced"), directory(12, 1, "empty"))
@@ -63,13 +63,13 @@ def test_rows_of_different_times_lose_no_file(catalog: WrittenCatalog, volume: D
     assert not volume.note("restore")
 
 
-def test_the_loser_of_a_name_gets_another_one(catalog: WrittenCatalog, volume: DirectoryVolume):
+def test_the_loser_of_a_name_collision_is_renamed(catalog: WrittenCatalog, volume: DirectoryVolume):
     catalog.full(copied(2, 1, "f", 2), directory(4, 1, "d"), copied(5, 4, "a"))
     catalog.append(copied(3, 1, "f", 3), copied(6, 1, "d", 6), directory(7, 1, "d"), copied(8, 7, "b"))
     assert volume.restore() == {"f": 3, "f.~2~": 2, "d/a": 1, "d/b": 1, "d.~6~": 6}
 
 
-def test_a_file_without_a_copy_gives_way_to_the_one_it_has_replaced(catalog: WrittenCatalog, volume: DirectoryVolume):
+def test_a_file_without_a_copy_is_restored_from_the_file_it_replaced(catalog: WrittenCatalog, volume: DirectoryVolume):
     catalog.full(copied(2, 1, "saved", 2))
     catalog.append(uncopied(3, 1, "saved"), deleted(2), uncopied(4, 1, "new"))
     assert volume.restore() == {"saved": 2}
@@ -108,7 +108,9 @@ def test_an_intact_full_catalog_needs_no_earlier_rows(catalog: WrittenCatalog, v
     assert volume.note("restore")
 
 
-def test_the_previous_volume_stands_in_after_adopt(catalog: WrittenCatalog, volume: DirectoryVolume):
+def test_the_catalog_of_the_previous_volume_is_the_fallback_after_adopt(
+    catalog: WrittenCatalog, volume: DirectoryVolume
+):
     catalog.full(directory(2, 1, "d"), copied(3, 2, "same", 3), copied(4, 2, "changed", 4))
     catalog.adopt()
     damage(catalog.full(directory(4, 1, "d"), copied(2, 4, "same", 3), copied(3, 4, "changed", 4)))
@@ -151,7 +153,9 @@ def test_a_record_of_a_newer_version_leaves_the_restore_incomplete(catalog: Writ
 
 @pytest.mark.parametrize("wrong", [1, START + 10**9])
 @pytest.mark.parametrize("number", range(2, 8))
-def test_one_wrong_time_hides_no_version(catalog: WrittenCatalog, tmp_path: Path, number: int, wrong: int):
+def test_a_single_wrong_timestamp_does_not_hide_any_version(
+    catalog: WrittenCatalog, tmp_path: Path, number: int, wrong: int
+):
     catalog.append(base=1)
     for size in range(2, 8):
         path = catalog.append(copied(2, 1, "f", size), **{"time": wrong} if size == number else {})
@@ -163,7 +167,7 @@ def test_one_wrong_time_hides_no_version(catalog: WrittenCatalog, tmp_path: Path
         assert DirectoryVolume(tmp_path / str(version.size), catalog).restore(version.time) == {"f": version.size}
 
 
-def test_copies_of_objects_without_a_time_hide_no_later_one(catalog: WrittenCatalog, volume: DirectoryVolume):
+def test_copied_objects_without_a_timestamp_do_not_hide_later_objects(catalog: WrittenCatalog, volume: DirectoryVolume):
     for _ in range(9):
         os.utime(catalog.append(base=1, time=0), (0, START + 10**6))
     for size in (10, 11, 12):
@@ -274,7 +278,7 @@ def without_comparison(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("without_comparison")
-def test_merge_replaces_nothing_and_names_the_copies_it_leaves_out(catalog: WrittenCatalog, volume: DirectoryVolume):
+def test_merge_overwrites_nothing_and_reports_the_copies_it_skips(catalog: WrittenCatalog, volume: DirectoryVolume):
     names = "same", "older", "missing"
     files = (copied(ino, 2, name, 4) for ino, name in enumerate(names, 3))
     catalog.full(directory(2, 1, "d"), *files, uncopied(6, 2, "new"), directory(7, 1, "link"), copied(8, 7, "below"))
@@ -296,7 +300,7 @@ def test_merge_replaces_nothing_and_names_the_copies_it_leaves_out(catalog: Writ
     assert not volume.note("restore")
 
 
-def test_merge_leaves_an_archive_with_its_owner(catalog: WrittenCatalog, volume: DirectoryVolume):
+def test_merge_does_not_change_the_owner_of_the_archive(catalog: WrittenCatalog, volume: DirectoryVolume):
     catalog.full(copied(2, 1, "f"))
     volume.restore()
     volume.set_note("head", number=2, volume="owner")
@@ -306,7 +310,7 @@ def test_merge_leaves_an_archive_with_its_owner(catalog: WrittenCatalog, volume:
 
 
 @pytest.mark.usefixtures("without_comparison")
-def test_merge_gives_no_name_to_a_file_that_a_user_has_made(catalog: WrittenCatalog, volume: DirectoryVolume):
+def test_merge_does_not_hard_link_to_a_file_created_by_a_user(catalog: WrittenCatalog, volume: DirectoryVolume):
     catalog.full(copied(2, 1, "a", 4)._replace(names=[[1, "a"], [1, "b"]]))
     (volume.root / "a").write_bytes(b"fake")
     os.utime(volume.root / "a", ns=(0, 2))
@@ -314,7 +318,9 @@ def test_merge_gives_no_name_to_a_file_that_a_user_has_made(catalog: WrittenCata
     assert volume.record("b")
 
 
-def test_files_do_not_follow_a_directory_that_is_moved_meanwhile(catalog: WrittenCatalog, volume: DirectoryVolume):
+def test_files_do_not_follow_a_directory_that_is_moved_during_the_restore(
+    catalog: WrittenCatalog, volume: DirectoryVolume
+):
     def move(names: tuple[bytes, ...], problem: str) -> None:
         if names[-1] == b"inner":
             (volume.root / "d/a").rename(volume.root / FOLDER / "a")

@@ -27,7 +27,7 @@ def catalog(number: int, *lines: dict[str, object]) -> bytes:
     return gzip.compress("".join(f"{json.dumps(line)}\n" for line in ({"number": number}, *lines, {})).encode())
 
 
-def test_the_defaults_are_those_of_the_documents():
+def test_the_defaults_match_the_documentation():
     settings = [f"{name}={value}" for name, value in POLICY.settings().items()]
     assert " ".join(settings[2:]) in (Path(__file__).parents[2] / "docs/how-to/archiving.md").read_text()
     assert Policy.parse(POLICY.changed(settings).build()) == POLICY
@@ -51,7 +51,7 @@ def test_any_setting_is_stored_or_refused(name: str, text: str):
         ({"data_version": 6}, "LOST"),
     ],
 )
-def test_a_record_counts_only_for_its_contents(fields: dict[str, int], state: str):
+def test_a_record_is_valid_only_for_the_contents_it_describes(fields: dict[str, int], state: str):
     same = {"mode": 0o100644, "size": 100, "data_version": 5, "data_seq": 9, "offline_blocks": 1}
     file = Description(Inode(**dict.fromkeys(Inode._fields, 0) | same | fields), {marks.RECORD: RECORD.build()}, [])
     assert marks.state_of(file, POLICY, b"").name == state
@@ -75,7 +75,7 @@ def test_a_hostile_row_is_refused(row: dict[str, object]):
         list(rows.parse_object(1, catalog(1, row))[1])
 
 
-def test_no_part_of_an_object_passes_for_the_whole():
+def test_a_truncated_catalog_object_is_rejected():
     data = rows.build_lines([rows.CatalogHeader(1)]) + rows.build_lines([rows.CatalogRow(7), rows.CatalogRow()])
     assert [row.ino for row in rows.parse_object(1, data)[1]] == [7]
     for size in range(len(data)):
@@ -84,7 +84,7 @@ def test_no_part_of_an_object_passes_for_the_whole():
 
 
 @given(st.permutations(range(1, 7)), st.lists(st.sampled_from([0, 1, 700, 1400]), min_size=6, max_size=6))
-def test_the_feed_has_each_change_once_in_whatever_order_nodes_commit(order: list[int], sizes: list[int]):
+def test_the_feed_yields_each_change_once_regardless_of_commit_order(order: list[int], sizes: list[int]):
     def changes(seq: int, ino: int = 0) -> tuple[int, list[IndexedInode]]:
         return min(order, default=7) - 1, [it for it in sorted(index) if it >= (seq, ino)][: MountedVolume.CHANGES_MAX]
 

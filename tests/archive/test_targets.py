@@ -28,7 +28,7 @@ def directory(tmp_path: Path) -> DirectoryTarget:
     return target
 
 
-def test_a_file_that_reads_back_differently_gets_no_name(directory: DirectoryTarget, monkeypatch: pytest.MonkeyPatch):
+def test_a_file_that_fails_read_back_is_not_published(directory: DirectoryTarget, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(os, "fsync", lambda file: isinstance(file, int) or os.pwrite(file.fileno(), b"X", 1))
     with pytest.raises(TargetError, match="different data"):
         directory.put("packs/one", [b"some", b"bytes"])
@@ -45,7 +45,7 @@ def test_a_long_listing_is_sorted_in_parts(directory: DirectoryTarget, monkeypat
     assert [it.name for it in directory.list("packs", "packs/1")] == names[2:]
 
 
-def test_an_unmounted_share_is_no_empty_folder(directory: DirectoryTarget, tmp_path: Path):
+def test_an_unmounted_share_is_not_mistaken_for_an_empty_directory(directory: DirectoryTarget, tmp_path: Path):
     for name in ("packs/one", "packs/two"):
         directory.put(name, [b"x"])
     begun = directory.list("packs")
@@ -118,7 +118,7 @@ def test_each_upload_has_a_checksum(bucket: Bucket, chunks: list[bytes]):
         bucket.target.put("name", chunks)
 
 
-def test_only_the_requested_range_is_an_answer(bucket: Bucket):
+def test_a_response_is_accepted_only_for_the_requested_range(bucket: Bucket):
     def get(status: int, headers: dict[str, str], body: bytes) -> bytes:
         bucket.reply = status, headers, body
         return b"".join(bucket.target.get("name", 2, 4))

@@ -66,7 +66,7 @@ def busy_tree(catalog: WrittenCatalog) -> None:
 
 
 @pytest.mark.parametrize(("path", "count"), [("home/42/2", 1), ("home/42", 3)])
-def test_a_file_or_small_tree_takes_few_objects(
+def test_undeleting_a_file_or_small_tree_reads_few_objects(
     catalog: WrittenCatalog, volume: DirectoryVolume, objects_read: list[int], path: str, count: int
 ):
     busy_tree(catalog)
@@ -134,7 +134,7 @@ def test_an_emptied_file_comes_back_from_its_last_copy(catalog: WrittenCatalog, 
     assert volume.problems == {"f": EARLIER_VERSION}
 
 
-def test_a_file_whose_copy_is_missing_does_not_take_the_name(catalog: WrittenCatalog, volume: DirectoryVolume):
+def test_a_file_whose_copy_is_missing_is_not_created(catalog: WrittenCatalog, volume: DirectoryVolume):
     catalog.full(file := copied(2, 1, "f"))
     catalog.pack_of(file).unlink()
     assert volume.undelete("f") == {}
@@ -161,14 +161,14 @@ def test_each_listed_version_can_be_undeleted(catalog: WrittenCatalog, volume: D
         (volume.root / "after/f").unlink()
 
 
-def test_versions_differ_by_their_copies_and_not_by_their_times(catalog: WrittenCatalog, volume: DirectoryVolume):
+def test_versions_are_distinguished_by_copy_not_by_timestamp(catalog: WrittenCatalog, volume: DirectoryVolume):
     catalog.full(copied(2, 1, "f", version=1))
     catalog.append(copied(2, 1, "f", version=2))
     catalog.append(copied(2, 1, "f", version=2, mtime=77))
     assert [version.number for version in restore.versions(volume, (b"f",), None, volume.report)] == [1, 3]
 
 
-def test_at_leaves_out_what_a_full_catalog_lacks(catalog: WrittenCatalog, volume: DirectoryVolume):
+def test_undelete_at_a_time_omits_files_missing_from_the_full_catalog(catalog: WrittenCatalog, volume: DirectoryVolume):
     catalog.full(copied(2, 1, "gone"), copied(3, 1, "kept"))
     catalog.full(copied(3, 1, "kept"))
     assert volume.undelete("", at=START + 1000) == {"kept": 1}
@@ -183,7 +183,7 @@ def undelete_to(volume: DirectoryVolume, to: str, *paths: str) -> dict[str, int]
     return volume.sizes()
 
 
-def test_no_file_comes_back_into_a_directory_of_another_owner(catalog: WrittenCatalog, volume: DirectoryVolume):
+def test_no_file_is_undeleted_into_a_directory_with_a_different_owner(catalog: WrittenCatalog, volume: DirectoryVolume):
     catalog.full(directory(2, 1, "d", uid=OTHER_USER), directory(3, 2, "below"), copied(4, 3, "secret"))
     (taken := volume.root / "d").mkdir()
     taken.chmod(0o755)
@@ -203,7 +203,7 @@ def test_directories_of_different_owners_are_not_merged(catalog: WrittenCatalog,
     assert volume.problems == {"d": OTHER_OWNER}
 
 
-def test_the_way_to_a_file_is_that_of_its_own_directory(catalog: WrittenCatalog, volume: DirectoryVolume):
+def test_a_file_is_undeleted_through_its_own_parent_directories(catalog: WrittenCatalog, volume: DirectoryVolume):
     catalog.full(directory(2, 1, "d", uid=OTHER_USER), directory(3, 2, "below"), copied(4, 3, "secret"))
     catalog.append(*map(deleted, (2, 3, 4)), directory(5, 1, "d"), directory(6, 5, "below"), copied(7, 6, "own"))
     assert (volume.undelete("d/below"), volume.problems) == ({"d/below/own": 1}, {"d/below": OTHER_OWNER})
@@ -239,7 +239,7 @@ def test_a_removed_link_does_not_get_later_contents_with_the_same_mtime(
     assert volume.problems == {"public/f": CHANGED_LINK}
 
 
-def test_a_given_path_whose_place_is_taken_is_reported(catalog: WrittenCatalog, volume: DirectoryVolume):
+def test_a_requested_path_whose_destination_is_taken_is_reported(catalog: WrittenCatalog, volume: DirectoryVolume):
     catalog.full(directory(2, 1, "a"), directory(3, 1, "b"), copied(4, 2, "notes", 4), copied(5, 3, "notes", 5))
     assert undelete_to(volume, "old", "a/notes", "b/notes") == {"old/notes": 4}
     assert volume.problems == {"b/notes": restore.SAME_PLACE}
@@ -264,7 +264,9 @@ def random_history(catalog: WrittenCatalog, random: Random) -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_indexes_change_no_result(catalog: WrittenCatalog, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int):
+def test_indexes_do_not_change_results(
+    catalog: WrittenCatalog, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
+):
     def results(name: str) -> list[Any]:
         found = []
         for path in ("a", "b", "a/a", "a/b", "b/a/b"):

@@ -24,7 +24,7 @@ async def exists(mount: MemoryMount, ino: int) -> bool:
     return await mount.files.ask(inode_request(ino >> 10, LockMode.READ), read_inode, ino, 2) is not None
 
 
-async def test_a_mount_answers_without_the_inodes_that_its_kernel_evicts() -> None:
+async def test_a_node_omits_inodes_that_its_kernel_evicts_from_its_response() -> None:
     async with cluster_on(MemoryIO(new_images())) as cluster:
         one, other = [await cluster.mount(rid, works=False) for rid in (0xB000, 0xB001)]
         cached, used = await created(one, b"cached"), await created(one, b"used")
@@ -46,7 +46,7 @@ async def test_a_mount_answers_without_the_inodes_that_its_kernel_evicts() -> No
         assert not await exists(one, used)
 
 
-async def test_deletions_that_a_paused_mount_delays_are_finished_later() -> None:
+async def test_deletions_delayed_by_a_paused_node_are_finished_later() -> None:
     async with cluster_on(MemoryIO(new_images())) as cluster:
         one, paused = [await cluster.mount(rid, works=False) for rid in (0xB000, 0xB001)]
         await paused.files.transactions.wait_open()

@@ -38,7 +38,7 @@ def findings(mount: MemoryMount) -> list[str]:
     return [finding.text for finding in found if finding.kind.severity.name == "ERROR"]
 
 
-async def test_a_write_waits_for_the_rescan_and_holds_no_lock_meanwhile() -> None:
+async def test_a_write_waits_for_the_rescan_and_holds_no_lock_while_waiting() -> None:
     images = new_images(META, DATA)
     host = HostIO(images)
     async with cluster_on(MemoryIO(images)) as cluster:

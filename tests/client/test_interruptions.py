@@ -163,7 +163,7 @@ async def interrupt(ending: Ending, number: int, host: Path) -> bool:
 @pytest.mark.parametrize(
     "ending", budget([Ending.LEAVES_WITH_SERVER], list(Ending)), ids=lambda ending: ending.name.lower()
 )
-async def test_the_next_mount_writes(ending: Ending, tmp_path: Path) -> None:
+async def test_the_next_node_can_write_after_an_interruption_at_any_step(ending: Ending, tmp_path: Path) -> None:
     for number in itertools.chain(range(JOINING), itertools.count(JOINING, budget(9, 1))):
         try:
             if not await interrupt(ending, number, tmp_path / str(number)):
@@ -174,7 +174,7 @@ async def test_the_next_mount_writes(ending: Ending, tmp_path: Path) -> None:
     assert number > 2 * JOINING
 
 
-async def test_a_mount_that_is_killed_before_its_answer_needs_no_proof() -> None:
+async def test_a_node_killed_before_the_greeting_response_needs_no_proof_of_death() -> None:
     async with cluster_on(MemoryIO(new_images()), deadline=15.0) as cluster:
         steps, commit = Steps(0), cluster.server.volume._run_in_thread
         mount = MemoryMount(cluster, FIRST, works=False)

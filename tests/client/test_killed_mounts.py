@@ -75,7 +75,7 @@ async def fenced(cluster: MemoryCluster) -> None:
 
 @soak
 @pytest.mark.parametrize("seed", range(budget(3, 12)))
-async def test_other_mounts_continue_after_a_mount_was_killed(seed: int) -> None:
+async def test_other_nodes_continue_after_a_node_was_killed(seed: int) -> None:
     rng = random.Random(seed)
     io = MemoryIO(new_images())
     async with cluster_on(io) as cluster:

@@ -39,7 +39,7 @@ async def used_share(mount: MemoryMount) -> float:
     return 1 - found.free_data_blocks / (found.total_data_blocks - DATA_START_BLKNO)
 
 
-async def test_each_of_64_mounts_can_create_a_file_on_a_default_volume() -> None:
+async def test_each_of_64_nodes_can_create_a_file_on_a_default_volume() -> None:
     async with cluster_on(MemoryIO(new_images(64 * GIB, 436 * GIB))) as cluster:
         mounts = await mount_idle(cluster, 64)
         await mounts[0].files.commit()
@@ -51,7 +51,7 @@ async def test_each_of_64_mounts_can_create_a_file_on_a_default_volume() -> None
 
 @soak
 @pytest.mark.parametrize(("count", "size"), budget([(8, 8 * GIB), (3, 64 * MIB)], [(64, 436 * GIB), (64, GIB)]))
-async def test_one_mount_can_use_what_idle_mounts_hold(count: int, size: int) -> None:
+async def test_one_node_can_use_the_space_held_by_idle_nodes(count: int, size: int) -> None:
     images = new_images(4 * GIB, size)
     async with cluster_on(MemoryIO(images)) as cluster:
         mounts = await mount_idle(cluster, count)
@@ -62,7 +62,7 @@ async def test_one_mount_can_use_what_idle_mounts_hold(count: int, size: int) ->
     assert damage(images) == []
 
 
-async def test_mounts_that_write_together_get_enospc_only_on_a_full_volume() -> None:
+async def test_nodes_that_write_together_get_enospc_only_on_a_full_volume() -> None:
     async with cluster_on(MemoryIO(new_images(GIB, 2 * GIB))) as cluster:
         mounts = await mount_idle(cluster, 4)
 
@@ -77,7 +77,7 @@ async def test_mounts_that_write_together_get_enospc_only_on_a_full_volume() -> 
                 nursery.start_soon(write, mount, b"%d" % number)
 
 
-async def test_a_mount_without_room_is_refused_until_another_one_leaves() -> None:
+async def test_a_node_is_refused_for_lack_of_space_until_another_leaves() -> None:
     async with cluster_on(MemoryIO(new_images(256 * MIB, GIB))) as cluster:
         with pytest.raises(ScoutfsError, match="too little free metadata for another read-write node") as caught:
             await mount_idle(cluster, 30)

@@ -71,7 +71,7 @@ async def test_hanging_writes_are_reported_as_stalled() -> None:
 
 
 @pytest.mark.parametrize("what", ["write", "flush"])
-async def test_a_server_that_cannot_write_ends_and_the_next_one_answers(what: str) -> None:
+async def test_a_server_that_cannot_write_stops_and_the_next_one_responds(what: str) -> None:
     images = new_images()
     host = HostIO(images)
     async with cluster_on(host) as cluster:
@@ -93,7 +93,7 @@ async def test_a_server_that_cannot_write_ends_and_the_next_one_answers(what: st
 
 
 @pytest.mark.parametrize("rid", [0xA000, LEADER], ids=["own flush", "flush of the server"])
-async def test_blocks_are_written_again_if_a_flush_of_another_thread_has_lost_them(
+async def test_blocks_lost_in_a_flush_by_another_thread_are_rewritten(
     rid: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     host = HostIO(new_images())
@@ -120,7 +120,7 @@ async def test_blocks_are_written_again_if_a_flush_of_another_thread_has_lost_th
         await assert_kept(cluster, ino)
 
 
-async def test_a_reader_that_skips_damage_does_not_remember_a_read_error_of_a_device_that_was_down() -> None:
+async def test_a_reader_that_skips_damage_does_not_remember_a_transient_read_error() -> None:
     images = new_images()
     async with cluster_on(MemoryIO(images)) as cluster:
         mount = await cluster.mount(0xA000, works=False)

@@ -163,7 +163,7 @@ async def test_a_file_that_is_not_committed_is_overwritten_without_a_commit() ->
         assert files.transactions.commits == commits
 
 
-async def test_a_version_is_committed_before_it_is_told() -> None:
+async def test_a_version_is_committed_before_it_is_reported() -> None:
     """Otherwise a write after a crash would get the same number."""
     async with cluster_on(MemoryIO(new_images())) as cluster:
         mount = await cluster.mount(0xA000)
@@ -185,7 +185,7 @@ async def test_an_append_after_a_truncation_leaves_committed_zeros_alone() -> No
         assert read_data(mount.volume, snapshot(mount.volume), committed(mount, ino), BLOCK_SIZE, 100) == bytes(100)
 
 
-async def test_a_version_that_a_reader_without_locks_has_seen_open_is_never_accepted() -> None:
+async def test_a_version_seen_open_by_a_lockless_reader_is_never_accepted() -> None:
     async with cluster_on(MemoryIO(new_images())) as cluster:
         mount = await cluster.mount(0xA000)
         ino = await new_file(files := mount.files)
@@ -199,7 +199,7 @@ async def test_a_version_that_a_reader_without_locks_has_seen_open_is_never_acce
         await files.run(release, ino, 0, BLOCK_SIZE, version)
 
 
-async def test_a_version_under_which_the_kernel_module_has_released_blocks_stays() -> None:
+async def test_the_version_is_kept_if_the_kernel_module_released_blocks_under_it() -> None:
     def flagged(batch: WriteBatch) -> None:
         (inode := batch.open(ino)).flags = InodeFlag.OPEN_VERSION
         batch.set(inode)
@@ -213,7 +213,7 @@ async def test_a_version_under_which_the_kernel_module_has_released_blocks_stays
         await files.run(stage, ino, 0, OLD, version)
 
 
-async def test_each_grant_of_the_lock_needs_another_version() -> None:
+async def test_each_lock_grant_needs_a_new_version() -> None:
     """The kernel module tells a version although it is open."""
     async with cluster_on(MemoryIO(new_images())) as cluster:
         mount, other = [await cluster.mount(rid) for rid in (0xA000, 0xB000)]
@@ -226,7 +226,7 @@ async def test_each_grant_of_the_lock_needs_another_version() -> None:
 
 
 @pytest.mark.parametrize("by", ["write", "truncate", "chmod", "chown"])
-async def test_set_id_bits_are_gone_from_the_disk_before_a_user_overwrites(by: str) -> None:
+async def test_set_id_bits_are_cleared_on_disk_before_a_user_overwrites(by: str) -> None:
     async with cluster_on(MemoryIO(new_images())) as cluster:
         mount = await cluster.mount(0xA000)
         ino = await new_file(files := mount.files)
@@ -241,7 +241,7 @@ async def test_set_id_bits_are_gone_from_the_disk_before_a_user_overwrites(by: s
         assert stat.S_IMODE(committed(mount, ino).mode) == 0o777
 
 
-async def test_capabilities_that_the_kernel_removes_are_gone_from_the_disk_before_an_overwrite() -> None:
+async def test_capabilities_removed_by_the_kernel_are_cleared_on_disk_before_an_overwrite() -> None:
     async with cluster_on(MemoryIO(new_images())) as cluster:
         mount = await cluster.mount(0xA000)
         ino = await new_file(files := mount.files)
@@ -286,7 +286,7 @@ async def test_readers_of_the_version_do_not_starve_a_writer() -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_a_fence_loses_nothing_of_a_file_that_had_only_upkeep() -> None:
+async def test_a_file_changed_only_by_upkeep_is_not_counted_as_unsynced() -> None:
     async with cluster_on(MemoryIO(new_images())) as cluster:
         files = (await cluster.mount(0xA000)).files
         inos = before, after, _, closed = [await new_file(files, name) for name in (b"a", b"b", b"c", b"d")]

@@ -26,7 +26,7 @@ def run(directory: Path, *arguments: str, fault: str = "") -> subprocess.Complet
 
 # Within one page cache, Linux does not order direct I/O and concurrent accesses to cached pages.
 @pytest.mark.parametrize("arguments", ["--mode sequential", "--mode concurrent --skip *direct*"])
-def test_a_filesystem_of_the_host_passes(tmp_path: Path, arguments: str):
+def test_a_host_filesystem_passes(tmp_path: Path, arguments: str):
     done = run(tmp_path, "--rounds", "100", *arguments.split())
     assert (done.returncode, done.stderr) == (0, ""), done.stdout
     assert "sequential: not reached" not in done.stdout
@@ -67,7 +67,7 @@ def test_a_fault_is_reported_with_seed_and_step(tmp_path: Path, fault: str, way:
         ([b"abc", b"a"], b"\0", False),
     ],
 )
-def test_a_read_must_fit_the_states_of_the_file(states: list[bytes | None], result: bytes, is_right: bool):
+def test_a_read_must_match_a_possible_state_of_the_file(states: list[bytes | None], result: bytes, is_right: bool):
     assert (judge(Kind.BYTES, Request("read", "file", length=PAGE), result, states) is None) == is_right
 
 
@@ -75,6 +75,6 @@ def test_a_read_must_fit_the_states_of_the_file(states: list[bytes | None], resu
     ("listed", "is_right"),
     [("stays", True), ("stays new", True), ("new", False), ("stays stays", False), ("stays gone", False)],
 )
-def test_a_listing_must_fit_the_states_of_the_names(listed: str, is_right: bool):
+def test_a_listing_must_match_possible_states_of_the_names(listed: str, is_right: bool):
     states = {"stays": [b""], "gone": [None], "new": [None, b""]}
     assert (judge_listing([SCRATCH, *listed.split()], states) is None) == is_right

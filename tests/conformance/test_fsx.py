@@ -13,7 +13,7 @@ from tests.conformance.fsx import ALL_WAYS, Difference, Exerciser
 WAYS = {way: flags for way, flags in ALL_WAYS.items() if way != "direct"}
 
 
-def test_a_filesystem_of_the_host_passes(tmp_path: Path):
+def test_a_host_filesystem_passes(tmp_path: Path):
     Exerciser([tmp_path / "file"], 1, ways=WAYS).run(3000)
 
 

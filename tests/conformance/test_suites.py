@@ -59,7 +59,7 @@ def test_commands_succeed_fail_or_end_at_their_deadline(place: Place):
     wait_until(lambda: not is_running(pid), "the end of what was started")
 
 
-def test_a_given_pjdfstest(place: Place, tmp_path: Path):
+def test_running_a_user_supplied_pjdfstest(place: Place, tmp_path: Path):
     top = tmp_path / "pjdfstest"
     with pytest.raises(Unavailable, match="build it first"):
         given.pjdfstest(top)(place)
@@ -73,7 +73,7 @@ def test_a_given_pjdfstest(place: Place, tmp_path: Path):
     assert os.listdir(place.mounted) == ["here"]
 
 
-def test_given_programs_get_their_options(place: Place, tmp_path: Path):
+def test_user_supplied_programs_get_their_options(place: Place, tmp_path: Path):
     top = tmp_path / "ltp"
     for name in ("fsx", "fsstress"):
         script(top / name, f'echo "$@" >>{tmp_path}/{name}')
@@ -84,7 +84,7 @@ def test_given_programs_get_their_options(place: Place, tmp_path: Path):
     assert f"-d {place.mounted} -p 4 " in (tmp_path / "fsstress").read_text()
 
 
-def test_a_given_xfstests(place: Place, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_running_a_user_supplied_xfstests(place: Place, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     top, made = tmp_path / "xfstests", []
     monkeypatch.setattr(xfstests, "USERS", ("root",))
     monkeypatch.setattr(xfstests, "BIN", script(tmp_path / "bin/fsck.scoutfs", "[ ${1##*/} != v3.img ]").parent)
@@ -128,7 +128,7 @@ echo "Ran: $*"; exit 1""",
     ]
 
 
-def test_xfstests_names_what_is_missing(place: Place, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_xfstests_reports_missing_prerequisites(place: Place, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     script(tmp_path / "check", "")
     listing = tmp_path / "tests/generic/group.list"
     listing.parent.mkdir(parents=True)

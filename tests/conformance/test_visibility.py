@@ -14,7 +14,7 @@ def run(*arguments: object) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=PROJECT, capture_output=True, text=True, timeout=100)
 
 
-def test_changes_are_visible_on_a_filesystem_of_the_host(tmp_path: Path):
+def test_changes_are_visible_on_a_host_filesystem(tmp_path: Path):
     done = run("--seconds", 0.3, tmp_path)
     assert (done.returncode, done.stderr) == (0, "")
 

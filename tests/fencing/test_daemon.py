@@ -8,7 +8,7 @@ from pathlib import Path
 from scoutfs.fencing.daemon import announce, is_needed, is_running
 
 
-def test_a_daemon_is_seen_until_it_ends(tmp_path: Path) -> None:
+def test_a_daemon_is_detected_until_it_exits(tmp_path: Path) -> None:
     assert not is_running(tmp_path / "run")
     first, second = announce(tmp_path / "run"), announce(tmp_path / "run")
     assert is_running(tmp_path / "run")

@@ -124,7 +124,7 @@ class World:
 
 
 @soak
-def test_no_mount_has_a_lease_when_it_is_reclaimed() -> None:
+def test_no_node_has_a_lease_when_it_is_reclaimed() -> None:
     reclaimed = leased = 0
     for seed in range(SEED, SEED + budget(100, 50_000)):
         world = World(seed)
@@ -137,7 +137,7 @@ def test_no_mount_has_a_lease_when_it_is_reclaimed() -> None:
 @pytest.mark.parametrize(
     "mistake", ["no wait for earlier servers", "authority from the end of a read", "lease from the response"]
 )
-def test_the_simulation_finds_a_mistake(mistake: str) -> None:
+def test_the_simulation_detects_an_injected_bug(mistake: str) -> None:
     assert any(World(seed, mistake).run() for seed in range(1000))
 
 
@@ -146,7 +146,7 @@ def test_the_simulation_finds_a_missing_margin(monkeypatch: pytest.MonkeyPatch) 
     assert any(World(seed).run() for seed in range(1000))
 
 
-def test_a_mount_takes_no_more_than_the_longest_lease() -> None:
+def test_a_node_caps_its_lease_at_the_maximum_length() -> None:
     assert 10 + LENGTH * 0.98 < lease_end(10, 1e9) <= 10 + LENGTH
 
 

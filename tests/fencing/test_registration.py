@@ -95,7 +95,7 @@ def rewrite(directory: Path, change: Callable[[NodeRecord], NodeRecord]) -> None
 # content of a registration
 
 
-def test_a_registration_describes_its_mount_and_is_locked(directory: Path) -> None:
+def test_a_registration_describes_its_node_and_is_locked(directory: Path) -> None:
     registration = Registration.create(
         fsid=FSID, rid=RID, slot=2, mount_point="/mnt/a", devices=["/dev/x"], directory=directory
     )
@@ -125,13 +125,13 @@ def test_a_clean_release_leaves_no_file_and_can_be_repeated(directory: Path) -> 
     assert list(directory.iterdir()) == []
 
 
-def test_a_registration_that_cannot_be_written_is_one_clear_error(tmp_path: Path) -> None:
+def test_an_unwritable_registration_raises_one_clear_error(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(ScoutfsError, match=r"cannot register the node in .*Not a directory"):
         Registration.create(fsid=FSID, rid=RID, directory=tmp_path / "file" / "mounts")
 
 
-def test_start_times_tell_processes_apart() -> None:
+def test_start_times_distinguish_processes() -> None:
     me = Process.of(os.getpid())
     assert me is not None
     assert me == Process.of(os.getpid())
@@ -154,13 +154,13 @@ records = st.builds(
 
 
 @given(records)
-def test_records_come_back_as_they_were(record: NodeRecord) -> None:
+def test_records_round_trip(record: NodeRecord) -> None:
     built = record.build()
     assert len(built) == 4096
     assert NodeRecord.parse(built) == record
 
 
-def test_a_record_with_endless_paths_still_fits() -> None:
+def test_a_record_with_very_long_paths_still_fits() -> None:
     record = NodeRecord(FSID, RID, HostIdentity("b", "m", 1, 2), (Process(1, 2),), 0, "/" + "x" * 5000, ("/dev/y",) * 3)
     parsed = NodeRecord.parse(record.build())
     assert (parsed.rid, parsed.processes, parsed.mount_point) == (RID, (Process(1, 2),), "")
@@ -177,7 +177,7 @@ def test_an_invalid_record_is_a_value_error(data: bytes) -> None:
 # proof of death
 
 
-def test_a_killed_mount_is_dead(directory: Path, start: Callable[[], subprocess.Popen[str]]) -> None:
+def test_a_killed_node_is_dead(directory: Path, start: Callable[[], subprocess.Popen[str]]) -> None:
     process = start()
     process.kill()
     process.wait(timeout=10)
@@ -186,7 +186,7 @@ def test_a_killed_mount_is_dead(directory: Path, start: Callable[[], subprocess.
     assert verdict.text == "no process holds its lock"
 
 
-def test_a_live_mount_is_killed(directory: Path, start: Callable[[], subprocess.Popen[str]]) -> None:
+def test_a_live_node_is_killed(directory: Path, start: Callable[[], subprocess.Popen[str]]) -> None:
     process = start()
     verdict = fencer(directory).fence(RID)
     assert verdict.dead
@@ -194,7 +194,7 @@ def test_a_live_mount_is_killed(directory: Path, start: Callable[[], subprocess.
     assert process.wait(timeout=10) == -signal.SIGKILL
 
 
-def test_a_stopped_mount_is_killed(directory: Path, start: Callable[[], subprocess.Popen[str]]) -> None:
+def test_a_stopped_node_is_killed(directory: Path, start: Callable[[], subprocess.Popen[str]]) -> None:
     process = start()
     process.send_signal(signal.SIGSTOP)
     assert fencer(directory).fence(RID).dead
@@ -211,7 +211,7 @@ def test_every_recorded_process_is_killed(directory: Path, start: Callable[[str]
     assert verdict.text == f"killed processes {process.pid}, {record.processes[1].pid}"
 
 
-def test_a_mount_is_alive_as_long_as_any_process_has_inherited_the_lock(
+def test_a_node_is_alive_while_any_process_holds_the_inherited_lock(
     directory: Path, start: Callable[[str], subprocess.Popen[str]]
 ) -> None:
     process = start(FORK.format(record=""))
@@ -222,7 +222,7 @@ def test_a_mount_is_alive_as_long_as_any_process_has_inherited_the_lock(
     assert "its record does not name" in verdict.text
 
 
-def test_a_mount_never_fences_itself(directory: Path, start: Callable[[], subprocess.Popen[str]]) -> None:
+def test_a_node_never_fences_itself(directory: Path, start: Callable[[], subprocess.Popen[str]]) -> None:
     process = start()
     verdict = fencer(directory, own_rid=RID).fence(RID)
     assert not verdict.dead
@@ -237,7 +237,7 @@ def test_no_process_is_killed_once_the_request_is_withdrawn(
     assert process.poll() is None
 
 
-def test_an_unknown_mount_stays_unknown(directory: Path) -> None:
+def test_an_unknown_node_stays_unknown(directory: Path) -> None:
     assert not fencer(directory).fence(RID).dead
     Registration.create(fsid=FSID + 1, rid=RID, directory=directory).release(clean=False)
     assert not fencer(directory).fence(RID).dead
@@ -285,7 +285,7 @@ def test_a_lock_holder_that_the_record_does_not_name_is_not_killed(
             bystander.kill()
 
 
-def test_a_record_of_another_mount_proves_nothing(directory: Path) -> None:
+def test_a_record_of_another_node_proves_nothing(directory: Path) -> None:
     Registration.create(fsid=FSID, rid=RID, directory=directory).release(clean=False)
     rewrite(directory, lambda record: replace(record, rid=RID + 1))
     assert not fencer(directory).fence(RID).dead
@@ -307,7 +307,7 @@ def test_a_damaged_record_proves_nothing(directory: Path, content: bytes) -> Non
 
 
 @pytest.mark.parametrize("make", [Path.mkdir, os.mkfifo, lambda path: path.symlink_to("/etc/passwd")])
-def test_a_record_that_is_no_regular_file_proves_nothing(directory: Path, make: Callable[[Path], None]) -> None:
+def test_a_record_that_is_not_a_regular_file_proves_nothing(directory: Path, make: Callable[[Path], None]) -> None:
     directory.mkdir()
     make(directory / f"{FSID:016x}.{RID:016x}")
     assert not fencer(directory).fence(RID).dead
@@ -324,7 +324,7 @@ def test_concurrent_tests_of_a_lock_do_not_disturb_each_other(directory: Path) -
 # copies of records
 
 
-def test_a_copy_of_the_record_of_a_live_mount_proves_nothing(directory: Path, tmp_path: Path) -> None:
+def test_a_copy_of_the_record_of_a_live_node_proves_nothing(directory: Path, tmp_path: Path) -> None:
     alive = Registration.create(fsid=FSID, rid=RID, directory=directory)
     copy = shutil.copytree(directory, tmp_path / "copy")
     assert fencer(copy).look(RID).text == "its record is a copy"
@@ -336,7 +336,9 @@ def test_a_copy_of_the_record_of_a_live_mount_proves_nothing(directory: Path, tm
     ("hardware_id", "address", "dead"),
     [("a", "127.0.0.1", True), ("", "127.0.0.1", True), ("clone", "127.0.0.1", False), ("a", "192.0.2.77", False)],
 )
-def test_a_clone_of_a_machine_is_no_reboot(directory: Path, hardware_id: str, address: str, dead: bool) -> None:
+def test_a_cloned_machine_is_not_mistaken_for_a_reboot(
+    directory: Path, hardware_id: str, address: str, dead: bool
+) -> None:
     original = HostIdentity("first boot", "machine", 1, 1, "a")
     Registration.create(fsid=FSID, rid=RID, address=address, directory=directory, host=original).release(clean=False)
     assert fencer(directory, host=HostIdentity("second boot", "machine", 1, 1, hardware_id)).look(RID).dead == dead
@@ -345,7 +347,7 @@ def test_a_clone_of_a_machine_is_no_reboot(directory: Path, hardware_id: str, ad
 # records of dead mounts
 
 
-def test_the_dead_mounts_of_the_volume_are_listed_however_old(directory: Path) -> None:
+def test_dead_nodes_of_the_volume_are_listed_regardless_of_age(directory: Path) -> None:
     for fsid, rid in ((FSID, 1), (FSID, 2), (FSID + 1, 3)):
         Registration.create(fsid=fsid, rid=rid, directory=directory).release(clean=False)
     os.utime(directory / f"{FSID:016x}.{1:016x}", (1000, 1000))

@@ -77,7 +77,7 @@ async def until(condition: Callable[[], object]) -> None:
             await trio.sleep(0.002)
 
 
-async def test_fencing_by_the_devices_is_repeated_and_proves_no_death(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_device_fencing_is_retried_and_does_not_prove_death(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("scoutfs.fencing.requests._KEY_RETRY_INTERVAL", 0)
     asked: list[int] = []
 
@@ -98,7 +98,7 @@ async def test_fencing_by_the_devices_is_repeated_and_proves_no_death(monkeypatc
 # state of a request
 
 
-async def test_a_request_is_shown_with_its_facts(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_request_is_published_with_its_details(autojump_clock: trio.testing.MockClock) -> None:
     async with fences() as f:
         started = trio.current_time()
         f.requests.start(0xA1, "10.0.0.7", LEADER)
@@ -154,7 +154,9 @@ async def test_requests_are_listed_in_order_of_creation(
         assert [(view.rid, view.fenced) for view in f.requests.pending()] == [(3, False), (1, True), (2, True)]
 
 
-async def test_a_proof_finishes_a_request_whatever_the_daemon_answers(autojump_clock: trio.testing.MockClock) -> None:
+async def test_proof_of_death_completes_a_request_regardless_of_the_daemon(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     async with fences() as f:
         f.requests.start(1, "10.0.0.1", LEADER)
         f.requests.start(2, "10.0.0.2", LEADER)
@@ -205,7 +207,7 @@ async def test_an_unanswered_request_fails_after_thirty_seconds(
         assert f.errors() == ["fence request for rid 00000000000000ab was not serviced in 30000 ms"]
 
 
-async def test_fenced_in_time_cancels_the_timer_and_error_does_not(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_timely_fence_cancels_the_timer_but_an_error_does_not(autojump_clock: trio.testing.MockClock) -> None:
     async with fences() as f:
         f.requests.start(1, "10.0.0.1", LEADER)
         f.requests.start(2, "10.0.0.1", LEADER)
@@ -236,7 +238,7 @@ async def test_requests_that_were_removed_have_no_timer(autojump_clock: trio.tes
 # local fencing
 
 
-async def test_a_mount_of_this_host_is_fenced_without_a_daemon() -> None:
+async def test_a_node_on_this_host_is_fenced_without_a_daemon() -> None:
     async with fences(FakeFencer(dead={1})) as f:
         f.requests.start(1, "10.0.0.1", LEADER)
         await until(lambda: any(view.fenced for view in f.requests.pending()))
@@ -245,7 +247,7 @@ async def test_a_mount_of_this_host_is_fenced_without_a_daemon() -> None:
         assert (view.fenced, view.error) == (True, False)
 
 
-async def test_a_mount_unknown_to_this_host_is_left_to_the_daemon() -> None:
+async def test_a_node_unknown_to_this_host_is_left_to_the_daemon() -> None:
     async with fences(FakeFencer(dead=set())) as f:
         f.requests.start(1, "10.0.0.1", LEADER)
         await until(f.requests.snapshot)
@@ -303,7 +305,7 @@ async def test_answers_come_from_any_thread() -> None:
         assert [(view.fenced, view.error) for view in f.requests.snapshot()] == [(True, False), (False, True)]
 
 
-def test_an_answer_after_the_end_of_the_server_is_ignored() -> None:
+def test_an_answer_after_the_server_stops_is_ignored() -> None:
     kept: list[FenceRequests] = []
 
     async def main() -> None:

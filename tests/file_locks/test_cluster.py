@@ -61,7 +61,7 @@ async def test_locks_and_waiters_survive_a_failover_and_end_with_the_farewell():
     assert two.state.table.of_file(8)
 
 
-async def test_the_locks_of_a_lost_mount_go_only_after_its_fence():
+async def test_the_locks_of_a_lost_node_are_released_only_after_it_is_fenced():
     async with cluster_on(MemoryIO(new_images())) as cluster, trio.open_nursery() as nursery:
         (first, one), (second, two) = await mounted(cluster, 1), await mounted(cluster, 2)
         assert await result(one, 7) == 0
@@ -76,7 +76,7 @@ async def test_the_locks_of_a_lost_mount_go_only_after_its_fence():
     assert two.state.table.held
 
 
-async def test_a_delegation_needs_no_server_but_a_lease():
+async def test_a_delegation_needs_a_lease_but_no_server():
     async with cluster_on(MemoryIO(new_images())) as cluster:
         mount, locks = await mounted(cluster, 1)
         assert await result(locks, 7) == 0
@@ -106,7 +106,7 @@ async def test_a_server_without_the_extension_grants_nothing_and_held_locks_stay
         assert [await result(two, 7), await result(two, 8)] == [errno.EAGAIN, 0]
 
 
-async def test_a_call_that_is_interrupted_while_its_grant_is_on_the_way_succeeds():
+async def test_a_call_interrupted_while_its_grant_is_in_flight_succeeds():
     async def wait(interruptible: trio.CancelScope) -> None:
         results.append(await result(two, 7, op=Op.WAIT, interruptible=interruptible))
 
@@ -144,7 +144,7 @@ async def test_a_killed_call_leaves_the_locks_as_they_were(op: Op, mode: int, ha
         assert [at for at in range(6) if await result(two, 7, SHARED, at=at)] == [3]
 
 
-async def test_a_call_that_is_killed_between_its_grant_and_the_lease_takes_nothing():
+async def test_a_call_killed_while_waiting_for_the_lease_does_not_keep_its_grant():
     async with cluster_on(MemoryIO(new_images())) as cluster:
         mount, locks = await mounted(cluster, 1)
         await locks.request(Op.TRY, Lock(7, holder := Owner(locks.rid, 1), EXCLUSIVE))

@@ -123,7 +123,7 @@ class World:
 
 @soak
 @pytest.mark.parametrize("seed", range(SEED, SEED + budget(4, 2000)))
-def test_locks_exclude_each_other_and_none_is_left(seed: int, monkeypatch: pytest.MonkeyPatch):
+def test_locks_are_mutually_exclusive_and_none_is_leaked(seed: int, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(node_side, "DELEGATIONS_MAX", 2)
     monkeypatch.setattr(server_side, "STREAK", 2)
     monkeypatch.setattr(server_side, "SHARED_MAX", 2)
@@ -168,7 +168,7 @@ def test_locks_exclude_each_other_and_none_is_left(seed: int, monkeypatch: pytes
 
 @pytest.mark.parametrize("is_killed_first", [False, True])
 @pytest.mark.parametrize(("end", "left"), [(5, [(SHARED, 3, 5)]), (9, [])], ids=["granted", "refused"])
-def test_the_undo_of_a_killed_call_spares_another_call_of_its_owner(is_killed_first: bool, end: int, left: list):
+def test_undoing_a_killed_call_preserves_another_call_of_the_same_owner(is_killed_first: bool, end: int, left: list):
     world = World()
     world.settle()
     world.call(Op.TRY, Lock(7, Owner(2), EXCLUSIVE, 9, 9))
@@ -186,7 +186,7 @@ def test_the_undo_of_a_killed_call_spares_another_call_of_its_owner(is_killed_fi
         assert [(it.mode, it.start, it.end) for it in table.of_owner(killed.lock)] == left
 
 
-def test_a_file_returns_to_its_only_user():
+def test_a_file_is_delegated_again_to_its_only_user():
     world = World()
     world.settle()
     for rid in (1, 2, *[1] * server_side.STREAK):
@@ -223,7 +223,7 @@ def test_the_next_holder_is_waited_for_in_turn():
     assert [rid for rid, _ in world.server.waits()] == [2]
 
 
-def test_a_release_that_is_on_its_way_counts():
+def test_a_release_in_flight_is_taken_into_account():
     world = World()
     world.settle()
     for rid in (2, 1):
@@ -236,7 +236,7 @@ def test_a_release_that_is_on_its_way_counts():
     assert world.results == [Result.OK] * 4
 
 
-def test_a_downgrade_whose_answer_is_lost_goes_first_after_a_failover():
+def test_a_downgrade_whose_response_was_lost_is_applied_first_after_a_failover():
     world = World()
     world.settle()
     for op, rid, mode in ((Op.TRY, 1, EXCLUSIVE), (Op.WAIT, 2, SHARED)):

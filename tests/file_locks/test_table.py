@@ -57,7 +57,7 @@ def kernel_locks(fd: int) -> list[tuple[bool, int, int, int]]:
 
 @soak
 @pytest.mark.parametrize("seed", range(SEED, SEED + budget(4, 400)))
-def test_random_calls_have_the_results_of_the_kernel_on_tmpfs(seed: int):
+def test_random_calls_match_linux_on_tmpfs(seed: int):
     """Owner 0 is this process, with POSIX locks; the others are open files, with OFD locks."""
     chance, mount = random.Random(seed), delegate(7)
     with ExitStack() as stack:
@@ -181,7 +181,7 @@ def test_a_user_at_the_limit_can_only_release(monkeypatch: pytest.MonkeyPatch):
     assert not works(6, SHARED, 0, 0)
 
 
-def test_the_bytes_of_a_message_are_those_of_the_specification():
+def test_message_bytes_match_the_specification():
     message = FileLockMessage(Op.ANSWER, Lock(2, Owner(3, 4, True), EXCLUSIVE, 5, 6, 7, 8), 1, Result.EDEADLK)
     payload = struct.pack("<4B4x6Q2I", 4, 3, 1, 1, *range(1, 9))
     assert (build_messages([message]), parse_messages(payload * 2)) == (payload, [message] * 2)

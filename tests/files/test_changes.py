@@ -76,7 +76,7 @@ def test_any_bytes_are_decoded_alike_for_readers_and_operations(value: bytes) ->
     assert item.encode(2) == encode_inode(inode, 2), "times have less than a second of nanoseconds"
 
 
-def test_counters_wrap_and_nothing_else() -> None:
+def test_counters_wrap_and_other_fields_reject_overflow() -> None:
     inode = World().inode(ROOT_INO)
     assert decode_inode(1, encode_inode(inode._replace(version=2**64), 2), 2).version == 0
     for wrong in (inode._replace(nlink=-1), inode._replace(atime=2**63 * 10**9), inode._replace(proj=2**64)):
@@ -276,7 +276,7 @@ def answer(walk: Generator[int, int | None, Kinship], parents: dict[int, int | N
         return end.value
 
 
-def test_kinship() -> None:
+def test_find_kinship() -> None:
     parents: dict[int, int | None] = {2: 1, 3: 2, 4: 3, 5: 2}
     assert answer(find_kinship(1, 4), parents) == Kinship(2, None)
     assert answer(find_kinship(2, 4), parents) == Kinship(3, None)
@@ -307,7 +307,7 @@ def test_directories_cannot_be_moved_below_themselves() -> None:
     world.check()
 
 
-def test_the_last_link_and_the_last_position() -> None:
+def test_link_count_and_readdir_position_limits() -> None:
     world = World()
     ino = world.make(b"f")
 

@@ -132,7 +132,7 @@ class Collector(Held):
 
 
 @pytest.mark.parametrize("name", ["rich-v2-merged", "rich-v1"])
-def test_encoded_items_equal_those_of_the_kernel(name: str, opened: Open) -> None:
+def test_encoded_items_match_the_kernel_module(name: str, opened: Open) -> None:
     """Items are decoded and encoded again, or created again with the same id or position."""
     volume, made = opened(name), Collector()
     stored = dict(volume.forest.items())
@@ -202,7 +202,7 @@ FILES: dict[bytes, Callable[[World, int], object]] = {
 
 
 @pytest.mark.parametrize("path", FILES)
-def test_files_of_the_kernel_are_reproduced(path: bytes, opened: Open) -> None:
+def test_files_written_by_the_kernel_module_are_reproduced(path: bytes, opened: Open) -> None:
     volume, world = opened("rich-v2-merged"), World()
     ino = world.make(b"f", mode=stat.S_IFREG | 0o644)
     FILES[path](world, ino)
@@ -215,7 +215,7 @@ def test_files_of_the_kernel_are_reproduced(path: bytes, opened: Open) -> None:
 
 
 @pytest.mark.parametrize("name", [b"inhdir", b"inherited"])
-def test_inherited_access_control_lists_equal_those_of_the_kernel(name: bytes, opened: Open) -> None:
+def test_inherited_acls_match_the_kernel_module(name: bytes, opened: Open) -> None:
     volume = opened("rich-v2-merged")
     parent = volume.resolve(b"xattrs/acldir")
     child = volume.resolve(b"xattrs/acldir/" + name)

@@ -52,7 +52,7 @@ def test_without_a_bloom_filter_nothing_is_lost(killed: Devices, blkno: int) -> 
     assert not lost
 
 
-def test_a_damaged_bloom_filter_is_an_error_for_mounts_that_write(killed: Devices) -> None:
+def test_a_damaged_bloom_filter_is_an_error_for_read_write_nodes(killed: Devices) -> None:
     with killed.without(FILTERS[0]), Filesystem.open(killed.data, killed.meta) as files:
         with pytest.raises(ScoutfsError, match=f"bloom block {FILTERS[0]}"):
             list(walk(files))
@@ -124,7 +124,7 @@ def test_without_a_leaf_all_other_inodes_have_a_path(killed: Devices) -> None:
     assert lost
 
 
-def test_without_the_super_block_of_the_data_device_nothing_is_lost(killed: Devices) -> None:
+def test_without_the_superblock_of_the_data_device_nothing_is_lost(killed: Devices) -> None:
     expected = manifest(KILLED)
     with killed.without(SUPER_BLKNO, SMALL_BLOCK_SIZE, data=True):
         with pytest.raises(VolumeError) as refused:
@@ -139,7 +139,7 @@ def test_without_the_super_block_of_the_data_device_nothing_is_lost(killed: Devi
 
 
 @only_soak
-def test_without_the_super_block_of_the_metadata_device_all_leaves_are_found(merged: Devices) -> None:
+def test_without_the_superblock_of_the_metadata_device_all_leaves_are_found(merged: Devices) -> None:
     expected = manifest(MERGED)
     with merged.without(SUPER_BLKNO, SMALL_BLOCK_SIZE), merged.open() as files:
         found = dict(walk(files))
@@ -150,6 +150,6 @@ def test_without_the_super_block_of_the_metadata_device_all_leaves_are_found(mer
     assert all(lost for _, lost in merged.reports)
 
 
-def test_the_devices_of_two_volumes_are_refused_although_damage_is_accepted(killed: Devices, merged: Devices) -> None:
+def test_devices_of_different_volumes_are_refused_even_if_damage_is_tolerated(killed: Devices, merged: Devices) -> None:
     with pytest.raises(VolumeError, match="the two devices belong to different volumes"):
         Devices(killed.meta, merged.data).open()

@@ -57,13 +57,13 @@ def test_an_empty_directory_and_one_that_was_unlinked() -> None:
     assert [entry.ino for entry in list_directory(Table(), 77)] == [77, 77]
 
 
-def test_types_as_readdir_numbers_them() -> None:
+def test_entry_types_use_readdir_numbering() -> None:
     """The table of spec 06 §3.1."""
     assert [d_type(type) for type in range(9)] == [1, 2, 4, 6, 8, 10, 12, 14, 0]
 
 
 @pytest.mark.parametrize("size", [0, 31, 32, 288])
-def test_entries_of_the_wrong_length_are_damage(size: int) -> None:
+def test_entries_of_the_wrong_length_are_reported_as_corruption(size: int) -> None:
     for key, read in (
         (fs_key(1, FsType.READDIR, 2), lambda items: list(list_directory(items, 1))),
         (fs_key(1, FsType.DIRENT, dirent_name_hash(b"a"), 2), lambda items: find_entry(items, 1, b"a")),

@@ -33,7 +33,7 @@ def described(files: Filesystem, inode: Inode, expected: dict[str, Any]) -> dict
     return found
 
 
-def test_every_file_is_as_all_mounts_have_seen_it(opened: Callable[[str], Filesystem]):
+def test_every_file_matches_what_all_nodes_saw(opened: Callable[[str], Filesystem]):
     files = opened(kernel_images.MIXED)
     expected = dict(
         map(json.loads, kernel_images.recording(kernel_images.MIXED, "manifest.jsonl").decode().splitlines())

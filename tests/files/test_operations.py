@@ -193,7 +193,7 @@ def test_a_directory_is_not_removed_with_its_subdirectories() -> None:
     assert world.inode(directory).nlink == 2
 
 
-def test_a_file_without_name() -> None:
+def test_a_file_without_a_name() -> None:
     world = World()
     old = world.inode(ROOT_INO)
     world.tick()

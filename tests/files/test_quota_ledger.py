@@ -20,7 +20,7 @@ def test_growth_counts_until_a_snapshot_has_its_transaction() -> None:
     assert (account.used, account.has_changes, account.spans(7)) == ((5, 1050), False, [1])
 
 
-def test_a_span_that_was_not_read_keeps_its_debt_loses_its_credit_and_comes_first() -> None:
+def test_an_unread_span_keeps_its_debt_loses_its_credit_and_is_recounted_first() -> None:
     account = Account(ANN)
     account.recounted(0, 1, Usage(9, 900), {0: Usage(0, 5), 1: Usage(0, -300), 2: Usage(1, 50)})
     account.changed(1, 2 * SPAN, Usage(0, 7))

@@ -44,7 +44,7 @@ def test_every_path_matches_the_manifest(opened: Opened, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", VOLUMES)
-def test_directories_are_listed_as_by_the_kernel(opened: Opened, name: str) -> None:
+def test_directory_listings_match_the_kernel_module(opened: Opened, name: str) -> None:
     files = opened(name)
     lines = kernel_images.recording(name, "readdir.jsonl", "recovered-readdir.jsonl").splitlines()
     assert lines
@@ -139,7 +139,7 @@ def test_quota_rules(opened: Opened) -> None:
     assert {rule_text(rule) for rule in opened("rich-v2-merged").quota_rules()} == printed
 
 
-def test_the_names_that_the_manifest_of_v1_lacks(opened: Opened) -> None:
+def test_names_missing_from_the_v1_manifest(opened: Opened) -> None:
     """Compared with the output of find: path, type, mode, links, owners, size, blocks, number, times and target."""
     files = opened("rich-v1")
     numbers = rb"\t(.)\t(0?\d+)\t(\d+)\t(\d+)\t(\d+)\t(\d+)\t(\d+)\t(\d+)\t(\S+)\t(\S+)\t(\S+)\t"
@@ -162,7 +162,7 @@ def _nanoseconds(text: bytes) -> int:
     return int(seconds) * 1_000_000_000 + int(fraction[:9])
 
 
-def test_the_attributes_that_the_manifest_of_v1_lacks(opened: Opened) -> None:
+def test_attributes_missing_from_the_v1_manifest(opened: Opened) -> None:
     """Compared with getfattr, which omits the dot of the root and escapes bytes in octal."""
     files = opened("rich-v1")
     blocks = kernel_images.recording("rich-v1", "getfattr.txt").decode().strip().split("\n\n")

@@ -145,7 +145,7 @@ def test_errors_of_invalid_attributes() -> None:
     world.check()
 
 
-def test_lists() -> None:
+def test_acls_with_non_root_callers_and_invalid_entries() -> None:
     """Cases that the comparison with the kernel does not cover: callers other than root, and invalid lists."""
     world = World()
     ino = world.make(b"f", stat.S_IFREG | stat.S_ISGID | 0o640, caller=OWNER)
@@ -354,7 +354,7 @@ def test_rules_as_items() -> None:
     assert refused(world, add_rule, unselectable, ROOT) == errno.EINVAL
 
 
-def test_few_metadata_blocks() -> None:
+def test_operations_when_metadata_space_is_low() -> None:
     """Spec 06 §14: operations that only remove or change items still succeed."""
     world = World()
     ino, at = world.make(b"f"), world.make(b"d", stat.S_IFDIR)

@@ -182,7 +182,7 @@ def _actions(rng: random.Random) -> list[tuple[Any, ...]]:
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_transactions_of_a_mount(seed: int) -> None:
+def test_transactions_of_a_node(seed: int) -> None:
     images, rng = new_volume(META_BLOCKS), random.Random(seed)
     cluster, world = Cluster(images), World()
     world.load(iter(items(cluster).items()), seq=0)

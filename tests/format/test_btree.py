@@ -52,7 +52,7 @@ def contents(draw: st.DrawFn) -> tuple[int, bytes]:
 
 @settings(max_examples=examples(150))
 @given(contents())
-def test_fields_equal_those_of_the_declarations(given_block: tuple[int, bytes]) -> None:
+def test_fields_match_the_declarations(given_block: tuple[int, bytes]) -> None:
     level, data = given_block
     block = read_items(data, "block")
     head = BtreeBlock.parse(data[:48])
@@ -115,7 +115,7 @@ def test_trees_of_other_recorded_volumes(name: str) -> None:
     assert lengths == {0, 160 if name.startswith("v1") else 168}
 
 
-def test_blocks_that_the_original_printed() -> None:
+def test_blocks_printed_by_the_upstream_tools() -> None:
     # Each line of an item in the original's print of a made-up volume, against what the reader finds.
     text = (images.DIRECTORY / "synthetic-all-structures.print.txt").read_text()
     blocks = re.findall(

@@ -40,7 +40,7 @@ def leaf_of(items: list[Given]) -> bytes:
 
 @settings(max_examples=examples(75))
 @given(contents)
-def test_leaves_equal_those_of_another_encoder(content: dict[Key, tuple[bytes, int, int]]) -> None:
+def test_leaves_match_another_encoder(content: dict[Key, tuple[bytes, int, int]]) -> None:
     items = [Given(key, *content[key]) for key in sorted(content)]
     other = seal(btree_block(0, items, fsid=FSID, blkno=REF.blkno, seq=REF.seq), LARGE)
     assert leaf_of(items) == other
@@ -71,7 +71,7 @@ def test_both_decoders_return_the_same(
 
 @settings(max_examples=examples(30))
 @given(children, st.integers(1, 19))
-def test_parents_equal_those_of_another_encoder(content: dict[Key, tuple[int, int]], level: int) -> None:
+def test_parents_match_another_encoder(content: dict[Key, tuple[int, int]], level: int) -> None:
     items = [Given(key, struct.pack("<QQ", *content[key])) for key in sorted(content)]
     other = seal(btree_block(level, items, fsid=FSID, blkno=REF.blkno, seq=REF.seq), LARGE)
     read = decode_block(other, "parent")
@@ -112,7 +112,7 @@ def test_the_fullest_blocks() -> None:
 
 @pytest.mark.parametrize("name", ["v1-1slot", "v2-1slot", "v2-64G"])
 @pytest.mark.parametrize("blkno", [2, 1028, 1029, 1030])
-def test_leaves_of_mkfs_are_built_again(name: str, blkno: int) -> None:
+def test_mkfs_leaves_are_rebuilt_identically(name: str, blkno: int) -> None:
     # Spec 04 §16.2: mkfs writes heights 1 and 0 where 1 and 2 are right; all else is the same.
     data = images.read(name, "meta", blkno * LARGE, LARGE)
     leaf = decode_block(data, "leaf")
@@ -162,7 +162,7 @@ def test_many_hashes_at_once(strings: list[bytes]) -> None:
     assert hash32_of_columns(columns, len(strings)) == tuple(map(hash32, strings))
 
 
-def test_values_of_the_specification() -> None:
+def test_values_from_the_specification() -> None:
     # Spec 04 §17.4: values packed downwards from 62512, each taking a multiple of 8 bytes.
     data = leaf_of([Given(Key(16, inode, 4), bytes(size)) for inode, size in ((10, 10), (11, 11), (12, 12))])
     block = read_items(data, "leaf")

@@ -174,7 +174,7 @@ def test_streams_of_clusters(name: str, fsid: int) -> None:
     assert seen == {*PAYLOADS, Command.LOCK_RECOVER} - NOT_IN[name]
 
 
-def test_quorum_blocks_of_the_cluster_have_the_checksums_that_were_printed() -> None:
+def test_cluster_quorum_blocks_match_the_printed_checksums() -> None:
     # The text is from the original's print; each block is built from it and must have the checksum in it.
     text = lzma.decompress((DATA / "cluster3" / "print.txt.xz").read_bytes()).decode()
     blocks = re.findall(

@@ -32,7 +32,7 @@ def test_recorded_values(vector: dict[str, Any]) -> None:
         (bytes(range(256)), 0x63BBE7B4),
     ],
 )
-def test_values_of_the_specification(data: bytes, crc: int) -> None:
+def test_values_from_the_specification(data: bytes, crc: int) -> None:
     assert checksum(data) == checksum(bytearray(data)) == checksum(memoryview(data)) == crc
 
 
@@ -52,7 +52,7 @@ def test_equals_its_definition(length: int) -> None:
     assert checksum(data) == by_the_book(data)
 
 
-def test_a_block_of_mkfs_verifies_and_equals_the_output_of_seal() -> None:
+def test_a_block_from_mkfs_verifies_and_matches_the_output_of_seal() -> None:
     block = MKFS_QUORUM_HEADER + bytes(4064)
     header = verify_block("block", block, 4096, Magic.QUORUM, fsid=0x0123456789ABCDEF, blkno=17, seq=1)
     assert header.crc == 0xE27B9178

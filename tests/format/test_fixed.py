@@ -38,7 +38,7 @@ def test_same_values_and_same_bytes(declaration: Any) -> None:
         assert declaration.build(found) == plain.build(found)
 
 
-def test_errors_equal_those_of_construct() -> None:
+def test_errors_match_construct() -> None:
     fixed, plain = FixedStruct(*FIELDS), Struct(*FIELDS)
     good: dict[str, Any] = dict(plain.parse(bytes(plain.sizeof())))
     one = {"small": 1, "number": -5}

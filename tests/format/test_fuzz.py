@@ -86,7 +86,7 @@ def count_read(cases: Iterator[bytes], read: Callable[[bytes], None], error: typ
     return count
 
 
-def test_super_blocks() -> None:
+def test_superblocks() -> None:
     valid = [images.read(name, "meta", 65536, 4096) for name in ("v2-15slot", "v1-1slot", "v2-raw-slot-bytes")]
 
     def read(data: bytes) -> None:
@@ -141,7 +141,7 @@ def test_btree_blocks() -> None:
     assert 5000 < count_read(damaged_blocks(3, btree_blocks(), 2400, 1), read, BlockError) < CASES
 
 
-def test_checks_of_btree_blocks_end() -> None:
+def test_btree_block_checks_terminate() -> None:
     rng, valid = random.Random(4), btree_blocks()[2:]
     passed = 0
     for _ in range(800):

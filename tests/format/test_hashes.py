@@ -42,7 +42,7 @@ def test_name_hash(vector: dict[str, Any]) -> None:
         (b"x" * 255, 0x0F0F0F0F6318963F),
     ],
 )
-def test_name_hashes_of_the_specification(name: bytes, expected: int) -> None:
+def test_name_hashes_from_the_specification(name: bytes, expected: int) -> None:
     assert dirent_name_hash(name) == expected
 
 
@@ -77,7 +77,7 @@ def test_hashes_of_keys(vector: dict[str, Any]) -> None:
         ("40.18446744073709551609.0.524803.523773.0", 387),
     ],
 )
-def test_buckets_of_the_specification(key: str, bucket: int) -> None:
+def test_buckets_from_the_specification(key: str, bucket: int) -> None:
     assert leaf_bucket(key_of(key).build()) == bucket
 
 
@@ -89,5 +89,5 @@ def test_buckets_of_the_specification(key: str, bucket: int) -> None:
         ("20.0.4.0.0.0", (440109, 39384, 111721)),
     ],
 )
-def test_bloom_bits_of_the_specification(key: str, bits: tuple[int, int, int]) -> None:
+def test_bloom_bits_from_the_specification(key: str, bits: tuple[int, int, int]) -> None:
     assert bloom_bits(key_of(key).build()) == bits

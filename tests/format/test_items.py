@@ -67,7 +67,7 @@ def test_inodes_of_another_length_are_refused(length: int, fmt_vers: int) -> Non
 
 
 @given(st.builds(DirEntry, u64, u64, u64, u8, st.binary(min_size=1, max_size=255)))
-def test_entries_are_built_as_they_are_read(entry: DirEntry) -> None:
+def test_entries_round_trip(entry: DirEntry) -> None:
     value = entry.build()
     assert DirEntry.parse(value, "entry") == entry
     assert value[:24] == struct.pack("<QQQ", entry.ino, entry.hash, entry.pos)
@@ -100,7 +100,7 @@ def test_types_of_entries_have_their_own_numbers() -> None:
 
 
 @given(st.builds(Xattr, st.binary(min_size=1, max_size=255), st.binary(max_size=3000)))
-def test_attributes_are_cut_and_joined(attribute: Xattr) -> None:
+def test_attributes_are_split_and_joined(attribute: Xattr) -> None:
     parts = split_xattr(attribute)
     whole = struct.pack("<HB5x", len(attribute.value), len(attribute.name)) + attribute.name + attribute.value
     assert b"".join(parts) == whole
@@ -110,7 +110,7 @@ def test_attributes_are_cut_and_joined(attribute: Xattr) -> None:
     assert xattr_name(parts[0], "xattr") == attribute.name
 
 
-def test_the_greatest_attribute() -> None:
+def test_the_largest_attribute() -> None:
     attribute = Xattr(b"n" * 255, bytes(range(256)) * 255 + bytes(255))
     parts = split_xattr(attribute)
     assert len(parts) == 74
@@ -165,7 +165,7 @@ def test_index_entries_out_of_range_are_refused() -> None:
 
 
 @given(st.binary(min_size=1, max_size=4095).filter(lambda target: b"\0" not in target))
-def test_targets_are_cut_and_joined(target: bytes) -> None:
+def test_symlink_targets_are_split_and_joined(target: bytes) -> None:
     parts = split_target(target)
     assert b"".join(parts) == target + b"\0"
     assert 1 <= len(parts) <= 5
@@ -185,7 +185,7 @@ def test_invalid_targets_are_rejected() -> None:
     assert SYMLINK_MAX_SIZE == 4096
 
 
-def test_parts() -> None:
+def test_splitting_and_joining_parts() -> None:
     assert split_parts(b"") == []
     assert join_parts([], 0, "string") == b""
     assert [len(part) for part in split_parts(bytes(1792))] == [896, 896]
@@ -239,7 +239,7 @@ def test_invalid_extents_are_rejected() -> None:
             data_extent_key(1, wrong)
 
 
-def test_extents_of_impossible_keys_wrap_as_the_original_prints_them() -> None:
+def test_extents_of_impossible_keys_wrap_as_in_the_upstream_print_output() -> None:
     # The last item of a parent has the greatest key; see spec 01 §7.6.
     assert free_extent(Key.ONES) == Extent(1, 2**64 - 1)
 
@@ -256,7 +256,7 @@ def test_the_list_of_mkfs() -> None:
 
 
 @given(st.lists(u64, max_size=20), st.integers(0, 8165), st.builds(Ref, u64, u64), st.builds(Ref, u64, u64), u64)
-def test_lists_are_built_as_they_are_read(blknos: list[int], start: int, ref: Ref, following: Ref, fsid: int) -> None:
+def test_lists_round_trip(blknos: list[int], start: int, ref: Ref, following: Ref, fsid: int) -> None:
     data = build_list_block(fsid, ref, blknos, start=start, next=following)
     verify_block("list", data, 65536, Magic.ALLOC_LIST, fsid=fsid, blkno=ref.blkno, seq=ref.seq)
     assert read_list_block(data, "list") == ListBlock(following, tuple(blknos), start)
@@ -277,7 +277,7 @@ def test_lists_hold_8185_entries() -> None:
     ("start", "nr", "field"),
     [(0, 8186, "nr"), (8185, 1, "nr"), (1, 8185, "nr"), (8186, 0, "start"), (2**32 - 1, 2**32 - 1, "start")],
 )
-def test_counts_that_leave_the_list_are_refused(start: int, nr: int, field: str) -> None:
+def test_counts_that_overrun_the_list_are_refused(start: int, nr: int, field: str) -> None:
     data = bytearray(65536)
     struct.pack_into("<II", data, 48, start, nr)
     with pytest.raises(BlockError) as caught:
@@ -291,7 +291,7 @@ def test_counts_that_leave_the_list_are_refused(start: int, nr: int, field: str)
 
 
 @given(st.sets(st.integers(0, 1023)))
-def test_bitmaps_are_little_endian_all_through(bits: set[int]) -> None:
+def test_bitmaps_are_little_endian_throughout(bits: set[int]) -> None:
     stored = sum(1 << bit for bit in bits).to_bytes(128, "little")
     assert bits_of(struct.unpack("<16Q", stored)) == sorted(bits)
 

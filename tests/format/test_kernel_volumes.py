@@ -327,7 +327,7 @@ def mapped(key: Key, item: BlockItem) -> list[int]:
 
 
 @pytest.mark.parametrize("name", ["rich-v1", "rich-v2-merged"])
-def test_inodes_match_the_output_of_the_kernel(contents_of: Callable[[str], Contents], name: str) -> None:
+def test_inodes_match_the_output_of_the_kernel_module(contents_of: Callable[[str], Contents], name: str) -> None:
     contents = contents_of(name)
     items = contents.newest()
     by_inode: dict[int, dict[Key, BlockItem]] = defaultdict(dict)
@@ -356,7 +356,7 @@ def test_inodes_match_the_output_of_the_kernel(contents_of: Callable[[str], Cont
     assert len(seen) > 5000
 
 
-def test_totals_and_indexes_match_the_output_of_the_kernel(contents_of: Callable[[str], Contents]) -> None:
+def test_totals_and_indexes_match_the_output_of_the_kernel_module(contents_of: Callable[[str], Contents]) -> None:
     items = contents_of("rich-v2-merged").newest()
     said = (DATA / "rich-v2-merged" / "xattr-totals-index.txt").read_text()
     totals = []
@@ -371,7 +371,7 @@ def test_totals_and_indexes_match_the_output_of_the_kernel(contents_of: Callable
     assert index == sorted(set(after.splitlines()))
 
 
-def test_searches_have_the_same_results_as_the_kernel(contents_of: Callable[[str], Contents]) -> None:
+def test_search_results_match_the_kernel_module(contents_of: Callable[[str], Contents]) -> None:
     contents = contents_of("rich-v2-merged")
     xattrs = xattrs_of(contents.newest())
     text = (DATA / "rich-v2-merged" / "search-xattrs.txt").read_text()

@@ -50,7 +50,7 @@ def test_keys_of_messages() -> None:
     assert Key(zone=24, first=rid, second=3).build() == log
 
 
-def test_least_and_greatest() -> None:
+def test_minimum_and_maximum_keys() -> None:
     assert Key.ZEROS.build() == bytes(32)
     assert Key.ONES.build() == b"\xff" * 27 + bytes(5)
     assert Key.ZEROS.decrement() == Key.ONES
@@ -58,13 +58,13 @@ def test_least_and_greatest() -> None:
 
 
 @given(keys, keys)
-def test_order_is_that_of_the_fields_and_of_the_sort_form(one: Key, other: Key) -> None:
+def test_key_order_matches_field_order_and_sort_bytes(one: Key, other: Key) -> None:
     assert (one < other) == (rank(one) < rank(other)) == (one.sort_bytes < other.sort_bytes)
     assert (one == other) == (one.sort_bytes == other.sort_bytes)
 
 
 @given(keys)
-def test_every_form_says_the_same(key: Key) -> None:
+def test_every_key_representation_round_trips(key: Key) -> None:
     assert Key.parse(key.build()) == key
     assert Key.from_sort_bytes(key.sort_bytes) == key
     assert key_of(str(key)) == key
@@ -83,7 +83,7 @@ def test_nothing_lies_between_neighbours(key: Key) -> None:
 
 
 @given(st.binary(min_size=32, max_size=32))
-def test_fields_equal_those_of_the_declaration(data: bytes) -> None:
+def test_fields_match_the_declaration(data: bytes) -> None:
     key, declared = Key.parse(data), KeyStruct.parse(data)
     for field in ("zone", "first", "type", "second", "third", "fourth"):
         assert getattr(key, field) == declared[field]

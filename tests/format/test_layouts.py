@@ -202,7 +202,7 @@ def fields_of(table: str) -> dict[str, tuple[int, int]]:
 
 
 @pytest.mark.parametrize("name", LAYOUTS)
-def test_fields_lie_where_the_tables_put_them(name: str) -> None:
+def test_field_offsets_match_the_tables(name: str) -> None:
     declaration, size, table = LAYOUTS[name]
     found, offset = {}, 0
     for field in declaration.subcons:
@@ -229,7 +229,7 @@ SIGNED = {"log_trees": {"inode_count_delta"}, "xattr_totl": {"total", "count"}}
 
 
 @pytest.mark.parametrize("name", LAYOUTS)
-def test_only_the_fields_that_are_signed_go_below_zero(name: str) -> None:
+def test_only_signed_fields_can_be_negative(name: str) -> None:
     declaration, size, table = LAYOUTS[name]
     parsed = declaration.parse(b"\xff" * size)
     negative = {field for field in fields_of(table) if isinstance(parsed[field], int) and parsed[field] < 0}
@@ -247,7 +247,7 @@ def offsets_of_elements(declaration: Any, field: str) -> list[int]:
     raise AssertionError(field)
 
 
-def test_elements_of_arrays_lie_where_the_specification_puts_them() -> None:
+def test_array_element_offsets_match_the_specification() -> None:
     slots = offsets_of_elements(quorum.QuorumConfigStruct, "slots")
     assert [112 + offset for offset in slots] == [120 + 32 * slot for slot in range(15)]
     assert offsets_of_elements(superblock.SuperBlockStruct, "meta_alloc") == [600, 640]

@@ -14,7 +14,7 @@ from scoutfs.format.quorum import Event, Mark, MarkStruct, MemberFeature, Quorum
 
 
 @pytest.mark.parametrize("address", ["10.0.0.1", "fd00::1"])
-def test_a_request_has_its_layout_and_is_read_back(address: str) -> None:
+def test_a_request_has_the_expected_layout_and_round_trips(address: str) -> None:
     request = MembersRequest(MembersAction.RESIGN, QuorumConfig(9, {14: SlotAddress(address, 5000)}), True, 3)
     data = request.build()
     assert (len(data), data[:16].hex()) == (496, "0201030000000000" + "0900000000000000")
@@ -32,7 +32,7 @@ def test_a_slot_out_of_range_is_not_encoded() -> None:
         MembersRequest(MembersAction.LEAD, slot=256).build()
 
 
-def test_a_reply_is_its_outcome_and_printable_text() -> None:
+def test_a_reply_consists_of_an_outcome_and_printable_text() -> None:
     assert [MembersReply(outcome, "a").build() for outcome in MembersOutcome] == [b"\0a", b"\1a", b"\2a", b"\3a"]
     assert MembersReply(MembersOutcome.AGAIN, "é" * 2000).build() == b"\1" + b"?" * (MAX_DATA_LEN - 1)
     assert MembersReply.parse(b"\2no\x1b\n\xff") == MembersReply(MembersOutcome.REFUSED, "no???")
@@ -54,20 +54,20 @@ def test_a_reply_without_a_known_outcome_is_refused(data: bytes) -> None:
         (Mark(1, leads=True, successor=14), 0, 0xF02),
     ],
 )
-def test_a_mark_has_its_bits_and_is_read_back(mark: Mark, features: int, state: int) -> None:
+def test_a_mark_has_the_expected_bits_and_round_trips(mark: Mark, features: int, state: int) -> None:
     raw = MarkStruct.parse(mark.build())
     assert (raw.features, raw.state) == (features, state)
     assert Mark.parse(mark.build()) == mark
 
 
-def test_the_mark_of_an_earlier_mount_does_not_count() -> None:
+def test_the_mark_of_an_earlier_node_is_ignored() -> None:
     mark = Mark(1, MemberFeature.CHANGES, leads=True, successor=2)
     block = QuorumBlock(7, 0).updated(Event.BEGIN, 1, 0, 0, mark)
     assert block.own_mark == mark
     assert block.updated(Event.BEGIN, 2, 0, 0).own_mark == Mark(2)
 
 
-def test_a_datagram_has_the_number_of_changes_as_its_version() -> None:
+def test_the_version_field_of_a_datagram_carries_the_change_count() -> None:
     message = Message(5, MessageType.HEARTBEAT, 1, changes=3)
     assert (message.build(7)[8], replace(message, changes=0).build(7)[8]) == (3, 0)
     assert Message.parse(message.build(7), 7) == message

@@ -70,7 +70,7 @@ def test_shorter_datagrams_are_refused(length: int) -> None:
     assert reason(VALID[:length]) == "length"
 
 
-def test_bytes_behind_the_message_do_not_count() -> None:
+def test_trailing_bytes_after_the_message_are_ignored() -> None:
     assert Message.parse(VALID + b"rubbish", FSID) == Message.parse(VALID, FSID)
 
 

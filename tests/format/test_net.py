@@ -293,11 +293,11 @@ def test_the_bounds_themselves_are_allowed() -> None:
     assert Header.parse(greatest.build()) == greatest
 
 
-def test_pads_of_headers_are_not_looked_at() -> None:
+def test_header_padding_is_ignored() -> None:
     assert Header.parse(with_byte(29, 1, 2, 3)) == Header.parse(HEADER)
 
 
-def test_greetings_have_one_length_and_ignore_unknown_flags() -> None:
+def test_greetings_have_a_fixed_length_and_ignore_unknown_flags() -> None:
     greeting = Greeting(FSID, 2, 5, RID, GreetingFlag.FAREWELL | GreetingFlag.QUORUM)
     stored = greeting.build()
     assert Greeting.parse(stored) == greeting
@@ -344,7 +344,7 @@ def test_recovered_locks() -> None:
 
 
 @pytest.mark.parametrize("declaration", [NetCount, NetRoots, NetLock, NetStatfs, OpenInoMap, VolumeOptions])
-def test_payloads_have_one_length(declaration: Any) -> None:
+def test_payloads_have_a_fixed_length(declaration: Any) -> None:
     for length in (0, declaration.sizeof() - 1, declaration.sizeof() + 1):
         with pytest.raises(FormatError, match="payload"):
             parse_payload(declaration, bytes(length), "payload")

@@ -147,7 +147,7 @@ def test_recorded_addresses(address: SlotAddress | None, data: str) -> None:
     assert address_from_struct(InetAddr4.parse(stored)) == address
 
 
-def test_garbage_behind_an_address_means_nothing_and_is_kept() -> None:
+def test_garbage_after_an_address_is_ignored_but_preserved() -> None:
     stored = bytes.fromhex("010039300100007f") + bytes(range(24))
     parsed = InetAddr4.parse(stored)
     assert address_from_struct(parsed) == SlotAddress("127.0.0.1", 12345)
@@ -179,7 +179,7 @@ def test_only_slots_with_a_known_family_are_present() -> None:
     assert AddressFamily.IPV6 == 2
 
 
-def test_configurations_are_built_as_they_are_read() -> None:
+def test_configurations_round_trip() -> None:
     config = QuorumConfig(3, {14: SlotAddress("1.2.3.4", 1), 0: SlotAddress("4.3.2.1", 65535)})
     stored = QuorumConfigStruct.build(config_to_struct(config))
     assert len(stored) == 488
@@ -202,7 +202,7 @@ def test_every_event_has_its_own_place() -> None:
         assert block.build()[40 + 40 * one : 48 + 40 * one] == (1).to_bytes(8, "little")
 
 
-def test_the_mark_follows_the_events_and_counts_only_for_the_mount_that_began() -> None:
+def test_the_mark_follows_the_events_and_applies_only_to_the_node_that_wrote_begin() -> None:
     """Offsets of spec 07 §2.3."""
     plain = QuorumBlock(7, 0).updated(Event.BEGIN, 0xA, 1, 0)
     marked = QuorumBlock(7, 0).updated(Event.BEGIN, 0xA, 1, 0, Mark(0xA, MemberFeature(9), frozenset({0xC, 0xB}), True))

@@ -18,13 +18,13 @@ DATA = [name for name, entry in MANIFEST.items() if "data" in entry]
 DEVICES = [(name, "meta") for name in META] + [(name, "data") for name in DATA]
 
 
-def test_all_volumes_are_here() -> None:
+def test_all_recorded_volumes_are_present() -> None:
     assert len(META) >= 16
     assert len(DATA) >= 15
 
 
 @pytest.mark.parametrize(("name", "role"), DEVICES)
-def test_super_blocks(name: str, role: str) -> None:
+def test_superblocks(name: str, role: str) -> None:
     data, entry = images.read(name, role, SUPER_OFFSET, 4096), MANIFEST[name]
     block = SuperBlock.parse(data)
     assert block.build() == data
@@ -38,7 +38,7 @@ def test_super_blocks(name: str, role: str) -> None:
         assert block.raw.volopt.data_alloc_zone_blocks == entry["data_alloc_zone_blocks"]
 
 
-def test_super_blocks_changed_by_tools() -> None:
+def test_superblocks_changed_by_tools() -> None:
     for role in ("meta", "data"):
         assert SuperBlock.parse(images.read("v1-changed-to-v2", role, SUPER_OFFSET, 4096)).fmt_vers == 2
     config = SuperBlock.parse(images.read("v2-changed-quorum", "meta", SUPER_OFFSET, 4096)).quorum_config
@@ -60,7 +60,7 @@ def test_quorum_blocks(name: str) -> None:
         assert block.build() == data
 
 
-def test_bytes_behind_the_addresses_of_a_raw_volume_are_garbage_that_is_kept() -> None:
+def test_garbage_after_the_addresses_of_a_raw_volume_is_preserved() -> None:
     # The original's mkfs leaves bytes of its stack in bytes 8..31 of each slot that it writes (spec 01 §6.4).
     data = images.read("v2-raw-slot-bytes", "meta", SUPER_OFFSET, 4096)
     block = SuperBlock.parse(data)
@@ -160,7 +160,7 @@ def test_the_worked_example() -> None:
 
 
 @pytest.mark.parametrize("name", ["synthetic-all-structures", "synthetic-hash-wrap"])
-def test_super_blocks_of_made_up_volumes(name: str) -> None:
+def test_superblocks_of_made_up_volumes(name: str) -> None:
     data = images.read(name, "meta", SUPER_OFFSET, 4096)
     assert SuperBlock.parse(data).build() == data
 

@@ -41,7 +41,7 @@ def block_of(entry_nr: int, coded: bytes, entry_bytes: int | None = None) -> byt
     return (head + coded).ljust(65536, b"\0")
 
 
-def test_recorded_entries_are_coded_and_decoded() -> None:
+def test_recorded_entries_are_encoded_and_decoded() -> None:
     base = FIRST_BASE
     for entry, code, vector in zip(ENTRIES, CODES, RECORDED, strict=True):
         assert encode_entry(entry, base) == code
@@ -77,7 +77,7 @@ def test_entries_out_of_range_are_refused() -> None:
             encode_entry(wrong)
 
 
-def test_counts_that_do_not_fit_are_errors_behind_the_entries_that_do() -> None:
+def test_an_excessive_count_is_an_error_after_the_valid_entries() -> None:
     coded = b"".join(CODES)
     reader = read_entries(block_of(len(ENTRIES) + 1, coded), "block 9")
     assert [next(reader)[0] for _ in ENTRIES] == ENTRIES
@@ -89,7 +89,7 @@ def test_counts_that_do_not_fit_are_errors_behind_the_entries_that_do() -> None:
         next(read_entries(bytes(65535), "block"))
 
 
-def test_no_entry_starts_behind_the_safe_size() -> None:
+def test_no_entry_starts_past_the_safe_size() -> None:
     same = SearchEntry(1, 1, 0)
     coded = b"".join([encode_entry(same), *[encode_entry(same, same)] * 32697])
     assert len(coded) == BLOCK_SAFE_SIZE

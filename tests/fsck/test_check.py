@@ -113,7 +113,7 @@ def test_an_unreadable_block_is_reported():
     assert report.errors == 1
 
 
-def test_very_many_wrong_blocks_of_data_are_one_finding(monkeypatch):
+def test_very_many_bad_data_blocks_produce_one_finding(monkeypatch):
     monkeypatch.setattr("scoutfs.fsck.reconcile._DETAILED_BUCKETS", 0)
     volume = Corruption(SMALL)
     volume.change_super(lambda parsed: parsed.data_alloc.root.update({"height": 0}))
@@ -122,7 +122,7 @@ def test_very_many_wrong_blocks_of_data_are_one_finding(monkeypatch):
     assert report.counts[Kind.DATA_UNACCOUNTED] == 1
 
 
-def test_an_erased_super_block_is_damage():
+def test_an_erased_superblock_is_reported_as_corruption():
     volume = Corruption("mkfs-v2")
     volume.meta.write(SUPER, bytes(4096))
     (finding,) = volume.check().report.findings()

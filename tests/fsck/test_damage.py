@@ -13,7 +13,7 @@ from tests.fsck.damage import DAMAGE
 
 
 @pytest.mark.parametrize("name", [*kernel_images.VOLUMES, SMALL])
-def test_a_volume_of_the_kernel_is_clean(name):
+def test_a_kernel_module_volume_is_clean(name):
     report = Corruption(name).check().report
     assert [finding.text for finding in report.findings() if finding.kind.severity is Severity.ERROR] == []
 

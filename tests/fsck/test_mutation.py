@@ -64,7 +64,7 @@ def test_changed_blocks(name, data):
 
 @settings(max_examples=examples(5))
 @given(offset=st.integers(32, 1480), number=NUMBERS, form=st.sampled_from("BHIQ"))
-def test_changed_super_block(offset, number, form):
+def test_changed_superblock(offset, number, form):
     volume = Corruption("crash1-D_merge")
     block = bytearray(volume.meta.read(SUPER, 4096))
     struct.pack_into("<" + form, block, offset, number % (1 << 8 * struct.calcsize(form)))

@@ -37,7 +37,7 @@ def compare(one, other, *, modulus=0):
 
 @settings(max_examples=examples(50))
 @given(MEMBERS, MEMBERS)
-def test_differences_equal_those_of_counters(one, other):
+def test_differences_match_a_counter(one, other):
     expected = Counter(one)
     expected.subtract(other)
     assert compare(one, other) == {member: count for member, count in expected.items() if count}

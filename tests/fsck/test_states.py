@@ -159,7 +159,7 @@ def test_a_compaction_whose_inputs_are_still_searched():
     assert errors(c) == {}
 
 
-def test_a_compaction_assigned_to_a_mount_that_is_gone():
+def test_a_compaction_assigned_to_a_node_that_is_gone():
     c = Corruption(SMALL)
     _, file = _log_file(c)
     value = _compaction(c, SrchCompactFlag.LOG, file)

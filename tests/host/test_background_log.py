@@ -38,7 +38,7 @@ def test_lines_wait_up_to_a_limit_and_the_rest_is_counted(monkeypatch: pytest.Mo
     assert reader.lines == [str(number) for number in range(QUEUE_MAX + 1)]
 
 
-def test_a_stalled_reader_does_not_prevent_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_stalled_reader_does_not_block_shutdown(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(background_log, "FLUSH_TIMEOUT", 0.01)
     reader = Reader()
     log = BackgroundLog(reader, str)

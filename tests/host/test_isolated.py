@@ -25,7 +25,7 @@ def test_a_result_of_any_size() -> None:
     assert Isolated("x", bytes, 1 << 20).result(soon()) == bytes(1 << 20)
 
 
-def test_a_parent_that_ignores_its_children() -> None:
+def test_a_parent_that_ignores_sigchld() -> None:
     before = signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     try:
         assert Isolated("x", os.getppid).result(soon()) == os.getpid()
@@ -60,7 +60,7 @@ def test_a_child_that_dies() -> None:
         Isolated("x", os.abort).result(soon())
 
 
-def test_a_function_that_hangs_and_its_streams() -> None:
+def test_a_hung_function_does_not_keep_the_pipes_of_the_command_open() -> None:
     """The command ends, and so do its pipes, although the child is still there."""
     script = """
 import os, sys, time
@@ -77,6 +77,6 @@ except isolated.NoAnswer as error:
     assert done.stderr.startswith("x: no response for 0.")
 
 
-def test_the_deadline_may_have_passed() -> None:
+def test_a_deadline_in_the_past_raises_no_answer() -> None:
     with pytest.raises(NoAnswer):
         Isolated("x", time.sleep, 60).result(time.monotonic() - 1)

@@ -40,7 +40,7 @@ async def test_a_thread_makes_progress_by_sleeping_running_or_ending():
     assert ThreadProgress(process.pid).has_returned(True)
 
 
-async def test_a_thread_in_another_pid_namespace_has_returned_after_a_while(autojump_clock: MockClock):
+async def test_a_thread_in_another_pid_namespace_is_assumed_to_return_after_a_delay(autojump_clock: MockClock):
     progress = ThreadProgress(0)
     assert progress.has_run()
     assert not progress.has_returned(False)

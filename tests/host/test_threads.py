@@ -42,7 +42,9 @@ def logged(limit: Limit) -> queue.SimpleQueue[str]:
 
 
 @pytest.mark.parametrize("run", [run_in_thread, offload])
-async def test_the_reserve_does_all_jobs(limit: Limit, logged: queue.SimpleQueue[str], run) -> None:
+async def test_reserve_threads_run_all_jobs_if_no_thread_can_be_started(
+    limit: Limit, logged: queue.SimpleQueue[str], run
+) -> None:
     limit.left = 0
     results, go = [], threading.Event()
 
@@ -61,7 +63,7 @@ async def test_the_reserve_does_all_jobs(limit: Limit, logged: queue.SimpleQueue
     assert logged.empty()
 
 
-def test_jobs_that_depend_on_queued_ones_end_after_the_shortage(
+def test_jobs_that_depend_on_queued_jobs_finish_after_a_thread_shortage(
     limit: Limit, logged: queue.SimpleQueue[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(workers, "IDLE_TIMEOUT", 0.01)
@@ -83,7 +85,7 @@ def test_jobs_that_depend_on_queued_ones_end_after_the_shortage(
     pair.wait()
 
 
-async def test_calls_that_were_left_behind_hold_up_only_those_of_their_function() -> None:
+async def test_abandoned_calls_block_only_calls_of_the_same_function() -> None:
     go, seen = threading.Event(), queue.SimpleQueue[bool]()
 
     def hang() -> None:

@@ -64,7 +64,7 @@ async def test_a_thread_starts_before_other_tasks_run() -> None:
     assert events == ["thread", "other task"]
 
 
-async def test_a_thread_runs_to_its_end_and_reports_its_error() -> None:
+async def test_a_thread_runs_to_completion_and_reports_its_error() -> None:
     released, ended = threading.Event(), threading.Event()
 
     def function() -> None:

@@ -88,7 +88,7 @@ def mount_without_rejoining(host: Guest) -> None:
     host.run("umount /mnt; mount -o on_fence=stay /mnt; touch /mnt/shared")
 
 
-def test_set_up_needs_nothing_else(cluster: Cluster) -> None:
+def test_setup_needs_no_extra_steps(cluster: Cluster) -> None:
     first = cluster.hosts[0]
     cluster.has_keys_of(cluster.hosts)
     assert first.attempt("systemctl is-active scoutfs-fenced")[1] == "inactive"
@@ -100,7 +100,7 @@ def test_set_up_needs_nothing_else(cluster: Cluster) -> None:
     first.run(f"{second_mount} -o ro,wait; ls /srv/shared; umount /srv")
 
 
-def test_tools_take_part(cluster: Cluster) -> None:
+def test_tools_work_with_reservations(cluster: Cluster) -> None:
     first, second, _ = cluster.hosts
     spare, slot = cluster.spare, "-Q 0,10.0.0.2,23451"
     mount = f"mount -t scoutfs -o quorum_slot_nr=auto,wait {spare} /srv"
@@ -320,7 +320,7 @@ def test_fence_survives_the_loss_of_all_keys(cluster: Cluster) -> None:
         rejoins(cluster, writers[frozen], rid)
 
 
-def test_fence_outlasts_the_last_mount(cluster: Cluster) -> None:
+def test_fence_persists_after_the_last_node_leaves(cluster: Cluster) -> None:
     *others, lost = cluster.leader_first()
     mount_without_rejoining(lost)
     lost.cut("cluster", "path1")

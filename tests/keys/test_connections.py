@@ -107,7 +107,7 @@ def opening(key: SharedKey) -> bytes:
 
 
 @pytest.mark.parametrize("used", [OLD, NEW], ids=["old", "new"])
-async def test_each_key_of_the_server_admits_and_nothing_is_readable(used: SharedKey):
+async def test_every_server_key_is_accepted_and_traffic_is_encrypted(used: SharedKey):
     async with serving(NEW, OLD) as server:
         transport = await server.connect()
         assert await greet(transport, used)
@@ -126,7 +126,7 @@ async def test_plain_text_and_another_key_are_refused():
 
 
 @pytest.mark.parametrize("has_certificate", [False, True])
-async def test_the_id_of_a_key_admits_nobody(has_certificate: bool):
+async def test_a_key_id_alone_does_not_authenticate(has_certificate: bool):
     context = SharedKey(OTHER.private, OTHER.certificate).client_context
     if not has_certificate:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -162,7 +162,7 @@ async def test_a_recorded_connection_and_changed_bytes_are_refused():
         assert server.greetings == 1
 
 
-async def test_a_key_is_removed_only_if_each_client_has_another_and_ends_its_connections():
+async def test_removing_a_key_requires_another_on_each_client_and_closes_its_connections():
     async with serving(NEW, OLD) as server:
         behind = await greet(await server.connect(), OLD)
         ahead = await greet(await server.connect(), OLD, NEW)
@@ -178,14 +178,14 @@ async def test_a_key_is_removed_only_if_each_client_has_another_and_ends_its_con
         assert await server.refusal() == f"its key {OLD.id:016x} was removed"
 
 
-async def test_a_stalled_handshake_ends():
+async def test_a_stalled_handshake_times_out():
     async with serving(OLD, greeting_timeout=0.05) as server:
         await (await server.connect()).send_all(opening(OLD) + b"\x16\x03\x01\x02\x00\x01")
         assert await server.refusal() == "no greeting in time"
 
 
 @pytest.mark.parametrize("many_addresses", [False, True])
-async def test_connections_of_a_stranger_do_not_displace_a_slow_client(many_addresses: bool):
+async def test_unauthenticated_connections_do_not_displace_a_slow_client(many_addresses: bool):
     """A new mount is safe from one address of a stranger, and a known one from any number."""
     count = 3 * UNGREETED_MAX
     async with serving(OLD) as server:

@@ -99,7 +99,7 @@ def test_a_changed_file_has_the_same_key_or_another_id(at: int, length: int, ins
         assert (key == OLD) == (key.id == OLD.id)
 
 
-def test_key_ids_follow_the_mark_only_if_there_are_some():
+def test_key_ids_are_appended_to_the_mark_only_if_present():
     plain = b"usermark" + (7).to_bytes(8, "little") + b"\1" + bytes(127)
     assert Mark(7, MemberFeature.HAND_OVER).build() == plain
     assert Mark.parse(plain + b"\xff" * 100) == Mark(7, MemberFeature.HAND_OVER)

@@ -111,7 +111,7 @@ async def test_a_stranger_cannot_vote(cluster: Cluster, keys: Keys, autojump_clo
 
 
 @EITHER
-async def test_a_stranger_cannot_depose(cluster: Cluster, keys: Keys, autojump_clock):
+async def test_a_stranger_cannot_depose_the_leader(cluster: Cluster, keys: Keys, autojump_clock):
     members = [cluster.member(slot, keys) for slot in (0, 1)]
     async with running(*members):
         leader, _ = await elected(members)
@@ -130,7 +130,7 @@ async def test_a_stranger_cannot_depose(cluster: Cluster, keys: Keys, autojump_c
 
 @EITHER
 @pytest.mark.parametrize("restart", [False, True], ids=["running", "restarted"])
-async def test_recorded_heartbeats_do_not_keep_a_dead_leader(
+async def test_replayed_heartbeats_do_not_keep_a_dead_leader_alive(
     cluster: Cluster, keys: Keys, restart: bool, autojump_clock
 ):
     members = [cluster.member(slot, keys) for slot in (0, 1, 2)]
@@ -155,7 +155,7 @@ async def test_recorded_heartbeats_do_not_keep_a_dead_leader(
         assert any(follower.leads for follower in followers) == bool(keys)
 
 
-async def test_a_copy_from_another_address_does_not_use_up_a_datagram(cluster: Cluster, autojump_clock):
+async def test_a_copy_from_another_address_does_not_invalidate_the_real_datagram(cluster: Cluster, autojump_clock):
     members = [cluster.member(slot, (OLD,)) for slot in (0, 1)]
     async with running(*members):
         leader, follower = await elected(members)
@@ -170,7 +170,7 @@ async def test_a_copy_from_another_address_does_not_use_up_a_datagram(cluster: C
         await until(lambda: follower.counted()["quorum_recv_heartbeat"] > before + 5, 1.0)
 
 
-async def test_a_new_member_hears_the_next_heartbeat(cluster: Cluster, autojump_clock):
+async def test_a_new_member_receives_the_next_heartbeat(cluster: Cluster, autojump_clock):
     members = [cluster.member(0, (OLD,)), cluster.member(1, (NEW, OLD))]
     async with running(*members) as nursery:
         await elected(members)
@@ -197,7 +197,9 @@ async def test_a_member_without_the_key_of_the_leader_leaves(tmp_path: Path, our
 
 
 @pytest.mark.parametrize("delay", [0.0, 0.1, 0.2, 0.3])
-async def test_of_two_that_start_together_with_different_keys_one_leads(tmp_path: Path, delay: float, autojump_clock):
+async def test_one_of_two_members_starting_together_with_different_keys_leads(
+    tmp_path: Path, delay: float, autojump_clock
+):
     cluster = Cluster(tmp_path, (0, 1))
     members = [cluster.member(0, (OLD,)), cluster.member(1, ())]
     async with running(members[0]) as nursery:
@@ -210,7 +212,7 @@ async def test_of_two_that_start_together_with_different_keys_one_leads(tmp_path
         ]
 
 
-def test_a_mount_needs_a_key_of_each_member_of_the_cluster(cluster: Cluster):
+def test_a_node_must_share_a_key_with_every_member(cluster: Cluster):
     def begun(slot: int, *keys: SharedKey, leads: bool = False):
         mark = Mark(slot + 1, key_ids=KeyRing(keys).ids)
         block = cluster.disk.block(slot).updated(Event.BEGIN, slot + 1, 0, 0, mark)
@@ -226,7 +228,7 @@ def test_a_mount_needs_a_key_of_each_member_of_the_cluster(cluster: Cluster):
         assert "slot 2 has no key" in refusal(volume, blocks, [NEW.id])
 
 
-def test_only_a_kernel_module_that_leads_or_belongs_refuses_a_key(cluster: Cluster):
+def test_a_key_is_refused_only_if_the_kernel_module_leads_or_the_volume_has_kernel_hosts(cluster: Cluster):
     def text(*keys: SharedKey) -> str:
         return refusal(volume, {slot: cluster.disk.block(slot) for slot in range(3)}, KeyRing(keys).ids)
 
@@ -244,7 +246,7 @@ def test_only_a_kernel_module_that_leads_or_belongs_refuses_a_key(cluster: Clust
 
 
 @EITHER
-async def test_a_member_with_a_key_warns_of_the_kernel_module(cluster: Cluster, keys: Keys, autojump_clock):
+async def test_a_member_with_a_key_warns_about_the_kernel_module(cluster: Cluster, keys: Keys, autojump_clock):
     members = [cluster.member(slot, keys) for slot in (0, 1)]
     async with running(*members):
         leader, _ = await elected(members)
@@ -254,7 +256,7 @@ async def test_a_member_with_a_key_warns_of_the_kernel_module(cluster: Cluster, 
 
 
 @EITHER
-async def test_datagrams_and_blocks_are_those_of_the_specification(cluster: Cluster, keys: Keys, autojump_clock):
+async def test_datagrams_and_blocks_match_the_specification(cluster: Cluster, keys: Keys, autojump_clock):
     member = cluster.member(0, keys)
     with peer(cluster.config, 1):
         cluster.disk.change(1, (Event.BEGIN, 0xB, 0))
@@ -280,12 +282,12 @@ def _pair() -> tuple[Sealer, Sealer]:
     return sender, receiver
 
 
-def test_a_mount_that_begins_again_in_an_emptied_block_has_another_run():
+def test_a_node_that_begins_again_in_a_cleared_block_has_a_different_run():
     first, second = (MemberRun.of(QuorumBlock(1, 0).updated(Event.BEGIN, 0xB, 0, ts)) for ts in (5, 6))
     assert first != second
 
 
-def test_no_changed_or_shortened_datagram_counts():
+def test_modified_or_truncated_datagrams_are_rejected():
     (sender, receiver), ring = _pair(), KeyRing((OLD,))
     sealed = sender.seal(ring, 1, bytes(32))
     for at in range(len(sealed)):
@@ -300,7 +302,7 @@ def test_no_changed_or_shortened_datagram_counts():
 
 
 @given(st.lists(st.integers(0, 5)))
-def test_each_datagram_counts_once_at_most(order: list[int]):
+def test_each_datagram_is_accepted_at_most_once(order: list[int]):
     (sender, receiver), ring = _pair(), KeyRing((NEW, OLD))
     sealed = [sender.seal(ring, 1, bytes(32)) for _ in range(6)]
     fresh = [nr for nr in order if receiver.check(KeyRing((OLD,)), 0, sealed[nr]) is DatagramVerdict.FRESH]

@@ -52,7 +52,7 @@ def pieces(data: bytes, sizes: list[int]) -> Iterator[bytes]:
 
 
 @given(st.lists(st.tuples(st.text(max_size=10), values), max_size=5), st.lists(st.integers(0, 40), max_size=8))
-def test_entries_arrive_however_the_bytes_are_cut(entries: list[tuple[str, Any]], sizes: list[int]) -> None:
+def test_entries_arrive_regardless_of_fragmentation(entries: list[tuple[str, Any]], sizes: list[int]) -> None:
     decoder = LinkDecoder()
     data = b"".join(encode(kind, payload) for kind, payload in entries)
     arrived = [entry for piece in pieces(data, sizes) for entry in decoder.feed(piece)]
@@ -74,12 +74,12 @@ def test_any_other_line_is_refused(line: bytes) -> None:
 @pytest.mark.parametrize(
     "line", [b"[" * 100_000, b'["status"]', b"[1, 2]", b"{}", b"null", b'"ab"', b'{"a": 1, "b": 2}', b"\xff\xfe", b""]
 )
-def test_bad_lines_are_one_error(line: bytes) -> None:
+def test_bad_lines_raise_a_link_error(line: bytes) -> None:
     with pytest.raises(LinkError):
         LinkDecoder().feed(line + b"\n")
 
 
-def test_a_line_without_end_is_refused() -> None:
+def test_an_unterminated_line_is_refused() -> None:
     decoder = LinkDecoder()
     for _ in range(LINE_MAX // 65536 - 1):
         assert decoder.feed(b"x" * 65536) == []
@@ -88,7 +88,7 @@ def test_a_line_without_end_is_refused() -> None:
 
 
 @given(statuses)
-def test_statuses_arrive_as_they_were(status: QuorumStatus) -> None:
+def test_statuses_round_trip(status: QuorumStatus) -> None:
     (entry,) = LinkDecoder().feed(encode("status", status.to_dict()))
     assert decode_status(entry.payload) == status
 
@@ -96,13 +96,13 @@ def test_statuses_arrive_as_they_were(status: QuorumStatus) -> None:
 @given(
     st.lists(st.builds(FenceView, U64, st.text(max_size=15), st.text(max_size=20), times, st.booleans()), max_size=3)
 )
-def test_fence_requests_arrive_as_they_were(views: list[FenceView]) -> None:
+def test_fence_requests_round_trip(views: list[FenceView]) -> None:
     (entry,) = LinkDecoder().feed(encode("fences", encode_fences(tuple(views))))
     assert decode_fences(entry.payload) == tuple(views)
 
 
 @given(values)
-def test_an_invalid_payload_is_an_error_of_the_link(payload: Any) -> None:
+def test_an_invalid_payload_is_a_link_error(payload: Any) -> None:
     for decode in (decode_status, decode_fences, decode_counters):
         try:
             decode(payload)
@@ -189,7 +189,7 @@ async def test_entries_of_all_threads_arrive() -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_a_reader_that_sleeps_costs_nothing_but_the_states_in_between() -> None:
+async def test_a_slow_reader_misses_only_intermediate_states() -> None:
     async with pair() as (one, two), trio.open_nursery() as nursery:
         outbox = LinkOutbox()
         nursery.start_soon(outbox.send_all, one)
@@ -205,7 +205,7 @@ async def test_a_reader_that_sleeps_costs_nothing_but_the_states_in_between() ->
         nursery.cancel_scope.cancel()
 
 
-async def test_a_closed_outbox_sends_all_and_ends() -> None:
+async def test_a_closed_outbox_flushes_everything_and_exits() -> None:
     async with pair() as (one, two):
         outbox = LinkOutbox()
         async with trio.open_nursery() as nursery:
@@ -216,7 +216,7 @@ async def test_a_closed_outbox_sends_all_and_ends() -> None:
         assert await receive(two, LinkDecoder()) == [LinkMessage("left", None)]
 
 
-async def test_the_end_of_the_other_side_is_an_error_for_both() -> None:
+async def test_a_closed_peer_is_an_error_for_both_sending_and_receiving() -> None:
     async with pair() as (one, two):
         await one.aclose()
         with pytest.raises(LinkError, match="was closed"):

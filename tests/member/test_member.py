@@ -56,7 +56,7 @@ def start(disk: Disk, tmp_path: Path) -> Iterator[Start]:
         yield start_slot
 
 
-def test_a_member_leads_tells_its_mount_and_leaves(start: Start, disk: Disk) -> None:
+def test_a_member_leads_notifies_the_mount_process_and_leaves(start: Start, disk: Disk) -> None:
     mount = start()
     facts = mount.wait_for(leader=True, event=3)
     assert facts["text"].startswith("quorum_slot_nr 0\nterm 1\nserver_start_term 1\nserver_event 3\nrole 2 (leader)\n")
@@ -87,7 +87,7 @@ def test_a_member_has_a_name_a_priority_and_only_its_own_descriptors(start: Star
     assert parents.isdisjoint(sockets)
 
 
-def test_a_second_mount_of_a_slot_is_refused(start: Start, disk: Disk) -> None:
+def test_a_second_node_in_a_slot_is_refused(start: Start, disk: Disk) -> None:
     mount = start()
     mount.wait_for(event=3)
     before = disk.raw()
@@ -105,7 +105,7 @@ def test_an_absent_slot_is_refused_before_anything_is_started(start: Start) -> N
     assert refused.endswith("usable slots: 0")
 
 
-def test_a_member_that_cannot_start_is_one_error(start: Start) -> None:
+def test_a_member_that_cannot_start_reports_a_single_error(start: Start) -> None:
     refused = start(server="unbuildable").refused
     assert refused == "the member process exited during startup"
 
@@ -123,14 +123,14 @@ def test_a_member_with_a_damaged_block_is_refused_with_the_reason(start: Start, 
     )
 
 
-def test_a_defect_ends_the_member_process_with_its_traceback_in_the_log(start: Start, disk: Disk) -> None:
+def test_a_bug_terminates_the_member_process_and_logs_the_traceback(start: Start, disk: Disk) -> None:
     mount = start(server="broken")
     mount.wait(lambda event: "(internal error in the member: ZeroDivisionError: a defect)" in event.get("log", ""))
     assert any("in start" in line for line in mount.log())
     mount.wait(lambda event: "has restarted" in event.get("log", ""))
 
 
-def test_signals_to_the_group_leave_the_decision_to_the_mount(start: Start) -> None:
+def test_signals_to_the_process_group_are_left_to_the_mount_process(start: Start) -> None:
     mount = start()
     mount.wait_for(event=3)
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGTSTP):
@@ -141,7 +141,7 @@ def test_signals_to_the_group_leave_the_decision_to_the_mount(start: Start) -> N
 
 
 @pytest.mark.parametrize("stopped", [False, True])
-def test_a_killed_mount_takes_its_member_with_it(start: Start, disk: Disk, stopped: bool) -> None:
+def test_killing_the_mount_process_also_ends_the_member(start: Start, disk: Disk, stopped: bool) -> None:
     mount = start()
     mount.wait_for(event=3)
     raw = disk.raw()
@@ -152,7 +152,7 @@ def test_a_killed_mount_takes_its_member_with_it(start: Start, disk: Disk, stopp
     assert disk.raw() == raw
 
 
-def test_a_killed_leader_starts_again_and_records_its_stop(start: Start, disk: Disk, tmp_path: Path) -> None:
+def test_a_killed_leader_restarts_and_records_its_stop(start: Start, disk: Disk, tmp_path: Path) -> None:
     mount = start(0, free_config([0, 1]))
     mount.wait_for(event=3)
     os.kill(mount.member, signal.SIGKILL)
@@ -169,7 +169,9 @@ def supervisor_of(mount: Mount) -> int:
 
 
 @pytest.mark.parametrize("leads", [True, False])
-def test_the_mount_records_the_end_of_a_member_without_a_supervisor(start: Start, disk: Disk, leads: bool) -> None:
+def test_the_mount_process_records_the_end_of_a_member_without_a_supervisor(
+    start: Start, disk: Disk, leads: bool
+) -> None:
     mount = start(0, free_config([0, 1] if leads else [0, 1, 2]))
     if leads:
         mount.wait_for(event=3)
@@ -189,7 +191,7 @@ def test_the_mount_records_the_end_of_a_member_without_a_supervisor(start: Start
 
 @pytest.mark.parametrize("killed", ["member", "supervisor"])
 @pytest.mark.parametrize("loss", ["fenced", "slot taken"])
-def test_a_member_that_has_lost_its_place_writes_nothing(start: Start, disk: Disk, loss: str, killed: str) -> None:
+def test_a_member_that_has_lost_its_slot_writes_nothing(start: Start, disk: Disk, loss: str, killed: str) -> None:
     mount = start(0, free_config([0, 1]))
     mount.wait_for(event=3)
     os.kill(mount.member, signal.SIGSTOP)
@@ -205,7 +207,7 @@ def test_a_member_that_has_lost_its_place_writes_nothing(start: Start, disk: Dis
     assert disk.raw() == raw
 
 
-def test_a_member_starts_again_when_its_block_can_be_read_again(start: Start, disk: Disk) -> None:
+def test_a_member_restarts_once_its_block_is_readable_again(start: Start, disk: Disk) -> None:
     mount = start()
     mount.wait_for(event=3)
     os.kill(mount.member, signal.SIGSTOP)
@@ -230,7 +232,7 @@ def test_forced_unmount_writes_nothing_more(start: Start, disk: Disk) -> None:
     assert disk.terms(0) == {"BEGIN": 0, "TERM": 1, "ELECT": 1, "FENCE": 1}
 
 
-def test_a_stopped_mount_does_not_stop_heartbeats(start: Start, disk: Disk) -> None:
+def test_a_stopped_mount_process_does_not_stop_heartbeats(start: Start, disk: Disk) -> None:
     config = free_config([0, 1])
     with peer(config, 1) as sock:
         mount = start(0, config)

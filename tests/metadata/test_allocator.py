@@ -108,7 +108,7 @@ def test_opening_with_a_rotation_of_the_worked_example() -> None:
     assert allocator.remaining_freed == 8184
 
 
-def test_blocks_are_taken_in_the_order_of_the_device() -> None:
+def test_blocks_are_allocated_in_device_order() -> None:
     device = Device(TOTAL * LARGE_BLOCK_SIZE)
     avail = put_list(device, 9000, [50, 40, 70, 30, 60])
     allocator = ListAllocator(device.writer(), avail, NO_LIST, TOTAL)
@@ -202,7 +202,7 @@ def test_impossible_entries_and_counts_are_reported_and_left_out(entries: list[i
         allocator.exchange(1)
 
 
-def test_reserved_blocks_of_the_specification() -> None:
+def test_reserved_blocks_match_the_specification() -> None:
     # Spec 04 §6.6
     assert [reserved_blocks(clients) for clients in (0, 1, 3)] == [16370 + clients * 18311 for clients in (1, 1, 3)]
 

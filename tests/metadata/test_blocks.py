@@ -85,7 +85,7 @@ def test_a_reference_beyond_the_device_is_stale(blkno: int) -> None:
         Blocks(size=1 << 40).reader().read(Ref(blkno, 1), Magic.BTREE, "btree block")
 
 
-def test_another_level_is_damage() -> None:
+def test_a_wrong_level_is_reported_as_corruption() -> None:
     device = Blocks()
     ref = device.add_btree(0, leaf_of(3))
     with pytest.raises(DamagedBlock, match=f"^/dev/meta: btree block {ref.blkno}: level is 0, expected 1$"):

@@ -127,7 +127,7 @@ def test_keys_without_child() -> None:
         list(Btree(device.reader(), root).items_reversed())
 
 
-def test_blocks_that_all_refer_to_one_child_end_a_walk() -> None:
+def test_a_walk_terminates_if_all_blocks_refer_to_one_child() -> None:
     """With 19 levels of parents that have 900 references to one child each, a walk must not take 900^19 steps."""
     device = Blocks()
     ref = device.add_btree(0, [Given(Key(16, number)) for number in range(900)])
@@ -141,7 +141,7 @@ def test_blocks_that_all_refer_to_one_child_end_a_walk() -> None:
     assert list(tree.items_reversed()) == found[::-1]
 
 
-def test_a_block_that_is_its_own_child_is_damage() -> None:
+def test_a_block_that_is_its_own_child_is_reported_as_corruption() -> None:
     device = Blocks()
     ref = device.add_btree(1, [Given(Key.ONES, bytes(15) + b"\1")])
     data = bytearray(device.contents[ref.blkno])

@@ -154,7 +154,7 @@ def test_a_join_takes_a_quarter_of_a_large_neighbour() -> None:
     assert t.check().parent_keys == ["16.212.4.0.0.0", str(Key.ONES)]
 
 
-def test_merging_of_the_worked_example() -> None:
+def test_merging_in_the_worked_example() -> None:
     # Spec 04 §17.6: combined inputs A and B, then two more merges.
     t = Tree()
     t.tree.insert_list(columns(FS_ROOT))
@@ -179,7 +179,7 @@ def test_merging_of_the_worked_example() -> None:
     assert t.check().items == [FS_ROOT[0], (total, 31, 0, differences(0, 0)), FS_ROOT[1]]
 
 
-def test_a_delta_of_the_wrong_size_is_damage() -> None:
+def test_a_delta_of_the_wrong_size_is_reported_as_corruption() -> None:
     t = Tree()
     total = Key(12, 1, 0, 2, 3).sort_bytes
     t.tree.insert_list(columns([(total, 1, 0, bytes(16))]))
@@ -238,7 +238,7 @@ def test_invalid_items_are_refused() -> None:
     assert t.check().items == []
 
 
-def test_set_subtree_of_a_low_tree() -> None:
+def test_set_subtree_of_a_shallow_tree() -> None:
     t = Tree()
     t.tree.insert(key(1), b"")
     t.tree.set_subtree(key(1), Root(Ref(4, 4), 1))
@@ -403,7 +403,7 @@ def test_a_tree_is_empty_after_a_repeated_deletion(count: int) -> None:
 
 
 @pytest.mark.usefixtures("_small")
-def test_high_trees_grow_and_shrink() -> None:
+def test_tall_trees_grow_and_shrink() -> None:
     t = Tree()
     t.tree.insert_list(columns((key(number), 1, 0, b"") for number in range(3000)))
     t.check()

@@ -54,7 +54,7 @@ class Set:
             raise self.error
 
 
-def test_primitives_of_the_original() -> None:
+def test_primitives_match_the_kernel_module() -> None:
     # Spec 06 §13, one after another.
     steps = [
         ((0, 8, 100, 2), "(0,8,100,2)"),

@@ -152,7 +152,7 @@ def test_a_log_tree_without_bloom_filter_is_read() -> None:
     assert Snapshot(device.reader(), roots).lookup(Key(16, 5, 4).sort_bytes) == b"5"
 
 
-def test_a_log_tree_without_items_is_not_missed() -> None:
+def test_a_log_tree_without_items_yields_nothing() -> None:
     device = Blocks()
     roots = one_log(device, [], bloom=device.add_bloom([Key(16, 5)]))
     assert list(Snapshot(device.reader(), roots).items()) == []
@@ -180,7 +180,7 @@ def test_keys_that_share_a_lock() -> None:
     assert lock_of(Key(8, 1, 4)) is None
 
 
-def test_values_of_the_wrong_size_are_damage() -> None:
+def test_values_of_the_wrong_size_are_reported_as_corruption() -> None:
     device = Blocks()
     roots = Roots(NO_ROOT, device.add_tree([Given(Key(Zone.LOG_TREES, 1, 0, 1), bytes(471))]))
     with pytest.raises(DamagedBlock, match=r"item 24\.1\.0\.1\.0\.0: a value of 471 bytes, expected 472"):
@@ -273,7 +273,7 @@ def test_an_operation_is_repeated_as_a_whole() -> None:
     assert volume.fetched == 4
 
 
-def test_stale_blocks_under_current_roots_are_damage() -> None:
+def test_stale_blocks_under_current_roots_are_reported_as_corruption() -> None:
     volume = Changing()
     forest = volume.forest()
     victim = volume.versions[-1].fs_root.ref.blkno
@@ -308,7 +308,7 @@ def neighbours(items: list[bytes]) -> Iterator[bytes]:
         yield from (before(key), key, after(key))
 
 
-def test_points_around_every_item() -> None:
+def test_lookup_and_next_around_every_item() -> None:
     device = Blocks()
     items = [Given(Key(16, number * 2), b"x") for number in range(30)]
     roots = Roots(
@@ -323,7 +323,7 @@ def test_points_around_every_item() -> None:
         assert (snapshot.lookup(key) is not None) == (key in order)
 
 
-def test_a_deleted_total_stays_deleted_after_its_mount_leaves() -> None:
+def test_a_deleted_total_stays_deleted_after_its_node_leaves() -> None:
     device, key = Blocks(), Key(Zone.XATTR_TOTL, 1, 0, 5, 3)
     trees = [
         {"rid": rid, "nr": 1, "root": device.add_tree([Given(key, struct.pack("<qq", *delta), rid)])}

@@ -104,7 +104,7 @@ def test_allocation_takes_the_first_extent_of_the_largest_order() -> None:
     assert t.one.tree.root == NO_ROOT
 
 
-def test_reasons_for_the_end_of_a_move() -> None:
+def test_reasons_for_a_move_to_stop() -> None:
     t = filled(*((10 * number, 2) for number in range(100)))
     assert blocks_of_change(1) == 30
     # A move of one extent needs at most `blocks_of_change` of both trees, whose heights are 1 and 0 at first.

@@ -89,7 +89,7 @@ def test_every_structure_that_owns_free_blocks_is_counted(synthetic: MetadataOnl
     assert (free.free_meta_blocks, free.free_data_blocks, free.inode_count) == (meta + lists, data, inodes)
 
 
-def test_the_number_of_inodes_wraps_like_that_of_the_super_block(synthetic: MetadataOnly) -> None:
+def test_the_inode_count_wraps_like_the_superblock_field(synthetic: MetadataOnly) -> None:
     raw = synthetic.read_super().raw
     in_logs = read_statfs(synthetic).inode_count - raw.inode_count
     assert in_logs > 0
@@ -126,7 +126,7 @@ def test_an_unexpected_block_is_stale(synthetic: MetadataOnly) -> None:
         list(tree_of(synthetic, wrong).items())
 
 
-def test_an_invalid_tree_is_damage(synthetic: MetadataOnly) -> None:
+def test_an_invalid_tree_is_reported_as_corruption(synthetic: MetadataOnly) -> None:
     root = synthetic.read_super().raw.mounted_clients
     root.height = 1
     with pytest.raises(DamagedBlock, match="level is 1, expected 0"):
@@ -143,7 +143,7 @@ def test_persistent_damage_is_an_error(synthetic: MetadataOnly) -> None:
     assert raised.value.errno == errno.EIO
 
 
-def test_the_count_is_repeated_from_a_newer_super_block_after_reuse(synthetic: MetadataOnly) -> None:
+def test_the_count_is_repeated_from_a_newer_superblock_after_reuse(synthetic: MetadataOnly) -> None:
     expected = read_statfs(synthetic)
     supers: list[bytes] = []
 
@@ -176,7 +176,7 @@ def test_recorded_responses_of_kernel_servers_are_parsed() -> None:
         assert free.build() == payload
 
 
-def test_a_block_with_another_magic_is_no_btree_block(synthetic: MetadataOnly) -> None:
+def test_a_block_with_the_wrong_magic_is_rejected_as_a_btree_block(synthetic: MetadataOnly) -> None:
     root = synthetic.read_super().raw.mounted_clients
     root.ref.blkno, root.ref.seq, root.height = 1110, 21, 1
     with pytest.raises(StaleBlockError, match=f"magic is {int(Magic.ALLOC_LIST):#x}"):

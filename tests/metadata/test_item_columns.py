@@ -67,7 +67,7 @@ def test_new_items_replace_old_ones_with_the_same_key(module: ModuleType, applie
 
 
 @MODULES
-def test_the_newest_item_of_several_trees_counts(module: ModuleType) -> None:
+def test_the_newest_item_of_several_trees_wins(module: ModuleType) -> None:
     chance = random.Random(3)
     for _ in range(20):
         parts = [some_items(chance, chance.randrange(1, 400), deletions=False) for _ in range(chance.randrange(1, 5))]

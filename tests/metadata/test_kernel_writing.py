@@ -64,7 +64,7 @@ def test_merging_all_log_trees_does_not_change_visible_items(name: str) -> None:
 
 @soak
 @pytest.mark.parametrize("name", ["multi3-final", *budget([], ["rich-v2-merged"])])
-def test_trees_of_the_kernel_are_emptied_item_by_item(name: str) -> None:
+def test_kernel_module_trees_are_emptied_item_by_item(name: str) -> None:
     # No block that the kernel has allocated may be lost.
     c = Cluster({"meta": kernel_images.load(name, "meta")})
     tree = c.server.fs_root

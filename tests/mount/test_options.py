@@ -94,7 +94,7 @@ def test_octal_digits():
     assert parse_options("lock_idle_count=0100").numbers["lock_idle_count"] == 64
 
 
-def test_a_keepalive_without_a_usable_connection_is_refused():
+def test_a_keepalive_timeout_too_short_to_connect_is_refused():
     # the original accepts 3001..3999, but cannot connect with them
     for value in (3000, 3001, 3999):
         assert refusal(f"tcp_keepalive_timeout_ms={value}").startswith("invalid tcp_keepalive_timeout_ms value")

@@ -43,7 +43,7 @@ def aged(volumes: dict[str, Aged], request: pytest.FixtureRequest) -> Aged:
 
 @pytest.mark.parametrize("part", range(budget(1, 8)))
 @pytest.mark.slow
-def test_after_a_repair_each_file_is_right_or_named(aged: Aged, part: int):
+def test_after_a_repair_each_file_is_intact_or_reported(aged: Aged, part: int):
     name = str(aged.directory)
     before, leaves = files_before(name), leaves_of_inodes(Corruption(name))
     free_blocks, free = _free_data(Corruption(name))
@@ -64,13 +64,13 @@ def test_after_a_repair_each_file_is_right_or_named(aged: Aged, part: int):
 
 
 @pytest.mark.parametrize("part", range(budget(1, 8)))
-def test_in_a_rescued_copy_each_file_is_right_or_named(aged: Aged, part: int, tmp_path: Path):
+def test_in_a_rescued_copy_each_file_is_intact_or_reported(aged: Aged, part: int, tmp_path: Path):
     for seed in range(SEED + part * TRIALS, SEED + (part + 1) * TRIALS):
         c, hit = _damaged(str(aged.directory), seed)
         _rescue(aged, {blkno * LARGE: c.block(blkno) for blkno in hit}, tmp_path, f"seed {seed}, blocks {sorted(hit)}")
 
 
-def test_without_the_inner_blocks_of_all_trees_of_files_nothing_is_lost(aged: Aged, tmp_path: Path):
+def test_nothing_is_lost_without_the_inner_blocks_of_all_file_trees(aged: Aged, tmp_path: Path):
     c = Corruption(str(aged.directory))
     inner = [blkno for blkno in _blocks_of_files(c) if c.block(blkno)[40]]
     assert inner
@@ -81,7 +81,7 @@ def test_without_the_inner_blocks_of_all_trees_of_files_nothing_is_lost(aged: Ag
     assert files(c.meta, c.data) == files_before(c.name)
 
 
-def test_without_inner_blocks_and_free_lists_older_leaves_bring_back_no_unlisted_file(aged: Aged, tmp_path: Path):
+def test_without_inner_blocks_and_free_lists_old_leaves_resurrect_no_unreported_file(aged: Aged, tmp_path: Path):
     """The search cannot tell older leaves from current ones, also outside of the bloom filter of the lost tree."""
     c = Corruption(str(aged.directory))
     lists = [head.ref.blkno for head in (*c.super.server_meta_avail, *c.super.server_meta_freed) if head.ref.blkno]
@@ -90,7 +90,7 @@ def test_without_inner_blocks_and_free_lists_older_leaves_bring_back_no_unlisted
 
 
 @pytest.mark.slow
-def test_without_the_super_block_all_files_are_rescued(aged: Aged, tmp_path: Path):
+def test_without_the_superblock_all_files_are_rescued(aged: Aged, tmp_path: Path):
     assert _rescue(aged, {SUPER: bytes(4096)}, tmp_path, "")[1] == set()
 
 

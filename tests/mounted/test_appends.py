@@ -50,7 +50,7 @@ def mappings_and_appends_see_each_other(here: Path, there: Path) -> None:
 
 @soak
 @pytest.mark.slow
-def test_a_log_is_mapped_and_appended_to_by_several_mounts(cluster: Cluster, files: list[Path]):
+def test_a_log_is_mapped_and_appended_to_by_several_nodes(cluster: Cluster, files: list[Path]):
     mappings_and_appends_see_each_other(*files)
     files[0].write_bytes(b"")
     count = budget(1500, 50_000)

@@ -17,7 +17,7 @@ ROUNDS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ROUNDS)
-def test_an_application_survives_a_change_of_the_leader(name: str):
+def test_an_application_survives_a_leader_change(name: str):
     summary = run(name, 0, [ROUNDS[name]], [])
     assert not summary.violations, str(summary)
     assert summary.counts["fsck"]

@@ -80,7 +80,7 @@ def tree(root: Path) -> dict[str, tuple[int, bytes, str]]:
 
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("rsync"), reason="needs rsync")
-def test_offline_files_are_left_out_and_no_others(cluster: Cluster) -> None:
+def test_only_offline_files_are_skipped(cluster: Cluster) -> None:
     site, work = Site(cluster).init(), cluster.directory
     offline, online = ["a*", "[b]", "c\\d", "e\\?", "new\nline"], ["ab", "b", "cd", "e?"]
     for name in offline + online:

@@ -78,7 +78,7 @@ def corrupt(path: str, offset: int, data: bytes) -> None:
         file.write(data)
 
 
-def test_damaged_super_blocks(cluster: Cluster, pair: tuple[str, str]):
+def test_damaged_superblocks(cluster: Cluster, pair: tuple[str, str]):
     meta, data = pair
     options = f"quorum_slot_nr=0,metadev_path={meta}"
     for path in pair:
@@ -104,7 +104,7 @@ def test_damaged_super_blocks(cluster: Cluster, pair: tuple[str, str]):
     assert cluster.try_mount(data, options, "m", "-f").returncode == 0
 
 
-def test_a_damaged_quorum_block_of_the_mounts_slot(cluster: Cluster, pair: tuple[str, str]):
+def test_a_damaged_quorum_block_in_the_nodes_own_slot(cluster: Cluster, pair: tuple[str, str]):
     meta, data = pair
     options = f"quorum_slot_nr=0,metadev_path={meta}"
     offset = 17 * 4096
@@ -235,7 +235,7 @@ def test_read_only_devices(cluster: Cluster):
             assert "the device is read-only" in done.stderr
 
 
-def test_a_mount_without_room_is_refused_and_the_others_continue(cluster: Cluster):
+def test_a_node_is_refused_for_lack_of_space_and_the_others_continue(cluster: Cluster):
     image, slots = str(cluster.image("small.img", 1 << 30)), cluster.slot_addresses(1)
     cluster.run("mkfs.scoutfs", "-A", "-m", "128M", "-Q", f"0,{slots[0]}", image)
     volume = Volume(image, slots)

@@ -54,7 +54,7 @@ def test_a_snapshot_cannot_join(make_hosts: Callable[..., Hosts], slot: int | No
     hosts.clusters[0].assert_all_have_left(hosts.volume)
 
 
-def test_a_snapshot_with_an_earlier_leader_does_not_fence_the_present_one(make_hosts: Callable[..., Hosts]) -> None:
+def test_a_snapshot_with_an_earlier_leader_does_not_fence_the_current_one(make_hosts: Callable[..., Hosts]) -> None:
     hosts = make_hosts("hosts", 2)
     earlier, present = hosts.start()
     copy = snapshot(hosts, earlier, "both")
@@ -65,7 +65,7 @@ def test_a_snapshot_with_an_earlier_leader_does_not_fence_the_present_one(make_h
     assert hosts.fenced() == []
 
 
-def test_a_leader_that_the_module_has_fenced_does_not_resume(make_hosts: Callable[..., Hosts]) -> None:
+def test_a_leader_fenced_by_the_kernel_module_does_not_resume(make_hosts: Callable[..., Hosts]) -> None:
     hosts = make_hosts("hosts", 2)
     ours = hosts.mount(0, "wait=60")
     hosts.clusters[1].mount_command = "module_mount"
@@ -82,7 +82,7 @@ def test_a_leader_that_the_module_has_fenced_does_not_resume(make_hosts: Callabl
     assert (ours.directory / "file").read_text() == "new"
 
 
-def test_a_member_that_learns_of_its_fence_ends_its_node(make_hosts: Callable[..., Hosts]) -> None:
+def test_a_member_that_finds_itself_fenced_stops_its_node(make_hosts: Callable[..., Hosts]) -> None:
     """The node keeps its record, as it does until a leader of the kernel module gets around to reclaiming it."""
     hosts = make_hosts("hosts", 2)
     mount = hosts.mount(0, "wait=60", "on_fence=stay")

@@ -20,7 +20,7 @@ def change_address(hosts: Hosts) -> None:
 
 
 @pytest.mark.slow
-def test_while_it_is_mounted(make_hosts: Callable[..., Hosts]) -> None:
+def test_address_change_while_mounted(make_hosts: Callable[..., Hosts]) -> None:
     hosts = make_hosts("h", 1, 1, fence_daemons=False)
     here, there = (hosts.mounts[nr] for nr in hosts.start())
     (here.directory / "file").write_text("not synced")
@@ -35,7 +35,7 @@ def test_while_it_is_mounted(make_hosts: Callable[..., Hosts]) -> None:
 
 
 @only_soak
-def test_after_a_power_failure(make_hosts: Callable[..., Hosts]) -> None:
+def test_address_change_after_a_power_failure(make_hosts: Callable[..., Hosts]) -> None:
     hosts = make_hosts("h", 1, 0, options=(AUTO,), fence_daemons=False)
     old = hosts.mount(0, "wait=60").rid
     hosts[0].reboot()

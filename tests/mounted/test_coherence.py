@@ -43,7 +43,7 @@ def test_all_ways_to_read_agree_with_the_model(cluster: Cluster, each_type: None
 
 
 @pytest.mark.parametrize("change", ["touch", "mkdir"])
-def test_the_root_keeps_the_changes_of_this_mount_while_its_lock_is_late(cluster: Cluster, change: str):
+def test_the_root_directory_shows_local_changes_while_its_lock_is_delayed(cluster: Cluster, change: str):
     volume = cluster.volume(1, loop=False)
     here, there = (cluster.mount(volume, slot, "wait=30") for slot in (0, None))
     os.utime(there.directory, (1, 1))
@@ -68,7 +68,7 @@ def test_the_root_keeps_the_changes_of_this_mount_while_its_lock_is_late(cluster
 @soak
 @pytest.mark.parametrize("rewriter", [0, 1], ids=["this mount", "another mount"])
 @pytest.mark.slow
-def test_readers_get_no_zeros_beside_an_appender_while_the_file_is_rewritten(cluster: Cluster, rewriter: int):
+def test_readers_see_no_zeros_during_concurrent_appends_and_rewrites(cluster: Cluster, rewriter: int):
     """At the end of an append the kernel extends its size from its own offset, which is stale after the rewrite."""
     volume = cluster.volume(1, loop=False)
     mounts = cluster.mount(volume, 0, "wait=30"), cluster.mount(volume, None, "wait=30", name="other")

@@ -38,7 +38,7 @@ def test_a_file_returns_the_written_data(cluster: Cluster):
 @pytest.mark.parametrize("fstat", [[], ["--fstat"]], ids=["without fstat", "with fstat"])
 @pytest.mark.parametrize(("count", "switch_every"), FSX_RUNS)
 @pytest.mark.slow
-def test_two_mounts_return_the_same_file_contents(cluster: Cluster, count: int, switch_every: int, fstat: list[str]):
+def test_two_nodes_return_the_same_file_contents(cluster: Cluster, count: int, switch_every: int, fstat: list[str]):
     volume = cluster.volume(1, loop=False)
     first = cluster.mount(volume, 0, "quorum_heartbeat_timeout_ms=2000", "wait=30")
     second = cluster.mount(volume, None, "wait=30")
@@ -53,7 +53,7 @@ def test_two_mounts_return_the_same_file_contents(cluster: Cluster, count: int, 
 
 
 @pytest.mark.slow
-def test_a_completed_change_is_visible_through_all_mounts(cluster: Cluster):
+def test_a_completed_change_is_visible_through_all_nodes(cluster: Cluster):
     volume = cluster.volume(1, loop=False)
     first = cluster.mount(volume, 0, "quorum_heartbeat_timeout_ms=2000", "wait=30")
     second = cluster.mount(volume, None, "wait=30")
@@ -66,7 +66,7 @@ def test_a_completed_change_is_visible_through_all_mounts(cluster: Cluster):
 
 
 @pytest.mark.slow
-def test_concurrent_changes_of_names_by_two_mounts_are_consistent(cluster: Cluster):
+def test_concurrent_changes_of_names_by_two_nodes_are_consistent(cluster: Cluster):
     volume = cluster.volume(1, loop=False)
     first = cluster.mount(volume, 0, "quorum_heartbeat_timeout_ms=2000", "wait=30")
     second = cluster.mount(volume, None, "wait=30")

@@ -96,7 +96,7 @@ def other_name_removed_there(here: Path, there: Path) -> None:
         (here / "link").unlink()
 
 
-def test_totals_lack_a_removed_inode_after_a_sync(cluster: Cluster):
+def test_totals_exclude_a_removed_inode_after_a_sync(cluster: Cluster):
     volume, here, there = two_mounts(cluster)
     removals = [unlinked, closed_later, replaced, removed_directory, many]
     removals += [cached_there, closed_there, other_name_removed_there]
@@ -108,7 +108,7 @@ def test_totals_lack_a_removed_inode_after_a_sync(cluster: Cluster):
             (here / "old").unlink(missing_ok=True)
 
 
-def test_a_directory_is_deleted_in_which_another_mount_has_negative_dentries(cluster: Cluster):
+def test_a_directory_is_deleted_even_if_another_node_has_negative_dentries_in_it(cluster: Cluster):
     volume, here, there = two_mounts(cluster)
     (make(there / "directory", directory=True) / "file").touch()
     (there / "directory/file").unlink()
@@ -138,7 +138,7 @@ def mapped(path: Path) -> mmap.mmap:
         return mmap.mmap(fd, 100, access=mmap.ACCESS_READ)
 
 
-def test_blocks_are_free_soon_after_the_last_use_on_another_mount(cluster: Cluster):
+def test_blocks_are_free_soon_after_the_last_use_on_another_node(cluster: Cluster):
     volume, here, there = two_mounts(cluster)
     uses: list[Callable[[Path], AbstractContextManager[object]]]
     uses = [opened, examined, mapped, lambda path: opened(path, os.O_PATH)]

@@ -82,7 +82,7 @@ def kill_the_leader(cluster: Cluster, roles: tuple[str, ...]) -> None:
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
 @pytest.mark.slow
-def test_a_mount_whose_supervisor_is_killed_goes_on_as_a_client(patient: Hosts, role: str):
+def test_a_node_whose_supervisor_is_killed_continues_as_a_client(patient: Hosts, role: str):
     """No timeout runs out, and no host can be fenced."""
     members = patient.start()
     client = patient.mounts[members.pop(0 if role == "leader" else 1)]
@@ -98,7 +98,7 @@ def test_a_mount_whose_supervisor_is_killed_goes_on_as_a_client(patient: Hosts, 
         members.remove(leader)
 
 
-def test_a_member_process_that_dies_starts_again(patient: Hosts):
+def test_a_member_process_that_dies_restarts(patient: Hosts):
     """No timeout runs out, and no host can be fenced."""
     leader, follower, _ = (patient.mounts[nr] for nr in patient.start())
     for mount in (follower, leader):
@@ -237,7 +237,7 @@ with open(sys.argv[1], "r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
 """
 
 
-def test_a_mount_killed_while_the_kernel_waits_for_it_ends(cluster: Cluster):
+def test_a_mount_process_killed_while_the_kernel_waits_for_it_exits(cluster: Cluster):
     """A thread that invalidates pages is blocked until the mount process writes them, and no signal ends that."""
     volume = cluster.volume(1, loop=False)
     mount = cluster.mount(volume, 0, SLOW, "wait=20")
@@ -279,7 +279,7 @@ def frozen_later(cluster: Cluster) -> Iterator[Path]:
         subprocess.run(["umount", str(directory)], check=True, timeout=30)
 
 
-def test_a_mount_waits_for_the_last_writes_of_a_killed_one(cluster: Cluster, frozen_later: Path):
+def test_a_node_waits_for_the_last_writes_of_a_killed_one(cluster: Cluster, frozen_later: Path):
     image, addresses = frozen_later / "volume.img", cluster.slot_addresses(1)
     with image.open("wb") as file:
         file.truncate(160 << 30)

@@ -58,7 +58,7 @@ def await_reclaimed(server: Mount, rids: list[str]) -> None:
 
 @soak
 @pytest.mark.slow
-def test_lost_mounts_are_fenced(
+def test_lost_nodes_are_fenced(
     make_hosts: Callable[..., Hosts], clusters: Callable[[str], Cluster], scenarios: Scenarios
 ):
     shapes = {one_client: (1, 2), the_server: (3, 1), nobody_can_fence: (3, 0)}

@@ -178,7 +178,7 @@ def ranges_count_from_the_present_eof(here: Path, there: Path) -> None:
 
 @soak
 @pytest.mark.slow
-def test_locks_end_with_the_close_or_the_exit_in_spite_of_transfers(cluster: Cluster, subtests: pytest.Subtests):
+def test_locks_are_released_on_close_or_exit_despite_pending_io(cluster: Cluster, subtests: pytest.Subtests):
     volume = cluster.volume(1, loop=False)
     here, there = (cluster.mount(volume, slot, "wait=30").directory / "file" for slot in (0, None))
     every = list(product(("flock", "ofd"), lock_turns.TRANSFERS, ("close", "exit")))
@@ -195,7 +195,7 @@ def test_locks_end_with_the_close_or_the_exit_in_spite_of_transfers(cluster: Clu
 
 
 @pytest.mark.skipif(not fuseblk.is_supported(), reason="older kernels would block in the close")
-def test_the_close_of_an_offline_file_ends_posix_locks(cluster: Cluster):
+def test_closing_an_offline_file_releases_posix_locks(cluster: Cluster):
     path = cluster.mount(cluster.volume(1, loop=False), 0, "wait=30").directory / "file"
     path.write_bytes(b"archived")
     cluster.run("scoutfs", "release", "-V", "1", str(path))
@@ -206,7 +206,7 @@ def test_the_close_of_an_offline_file_ends_posix_locks(cluster: Cluster):
             assert other.wait(30) == 0
 
 
-def test_locks_hold_between_mounts(cluster: Cluster):
+def test_locks_hold_between_nodes(cluster: Cluster):
     volume = cluster.volume(1, loop=False)
     here, there = (cluster.mount(volume, slot, "wait=30").directory / "file" for slot in (0, None))
     local = cluster.mount(volume, None, "wait=30", "local_lock", name="local").directory / "file"
@@ -227,7 +227,7 @@ def test_locks_hold_between_mounts(cluster: Cluster):
 
 @only_soak
 @pytest.mark.parametrize("end", ["killed", "forced", "terminated"])
-def test_a_waiter_does_not_outlast_its_process_or_its_mount(cluster: Cluster, end: str):
+def test_a_waiter_does_not_outlive_its_process_or_its_mount(cluster: Cluster, end: str):
     volume = cluster.volume(1, loop=False)
     leader, client = (cluster.mount(volume, slot, "wait=30") for slot in (0, None))
     with (leader.directory / "file").open("ab") as file:

@@ -52,7 +52,7 @@ def extended_elsewhere(directories: list[Path], way: str, how: str) -> Iterator[
 
 
 @pytest.mark.parametrize("way", ["mapping-until-fault", "sendfile", "splice"])
-def test_a_call_without_a_request_sees_what_another_mount_has_added(directories: list[Path], way: str):
+def test_a_call_without_a_fuse_request_sees_data_added_by_another_node(directories: list[Path], way: str):
     for how in ("ftruncate", "fallocate"):
         with extended_elsewhere(directories, way, how) as (_, sees_all):
             assert sees_all(), how
@@ -64,7 +64,7 @@ def test_a_call_without_a_request_sees_what_another_mount_has_added(directories:
         wait_until(sees_all, "the growth", WRITE_DELAY)
 
 
-def test_a_mount_announces_its_last_writes_before_it_leaves(cluster: Cluster):
+def test_a_node_announces_its_last_writes_before_it_leaves(cluster: Cluster):
     volume = cluster.volume(1, loop=False)
     staying, leaving = (cluster.mount(volume, slot, "wait=30") for slot in (0, None))
     (staying.directory / "log").touch()
@@ -89,7 +89,7 @@ while True:
 """
 
 
-def test_readers_that_get_no_processor_do_not_stop_an_appender(cluster: Cluster):
+def test_readers_starved_of_cpu_do_not_block_an_appender(cluster: Cluster):
     top = cluster.mount(cluster.volume(1, loop=False), 0, "wait=30").directory
     with (top / "log").open("ab", buffering=0) as log:
         log.write(b"first\n")
@@ -110,7 +110,7 @@ def test_readers_that_get_no_processor_do_not_stop_an_appender(cluster: Cluster)
 
 @soak
 @pytest.mark.parametrize("how", GROWTHS)
-def test_a_file_that_grows_in_one_mount_shows_no_zeros_and_no_errors(cluster: Cluster, how: str):
+def test_a_file_that_grows_on_one_node_shows_no_zeros_and_no_errors(cluster: Cluster, how: str):
     file = cluster.mount(cluster.volume(1, loop=False), 0, "wait=30").directory / "file"
     seconds = budget(1, 120)
     cluster.environment["PYTHONPATH"] = str(PROJECT)
@@ -118,7 +118,7 @@ def test_a_file_that_grows_in_one_mount_shows_no_zeros_and_no_errors(cluster: Cl
 
 
 @pytest.mark.parametrize("how", ["ftruncate", "fallocate"])
-def test_a_file_with_dirty_mapped_pages_grows_promptly_while_another_mount_has_it_open(
+def test_a_file_with_dirty_mapped_pages_grows_promptly_while_another_node_has_it_open(
     directories: list[Path], how: str
 ):
     here, there = (directory / "file" for directory in directories)

@@ -16,7 +16,7 @@ OTHERS = 8
 """Number of further files: a report that is cut short would leave some out."""
 
 
-def test_a_file_whose_blocks_were_given_up(cluster: Cluster):
+def test_a_file_whose_stale_extents_point_to_freed_blocks_is_unreadable(cluster: Cluster):
     meta, data = str(cluster.image("meta", 8 << 30)), str(cluster.image("data", 8 << 30))
     volume = Volume(data, cluster.slot_addresses(1), meta)
     cluster.run("mkfs.scoutfs", "-A", "-Q", f"0,{volume.slots[0]}", meta, data)

@@ -20,7 +20,7 @@ from tests.mounted.hosts import Hosts
 pytestmark = pytest.mark.skipif(not can_hang(), reason="needs the throttle of block devices")
 
 
-def test_readers_can_be_killed_and_so_can_the_mount(make_hosts: Callable[..., Hosts]):
+def test_readers_and_the_mount_process_can_be_killed(make_hosts: Callable[..., Hosts]):
     hosts = make_hosts("h", 1, 1)
     hosts.start()
     mount, contents = hosts.mounts[1], os.urandom(4 << 20)

@@ -74,7 +74,7 @@ def test_tools_are_refused_while_a_volume_is_mounted(cluster: Cluster):
 
 
 @pytest.mark.parametrize("leaves", ["unmounted", "killed"])
-def test_devices_are_held_until_the_last_mount_has_left(cluster: Cluster, leaves: str):
+def test_devices_are_held_until_the_last_node_has_left(cluster: Cluster, leaves: str):
     volume = cluster.volume(2)
     first, second = cluster.mount(volume, 0), cluster.mount(volume)
     cluster.await_usable([first, second])
@@ -92,7 +92,7 @@ def test_devices_are_held_until_the_last_mount_has_left(cluster: Cluster, leaves
     assert is_free(volume.device)
 
 
-def test_the_first_mount_is_killed(cluster: Cluster):
+def test_the_first_node_is_killed(cluster: Cluster):
     volume = cluster.volume(2)
     first, _ = cluster.mount(volume), cluster.mount(volume, 0)
     first.kill(signal.SIGKILL)
@@ -100,7 +100,7 @@ def test_the_first_mount_is_killed(cluster: Cluster):
     assert_protected(cluster, volume.device)
 
 
-def test_a_mount_that_cannot_share_takes_over(cluster: Cluster, tmp_path: Path):
+def test_a_node_that_cannot_share_the_device_claim_takes_it_over(cluster: Cluster, tmp_path: Path):
     """Without the registration of the first mount, the second one does not find its processes."""
     volume = cluster.volume(2)
     first = cluster.mount(volume, 0, name="first")

@@ -108,7 +108,9 @@ assert os.preadv(os.open("online", os.O_RDONLY | os.O_DIRECT), [page], 0) == 819
 
 
 @pytest.mark.parametrize("reply", ["data", "error", "none"])
-def test_a_direct_read_into_a_locked_page_stops_neither_the_mount_nor_its_end(scene: Scene, tmp_path: Path, reply: str):
+def test_a_direct_read_into_a_locked_page_blocks_neither_the_mount_nor_its_shutdown(
+    scene: Scene, tmp_path: Path, reply: str
+):
     with stalling_file(tmp_path / "own") as (file, _):
         reader = scene.run(READ_INTO_LOCKED_PAGE.format(file=file, user=USER))
         scene.await_waiter()
@@ -156,7 +158,7 @@ while not any("folio" in open(f"/proc/self/task/{tid}/wchan").read() for tid in 
 
 
 @pytest.mark.parametrize("holder", LOCK_HOLDERS)
-def test_an_offline_file_freezes_no_directory(scene: Scene, holder: str):
+def test_an_offline_file_does_not_freeze_a_directory(scene: Scene, holder: str):
     opening = f"become({USER}); source = os.open('shared/offline', os.O_RDONLY)"
     user = scene.run(f"{opening}{LOCK_HOLDERS[holder]}os.rename(target, 'shared/new')")
     scene.await_waiter()
@@ -169,7 +171,7 @@ def test_an_offline_file_freezes_no_directory(scene: Scene, holder: str):
         scene.stage()
 
 
-def test_a_listing_into_a_mapping_of_an_offline_file_keeps_no_cluster_lock(scene: Scene):
+def test_a_listing_into_a_mapping_of_an_offline_file_holds_no_cluster_lock(scene: Scene):
     other = scene.mount.cluster.mount(scene.volume, None, "wait=30")
     scene.run(f"""
 import ctypes
@@ -182,7 +184,7 @@ ctypes.CDLL(None).getdents64(os.open("shared", os.O_RDONLY), ctypes.byref(ctypes
 
 
 @pytest.mark.parametrize("listing", ["cached", "not cached"])
-def test_a_listing_into_a_buffer_that_stalls_delays_another_mount_only_briefly(
+def test_a_listing_into_a_buffer_that_stalls_delays_another_node_only_briefly(
     scene: Scene, tmp_path: Path, listing: str
 ):
     other = scene.mount.cluster.mount(scene.volume, None, "wait=30")
@@ -239,7 +241,7 @@ def test_a_reader_that_exits_with_dirty_pages_while_a_file_grows(scene: Scene):
     assert scene.run(EXIT_WHILE_WATCHED).wait(4 * DEADLINE) == 0
 
 
-def test_readahead_of_offline_data_keeps_no_file_lock(scene: Scene):
+def test_readahead_of_offline_data_holds_no_file_lock(scene: Scene):
     holder = scene.run("""
 fd = os.open("shared/offline", os.O_RDONLY)
 fcntl.flock(fd, fcntl.LOCK_EX), os.posix_fadvise(fd, 0, 4096, os.POSIX_FADV_WILLNEED), os.close(fd), os.read(0, 1)

@@ -25,7 +25,7 @@ ALL = [(step, way) for step in (*JOINING, *LEAVING) for way in SIGNALS] + [(step
 
 
 @pytest.mark.parametrize(("step", "way"), budget([("before record", "SIGTERM"), ("before record", "umount")], ALL))
-def test_the_only_member(cluster: Cluster, step: str, way: str) -> None:
+def test_the_only_member_is_interrupted_at_each_step(cluster: Cluster, step: str, way: str) -> None:
     volume, directory = cluster.volume(1), cluster.directory / "m0"
     directory.mkdir()
     cluster.environment[breakpoints.VARIABLE] = str(cluster.directory)
@@ -55,7 +55,7 @@ def test_the_only_member(cluster: Cluster, step: str, way: str) -> None:
 
 
 @pytest.mark.parametrize("way", budget(["timeout"], ["timeout", "SIGINT", "SIGKILL"]))
-def test_a_client_of_a_stopped_leader(make_hosts: Callable[..., Hosts], way: str) -> None:
+def test_a_client_of_a_stopped_leader_is_interrupted(make_hosts: Callable[..., Hosts], way: str) -> None:
     hosts = make_hosts("h", 1, 1)
     leader = hosts.mount(0, "wait=30")
     hosts[0].pause()

@@ -134,7 +134,7 @@ def test_buffers_in_mappings_of_this_mount(top: Path):
     assert (top / "archive").read_bytes()[MIB + 24 :].startswith(f"{top.name}/archive\0".encode())
 
 
-def test_buffers_that_stall_delay_only_their_user_and_outlast_signals(mounts: list[Mount], top: Path):
+def test_stalled_buffers_delay_only_their_own_user_and_survive_signals(mounts: list[Mount], top: Path):
     buffer = bytearray(4096)
     old = signal.signal(signal.SIGURG, lambda *_: None)
     with opened(top) as fd:
@@ -171,7 +171,7 @@ assert call(fd, RELEASE, 0, 4096, stat_more(fd)[0]) == 0
 call(fd, ALLOC_DETAIL, address(mapped), 99)"""
 
 
-def test_the_copy_of_a_killed_caller_ends_with_it(mounts: list[Mount], top: Path):
+def test_killing_a_caller_aborts_the_copy_of_its_buffer(mounts: list[Mount], top: Path):
     """It would keep the mount busy, and write into the file when that is staged."""
     (top / "file").write_bytes(data := b"x" * 4096)
     process = mounts[0].cluster.start(*python("import mmap\n" + WRITES_LATE, top / "file"))
@@ -269,7 +269,7 @@ def test_descriptors_of_other_mounts_and_read_only_bind_mounts(mounts: list[Moun
     assert (top / "target").read_bytes() == b"a" * 4096
 
 
-def test_capabilities_count_for_every_user_and_nothing_else_does(top: Path):
+def test_only_capabilities_grant_privileges_regardless_of_the_user(top: Path):
     buffer = bytearray(999)
     with released(top / "file") as (fd, version):
         os.fchown(fd, 1234, 1234)
@@ -468,7 +468,7 @@ def test_commands_need_only_the_ioctls_of_the_kernel_module(
     scoutfs("sync", top)
 
 
-def test_ctrl_c_ends_a_command_that_waits_in_an_ioctl(mounts: list[Mount], top: Path):
+def test_ctrl_c_aborts_a_command_that_waits_in_an_ioctl(mounts: list[Mount], top: Path):
     code = "from scoutfs import cli\nfrom scoutfs.ioctl.client import MountedPath, abi\nwith stalling_page() as page:\n"
     code += " cli.load = lambda _: lambda _: MountedPath(sys.argv[1]).call(abi.STAGE, 1, data=page, length=1)\n"
     code += " cli.main(['df'])"
@@ -480,7 +480,7 @@ def test_ctrl_c_ends_a_command_that_waits_in_an_ioctl(mounts: list[Mount], top: 
 
 
 @pytest.mark.parametrize("language", ["c", "python"])
-def test_the_examples_of_the_guide(top: Path, tmp_path: Path, language: str):
+def test_the_examples_in_the_guide(top: Path, tmp_path: Path, language: str):
     chapter = (PROJECT / "docs/reference/archive-interfaces.md").read_text()
     code = textwrap.dedent(re.search(rf"```{language}\n(.*?)```", chapter, re.DOTALL)[1])
     command = [BIN / "python", "-c", code]

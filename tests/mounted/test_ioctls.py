@@ -63,7 +63,7 @@ def refusal(call) -> int | None:
     return None
 
 
-def test_quota_rules_apply_on_all_mounts(mounts: list[Mount]):
+def test_quota_rules_apply_on_all_nodes(mounts: list[Mount]):
     first, second = mounts
     file = first.directory / "file"
     file.write_text("before")
@@ -151,7 +151,7 @@ def test_new_files_get_the_project_of_their_directory(mounts: list[Mount]):
     assert scoutfs("get-attr-x", "-p", first.directory) == "0\n"
 
 
-def test_changed_attributes_are_visible_immediately_on_all_mounts(mounts: list[Mount]):
+def test_changed_attributes_are_visible_immediately_on_all_nodes(mounts: list[Mount]):
     paths = [mount.directory / "archived" for mount in mounts]
     paths[0].touch()
     assert [path.stat().st_size for path in paths] == [0, 0]
@@ -416,7 +416,7 @@ def test_a_truncate_does_not_block_staging(mounts: list[Mount], tmp_path: Path):
     assert [(mount.directory / path.name).read_bytes() == expected for mount in mounts] == [True, True]
 
 
-def test_requests_see_uncommitted_changes_of_other_mounts(mounts: list[Mount]):
+def test_requests_see_uncommitted_changes_of_other_nodes(mounts: list[Mount]):
     """Requests on one mount see uncommitted changes of another."""
     first, second = mounts
     directory = first.directory / "questions"
@@ -449,7 +449,7 @@ def test_requests_see_uncommitted_changes_of_other_mounts(mounts: list[Mount]):
     assert str(ino) in [line.split()[-1] for line in walked]
 
 
-def test_commands_see_what_was_done_a_moment_ago(mounts: list[Mount], tmp_path: Path):
+def test_commands_see_very_recent_changes(mounts: list[Mount], tmp_path: Path):
     first, second = (mount.directory for mount in mounts)
     new = first / "moment"
     for name, writer in (("a", first), ("b", second)):

@@ -65,7 +65,7 @@ except OSError as error:
 _LISTEN = "import socket, signal; s = socket.create_server(('::', 7), family=10); print(flush=True); signal.pause()"
 
 
-def test_a_client_connects_only_from_a_lasting_address(make_hosts: Callable[..., Hosts]):
+def test_a_client_connects_only_from_a_permanent_address(make_hosts: Callable[..., Hosts]):
     hosts = make_hosts("h", 2, fence_daemons=False, ipv6=True)
     listener = hosts.clusters[0].start(sys.executable, "-Sc", _LISTEN)
     assert listener.stdout

@@ -41,7 +41,7 @@ def make(mount: MemoryMount, name: str, contents: str) -> tuple[Path, int]:
     return path, path.stat().st_ino
 
 
-def test_changes_of_data_and_attributes_by_another_mount(mount: MemoryMount):
+def test_changes_to_data_and_attributes_by_another_node(mount: MemoryMount):
     path, ino = make(mount, "file", "....contents")
     with open(path) as file:
         for number in range(30):
@@ -94,7 +94,7 @@ def test_a_read_during_an_append_elsewhere_returns_the_old_data(mount: MemoryMou
     assert answers == [b"y" * 100]
 
 
-def test_what_another_mount_appends_can_be_read_through_a_mapping(mount: MemoryMount):
+def test_data_appended_by_another_node_can_be_read_through_a_mapping(mount: MemoryMount):
     """A page fault behind the kernel's size gives SIGBUS, so a fault for any other page has to bring the size."""
     path, ino = make(mount, "file", "x" * 100)
     read = """
@@ -131,7 +131,7 @@ def test_a_file_whose_size_was_probed_is_deleted(mount: MemoryMount):
     wait_until(lambda: not mount.tell("exists", ino), "its deletion")
 
 
-def test_a_failed_direct_write_drops_nothing_that_another_mount_has_appended(tmp_path: Path):
+def test_a_failed_direct_write_keeps_data_appended_by_another_node(tmp_path: Path):
     """After the failure the kernel requests a truncate to the size that it knows."""
     with memory_mount(tmp_path / "mnt", 100) as mount:
         path, ino = make(mount, "file", "x" * 4096)
@@ -145,7 +145,7 @@ def test_a_failed_direct_write_drops_nothing_that_another_mount_has_appended(tmp
         assert path.read_text() == "x" * 4096 + "y" * 4096
 
 
-def test_names_created_and_removed_by_another_mount(mount: MemoryMount):
+def test_names_created_and_removed_by_another_node(mount: MemoryMount):
     root = mount.directory.stat().st_ino
     new = mount.directory / "new"
     for _ in range(20):
@@ -157,7 +157,7 @@ def test_names_created_and_removed_by_another_mount(mount: MemoryMount):
         other_mount(mount, root, "unlink", root, "new")
 
 
-def test_a_name_that_was_moved_into_a_contended_directory_is_removed_by_another_mount(mount: MemoryMount):
+def test_a_name_that_was_moved_into_a_contended_directory_is_removed_by_another_node(mount: MemoryMount):
     """The dentry keeps the timeout that it had in its old directory."""
     path, _ = make(mount, "file", "contents")
     os.link(path, path.with_name("link"))
@@ -170,7 +170,7 @@ def test_a_name_that_was_moved_into_a_contended_directory_is_removed_by_another_
     assert not path.exists()
 
 
-def test_a_mapping_is_written_back_and_sees_writes_of_another_mount(mount: MemoryMount):
+def test_a_mapping_is_written_back_and_sees_writes_of_another_node(mount: MemoryMount):
     path, ino = make(mount, "mapped", "0" * 10_000)
     with open(path, "r+b") as file, mmap.mmap(file.fileno(), 10_000) as mapped:
         for number in range(20):
@@ -353,7 +353,7 @@ def test_an_older_kernel_evicts_deleted_inodes_and_keeps_those_in_use(tmp_path: 
 
 
 @pytest.mark.parametrize("is_locked", [False, True])
-def test_dentries_are_cached_until_their_lock_is_revoked_and_mounts_on_them_stay(mount: MemoryMount, is_locked: bool):
+def test_dentries_are_cached_until_their_lock_is_revoked_and_submounts_survive(mount: MemoryMount, is_locked: bool):
     with contextlib.ExitStack() as stack:
         top, root = mount.directory, mount.directory.stat().st_ino
         (top / "below").mkdir()

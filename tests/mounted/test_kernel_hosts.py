@@ -23,7 +23,9 @@ def has_kernel_hosts(hosts: Hosts) -> bool:
         return volume.super.has_kernel_hosts
 
 
-def test_after_a_mount_of_the_module_clients_say_farewell_and_a_key_is_refused(make_hosts: Callable[..., Hosts]):
+def test_after_the_kernel_module_has_joined_clients_send_farewells_and_a_key_is_refused(
+    make_hosts: Callable[..., Hosts],
+):
     hosts = make_hosts("hosts", 1, 1, fence_daemons=False)
     names = (f"scoutfs.server.clients.{name}" for name in ("LAST_MEMBER_TIMEOUT", "CLOSING_TIME"))
     hosts.set_constants(dict.fromkeys(names, 0.1))
@@ -49,7 +51,7 @@ def test_after_a_mount_of_the_module_clients_say_farewell_and_a_key_is_refused(m
     hosts.mount(0, key, "wait=30").umount()
 
 
-def test_a_cluster_with_a_key_keeps_the_module_excluded(make_hosts: Callable[..., Hosts]):
+def test_a_cluster_with_a_key_keeps_the_kernel_module_excluded(make_hosts: Callable[..., Hosts]):
     """Servers rewrite both superblocks: for commits, and for nodes that join or leave."""
     hosts = make_hosts("hosts", 1, 1, fence_daemons=False)
     key, (meta, data) = key_option(hosts.directory, OLD), hosts.images
@@ -64,7 +66,7 @@ def test_a_cluster_with_a_key_keeps_the_module_excluded(make_hosts: Callable[...
         assert (volume.super.raw.fmt_vers, read_super_block(volume.data).raw.fmt_vers) == (2 | 1 << 63, 2)
 
 
-def test_our_member_replaces_a_leader_of_the_module_and_locks_work(make_hosts: Callable[..., Hosts]):
+def test_our_member_replaces_a_kernel_module_leader_and_file_locks_work(make_hosts: Callable[..., Hosts]):
     hosts = make_hosts("hosts", 2, 1, options=(), fence_daemons=False)
     hosts.clusters[0].mount_command = "module_mount"
     hosts.mount(0, "wait=30")

@@ -88,7 +88,7 @@ def assert_nothing_is_left(hosts: Hosts) -> None:
 
 
 @pytest.mark.slow
-def test_orders_of_leaving(make_hosts: MakeHosts, scenarios: Scenarios):
+def test_nodes_leave_in_various_orders(make_hosts: MakeHosts, scenarios: Scenarios):
     orders = (leader_first, leader_hands_over_to_the_last, followers_first, all_together)
     scenarios({order.__name__: partial(order, partial(make_hosts, order.__name__)) for order in orders})
 
@@ -136,7 +136,7 @@ def all_together(make: MakeHosts) -> None:
 
 
 @pytest.mark.slow
-def test_mounts_that_have_to_wait_before_they_leave(make_hosts: MakeHosts, scenarios: Scenarios):
+def test_nodes_that_have_to_wait_before_they_leave(make_hosts: MakeHosts, scenarios: Scenarios):
     cases = (
         a_client_outlasts_the_last_member,
         a_client_with_changes_waits_for_a_member,
@@ -234,7 +234,7 @@ def it_is_asked_again_and_forced(make: MakeHosts) -> None:
 
 
 @pytest.mark.slow
-def test_a_client_that_writes_outlasts_the_last_member(make_hosts: MakeHosts):
+def test_a_writing_client_outlives_the_last_member(make_hosts: MakeHosts):
     hosts, leader, _, (client, stuck) = started(partial(make_hosts, "hosts"), 1, 2)
     acknowledged = hosts.directory / "acknowledged"
     writer = client.cluster.start(sys.executable, "-c", WRITER, str(client.directory / "file"), str(acknowledged))
@@ -254,7 +254,7 @@ def test_a_client_that_writes_outlasts_the_last_member(make_hosts: MakeHosts):
 
 
 @pytest.mark.slow
-def test_a_writer_goes_on_with_the_next_member(make_hosts: MakeHosts):
+def test_a_writer_continues_with_the_next_member(make_hosts: MakeHosts):
     hosts, leader, _, (client,) = started(partial(make_hosts, "hosts"), 1, 1, timeout=1)
     acknowledged = hosts.directory / "acknowledged"
     writer = client.cluster.start(sys.executable, "-c", WRITER, str(client.directory / "file"), str(acknowledged))
@@ -303,7 +303,7 @@ def test_the_last_live_member_and_a_client_do_not_wait_for_a_dead_member(make_ho
     assert within(40.0, (hosts.mount(slot, "wait=20").directory / "file").read_text) == "contents"
 
 
-def test_a_mount_that_cannot_commit_reports_the_reason(cluster: Cluster):
+def test_a_node_that_cannot_commit_reports_the_reason(cluster: Cluster):
     volume = cluster.volume(1, devices=2)
     mount = cluster.mount(volume, 0, "wait=20")
     with cluster.read_only(volume.device):

@@ -10,7 +10,7 @@ import pytest
 from tests.mounted.cluster import Cluster
 
 
-def test_the_limits_are_those_of_the_guide(cluster: Cluster):
+def test_the_limits_match_the_guide(cluster: Cluster):
     volume = cluster.volume(1, loop=False)
     first, second = (cluster.mount(volume, slot, "wait=30").directory for slot in (0, None))
 

@@ -56,7 +56,9 @@ def script(directory: Path) -> Iterator[Callable[[str], tuple[bool, str]]]:
         yield run
 
 
-def test_each_kind_of_sync_tells_each_script_once(make_hosts: Callable[..., Hosts], subtests: pytest.Subtests) -> None:
+def test_each_kind_of_sync_reports_a_loss_once_to_each_script(
+    make_hosts: Callable[..., Hosts], subtests: pytest.Subtests
+) -> None:
     hosts = make_hosts("hosts", 1, 1)
     hosts.set_constants(QUICK | NO_COMMITS)
     at_once(lambda: hosts.mount(0, "wait=60"), lambda: hosts.mount(1, "wait=60"))

@@ -80,7 +80,7 @@ def test_one_list_releases_and_stages_files_with_any_names(top: Path, tmp_path: 
     assert {name: (top / name).read_bytes() for name in sizes} == contents
 
 
-def test_release_keeps_what_has_changed_since_the_list_and_goes_on(top: Path, run):
+def test_release_skips_files_changed_since_the_list_and_continues(top: Path, run):
     make(written=1, replaced=1, emptied=1, gone=1, good=2, new=1)
     listed, _ = run("written\nreplaced\nemptied\ngone\ngood\n", "data-versions")
     assert listed.endswith(f"\n2@{os.stat('good').st_ino}\tgood\n".encode())
@@ -133,7 +133,7 @@ def test_stage_refuses_archives_that_do_not_fit(top: Path, tmp_path: Path, run):
 
 
 @pytest.mark.parametrize(("listed", "options"), [("1\ta\n1\tb", []), ("1\0a\0001\0b", ["-0"]), ("1\0a\0001\0", ["-0"])])
-def test_an_entry_that_is_cut_off_is_left_out(root: Path, tmp_path: Path, monkeypatch, run, listed, options):
+def test_a_truncated_entry_is_skipped(root: Path, tmp_path: Path, monkeypatch, run, listed, options):
     (top := root / tmp_path.name).mkdir()
     monkeypatch.chdir(top)
     make(a=1, b=1)
@@ -146,7 +146,7 @@ def test_a_name_cannot_add_an_entry_to_a_list(top: Path):
     assert "use -0" in scoutfs("data-versions", file, status=1)
 
 
-def test_requests_stay_with_a_file_whose_name_another_one_takes(top: Path):
+def test_requests_follow_the_open_file_even_if_its_name_is_replaced(top: Path):
     make(file=1, new=1)
     with MountedPath("file") as mount, contextlib.suppress(ScoutfsError):
         os.rename("new", "file")

@@ -87,7 +87,7 @@ def test_dirty_pages_are_written_back_in_large_requests(mounts: list[Mount], cau
         assert remote.read() == data
 
 
-def test_a_failure_in_bulk_is_reported_to_the_program(mounts: list[Mount]):
+def test_a_bulk_write_back_failure_is_reported_to_the_program(mounts: list[Mount]):
     here, there = (mount.directory / "retained" for mount in mounts)
     here.write_bytes(bytes(SIZE))
     fd = os.open(here, os.O_RDWR)
@@ -122,7 +122,7 @@ def test_stores_to_holes_of_a_full_volume_fail_and_reads_do_not(cluster: Cluster
 
 
 @pytest.mark.parametrize("call", POPULATE)
-def test_populating_a_mapping_on_a_full_volume_ends_the_process(cluster: Cluster, call: str):
+def test_populating_a_mapping_on_a_full_volume_kills_the_process(cluster: Cluster, call: str):
     def populate(fd: int) -> int:
         program = f"import ctypes, mmap; libc = ctypes.CDLL(None); fd = {fd}; {POPULATE[call]}"
         return subprocess.run([sys.executable, "-c", program], pass_fds=[fd], timeout=DEADLINE, check=False).returncode

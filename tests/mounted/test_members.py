@@ -35,7 +35,7 @@ def refusal(hosts: Hosts, nr: int, *words: str) -> str:
 
 
 @soak
-def test_clients_become_members_and_members_clients(make_hosts: Callable[..., Hosts]):
+def test_clients_become_members_and_members_become_clients(make_hosts: Callable[..., Hosts]):
     hosts = make_hosts("hosts", 1, 2)
     at_once(partial(hosts.mount, 0), partial(hosts.mount, 1, AUTO), partial(hosts.mount, 2))
     rids = {nr: mount.rid for nr, mount in hosts.mounts.items()}
@@ -104,7 +104,7 @@ def test_a_member_without_our_mark_prevents_changes_until_it_has_left(make_hosts
     assert [slot["slot"] for slot in member(hosts, 0, "remove", "1")["slots"]] == [0]
 
 
-def test_a_replacement_that_ended_after_the_removal_can_be_repeated(make_hosts: Callable[..., Hosts]):
+def test_a_replacement_interrupted_after_the_removal_can_be_repeated(make_hosts: Callable[..., Hosts]):
     hosts = make_hosts("hosts", 2, 1, fence_daemons=False)
     hosts.mount(0, "wait=30")
     member(hosts, 0, "remove", "1")
@@ -112,7 +112,7 @@ def test_a_replacement_that_ended_after_the_removal_can_be_repeated(make_hosts: 
     assert hosts.slots() == {0: 0, 2: 1}
 
 
-def test_a_client_takes_no_slot_in_which_it_would_be_fenced(make_hosts: Callable[..., Hosts], tmp_path: Path):
+def test_a_client_does_not_take_a_slot_in_which_it_would_be_fenced(make_hosts: Callable[..., Hosts], tmp_path: Path):
     hosts = make_hosts("hosts", 2, 1)
     old, new, both = (key_option(tmp_path, *keys) for keys in ([OLD], [NEW], [NEW, OLD]))
     hosts.mount(0, both, "wait=30")

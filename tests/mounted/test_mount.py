@@ -151,7 +151,7 @@ def test_shown_mount_options(cluster: Cluster):
     assert str(mount.directory) not in Path("/run/mount/utab").read_text()
 
 
-def test_second_mount_of_a_slot_names_the_first(cluster: Cluster):
+def test_a_second_mount_in_a_slot_reports_the_first(cluster: Cluster):
     volume = cluster.volume()
     first = cluster.mount(volume, 0)
     done = cluster.try_mount(volume.device, volume.options(0), "second")
@@ -191,7 +191,7 @@ def in_use(mount: Mount):
             os.close(fd)
 
 
-def test_a_busy_mount_stays(cluster: Cluster):
+def test_a_busy_mount_stays_mounted(cluster: Cluster):
     mount = cluster.mount(cluster.volume(1, loop=False), 0)
     with in_use(mount):
         done = mount.umount(check=False)

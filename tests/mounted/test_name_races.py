@@ -38,7 +38,7 @@ def pass_jobs(here: Path, there: Path, worker: int) -> None:
 
 
 @soak
-def test_no_call_fails_because_another_mount_changes_names(cluster: Cluster):
+def test_no_call_fails_because_another_node_changes_names(cluster: Cluster):
     volume = cluster.volume(1, loop=False)
     tops = [cluster.mount(volume, slot, "wait=30").directory for slot in (0, None)]
     for name in ("new", "taken", "done"):

@@ -35,7 +35,7 @@ def fails(path: Path) -> bool:
     return False
 
 
-def test_a_mount_in_a_container_stays_through_a_fence(make_hosts: Callable[..., Hosts], tmp_path: Path) -> None:
+def test_a_mount_in_a_container_survives_a_fence(make_hosts: Callable[..., Hosts], tmp_path: Path) -> None:
     hosts = make_hosts("hosts", 1, 1)
     hosts.set_constants(QUICK)
     leader, nr = hosts.start()

@@ -107,7 +107,7 @@ def archive(cluster: Cluster) -> Iterator[Archive]:
 
 
 @pytest.mark.slow
-def test_other_programs_go_on_and_waiters_can_be_killed(archive: Archive):
+def test_other_programs_continue_and_waiters_can_be_killed(archive: Archive):
     for number, waiter in enumerate(WAITERS):
         first = archive.start(waiter)
         with open(archive.directory(0) / "f", "rb") as file:
@@ -126,7 +126,7 @@ def test_other_programs_go_on_and_waiters_can_be_killed(archive: Archive):
 @soak
 @pytest.mark.timeout(budget(300, 1200))
 @pytest.mark.slow
-def test_the_file_and_its_names_can_be_changed_beside_a_waiter(archive: Archive):
+def test_a_file_and_its_names_can_be_changed_while_a_program_waits_for_its_data(archive: Archive):
     table = [(waiter, change, mount) for waiter in WAITERS for change in CHANGES for mount in (0, 1)]
     random.Random(SEED).shuffle(table)
     # each way to wait once, and each change beside a waiter that holds the inode lock
@@ -180,7 +180,7 @@ def test_a_program_with_a_timer_gets_its_data(archive: Archive, access: str):
     assert process.wait(TIMEOUT) == 0
 
 
-def test_one_error_of_the_archive_ends_all_programs_that_wait_for_a_page(archive: Archive):
+def test_one_archive_error_fails_all_programs_waiting_for_a_page(archive: Archive):
     processes = [archive.start("private"), *(archive.run(WAITERS[kind], 0) for kind in ("read", "read", "shared"))]
     pids = {process.pid for process in processes[1:]}
     wait_until(lambda: pids <= {sleep.tid for sleep in sleeps() if sleep.waits_for_page}, "all to wait")
@@ -189,7 +189,7 @@ def test_one_error_of_the_archive_ends_all_programs_that_wait_for_a_page(archive
     assert [process.wait(TIMEOUT) for process in processes] == [-signal.SIGBUS, 2, 2, -signal.SIGBUS]
 
 
-def test_many_waiting_writers_give_way_together(archive: Archive):
+def test_many_waiting_writers_yield_together(archive: Archive):
     writers = [archive.start("overwrite"), *(archive.run(WAITERS["overwrite"], 0) for _ in range(40))]
     pids = {writer.pid for writer in writers}
     wait_until(lambda: len(pids & {sleep.tid for sleep in sleeps()}) >= 39, "the others to block")

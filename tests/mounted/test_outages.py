@@ -13,7 +13,7 @@ from tests.mounted.hosts import Hosts
 
 
 @pytest.mark.slow
-def test_faults_of_all_hosts_pass(make_hosts: Callable[..., Hosts], scenarios: Scenarios):
+def test_the_cluster_recovers_from_faults_that_affect_all_hosts(make_hosts: Callable[..., Hosts], scenarios: Scenarios):
     scenarios({case.__name__: partial(case, make_hosts(case.__name__)) for case in (storage_fails, switch_reboots)})
 
 

@@ -18,7 +18,7 @@ def contents(block: int, version: int) -> bytes:
     return struct.pack("=II", block, version) * (BLOCK // 8)
 
 
-def test_each_read_gets_its_block_as_another_mount_has_last_written_it(cluster: Cluster) -> None:
+def test_each_read_returns_the_block_as_last_written_by_another_node(cluster: Cluster) -> None:
     volume = cluster.volume(1)
     mounts = [cluster.mount(volume, 0, "wait=20"), cluster.mount(volume, None, "wait=20")]
     written, seen, is_over = 0, [0] * READERS, False

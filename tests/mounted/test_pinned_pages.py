@@ -29,7 +29,7 @@ while not os.waitpid(-1, os.WNOHANG)[0]:
 
 
 @pytest.mark.slow
-def test_the_mount_does_not_wait_for_a_page_whose_invalidation_waits_for_the_mount(cluster: Cluster) -> None:
+def test_no_deadlock_between_the_mount_and_the_invalidation_of_a_pinned_page(cluster: Cluster) -> None:
     mount = cluster.mount(cluster.volume(1), 0, "wait=20")
     cluster.run(sys.executable, "-c", READS, str(mount.directory), timeout=120)
     mount.umount()

@@ -47,7 +47,7 @@ def write(path: Path, offset: int, data: bytes) -> None:
         os.close(fd)
 
 
-def test_changes_by_the_same_mount_and_by_another(cluster: Cluster) -> None:
+def test_changes_by_the_same_node_and_by_another(cluster: Cluster) -> None:
     volume = cluster.volume(1, loop=False)
     mounts = [cluster.mount(volume, 0, "wait=20"), cluster.mount(volume, None, "wait=20")]
     for number, writer in enumerate(mounts):

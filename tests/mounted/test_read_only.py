@@ -69,7 +69,7 @@ def test_freed_blocks_are_not_returned(mounts: tuple[Mount, Mount]) -> None:
         os.close(fd)
 
 
-def test_pages_come_with_their_size(mounts: tuple[Mount, Mount]) -> None:
+def test_pages_are_consistent_with_the_file_size(mounts: tuple[Mount, Mount]) -> None:
     writer, reader = mounts
     with created(writer, reader, "f", b"a" * 10).open("rb", buffering=0) as file:
         commit(writer.directory / "f", b"b" * 20)
@@ -135,7 +135,7 @@ def test_no_padding_while_a_file_changes(mounts: tuple[Mount, Mount]) -> None:
     assert wrong == []
 
 
-def test_mappers_of_an_offline_file(cluster: Cluster, mounts: tuple[Mount, Mount]) -> None:
+def test_programs_that_map_an_offline_file(cluster: Cluster, mounts: tuple[Mount, Mount]) -> None:
     writer, reader = mounts
     contents, archive, original = b"\x07" * 4 * BLOCK, cluster.directory / "archive", writer.directory / "f"
     archive.write_bytes(contents)

@@ -210,7 +210,7 @@ class Directory:
 
 
 @soak
-def test_listings_from_any_offset_equal_those_of_the_kernel(mounted: Mounted):
+def test_listings_from_any_offset_match_the_kernel_module(mounted: Mounted):
     lines = kernel_images.recording(mounted.name, "readdir.jsonl", "recovered-readdir.jsonl").splitlines()
     assert lines
     for recorded in map(json.loads, lines):

@@ -296,7 +296,7 @@ def a_covered_mount_waits_for_its_files(hosts: Hosts) -> None:
         wait_until(lambda: os.listdir(view) == [], "the next life", 60)
 
 
-def test_a_fenced_mount_rejoins(make_hosts: Callable[..., Hosts], scenarios: Scenarios) -> None:
+def test_a_fenced_node_rejoins(make_hosts: Callable[..., Hosts], scenarios: Scenarios) -> None:
     """The scenarios mostly wait, so they run concurrently."""
     client, member = make_hosts("client", 1, 1), make_hosts("member")
     binds = make_hosts("binds", 1, 1)

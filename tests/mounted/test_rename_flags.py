@@ -72,7 +72,7 @@ def outcome(top: Path, old: str, new: str, flags: int) -> int | None:
 
 
 @pytest.mark.parametrize("flags", [RenameFlag.EXCHANGE, RenameFlag.WHITEOUT], ids=lambda flags: flags.name)
-def test_each_pair_of_paths_has_the_results_of_the_host(mounts: list[Mount], tmp_path: Path, flags: RenameFlag):
+def test_each_pair_of_paths_has_the_same_results_as_on_the_host(mounts: list[Mount], tmp_path: Path, flags: RenameFlag):
     if tmp_path.stat().st_nlink != 2:
         pytest.skip("the filesystem of the host counts links of directories in its own way")
     pairs = {f"{flags.name}-{number}": pair for number, pair in enumerate(itertools.permutations(PATHS, 2))}

@@ -51,7 +51,7 @@ def test_hosts_that_come_back_are_not_fenced(make_hosts: Callable[..., Hosts]):
 
 
 @pytest.mark.slow
-def test_the_volume_goes_on_without_a_fence_daemon(make_hosts: Callable[..., Hosts]):
+def test_the_volume_continues_without_a_fence_daemon(make_hosts: Callable[..., Hosts]):
     """The host of a dead leader comes back as a client.  Then a leader is lost, and that client confirms it."""
     hosts = make_hosts("h", 5, fence_daemons=False)
     first, *members = hosts.start()
@@ -73,7 +73,7 @@ def test_the_volume_goes_on_without_a_fence_daemon(make_hosts: Callable[..., Hos
 
 
 @pytest.mark.slow
-def test_a_confirmation_ends_a_live_mount_and_a_read_only_leader_gets_its_fence(make_hosts: Callable[..., Hosts]):
+def test_confirm_dead_stops_a_live_node_and_a_read_only_leader_can_fence(make_hosts: Callable[..., Hosts]):
     hosts = make_hosts("h", 1, clients=3)
     hosts.mount(0, "ro", "wait=60")
     for nr in (1, 2, 3):
@@ -89,7 +89,7 @@ def test_a_confirmation_ends_a_live_mount_and_a_read_only_leader_gets_its_fence(
 
 
 @pytest.mark.slow
-def test_a_leader_that_leaves_just_after_a_follower_was_lost_has_it_fenced_first(hosts: Hosts):
+def test_a_leaving_leader_first_fences_a_follower_that_was_just_lost(hosts: Hosts):
     leader, lost, survivor = hosts.start()
     append(hosts, lost)
     hosts[lost].power_off()

@@ -54,7 +54,7 @@ def regain_leader(mount: MemoryMount, *waiting: subprocess.Popen[str]) -> None:
 
 
 @pytest.mark.parametrize("command", ["cat file", "ls", "mkdir new", "rm file", "touch directory/new"])
-def test_the_last_known_mode_admits_nobody(mount: MemoryMount, command: str):
+def test_the_last_known_mode_does_not_grant_access(mount: MemoryMount, command: str):
     change_mode_and_lose_leader(mount, 0o700)
     assert stat.S_IMODE(mount.directory.stat().st_mode) == 0o777
     assert "requests\n" in start(mount, "ls", ".scoutfs").communicate(timeout=30)[0]
@@ -66,7 +66,7 @@ def test_the_last_known_mode_admits_nobody(mount: MemoryMount, command: str):
     assert os.listdir(mount.directory / "directory") == []
 
 
-def test_a_caller_is_not_admitted_by_the_lookup_of_another(mount: MemoryMount):
+def test_a_lookup_by_one_caller_does_not_grant_access_to_another(mount: MemoryMount):
     """Linux sends one LOOKUP for both, and gives its result to the second caller if that has a timeout."""
     change_mode_and_lose_leader(mount, 0o700)
     mount.tell("create", ROOT, "unseen")
@@ -79,14 +79,14 @@ def test_a_caller_is_not_admitted_by_the_lookup_of_another(mount: MemoryMount):
     assert "File: unseen" in owner.communicate(timeout=30)[0]
 
 
-def test_callers_whom_the_new_mode_admits_see_no_error(mount: MemoryMount):
+def test_callers_permitted_by_the_new_mode_see_no_error(mount: MemoryMount):
     change_mode_and_lose_leader(mount, 0o755)
     reader, lister = start(mount, "cat", "file"), start(mount, "ls")
     regain_leader(mount, reader, lister)
     assert [it.communicate(timeout=30)[0] for it in (reader, lister)] == ["precious", "directory\nfile\n"]
 
 
-def test_a_refusal_detaches_no_mount(mount: MemoryMount):
+def test_a_refusal_does_not_detach_submounts(mount: MemoryMount):
     with contextlib.ExitStack() as stack:
         subprocess.run(["mount", "-t", "tmpfs", "none", mount.directory / "directory"], check=True, timeout=30)
         stack.callback(subprocess.run, ["umount", "-l", mount.directory / "directory"], timeout=30)

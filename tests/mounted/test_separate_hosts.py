@@ -60,7 +60,7 @@ def test_storage_faults_and_fences_hit_one_host(make_hosts: Callable[..., Hosts]
 
 @pytest.mark.skipif(not can_hang(), reason="needs I/O limits of control groups")
 @pytest.mark.parametrize("event", ["nothing", "fence", "power failure"])
-def test_a_write_that_hangs_arrives_late_unless_it_is_stopped(make_hosts: Callable[..., Hosts], event: str):
+def test_a_hung_write_arrives_late_unless_it_is_stopped(make_hosts: Callable[..., Hosts], event: str):
     hosts = make_hosts("h", 2, fence_daemons=False)
     hosts[0].storage.set_fault(StorageFault.HANGS)
     words = ("if=/dev/urandom", f"of={hosts[0].storage.devices[1]}", f"bs={BLOCK}", "count=1", f"seek={AT // BLOCK}")

@@ -243,7 +243,7 @@ def test_the_key_changes_under_a_writer(cluster: Cluster):
     cluster.umount_all([client, reader, *members])
 
 
-def test_mounts_with_and_without_a_key_stay_apart(cluster: Cluster):
+def test_nodes_with_and_without_a_key_stay_apart(cluster: Cluster):
     volume, key = cluster.volume(2), key_option(cluster.directory, OLD)
 
     def refusal(slot: int, *options: str) -> str:

@@ -61,7 +61,7 @@ def test_a_path_failover_only_pauses(hosts: Hosts, role: int) -> None:
 
 @only_soak
 @pytest.mark.timeout(SECONDS + 300)
-def test_no_host_is_fenced_while_cores_and_memory_are_short(hosts: Hosts) -> None:
+def test_no_host_is_fenced_under_cpu_and_memory_pressure(hosts: Hosts) -> None:
     hosts.start()
     writers = Writers(hosts)
     with overload(hosts):

@@ -64,7 +64,7 @@ def exchange(writer: Mount, reader: Mount, name: str) -> None:
 
 
 @pytest.mark.parametrize("shortage", [no_threads, no_descriptors])
-def test_mounts_work_during_a_shortage(cluster: Cluster, shortage):
+def test_nodes_work_during_a_shortage(cluster: Cluster, shortage):
     volume = cluster.volume(1, loop=False)
     mounts = [cluster.mount(volume, 0, "wait=20"), cluster.mount(volume, None, "wait=20")]
     with shortage(mounts):
@@ -100,7 +100,7 @@ def test_a_server_without_descriptors_accepts_a_client_afterwards(cluster: Clust
 
 
 @pytest.mark.parametrize("option", ["foreground", "log={pipe}"])
-def test_a_stalled_log_stops_nothing(cluster: Cluster, option: str):
+def test_a_stalled_log_does_not_block_the_node(cluster: Cluster, option: str):
     volume = cluster.volume(1, loop=False)
     pipe, directory = cluster.directory / "pipe", cluster.directory / "m"
     os.mkfifo(pipe)

@@ -28,7 +28,7 @@ ALL = [(fault, role) for fault in FAULTS for role in ("follower", "leader") if f
 
 @soak
 @pytest.mark.slow
-def test_the_healthy_hosts_go_on(make_hosts: Callable[..., Hosts], scenarios: Scenarios):
+def test_the_healthy_hosts_continue(make_hosts: Callable[..., Hosts], scenarios: Scenarios):
     cases = budget([("read_only", "follower")], ALL)
     scenarios({f"{fault}_{role}": partial(go_on, make_hosts(f"{fault}_{role}"), fault, role) for fault, role in cases})
 
@@ -53,7 +53,7 @@ def go_on(hosts: Hosts, fault: str, role: str) -> None:
     assert not re.findall(r".*(?:umount -f|confirm-dead).*", logs), "the cluster recovers without an administrator"
 
 
-def test_a_read_error_that_has_passed_leaves_no_trace(make_hosts: Callable[..., Hosts]):
+def test_a_transient_read_error_leaves_no_trace(make_hosts: Callable[..., Hosts]):
     hosts = make_hosts("h", 1, 1)
     writer, reader = (hosts.mounts[nr] for nr in hosts.start())
     contents = os.urandom(1 << 20)

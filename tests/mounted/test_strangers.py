@@ -33,7 +33,7 @@ def socket_of_nobody(kind: socket.SocketKind) -> socket.socket:
         return socket.socket(socket.AF_INET, kind)
 
 
-def test_users_cannot_speak_for_mounts_and_members(cluster: Cluster):
+def test_users_cannot_impersonate_nodes_or_members(cluster: Cluster):
     volume = cluster.volume(3)
     members = [cluster.mount(volume, slot, FAST) for slot in (0, 1)]
     leader = cluster.await_leader(members)

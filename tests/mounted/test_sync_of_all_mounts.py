@@ -10,5 +10,5 @@ from tests.mounted.test_syncing import assert_nothing_is_lost_after, needs_fuseb
 
 @needs_fuseblk
 @pytest.mark.last
-def test_a_mount_killed_after_a_sync_of_all_mounts_has_lost_nothing(cluster: Cluster):
+def test_a_node_killed_after_a_sync_of_all_nodes_has_lost_nothing(cluster: Cluster):
     assert_nothing_is_lost_after("sync", cluster)

@@ -51,7 +51,7 @@ def assert_nothing_is_lost_after(command: str, cluster: Cluster) -> None:
 
 
 @needs_fuseblk
-def test_a_mount_killed_after_a_sync_has_lost_nothing(clusters, scenarios: Scenarios):
+def test_a_node_killed_after_a_sync_has_lost_nothing(clusters, scenarios: Scenarios):
     scenarios({each: partial(assert_nothing_is_lost_after, each, clusters(each.replace(" ", ""))) for each in COMMANDS})
 
 

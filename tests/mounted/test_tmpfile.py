@@ -43,7 +43,7 @@ def await_deletion(cluster: Cluster, volume: Volume, directory: Path, ino: int) 
     wait_until(is_deleted, f"the deletion of inode {ino}", 120)
 
 
-def test_it_gets_a_name_or_is_deleted(cluster: Cluster):
+def test_a_tmpfile_is_linked_or_deleted(cluster: Cluster):
     volume = cluster.volume(1, loop=False)
     here, there = (cluster.mount(volume, slot, "wait=30").directory for slot in (0, None))
     (named, _), (never, ino) = written(here), written(here, os.O_EXCL)
@@ -60,7 +60,7 @@ def test_it_gets_a_name_or_is_deleted(cluster: Cluster):
 
 
 @only_soak
-def test_another_mount_deletes_it_only_after_its_mount_is_killed(cluster: Cluster):
+def test_another_node_deletes_a_tmpfile_only_after_its_node_is_killed(cluster: Cluster):
     volume = cluster.volume(1, loop=False)
     survivor = cluster.mount(volume, 0, "wait=30,orphan_scan_delay_ms=100")
     victim = cluster.mount(volume, None, "wait=30")

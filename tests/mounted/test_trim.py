@@ -13,7 +13,7 @@ from tests.mounted.cluster import Cluster
 MIB = 1 << 20
 
 
-def test_the_files_behind_loop_devices_shrink_after_the_unmount(cluster: Cluster):
+def test_loop_device_backing_files_shrink_after_the_unmount(cluster: Cluster):
     volume = cluster.volume(1, devices=2)
     mount, contents = cluster.mount(volume, 0, "wait=20"), random.Random(1).randbytes(MIB + 5)
     for number in range(12):
@@ -34,7 +34,7 @@ def test_the_files_behind_loop_devices_shrink_after_the_unmount(cluster: Cluster
     assert [(mount.directory / name).read_bytes() for name in os.listdir(mount.directory)] == [contents] * 4
 
 
-def test_fstrim_on_one_mount_shrinks_the_image_by_what_another_has_freed(cluster: Cluster):
+def test_fstrim_on_one_node_discards_space_freed_by_another(cluster: Cluster):
     volume = cluster.volume(1, devices=2)
     writer, trimmer = (cluster.mount(volume, slot, "wait=20").directory for slot in (0, None))
     contents, image = random.Random(1).randbytes(12 * MIB), cluster.directory / "v1.img"

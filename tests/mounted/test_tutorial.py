@@ -24,7 +24,7 @@ PAGES = (ROOT / "README.md", ROOT / "docs/tutorial.md")
 
 
 @pytest.mark.slow
-def test_the_commands_of_the_pages(clusters: Callable[[str], Cluster], scenarios: Scenarios):
+def test_the_commands_in_the_documentation_work(clusters: Callable[[str], Cluster], scenarios: Scenarios):
     scenarios({page.stem: partial(follow, page, clusters(page.stem)) for page in PAGES})
 
 

@@ -44,7 +44,7 @@ def test_a_follower_that_loses_its_network_does_not_fence_the_leader(make_hosts:
     print(f"{TRIES} tries: the follower was fenced {len(hosts.fenced())} times")
 
 
-def test_of_two_that_start_together_neither_is_fenced(make_hosts: Callable[..., Hosts]):
+def test_neither_of_two_members_starting_together_is_fenced(make_hosts: Callable[..., Hosts]):
     hosts = make_hosts("hosts", 2)
     for nr in range(TRIES):
         # without a network only the disk shows the other one
@@ -64,7 +64,7 @@ def test_of_two_that_start_together_neither_is_fenced(make_hosts: Callable[..., 
     print(f"{TRIES} tries: {ties} servers gave way to a rival of their term")
 
 
-def test_when_either_dies_the_other_goes_on(make_hosts: Callable[..., Hosts]):
+def test_either_member_continues_when_the_other_dies(make_hosts: Callable[..., Hosts]):
     hosts = make_hosts("hosts", 2)
     hosts.start()
     for nr in range(TRIES):

@@ -161,7 +161,7 @@ class Upgrade:
 
 
 @pytest.mark.parametrize("leading", ["earlier", "present"])
-def test_all_mounts_are_replaced_under_load(make_hosts: Callable[..., Hosts], earlier: Path, leading: str):
+def test_all_nodes_are_replaced_under_load(make_hosts: Callable[..., Hosts], earlier: Path, leading: str):
     leads, follows = (earlier, BIN) if leading == "earlier" else (BIN, earlier)
     upgrade = Upgrade(make_hosts("hosts", len(MEMBERS), 1, options=()), earlier)
     upgrade.replace(MEMBERS[0], BIN)
@@ -174,7 +174,7 @@ def test_all_mounts_are_replaced_under_load(make_hosts: Callable[..., Hosts], ea
     upgrade.finish()
 
 
-def test_the_earlier_version_ignores_reservations_and_its_repair_ends_them(
+def test_the_earlier_version_ignores_reservations_and_its_repair_disables_them(
     cluster: Cluster, earlier: Path, monkeypatch: pytest.MonkeyPatch
 ):
     """The guide warns of both."""

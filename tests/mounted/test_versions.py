@@ -60,7 +60,7 @@ def test_syncs_that_need_a_commit(cluster: Cluster):
 
 
 @pytest.mark.slow
-def test_synced_overwrites_survive_under_a_version_that_nobody_knows(make_hosts: Callable[..., Hosts]):
+def test_synced_overwrites_survive_under_a_version_that_was_never_reported(make_hosts: Callable[..., Hosts]):
     def version(path: Path) -> str:
         return hosts.clusters[leader].run("scoutfs", "stat", "-s", "data_version", str(path)).stdout.strip()
 

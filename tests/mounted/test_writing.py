@@ -85,7 +85,7 @@ def remounted(cluster: Cluster, volume: Volume, mount: Mount) -> Mount:
 
 @on_each_type
 @pytest.mark.slow
-def test_file_trees_persist_over_a_remount(cluster: Cluster, volume: Volume):
+def test_file_trees_persist_across_a_remount(cluster: Cluster, volume: Volume):
     mount = cluster.mount(volume, 0, *FAST)
     top = mount.directory / "top"
     top.mkdir()
@@ -251,7 +251,7 @@ def may_read(path: Path, user: int) -> bool:
 
 
 @on_each_type
-def test_synced_data_exists_after_the_mount_was_killed(cluster: Cluster, volume: Volume):
+def test_synced_data_exists_after_the_node_was_killed(cluster: Cluster, volume: Volume):
     mount = cluster.mount(volume, 0, *FAST)
     synced = mount.directory / "synced"
     synced.mkdir()
@@ -280,7 +280,7 @@ def test_synced_data_exists_after_the_mount_was_killed(cluster: Cluster, volume:
     mount.umount()
 
 
-def test_two_mounts_see_changes_of_each_other_immediately(cluster: Cluster):
+def test_two_nodes_see_each_others_changes_immediately(cluster: Cluster):
     volume = cluster.volume(1, loop=True)
     first = cluster.mount(volume, 0, *FAST)
     second = cluster.mount(volume, None, "wait=30")
@@ -306,7 +306,7 @@ def test_two_mounts_see_changes_of_each_other_immediately(cluster: Cluster):
     assert_undamaged(volume)
 
 
-def test_two_mounts_share_a_file_of_the_maximum_size(cluster: Cluster):
+def test_two_nodes_share_a_file_of_the_maximum_size(cluster: Cluster):
     volume, size = cluster.volume(1, loop=True), 2**63 - 1
     first = cluster.mount(volume, 0, *FAST)
     second = cluster.mount(volume, None, "wait=30")
@@ -327,7 +327,7 @@ def test_two_mounts_share_a_file_of_the_maximum_size(cluster: Cluster):
 
 @soak
 @on_each_type
-def test_mappings_on_two_mounts_are_coherent(cluster: Cluster):
+def test_mappings_on_two_nodes_are_coherent(cluster: Cluster):
     volume = cluster.volume(1, loop=True)
     first = cluster.mount(volume, 0, *FAST)
     second = cluster.mount(volume, None, "wait=30")
@@ -385,7 +385,7 @@ def test_written_data_stays_after_the_file_is_mapped(cluster: Cluster):
 
 
 @on_each_type
-def test_a_mapped_file_is_truncated_while_another_mount_wants_it(cluster: Cluster):
+def test_a_mapped_file_is_truncated_while_another_node_wants_it(cluster: Cluster):
     """The kernel writes back none of its pages before the truncate is answered, and the revocation waits for them."""
     volume = cluster.volume(1, loop=True)
     first = cluster.mount(volume, 0, *FAST)
@@ -452,7 +452,7 @@ def test_repeated_writes_of_one_page_with_concurrent_syncs_and_reads(cluster: Cl
     assert_undamaged(volume)
 
 
-def test_a_mount_below_stays_when_another_mount_changes_the_directory(cluster: Cluster):
+def test_a_submount_survives_when_another_node_changes_the_directory(cluster: Cluster):
     """The kernel has to look up names again then, but must not drop their dentries."""
     volume = cluster.volume(1, loop=False)
     first = cluster.mount(volume, 0, *FAST)

@@ -46,7 +46,7 @@ def test_the_result_of_a_run(copy: Path, tmp_path: Path, source: str, result: Re
     assert run_tests(copy, [sample.name]).result is result
 
 
-def test_commands_have_the_edit_and_the_checkout_has_not(copy: Path) -> None:
+def test_a_mutation_affects_the_commands_but_not_the_checkout(copy: Path) -> None:
     mutant = Mutant("", "", "scoutfs/launch.py", 'return start("scoutfs.cli")', "return 42", "")
     mutate(copy, mutant)
     assert subprocess.run([copy / ".venv/bin/scoutfs"], cwd="/", env={}, timeout=60, check=False).returncode == 42

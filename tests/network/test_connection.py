@@ -96,7 +96,9 @@ OPTIONS = {
     [(24000, 21), (60000, 57), (5999, 2), (3001, 1)],
     ids=["default", "minute", "rounded down", "least allowed"],
 )
-async def test_both_ends_break_when_the_peer_is_silent_for_the_time_of_the_option(keepalive_ms: int, idle: int) -> None:
+async def test_both_ends_disconnect_when_the_peer_is_silent_for_the_configured_timeout(
+    keepalive_ms: int, idle: int
+) -> None:
     """Spec 03 §1.5; the kernel takes no idle time below a second."""
     async with listening(keepalive_ms) as server:
         stream, local, peer = await connect(server.address, keepalive_ms)
@@ -161,7 +163,7 @@ async def test_a_connection_without_listener_is_refused() -> None:
         await connect(SlotAddress("127.0.2.1", free_port("127.0.2.1")), 24000)
 
 
-async def test_a_host_that_does_not_answer_is_given_up_after_a_second(autojump_clock: MockClock) -> None:
+async def test_connecting_to_an_unresponsive_host_times_out_after_a_second(autojump_clock: MockClock) -> None:
     """A full backlog answers no SYN, like a host without power."""
     with socket.socket() as sock:
         sock.bind(("127.0.2.1", 0))
@@ -276,7 +278,7 @@ async def test_w12_silent_connections_are_dropped_in_time() -> None:
         await until(lambda: server.log.has("no greeting in time"))
 
 
-async def test_of_too_many_silent_connections_the_oldest_go() -> None:
+async def test_the_oldest_silent_connections_are_dropped_if_there_are_too_many() -> None:
     async with listening() as server:
         streams = [(await connect(server.address, 24000)).stream for _ in range(UNGREETED_MAX + 20)]
         greeted = [(await connect(server.address, 24000)).stream for _ in range(5)]
@@ -292,7 +294,7 @@ async def test_of_too_many_silent_connections_the_oldest_go() -> None:
             await stream.aclose()
 
 
-async def test_no_descriptors_left_is_waited_out(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_accept_is_retried_after_running_out_of_descriptors(monkeypatch: pytest.MonkeyPatch) -> None:
     async with listening() as server:
         accept, failures = server.sock.accept, [errno.EMFILE, errno.ENFILE, errno.ECONNABORTED]
 
@@ -361,7 +363,7 @@ async def test_a_finished_connection_does_not_wait_long_for_the_peer(autojump_cl
     assert trio.current_time() == 1.0
 
 
-async def test_a_closed_connection_takes_nothing_from_its_session_any_more() -> None:
+async def test_a_closed_connection_takes_no_more_messages_from_its_session() -> None:
     """The session may already be attached to another connection; its messages must not go to the old socket."""
     connection, _theirs = pair()
     session = ServerSession(1)
@@ -390,7 +392,7 @@ async def test_endpoints_of_a_peer_that_is_gone() -> None:
     server.sock.close()
 
 
-async def test_the_greeting_that_a_server_reads_is_the_one_that_a_client_writes() -> None:
+async def test_a_server_reads_the_greeting_that_a_client_writes() -> None:
     connection, theirs = pair()
     seen: list[Frame] = []
     async with trio.open_nursery() as nursery:

@@ -30,7 +30,7 @@ def greeted(side: Side) -> FrameDecoder:
     return decoder
 
 
-def test_the_greeting_of_the_original_and_our_answer() -> None:
+def test_the_greeting_of_the_kernel_module_and_our_answer() -> None:
     (frame,) = decode(FrameDecoder(Side.SERVER), vectors.GREETING)
     assert frame.header == Header(2, 0, 2, 40, Command.GREETING)
     assert frame.build() == vectors.GREETING
@@ -40,7 +40,7 @@ def test_the_greeting_of_the_original_and_our_answer() -> None:
 
 
 @given(st.binary(min_size=HEADER_SIZE, max_size=HEADER_SIZE))
-def test_the_fast_reading_of_a_header_is_that_of_its_declaration(data: bytes) -> None:
+def test_the_fast_header_parser_matches_the_declaration(data: bytes) -> None:
     declared = NetHeader.parse(data)
     valid = bytearray(data)
     valid[24:29] = (declared.data_len % 1101).to_bytes(2, "little") + bytes([declared.cmd % 20, 1, declared.error % 7])
@@ -55,12 +55,12 @@ def test_the_fast_reading_of_a_header_is_that_of_its_declaration(data: bytes) ->
 
 
 @pytest.mark.parametrize(("side", "wire"), [(Side.SERVER, vectors.FROM_CLIENT), (Side.CLIENT, vectors.FROM_SERVER)])
-def test_the_vectors_come_out_as_they_went_in(side: Side, wire: tuple[bytes, ...]) -> None:
+def test_test_vectors_round_trip(side: Side, wire: tuple[bytes, ...]) -> None:
     frames = decode(FrameDecoder(side), b"".join(wire))
     assert [frame.build() for frame in frames] == list(wire)
 
 
-def test_a_header_is_judged_before_its_payload() -> None:
+def test_a_header_is_validated_before_its_payload() -> None:
     decoder = greeted(Side.SERVER)
     decoder.feed(Header(1, 0, 1, MAX_DATA_LEN, Command.STATFS).build())
     assert decoder.next_frame() is None  # valid: its payload is awaited
@@ -143,7 +143,7 @@ def test_recorded_connections_decode_to_the_same_numbers(capture: str) -> None:
         assert decoder.buffered == 0
 
 
-def test_the_captures_hold_all_messages_that_the_specification_was_checked_with() -> None:
+def test_the_captures_contain_all_messages_used_to_check_the_specification() -> None:
     """1296 messages, and the recv_seq of an old server in greetings to a new one: 31, 39, 102, 104."""
     found = [message for capture in CAPTURES for stream in tcp_streams(capture) for message in messages(stream.data)]
     assert len(found) == 1296
@@ -162,7 +162,7 @@ def test_pieces_of_any_size_give_the_same_messages(sizes: list[int]) -> None:
     assert [frame.build() for frame in found] == list(vectors.FROM_SERVER)
 
 
-def test_ten_thousand_damaged_streams_end_in_messages_or_in_a_typed_error() -> None:
+def test_ten_thousand_damaged_streams_yield_messages_or_a_typed_error() -> None:
     """Noise, and recorded streams with bytes changed, removed and inserted.  No other exception, and bounded memory."""
     source = random.Random(3)
     recorded = {Side.CLIENT: [], Side.SERVER: []}

@@ -96,7 +96,7 @@ def said(session: Session) -> Message:
 
 
 @pytest.mark.parametrize("ports", [(33064, 52272), (33078, 52286)], ids=["mount 52f896", "mount 24fa06"])
-def test_a_recorded_mount_and_its_servers_use_the_numbers_that_we_would(ports: tuple[int, int]) -> None:
+def test_replaying_a_recorded_session_gives_the_same_sequence_numbers(ports: tuple[int, int]) -> None:
     """From the first greeting through the leader's death to the farewell to the next: 133 and 137 messages each way."""
     streams = tcp_streams("cluster3/lo")
     client = ClientSession()
@@ -115,7 +115,7 @@ def test_a_recorded_mount_and_its_servers_use_the_numbers_that_we_would(ports: t
     assert client.server_term == 13  # spec 02 §5.4: slot 2 was elected with term 13
 
 
-def test_an_error_of_the_recorded_server_is_read_as_one() -> None:
+def test_a_recorded_server_error_is_decoded_as_an_error() -> None:
     """The only error in the captures: ENOENT of GET_LOG_MERGE."""
     errors = {
         (frame.header.command, frame.header.error)

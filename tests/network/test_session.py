@@ -269,7 +269,7 @@ def test_a_client_refuses_an_error_and_an_answer_to_another_greeting() -> None:
         c.greeted(stale, greeting(0))
 
 
-def test_greetings_count_but_are_not_recorded_as_received() -> None:
+def test_greetings_use_sequence_numbers_but_are_not_recorded_as_received() -> None:
     c = ClientSession()
     assert [short(greet(c, 7))[:2] for _ in range(3)] == [(1, 1), (2, 2), (3, 3)]
     assert c.recv_seq == 0

@@ -79,7 +79,7 @@ def test_the_port_of_a_member_that_was_killed(bound: str, own: str):
     assert peers.refusal_of_member(SlotAddress("192.0.2.1", address.port)) == ""
 
 
-async def test_a_peer_is_not_trusted_because_no_descriptor_is_free(connected):
+async def test_a_peer_is_refused_if_no_descriptor_is_free_to_check_it(connected):
     ends = address_of(connected[1].getsockname()), address_of(connected[1].getpeername())
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))

@@ -260,7 +260,7 @@ async def test_a_late_agent_that_finds_a_heartbeat_stays_a_follower(
             assert member.counted()["quorum_send_request"] == 1
 
 
-async def test_heartbeats_that_wait_for_a_read_after_a_pause_prevent_a_campaign(
+async def test_heartbeats_awaiting_a_read_after_a_pause_prevent_a_campaign(
     disk: Disk, config: QuorumConfig, mock_clock: Clock
 ) -> None:
     """The clock runs during the step after the pause, so the heartbeat is received later than the step began."""
@@ -277,7 +277,7 @@ async def test_heartbeats_that_wait_for_a_read_after_a_pause_prevent_a_campaign(
                 assert member.counted()["quorum_recv_heartbeat"] == count
 
 
-async def test_a_message_of_a_greater_term_is_on_disk_before_its_vote_is_sent(
+async def test_a_higher_term_is_on_disk_before_the_vote_is_sent(
     disk: Disk, config: QuorumConfig, autojump_clock: Clock
 ) -> None:
     gate = trio.Event()
@@ -462,7 +462,7 @@ async def test_a_failed_update_stops_the_server_and_is_repeated(disk: Disk, auto
         assert disk.terms(0) == {"BEGIN": 0, "TERM": 2, "ELECT": 2, "FENCE": 1, "STOP": 1}
 
 
-async def test_a_mount_whose_begin_fails_never_takes_part(
+async def test_a_node_whose_begin_write_fails_never_participates(
     disk: Disk, config: QuorumConfig, autojump_clock: Clock
 ) -> None:
     member = Member(disk, config, 0, run_sync=inline, io=BadSectors(range(17 * 4096, 18 * 4096)))
@@ -475,7 +475,7 @@ async def test_a_mount_whose_begin_fails_never_takes_part(
     assert disk.terms(0) == {}
 
 
-async def test_a_second_mount_in_the_slot_makes_the_first_leave(disk: Disk, autojump_clock: Clock) -> None:
+async def test_a_second_node_in_the_slot_makes_the_first_leave(disk: Disk, autojump_clock: Clock) -> None:
     alone = free_config([0])
     member = Member(disk, alone, 0, run_sync=inline)
     async with running(member):
@@ -561,7 +561,7 @@ class Flaky(socket.socket):
         return super().sendto(*args)
 
 
-async def test_errors_of_peers_do_not_end_the_agent_and_those_of_the_socket_do(
+async def test_peer_errors_do_not_stop_the_agent_but_socket_errors_do(
     disk: Disk, config: QuorumConfig, autojump_clock: Clock
 ) -> None:
     member = Member(disk, config, 0, run_sync=inline, wrap=Flaky)

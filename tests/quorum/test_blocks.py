@@ -24,7 +24,7 @@ def disk(tmp_path: Path) -> Disk:
     return Disk(tmp_path)
 
 
-def test_updates_are_on_disk_as_the_specification_lays_them_out(disk: Disk) -> None:
+def test_updates_are_laid_out_on_disk_as_specified(disk: Disk) -> None:
     before = disk.raw()
     start = time.monotonic_ns()
     with contextlib.closing(disk.open()) as volume:
@@ -45,7 +45,7 @@ def test_updates_are_on_disk_as_the_specification_lays_them_out(disk: Disk) -> N
 
 
 @pytest.mark.parametrize("event", [event for event in Event if event is not Event.BEGIN])
-def test_an_event_is_refused_once_another_mount_has_begun(disk: Disk, event: Event) -> None:
+def test_an_event_is_refused_once_another_node_has_begun(disk: Disk, event: Event) -> None:
     with contextlib.closing(disk.open()) as volume:
         update_block(volume, 2, Event.BEGIN, RID, 0)
         disk.change(2, (Event.BEGIN, 0xBEEF, 0))
@@ -57,7 +57,7 @@ def test_an_event_is_refused_once_another_mount_has_begun(disk: Disk, event: Eve
         assert disk.raw() == before
 
 
-def test_begin_takes_the_slot_of_an_earlier_mount(disk: Disk) -> None:
+def test_begin_takes_the_slot_of_an_earlier_node(disk: Disk) -> None:
     disk.change(2, (Event.BEGIN, 0xBEEF, 3), (Event.ELECT, 0xBEEF, 4))
     with contextlib.closing(disk.open()) as volume:
         update_block(volume, 2, Event.BEGIN, RID, 4)
@@ -78,7 +78,7 @@ def test_a_damaged_block_is_never_overwritten(disk: Disk, event: Event) -> None:
 
 
 @pytest.mark.parametrize(("reads", "doing"), [(True, "reading"), (False, "writing")])
-def test_errors_of_the_device_name_event_and_term(disk: Disk, reads: bool, doing: str) -> None:
+def test_device_errors_name_the_event_and_term(disk: Disk, reads: bool, doing: str) -> None:
     with contextlib.closing(disk.open(BadSectors(BLOCK_OF_2, reads=reads, writes=not reads))) as volume:
         with pytest.raises(QuorumBlockError) as caught:
             update_block(volume, 2, Event.BEGIN, RID, 6)
@@ -96,7 +96,7 @@ def test_terms_that_do_not_fit_are_refused(disk: Disk, term: int) -> None:
     assert disk.raw() == before
 
 
-def test_the_greatest_term_fits(disk: Disk) -> None:
+def test_the_highest_term_fits(disk: Disk) -> None:
     with contextlib.closing(disk.open()) as volume:
         update_block(volume, 2, Event.BEGIN, 2**64 - 1, 2**64 - 1)
     assert disk.block(2).event(Event.BEGIN).term == 2**64 - 1

@@ -72,7 +72,7 @@ def test_slots_are_added_and_removed_in_one_commit() -> None:
     assert change(situation(), slots(0, 1, 3)) == commit(slots(0, 1, 3), added=(3,))
 
 
-def test_a_request_that_is_fulfilled_is_done_in_any_version() -> None:
+def test_an_already_satisfied_request_succeeds_regardless_of_version() -> None:
     assert change(situation(), slots(0, 1, 2), version=1) == DONE
 
 
@@ -94,7 +94,7 @@ def test_a_leader_hands_over_before_its_slot_is_removed_or_moved(wanted: dict[in
         (situation(connected={B, C}), "the leader's node is disconnected"),
     ],
 )
-def test_a_leader_that_is_not_ready_lets_every_request_wait(given: Situation, text: str) -> None:
+def test_a_leader_that_is_not_ready_defers_every_request(given: Situation, text: str) -> None:
     for step in (change(given, slots(0, 1)), lead(given, 1), resign(given, B)):
         assert says(step, MembersOutcome.AGAIN, text)
 
@@ -141,11 +141,11 @@ def test_too_few_running_members_need_force(connected: set[int], wanted: dict[in
     assert isinstance(change(situation(connected=connected), wanted, force=True), Commit)
 
 
-def test_a_change_that_lacks_no_more_members_than_before_needs_no_force() -> None:
+def test_a_change_that_leaves_no_more_members_missing_needs_no_force() -> None:
     assert change(situation(connected={A}), slots(0, 1, 3)) == commit(slots(0, 1, 3), added=(3,))
 
 
-def test_a_slot_is_used_again_only_when_its_mount_has_ended_or_is_dead() -> None:
+def test_a_slot_is_reused_only_after_its_node_has_left_or_died() -> None:
     wanted = slots(0, 1, 2, 3)
     assert says(
         change(situation({3: member(3)}, mounted={D}), wanted), MembersOutcome.AGAIN, "neither given up its slot"
@@ -163,18 +163,18 @@ def test_the_death_of_a_fenced_member_is_confirmed_when_its_slot_is_removed() ->
     assert change(given, slots(0, 1)) == commit(slots(0, 1), dead=(C,))
 
 
-def test_a_leader_whose_elect_came_after_our_fence_is_not_taken_for_dead() -> None:
+def test_a_leader_elected_after_our_fence_is_not_presumed_dead() -> None:
     assert change(situation({2: member(2, (ELECT, 3))}), slots(0, 1)) == commit(slots(0, 1))
 
 
-def test_a_slot_with_an_unreadable_block_can_be_removed_but_does_not_stay() -> None:
+def test_a_slot_with_an_unreadable_block_can_be_removed_but_not_kept() -> None:
     assert change(situation({2: None}), slots(0, 1)) == commit(slots(0, 1))
     assert says(
         change(situation({2: None}), slots(0, 2)), MembersOutcome.AGAIN, "slot 2 at 10.0.0.3:5000 cannot be read"
     )
 
 
-def test_a_slot_with_an_unreadable_block_is_not_used_again() -> None:
+def test_a_slot_with_an_unreadable_block_is_not_reused() -> None:
     assert says(change(situation({3: None}), slots(0, 1, 2, 3)), MembersOutcome.AGAIN, "block of slot 3 cannot be read")
     assert says(
         change(situation({2: None}), slots(0, 1) | {2: NEW}), MembersOutcome.AGAIN, "block of slot 2 cannot be read"
@@ -213,12 +213,12 @@ def test_the_blocks_show_a_change_in_progress() -> None:
     assert change_in_progress(config, blocks | {0: leader(successor=3)}) == "leadership is being handed over to slot 3"
 
 
-def test_a_loopback_address_is_refused_beside_those_of_other_hosts() -> None:
+def test_a_loopback_address_cannot_be_mixed_with_addresses_of_other_hosts() -> None:
     wanted = slots(0, 1, 2) | {3: SlotAddress("127.0.0.1", 5000)}
     assert says(change(situation(), wanted), MembersOutcome.REFUSED, "other hosts cannot reach slot 3")
 
 
-def test_the_successor_has_a_key_of_every_connected_mount() -> None:
+def test_the_successor_shares_a_key_with_every_connected_node() -> None:
     blocks = {0: leader(key_ids=(2, 1)), 1: member(1, key_ids=(2,)), 2: member(2, key_ids=(2, 1))}
     given = situation(blocks, client_keys=[("10.0.0.9", (1,))])
     assert says(lead(given, 1), MembersOutcome.REFUSED, "the node at 10.0.0.9 has no key in common with slot 1")

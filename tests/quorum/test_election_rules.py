@@ -108,7 +108,7 @@ def test_a_member_reads_the_blocks_before_it_campaigns() -> None:
     assert "TERM 42" in member.taken()
 
 
-def test_a_heartbeat_that_comes_while_the_blocks_are_read_keeps_a_follower() -> None:
+def test_a_heartbeat_during_a_block_read_keeps_the_member_a_follower() -> None:
     member = Machine()
     member.slow_reads = True
     member.advance(0.301)
@@ -118,7 +118,7 @@ def test_a_heartbeat_that_comes_while_the_blocks_are_read_keeps_a_follower() -> 
     assert member.taken() == ["BEGIN 0"]
 
 
-def test_a_returning_member_defers_to_a_leader_that_it_hears() -> None:
+def test_a_returning_member_defers_to_a_leader_whose_heartbeats_it_receives() -> None:
     for rule, stands in (("", False), ("defer_to_heard_leader", True)):
         member = without(rule) if rule else Machine()
         member.advance(0.301)
@@ -179,7 +179,7 @@ def test_a_candidate_votes_for_a_rival_whose_request_came_first() -> None:
         assert votes(member.taken()) == expected, rule
 
 
-def test_a_led_follower_and_a_leader_decline_a_vote_of_a_greater_term() -> None:
+def test_a_leader_and_its_follower_decline_vote_requests_of_a_higher_term() -> None:
     for rule, declines in (("", True), ("decline_while_led", False)):
         follower = without(rule) if rule else Machine()
         follower.receive(HEARTBEAT, 1, 1)
@@ -198,7 +198,7 @@ def test_a_led_follower_and_a_leader_decline_a_vote_of_a_greater_term() -> None:
     assert votes(follower.taken()) == ["VOTE 9 to 2"]
 
 
-def test_a_leader_that_cannot_read_the_blocks_declines_no_longer_and_then_stops() -> None:
+def test_a_leader_that_cannot_read_the_blocks_accepts_vote_requests_and_then_stops() -> None:
     leader = led(Machine())
     leader.slow_reads = True
     leader.advance(3.1)
@@ -315,7 +315,7 @@ def test_a_failed_election_record_is_followed_by_stop_and_not_repeated() -> None
 
 
 @pytest.mark.parametrize("by_mark", [False, True])
-def test_a_member_that_was_fenced_meanwhile_does_not_repeat_its_update(by_mark: bool) -> None:
+def test_a_member_fenced_in_the_meantime_does_not_retry_its_update(by_mark: bool) -> None:
     leader = led(Machine())
     leader.slow_disk = True
     leader.server(ServerStatus.DOWN)
@@ -458,7 +458,7 @@ def test_the_overwritten_leader_of_our_slot_is_remembered_until_it_is_fenced() -
     assert member.started[-1] == (6, False, None)
 
 
-def test_a_member_does_not_wait_for_the_previous_mount_of_its_own_slot() -> None:
+def test_a_member_does_not_wait_for_the_previous_node_in_its_own_slot() -> None:
     for slot, waits in ((0, False), (1, True)):
         died = {slot: block_with(slot, (Event.ELECT, OTHER, 5), (Event.FENCE, OTHER, 5))}
         member = Machine(blocks=died)
@@ -471,7 +471,7 @@ def test_a_member_does_not_wait_for_the_previous_mount_of_its_own_slot() -> None
     assert without("campaign_after_own_death", blocks=stale).election.deadline > 9
 
 
-def test_a_taken_slot_ends_the_agent() -> None:
+def test_the_agent_stops_if_its_slot_is_taken() -> None:
     member = led(Machine())
     own = member.blocks[0]
     assert own is not None
@@ -492,7 +492,7 @@ def test_forced_unmount_sends_and_writes_nothing() -> None:
     assert member.taken() == []
 
 
-def test_a_greater_term_while_elect_is_written_never_starts_a_server() -> None:
+def test_a_higher_term_while_elect_is_written_never_starts_a_server() -> None:
     member = Machine()
     member.advance(0.301)
     member.slow_disk = True
@@ -540,7 +540,7 @@ def test_a_member_that_cannot_reach_the_server_writes_its_block_again() -> None:
     ("present", "writers", "resigns"),
     [((0, 1, 2), (1, 2), True), ((0, 1, 2), (1,), False), ((0, 1), (1,), False), (range(5), (1, 4), False)],
 )
-def test_a_leader_resigns_if_a_majority_lives_without_reaching_its_server(
+def test_a_leader_resigns_if_a_live_majority_cannot_reach_its_server(
     present: tuple[int, ...], writers: tuple[int, ...], resigns: bool
 ) -> None:
     member = Machine(present=tuple(present))
@@ -601,7 +601,9 @@ def mounted_in(slot: int) -> QuorumBlock:
     [(False, 1, True), (False, 3, False), (True, 1, False)],
     ids=["two of three", "a vote from outside the roster", "two of the four that the next read shows"],
 )
-def test_a_member_that_mounts_during_a_candidacy_makes_no_majority(write_fails: bool, voter: int, wins: bool) -> None:
+def test_a_member_that_mounts_during_a_candidacy_does_not_complete_a_majority(
+    write_fails: bool, voter: int, wins: bool
+) -> None:
     member = Machine(present=(0, 1, 2, 3), blocks={slot: mounted_in(slot) for slot in (1, 2)})
     member.receive(HEARTBEAT, 1, 2)
     member.receive(RESIGNATION, 1, 2)

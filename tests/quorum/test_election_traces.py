@@ -82,7 +82,7 @@ def test_deposed_leader_stops_its_server_and_records_stop_of_its_old_term() -> N
     assert member.taken() == ["END 3"]
 
 
-def test_deposed_leader_votes_while_its_server_stops_and_stands_only_when_it_is_down() -> None:
+def test_deposed_leader_votes_while_its_server_stops_and_campaigns_once_it_is_down() -> None:
     member = leader_of_term_1()
     member.receive(REQUEST, 3, 2)
     assert member.taken() == ["stop server", "TERM 3", "VOTE 3 to 2"]
@@ -96,7 +96,7 @@ def test_deposed_leader_votes_while_its_server_stops_and_stands_only_when_it_is_
     assert member.taken() == ["REQUEST_VOTE 4 to 1", "REQUEST_VOTE 4 to 2", "TERM 4"]
 
 
-def test_a_fresh_member_starts_from_the_greatest_term_on_disk() -> None:
+def test_a_fresh_member_starts_from_the_highest_term_on_disk() -> None:
     member = original(blocks={1: block_with(1, (Event.BEGIN, OTHER, 4), (Event.TERM, OTHER, 5))})
     assert member.taken() == ["BEGIN 5"]
     deadline = member.election.deadline
@@ -128,7 +128,7 @@ def test_two_slots_a_rival_heartbeat_silences_the_leader() -> None:
     assert member.taken() == ["HEARTBEAT 1 to 1"]
 
 
-def test_own_echo() -> None:
+def test_a_member_receives_its_own_messages() -> None:
     member = original()
     member.receive(REQUEST, 1, 0)
     assert member.election.status.vote_for == 0

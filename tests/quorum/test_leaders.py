@@ -77,7 +77,7 @@ def test_previous_leaders_that_a_new_leader_fences(
     assert found.slot == server
 
 
-def test_the_stale_record_of_a_recorded_volume_is_no_server() -> None:
+def test_a_stale_record_in_a_recorded_volume_is_not_mistaken_for_a_server() -> None:
     """Slot 0 after a clean unmount of all members: BEGIN 13, TERM 11, ELECT 11, FENCE 11, STOP 0, END 13 (§5.4)."""
     blocks = volume(
         slot0=[(BEGIN, A, 13), (TERM, A, 11), (ELECT, A, 11), (FENCE, A, 11), (END, A, 13)],

@@ -151,7 +151,7 @@ def test_a_block_whose_count_is_not_that_of_its_last_event() -> None:
     assert view.problems == ("slot 0: its block was written 9 times, but its last event is 4",)
 
 
-def test_for_programs() -> None:
+def test_machine_readable_overview() -> None:
     events = [(BEGIN, B, 4), (TERM, B, 5), (ELECT, B, 5), (FENCE, B, 5)]
     view = overview_fields("/dev/meta", seen({1: events, 2: "broken"}))
     assert json.loads(json.dumps(view)) == view
@@ -173,7 +173,7 @@ EVENTS = st.lists(st.tuples(st.sampled_from(Event), st.sampled_from([A, B, C, D]
 
 @settings(deadline=None, max_examples=examples(100))
 @given(st.dictionaries(st.integers(0, 14), st.one_of(EVENTS, st.just("broken")), max_size=5))
-def test_any_blocks(blocks: dict[int, list[tuple[Event, int, int]] | str]) -> None:
+def test_arbitrary_blocks(blocks: dict[int, list[tuple[Event, int, int]] | str]) -> None:
     view = seen(blocks)
     json.dumps(overview_fields("/dev/meta", view))
     for slot in view.slots:

@@ -39,7 +39,7 @@ def test_messages_of_a_slot_that_is_not_mounted_are_refused(kind: MessageType):
     assert read(senders, 1.0, *left) == ([], [Message(4, kind, 1)])
 
 
-def test_a_member_of_the_original_records_its_term_after_its_request():
+def test_a_kernel_module_member_records_its_term_after_its_request():
     senders = SenderFilter(blocks(MOUNTED), 0.0)
     assert not senders.admits(Message(5, REQUEST, 1), 1.0)
     assert read(senders, 1.0, MOUNTED) == ([], [])
@@ -114,7 +114,7 @@ def test_a_timer_waits_for_one_read_only():
     assert senders.timer(0.5) == 0.5
 
 
-def test_a_message_without_a_record_is_refused_in_the_end():
+def test_a_message_without_a_record_is_refused_eventually():
     senders = SenderFilter(blocks(MOUNTED), 0.0)
     assert not senders.admits(Message(5, REQUEST, 1), 1.0)
     assert read(senders, 1.0, MOUNTED) == ([], [])

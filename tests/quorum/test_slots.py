@@ -67,7 +67,7 @@ def test_a_volume_without_slots_is_refused() -> None:
     assert "no usable quorum slots" in refusal({})
 
 
-def test_a_slot_that_is_absent_is_refused_with_the_list_of_those_that_are_not() -> None:
+def test_an_absent_slot_is_refused_with_a_list_of_the_configured_slots() -> None:
     slots = {nr: SlotAddress("127.0.0.1", 45000 + nr) for nr in (12, 2, 1, 0)}
     text = refusal(slots, 3)
     assert "quorum_slot_nr=3" in text
@@ -75,7 +75,7 @@ def test_a_slot_that_is_absent_is_refused_with_the_list_of_those_that_are_not() 
 
 
 @pytest.mark.parametrize("address", ["::1", "fd00::1", "2001:db8::a", "fec0::1"])
-def test_ipv6_slots_are_accepted_but_not_beside_ipv4(address: str) -> None:
+def test_ipv6_slots_are_accepted_but_not_mixed_with_ipv4(address: str) -> None:
     slots = {4: SlotAddress(address, 1), 9: SlotAddress(address, 2)}
     assert verify_slots(config(slots), 9) == slots[9]
     assert f"slot 0 at 127.0.0.1:45000 has IPv4 and slot 4 at [{address}]:1 has IPv6" in refusal(GOOD | slots)
@@ -98,11 +98,11 @@ def test_unusable_ipv6_addresses(address: str, fault: str) -> None:
     assert fault in refusal({0: SlotAddress(address, 1)})
 
 
-def test_an_error_of_another_slot_is_reported_before_a_missing_own_slot() -> None:
+def test_an_error_in_another_slot_is_reported_before_our_own_missing_slot() -> None:
     assert "slot 5" in refusal({5: SlotAddress("224.0.0.1", 1)}, 0)
 
 
-def test_the_first_wrong_slot_is_named_address_before_port_before_duplicate() -> None:
+def test_the_first_bad_slot_is_reported_checking_address_then_port_then_duplicates() -> None:
     bad = {
         2: SlotAddress("127.0.0.1", 45000),
         3: SlotAddress("127.0.0.1", 0),

@@ -25,7 +25,7 @@ HB Delay(s)      Count  Secs Since
 """
 
 
-def test_text_of_the_original() -> None:
+def test_text_matches_the_kernel_module() -> None:
     status = QuorumStatus(
         slot=1,
         term=6,

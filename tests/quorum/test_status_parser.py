@@ -63,7 +63,7 @@ RECORDED = [
 ]
 
 
-def test_all_are_here() -> None:
+def test_all_recorded_texts_are_present() -> None:
     failover = (DATA / "sysfs" / "status-series-failover.txt").read_text("ascii")
     assert len(RECORDED) >= 4 + 194 + failover.count("quorum_slot_nr")
     assert any("role 2 (leader)" in text for text in RECORDED)
@@ -159,6 +159,6 @@ EXCHANGES = st.dictionaries(SLOTS, st.builds(Exchange, TERMS, st.integers(0, 255
         delays=st.dictionaries(st.integers(1, 59), st.builds(Delay, st.integers(1, 2**40), TIMES), max_size=8),
     )
 )
-def test_texts_are_read_as_they_were_made(status: QuorumStatus) -> None:
+def test_status_text_round_trips(status: QuorumStatus) -> None:
     text = format_status(status, 0.0)
     assert format_status(parse_status(text, 0.0), 0.0) == text

@@ -22,7 +22,7 @@ def doubter(doubt: Doubt) -> QuorumBlock:
     return QuorumBlock(1, 1).updated(Event.BEGIN, 0xB, 5, 0, Mark(0xB, doubt=doubt))
 
 
-def test_an_answer_counts_from_the_read_after_the_one_that_shows_it() -> None:
+def test_an_answer_takes_effect_one_read_after_it_is_first_seen() -> None:
     check = DoubtCheck(0, 5)
     assert check.passes({0: leader(), 1: doubter(Doubt(4, 0))})
     assert not check.passes({0: leader(), 1: doubter(Doubt(5, 0))})
@@ -49,18 +49,18 @@ def test_the_end_of_earlier_leases(blocks: dict[int, QuorumBlock], end: float) -
     assert earlier_leases_end(blocks, 1, 100.0, DurableDoubt(Doubt(5, 0), 1.0), 100.0) == pytest.approx(end)
 
 
-def test_a_leader_is_doubted_only_if_earlier_servers_cannot_miss_it_and_no_block_may_hide_a_later_one() -> None:
+def test_a_leader_is_doubted_only_if_it_has_served_and_all_blocks_are_readable() -> None:
     assert due_doubt({0: leader()}, 1.0) == Doubt(5, 0)
     assert due_doubt({0: leader(served=False)}, 1.0) is None
     assert due_doubt({0: leader(), 2: None}, 1.0) is None
 
 
-def test_a_server_takes_the_length_of_its_own_term_only() -> None:
+def test_a_server_uses_the_recorded_lease_length_only_for_its_own_term() -> None:
     assert [lease_length(leader(), term) for term in (5, 6)] == [2.0, 4.0]
 
 
 @pytest.mark.parametrize("key_ids", [(), (3,)])
-def test_the_bytes_of_terms_and_doubts(key_ids: tuple[int, ...]) -> None:
+def test_encoding_of_terms_and_doubts(key_ids: tuple[int, ...]) -> None:
     mark = Mark(0xA, key_ids=key_ids, leases=LeaseTerms(5, 2000, 4000, 6), doubt=Doubt(7, 8))
     data = QuorumBlock(1, 0, mark=mark).build()
     assert (data[300], data[440:480]) == (4, struct.pack("<QIIQQQ", 5, 2000, 4000, 6, 7, 8))

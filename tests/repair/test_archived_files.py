@@ -250,7 +250,7 @@ def test_a_lost_inode_does_not_take_an_outdated_record(archived: Archived, life:
     assert b"changed" in b"".join(filter(None, file.blocks))
 
 
-def test_records_count_without_the_policy(archived: Archived) -> None:
+def test_records_are_honoured_without_the_policy(archived: Archived) -> None:
     c, ino = archived.copy(), archived.file("copy | ")
     for key in (*c.of(1, FsType.XATTR), *c.of(ino, FsType.DATA_EXTENT)):
         c.remove(key)

@@ -113,7 +113,7 @@ def _inodes(found: dict[bytes, dict[str, Any]]) -> dict[int, str]:
 
 @soak
 @pytest.mark.parametrize("field", ["fs_root", "uuid", *budget([], ["data_alloc", "logs_root", "next_ino"])])
-def test_a_damaged_field_of_the_super_block(field):
+def test_a_damaged_field_of_the_superblock(field):
     c = Corruption("crash1-D_merge")
     offsets = {"uuid": 56, "next_ino": 80, "data_alloc": 696, "fs_root": 848, "logs_root": 872}
     block = bytearray(c.meta.read(SUPER, 4096))
@@ -147,7 +147,7 @@ def test_a_truncated_device_does_not_shrink_the_volume():
     assert not result.changed
 
 
-def test_a_super_block_that_is_lost():
+def test_a_superblock_that_is_lost():
     c = Corruption("crash1-D_merge")
     c.meta.write(SUPER, c.meta.read(SUPER, 40) + bytes(4056))
     assert repair(c).reason == "the superblock of the metadata device cannot be recovered"
@@ -155,7 +155,7 @@ def test_a_super_block_that_is_lost():
 
 @soak
 @pytest.mark.parametrize("name", budget(["crash1-D_merge", "fresh-v2"], kernel_images.VOLUMES))
-def test_volumes_of_the_kernel_are_rebuilt(name):
+def test_kernel_module_volumes_are_rebuilt(name):
     c = Corruption(name)
     before = files(c.meta, c.data)
     c.change_super(lambda parsed: parsed.data_alloc.update({"total_len": 1}))

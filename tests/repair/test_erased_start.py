@@ -88,7 +88,7 @@ def _repaired(capsys, *arguments: str) -> dict[str, list[str]]:
     ),
 )
 @pytest.mark.slow
-def test_the_start_of_the_metadata(original, layout, erased, capsys):
+def test_erased_start_of_the_metadata(original, layout, erased, capsys):
     devices = ["m", "d"] if layout == "two" else ["m"]
     if layout == "one":
         _joined()
@@ -107,7 +107,7 @@ def test_the_start_of_the_metadata(original, layout, erased, capsys):
 
 
 @pytest.mark.parametrize("erased", ERASED)
-def test_the_start_of_the_data(original, erased, capsys):
+def test_erased_start_of_the_data(original, erased, capsys):
     end = sum(ERASED[erased])
     _erase("d", *ERASED[erased])
     lost = {path for path, (_, blkno) in original.items() if blkno * 4096 < end}
@@ -125,7 +125,7 @@ def test_the_start_of_the_data(original, erased, capsys):
     assert cli.main(["fsck", "-n", "m", "d"]) == 0
 
 
-def test_the_super_block_of_the_data_on_one_device(capsys):
+def test_erased_data_superblock_on_a_single_device(capsys):
     _erase("m", _joined() + SUPER, 4096)
     assert _repaired(capsys, "m") == {}
     Filesystem.open("m").close()
@@ -143,7 +143,7 @@ def test_a_data_device_with_other_contents_needs_a_confirmation(original, capsys
 
 
 @pytest.mark.parametrize(("layout", "offset"), [("one", MIB), ("two", MIB // 2)])
-def test_a_signature_behind_the_zeros(original, layout, offset, capsys):
+def test_a_foreign_signature_after_the_erased_area(original, layout, offset, capsys):
     devices, start = (["m", "d"], 0) if layout == "two" else (["m"], _joined())
     _erase(devices[-1], start, offset)
     with open(devices[-1], "r+b") as file:
@@ -168,7 +168,7 @@ def test_earlier_metadata_needs_a_confirmation(original, capsys):
     assert cli.main(["fsck", "-n", "m", "d"]) == 4
 
 
-def test_a_new_super_block_has_the_generation_of_the_data(capsys):
+def test_a_new_superblock_has_the_generation_of_the_data(capsys):
     with Volume.open("d", "m") as volume:
         assert all(volume.raise_generation(Generation(number)) for number in range(1, 8))
     _erase("m", SUPER, 4096)
@@ -178,7 +178,7 @@ def test_a_new_super_block_has_the_generation_of_the_data(capsys):
 
 
 @only_soak
-def test_the_starts_of_both_devices(original, capsys):
+def test_erased_starts_of_both_devices(original, capsys):
     for path in ("m", "d"):
         _erase(path, 0, 256 << 10)
     expected = {path: contents for path, (contents, _) in original.items()}
@@ -203,7 +203,7 @@ def test_a_copy_that_ends_within_the_data(original, layout, capsys):
     assert "use the whole device, or a complete copy" in capsys.readouterr().out
 
 
-def test_a_copy_that_ends_behind_the_last_used_block_of_the_metadata(original):
+def test_a_copy_that_ends_after_the_last_used_metadata_block(original):
     with open("m", "rb") as file:
         *_, (offset, length) = data_segments(file.fileno())
     os.truncate("m", offset + length + MIB + 100)

@@ -40,7 +40,7 @@ def test_an_extent_in_free_space_becomes_a_hole_if_it_may_be_outdated():
 
 
 @given(st.lists(st.tuples(st.integers(0, 30), st.integers(1, 12)), max_size=7))
-def test_the_newest_extent_of_each_block_counts(places):
+def test_the_newest_extent_of_each_block_wins(places):
     extents = [FileExtent(start, length, 100 * seq, 0, seq) for seq, (start, length) in enumerate(places, 1)]
 
     def blocks(found: list[FileExtent]) -> list[tuple[int, int]]:

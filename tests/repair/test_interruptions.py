@@ -103,7 +103,7 @@ def test_too_few_free_blocks(monkeypatch):
 
 
 @pytest.mark.parametrize("name", ["slot_in_use", "inode_count"])
-def test_a_mount_that_begins_during_a_repair(monkeypatch, name):
+def test_a_node_that_begins_during_a_repair(monkeypatch, name):
     """A new member records itself in its quorum block; a server writes the super block."""
     c = _damaged("file_nlink")
     finish = InodeMender.finish

@@ -26,7 +26,7 @@ async def granted(peer: Peer) -> float:
 
 
 @pytest.mark.parametrize("is_dead", [False, True])
-async def test_only_a_dead_mount_is_reclaimed_under_its_lease(is_dead: bool, autojump_clock: MockClock) -> None:
+async def test_only_a_dead_node_is_reclaimed_before_its_lease_expires(is_dead: bool, autojump_clock: MockClock) -> None:
     async with serving() as world:
         peer = await world.mounted(1)
         await trio.sleep(10)
@@ -45,7 +45,7 @@ async def test_only_a_dead_mount_is_reclaimed_under_its_lease(is_dead: bool, aut
         assert list(world.clients.clients) == []
 
 
-async def test_a_dead_mount_does_not_wait_behind_a_fenced_one(autojump_clock: MockClock) -> None:
+async def test_a_dead_node_does_not_wait_behind_a_fenced_one(autojump_clock: MockClock) -> None:
     async with serving() as world:
         for rid in (1, 2):
             await granted(await world.mounted(rid))
@@ -57,7 +57,7 @@ async def test_a_dead_mount_does_not_wait_behind_a_fenced_one(autojump_clock: Mo
         assert list(world.clients.clients) == [1]
 
 
-async def test_a_deposed_server_grants_only_the_rest_of_its_authority_and_ends(autojump_clock: MockClock) -> None:
+async def test_a_deposed_server_grants_only_the_rest_of_its_authority_and_stops(autojump_clock: MockClock) -> None:
     async with serving() as world:
         peer = await world.mounted(1)
         world.deposed = ScoutfsError("slot 1 has recorded a later leader", errno.ESTALE)
@@ -68,7 +68,7 @@ async def test_a_deposed_server_grants_only_the_rest_of_its_authority_and_ends(a
         assert world.authority.lease.ended
 
 
-async def test_a_server_outlasts_a_short_failure_of_its_check(autojump_clock: MockClock) -> None:
+async def test_a_server_survives_a_short_failure_of_its_check(autojump_clock: MockClock) -> None:
     async with serving() as world:
         peer = await world.mounted(1)
         world.deposed = ScoutfsError("error reading quorum block of slot 1", errno.EIO)
@@ -78,7 +78,7 @@ async def test_a_server_outlasts_a_short_failure_of_its_check(autojump_clock: Mo
         assert await granted(peer) > LENGTH - 1
 
 
-async def test_a_doubt_pauses_the_leases_and_ends_no_server(autojump_clock: MockClock) -> None:
+async def test_a_doubt_pauses_leases_but_does_not_stop_the_server(autojump_clock: MockClock) -> None:
     async with serving() as world:
         peer = await world.mounted(1)
         world.is_doubted = True
@@ -89,7 +89,7 @@ async def test_a_doubt_pauses_the_leases_and_ends_no_server(autojump_clock: Mock
         assert await granted(peer) > LENGTH - 1
 
 
-async def test_a_short_lease_does_not_shorten_the_time_for_faults_of_the_storage(
+async def test_a_short_lease_does_not_reduce_the_tolerance_for_storage_faults(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(World, "lease_length", 2.0)

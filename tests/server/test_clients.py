@@ -175,7 +175,7 @@ def test_a_late_greeting_on_an_older_connection_does_not_take_the_session(term: 
     assert clients.clients[1].session is newer
 
 
-def test_greetings_of_a_fenced_mount_are_dropped_for_any_term() -> None:
+def test_greetings_of_a_fenced_node_are_dropped_for_any_term() -> None:
     clients = server()
     mounted(clients, 1)
     clients.fenced(1)
@@ -198,7 +198,7 @@ def test_the_number_of_clients_is_limited() -> None:
 # -- farewells: spec 02 §8.3 -------------------------------------------------------------------------------------------
 
 
-def test_one_member_waits_for_all_mounts_without_a_slot() -> None:
+def test_one_member_waits_for_all_nodes_without_a_slot() -> None:
     clients = server(votes_needed=1)
     mounted(clients, 1)
     mounted(clients, 11, 12, flags=NONE)
@@ -209,7 +209,7 @@ def test_one_member_waits_for_all_mounts_without_a_slot() -> None:
     assert not clients.clients
 
 
-def test_of_two_members_the_first_leaves_immediately_and_the_second_last() -> None:
+def test_with_two_members_the_first_leaves_immediately_and_the_second_last() -> None:
     clients = server(votes_needed=1)
     mounted(clients, 1, 2)
     mounted(clients, 11, flags=NONE)
@@ -218,7 +218,7 @@ def test_of_two_members_the_first_leaves_immediately_and_the_second_last() -> No
     assert leave(clients, 11) == [11, 1]
 
 
-def test_of_three_members_the_last_two_leave_together() -> None:
+def test_with_three_members_the_last_two_leave_together() -> None:
     clients = server(votes_needed=2)
     mounted(clients, 1, 2, 3)
     assert leave(clients, 1) == [1]
@@ -229,7 +229,7 @@ def test_of_three_members_the_last_two_leave_together() -> None:
     assert leave(clients, 3) == [2, 3]
 
 
-def test_the_last_two_of_three_also_wait_for_mounts_without_a_slot() -> None:
+def test_the_last_two_of_three_also_wait_for_nodes_without_a_slot() -> None:
     clients = server(votes_needed=2)
     mounted(clients, 1, 2, 3)
     mounted(clients, 11, flags=NONE)
@@ -238,7 +238,7 @@ def test_the_last_two_of_three_also_wait_for_mounts_without_a_slot() -> None:
     assert leave(clients, 11) == [11, 2, 3]
 
 
-def test_of_five_members_two_leave_immediately_and_three_together() -> None:
+def test_with_five_members_two_leave_immediately_and_three_together() -> None:
     clients = server(votes_needed=3)
     mounted(clients, 1, 2, 3, 4, 5)
     assert leave(clients, 1, 2) == [1, 2]
@@ -246,7 +246,7 @@ def test_of_five_members_two_leave_immediately_and_three_together() -> None:
     assert leave(clients, 5) == [3, 4, 5]
 
 
-def test_of_three_slots_with_two_mounted_the_first_waits() -> None:
+def test_with_two_of_three_slots_mounted_the_first_to_leave_waits() -> None:
     clients = server(votes_needed=2)
     mounted(clients, 1, 2)
     assert leave(clients, 1) == []
@@ -261,7 +261,7 @@ def test_simultaneous_farewells_are_handled_in_order() -> None:
     assert [farewell.rid for farewell in clients.leaving(1000.0)] == [3, 1]
 
 
-def test_a_mount_that_is_being_fenced_counts_as_mounted_until_it_is_fenced() -> None:
+def test_a_node_that_is_being_fenced_counts_as_mounted_until_it_is_fenced() -> None:
     clients = server(votes_needed=2)
     mounted(clients, 1, 2, 3)
     clients.give_up(3)
@@ -309,7 +309,7 @@ def test_a_member_that_was_fenced_is_not_awaited() -> None:
     assert leave(clients, 1, 2, now=clients.started + SETTLING_TIME) == [1, 2]
 
 
-def test_mounts_without_a_slot_get_a_short_time_to_reconnect() -> None:
+def test_nodes_without_a_slot_get_a_short_time_to_reconnect() -> None:
     clients = server(votes_needed=1)
     mounted(clients, 1, term=TERM - 1)
     assert leave(clients, 1, now=clients.started) == []
@@ -337,7 +337,7 @@ def test_a_member_may_leave_during_recovery_if_enough_remain() -> None:
     others=st.integers(0, 3),
     order=st.permutations(range(1, 11)),
 )
-def test_a_majority_remains_until_all_mounts_leave(slots: int, others: int, order: list[int]) -> None:
+def test_a_majority_remains_until_all_nodes_leave(slots: int, others: int, order: list[int]) -> None:
     """As long as there are mounts, enough members must remain to elect a server."""
     needed = 1 if slots < 3 else slots // 2 + 1
     clients = server(votes_needed=needed)
@@ -364,7 +364,7 @@ def handing_over(*running: int, hands_over: bool = True) -> Clients:
     return clients
 
 
-def test_followers_leave_at_once_and_then_the_leader() -> None:
+def test_followers_leave_immediately_and_the_leader_last() -> None:
     assert leave(handing_over(1, 2, 3), 2, 3, 1) == [2, 3, 1]
 
 
@@ -406,7 +406,7 @@ def test_the_last_member_does_not_wait_for_a_successor_whose_member_has_ended() 
     assert [farewell.rid for farewell in clients.leaving(1000.0 + LAST_MEMBER_TIMEOUT, (), [2])] == [1]
 
 
-def test_a_mount_whose_member_has_ended_is_no_part_of_the_majority_that_stays() -> None:
+def test_a_node_whose_member_has_ended_does_not_count_towards_the_remaining_majority() -> None:
     clients = handing_over(1, 2, 3)
     clients.roster = lambda: Roster(frozenset({1, 3}), 3, False, frozenset({2}))
     assert leave(clients, 1) == []
@@ -414,7 +414,7 @@ def test_a_mount_whose_member_has_ended_is_no_part_of_the_majority_that_stays() 
     assert leave(clients, 3) == [1, 3]
 
 
-def test_the_leader_leaves_only_after_its_successors_have_shown_that_they_are_alive() -> None:
+def test_the_leader_leaves_only_after_its_successors_have_proved_to_be_alive() -> None:
     clients = handing_over(1, 2, 3)
     for client in clients.clients.values():
         client.extensions |= GreetingFlag.LEASES
@@ -453,7 +453,7 @@ def test_the_last_member_leaves_when_all_have_committed_and_its_server_stays_clo
     assert clients.is_closing
 
 
-def test_the_last_member_does_not_wait_for_the_commits_of_silent_mounts() -> None:
+def test_the_last_member_does_not_wait_for_the_commits_of_silent_nodes() -> None:
     clients = handing_over(1, 2)
     mounted(clients, 11, flags=HAND_OVER)
     for client in clients.clients.values():
@@ -462,7 +462,7 @@ def test_the_last_member_does_not_wait_for_the_commits_of_silent_mounts() -> Non
     assert [farewell.rid for farewell in clients.leaving(1000.0 + LAST_MEMBER_TIMEOUT)] == [1]
 
 
-def test_a_new_member_opens_a_closing_server_again() -> None:
+def test_a_new_member_reopens_a_closing_server() -> None:
     clients = handing_over(1)
     mounted(clients, 11, flags=HAND_OVER)
     assert leave(clients, 2, 3, 1) == [2, 3]
@@ -472,7 +472,7 @@ def test_a_new_member_opens_a_closing_server_again() -> None:
     assert not clients.is_closing
 
 
-def test_a_member_without_the_mark_or_the_flag_keeps_the_rule_of_the_original() -> None:
+def test_a_member_without_the_mark_or_flag_keeps_the_kernel_module_rule() -> None:
     assert leave(handing_over(1, 2, 3, hands_over=False), 2, 3) == [2]
     clients = handing_over(1, 2, 3)
     mounted(clients, 4)

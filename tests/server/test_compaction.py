@@ -66,7 +66,7 @@ async def test_four_logs_become_one_sorted_file(autojump_clock: MockClock) -> No
         assert server.search_files(SrchType.BLOCKS) == [expected]
 
 
-async def test_sorted_files_of_about_one_size_are_merged(
+async def test_sorted_files_of_similar_size_are_merged(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Server(images()).running() as server:
@@ -149,7 +149,7 @@ async def test_a_compaction_that_fails_or_is_not_answered(autojump_clock: MockCl
 
 
 @pytest.mark.slow
-async def test_a_mount_dies_while_it_merges_a_large_file_in_parts(
+async def test_a_node_dies_while_it_merges_a_large_file_in_parts(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Server(images()).running() as server:
@@ -198,7 +198,9 @@ async def test_blocks_of_inputs_are_freed_in_several_steps(
 
 @pytest.mark.parametrize("freed", ["below", "root"])
 @pytest.mark.slow
-async def test_a_mount_continues_to_free_inputs_after_a_kernel_mount(freed: str, autojump_clock: MockClock) -> None:
+async def test_a_node_continues_freeing_inputs_where_the_kernel_module_left_off(
+    freed: str, autojump_clock: MockClock
+) -> None:
     """After all blocks below the parents of a level are freed, `pos` is the next level (spec 06 §8.3)."""
     async with Server(images()).running() as server:
         mount = await server.mounted(1)

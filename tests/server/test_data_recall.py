@@ -25,7 +25,7 @@ async def exhaust(server: Server, mount: Mount) -> None:
         await mount.begin()
 
 
-async def test_a_recalled_mount_gets_blocks_again_when_it_commits(autojump_clock) -> None:
+async def test_a_recalled_node_gets_blocks_again_when_it_commits(autojump_clock) -> None:
     async with Server(new_images(GIB, 4 * GIB)).running() as server, trio.open_nursery() as nursery:
         idle, writer = await begun(server, 1), await begun(server, 2)
         held = idle.trees.data_avail.total_len
@@ -44,7 +44,7 @@ async def test_a_recalled_mount_gets_blocks_again_when_it_commits(autojump_clock
         assert idle.trees.data_avail.total_len >= DATA_COMMIT_LOW or idle.trees.data_avail.flags
 
 
-async def test_a_paused_mount_delays_the_others_once(autojump_clock) -> None:
+async def test_a_paused_node_delays_the_others_once(autojump_clock) -> None:
     async with Server(new_images(GIB, 4 * GIB)).running() as server:
         _, writer = await begun(server, 1), await begun(server, 2)
         await exhaust(server, writer)
@@ -57,7 +57,7 @@ async def test_a_paused_mount_delays_the_others_once(autojump_clock) -> None:
         assert server.synced == [1]
 
 
-async def test_idle_mounts_of_a_full_volume_leave_each_other_alone(autojump_clock) -> None:
+async def test_idle_nodes_on_a_full_volume_do_not_recall_each_others_space(autojump_clock) -> None:
     async with Server(new_images(GIB, GIB // 16)).running() as server:
         mounts = [await begun(server, 1)]
         await exhaust(server, mounts[0])

@@ -142,7 +142,7 @@ async def test_a_leader_that_appears_during_fencing_is_fenced_too() -> None:
         assert isinstance(start.outcome, dict)
 
 
-async def test_a_rival_of_the_same_term_ends_the_start_and_is_not_fenced() -> None:
+async def test_a_rival_of_the_same_term_aborts_the_start_and_is_not_fenced() -> None:
     start = Start(9)
     start.volume.record(2, Event.ELECT, C, 9)
     async with start.started():
@@ -151,7 +151,7 @@ async def test_a_rival_of_the_same_term_ends_the_start_and_is_not_fenced() -> No
 
 
 @pytest.mark.parametrize("event", [Event.ELECT, Event.FENCE])
-async def test_w2_a_later_leader_ends_the_start(event: Event) -> None:
+async def test_w2_a_later_leader_aborts_the_start(event: Event) -> None:
     start = Start(9)
     start.volume.record(2, event, C, 12)
     async with start.started():
@@ -195,7 +195,9 @@ async def test_w3_a_fence_error_fails_the_start() -> None:
         (["10", "10"], 0),
     ],
 )
-async def test_requests_count_in_order_of_creation(autojump_clock: MockClock, flags: list[str], error: int) -> None:
+async def test_fence_results_are_evaluated_in_order_of_creation(
+    autojump_clock: MockClock, flags: list[str], error: int
+) -> None:
     start = Start(9)
     start.volume.elected(1, B, 5)
     start.volume.record(2, Event.ELECT, C, 7)
@@ -236,7 +238,7 @@ async def test_a_leader_that_stops_by_itself_is_not_fenced(autojump_clock: MockC
 
 
 @pytest.mark.parametrize(("has_noticed", "seconds"), [(False, 1.5), (True, 5.0)])
-async def test_a_leader_that_does_not_stop_is_fenced_later_if_it_has_noticed_its_successor(
+async def test_a_leader_that_noticed_its_successor_but_does_not_stop_is_fenced_later(
     has_noticed: bool, seconds: float, autojump_clock: MockClock
 ) -> None:
     start = Start(9, stop_timeout=time_to_stop)
@@ -310,7 +312,7 @@ async def test_w5_a_leader_that_missed_this_one_is_detected_after_the_block_chan
         assert start.outcome.errno == errno.ESTALE
 
 
-async def test_w4_fencing_a_leader_of_the_own_slot_is_retried_until_it_succeeds(autojump_clock: MockClock) -> None:
+async def test_w4_fencing_a_leader_of_our_own_slot_is_retried_until_it_succeeds(autojump_clock: MockClock) -> None:
     start = Start(6)
     start.volume.record(0, Event.FENCE, D, 5)
     async with start.started():
@@ -366,7 +368,7 @@ async def test_w4_other_leaders_may_fail_the_start_afterwards(autojump_clock: Mo
         assert start.outcome.errno in (errno.ETIMEDOUT, errno.EIO)
 
 
-def test_mounts_that_a_later_leader_fenced_are_known() -> None:
+def test_nodes_that_a_later_leader_fenced_are_known() -> None:
     volume = FakeVolume(CONFIG)
     volume.elected(0, A, 5)  # killed, fenced by the next leader
     volume.elected(1, B, 7)  # killed, not fenced yet

@@ -67,7 +67,7 @@ def findings(member: Member) -> list[str]:
     ]
 
 
-async def test_mounts_write_through_two_servers(member: Member) -> None:
+async def test_nodes_write_through_two_servers(member: Member) -> None:
     with trio.fail_after(3 * DEADLINE):
         member.start(5)
         member.reaches(STARTING, UP)

@@ -145,7 +145,7 @@ class Simulation:
 
 
 @soak
-def test_only_sick_mounts_are_fenced_and_all_of_them_in_time() -> None:
+def test_only_sick_nodes_are_fenced_and_all_of_them_in_time() -> None:
     outcomes = Counter[str]()
     for seed in range(SEED, SEED + budget(20, 3000)):
         simulation = Simulation(seed)

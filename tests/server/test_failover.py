@@ -49,7 +49,7 @@ async def recover(peer: Peer, *locks: LockMessage) -> None:
         await peer.flush()
 
 
-async def test_a_mount_is_recorded_before_its_greeting_response_and_removed_before_its_farewell_response(
+async def test_a_node_is_recorded_before_the_greeting_reply_and_removed_before_the_farewell_reply(
     autojump_clock: MockClock,
 ) -> None:
     async with serving() as world:
@@ -59,7 +59,7 @@ async def test_a_mount_is_recorded_before_its_greeting_response_and_removed_befo
         assert (response.error, response.payload, rids(world)) == (0, b"", [])
 
 
-async def test_a_mount_that_does_not_reconnect_is_fenced_and_reclaimed(autojump_clock: MockClock) -> None:
+async def test_a_node_that_does_not_reconnect_is_fenced_and_reclaimed(autojump_clock: MockClock) -> None:
     volume = memory_volume()
     async with serving(volume=volume) as world:
         # a volume of 128 MiB has no room for a second mount that is no member
@@ -92,7 +92,7 @@ async def test_a_mount_that_does_not_reconnect_is_fenced_and_reclaimed(autojump_
         assert await late.is_closed()
 
 
-async def test_a_mount_that_an_earlier_server_had_fenced_is_not_awaited(autojump_clock: MockClock) -> None:
+async def test_a_node_that_an_earlier_server_had_fenced_is_not_awaited(autojump_clock: MockClock) -> None:
     """The earlier server died before it had reclaimed the mount."""
     volume = memory_volume()
     for rid in (1, 2):
@@ -111,7 +111,7 @@ async def test_a_mount_that_an_earlier_server_had_fenced_is_not_awaited(autojump
         assert rids(world) == [1]
 
 
-async def test_a_mount_that_is_being_fenced_may_leave(autojump_clock: MockClock) -> None:
+async def test_a_node_that_is_being_fenced_may_leave(autojump_clock: MockClock) -> None:
     """Deleted files can only be freed when no missing mount may have them open."""
     volume = memory_volume()
     for rid in (1, 2):
@@ -133,7 +133,7 @@ async def test_a_mount_that_is_being_fenced_may_leave(autojump_clock: MockClock)
         assert list(OpenInoMap.parse(answer.payload).bits) == [0] * 16
 
 
-async def test_a_mount_that_releases_thousands_of_locks_recovers(autojump_clock: MockClock) -> None:
+async def test_a_node_that_releases_thousands_of_locks_recovers(autojump_clock: MockClock) -> None:
     """Mounts of the original release one more lock at each use of another one, without waiting for a server."""
     volume = memory_volume()
     record_mount(volume, 1)
@@ -154,7 +154,7 @@ async def test_a_mount_that_releases_thousands_of_locks_recovers(autojump_clock:
         assert given_back == set(names)
 
 
-async def test_locks_are_recovered_from_mounts_and_their_sequence_numbers_are_not_reused(
+async def test_locks_are_recovered_from_nodes_and_their_sequence_numbers_are_not_reused(
     autojump_clock: MockClock,
 ) -> None:
     volume = memory_volume()
@@ -184,7 +184,7 @@ async def test_locks_are_recovered_from_mounts_and_their_sequence_numbers_are_no
         assert grant.write_seq > 5_000_000
 
 
-async def test_a_mount_that_is_not_recorded_is_dropped(autojump_clock: MockClock) -> None:
+async def test_a_node_that_is_not_recorded_is_dropped(autojump_clock: MockClock) -> None:
     async with serving() as world:
         peer = world.connect(1)
         peer.session.server_term = TERM - 1
@@ -193,7 +193,7 @@ async def test_a_mount_that_is_not_recorded_is_dropped(autojump_clock: MockClock
         assert world.log.has("is not recorded on the volume")
 
 
-async def test_a_leaving_mount_that_is_not_recorded_gets_its_farewell_response(autojump_clock: MockClock) -> None:
+async def test_a_leaving_node_that_is_not_recorded_gets_its_farewell_response(autojump_clock: MockClock) -> None:
     async with serving() as world:
         other = await world.mounted(2)
         peer = world.connect(1, MEMBER)
@@ -204,7 +204,7 @@ async def test_a_leaving_mount_that_is_not_recorded_gets_its_farewell_response(a
         await other.close()
 
 
-async def test_the_last_members_wait_for_recorded_mounts_during_the_recovery_time(autojump_clock: MockClock) -> None:
+async def test_the_last_members_wait_for_recorded_nodes_during_the_recovery_time(autojump_clock: MockClock) -> None:
     """A longer wait could be endless: after an unmount there is no fence request to answer."""
     volume = memory_volume()
     record_mount(volume, 1)
@@ -222,7 +222,7 @@ async def test_the_last_members_wait_for_recorded_mounts_during_the_recovery_tim
         assert rids(world) == [9], "the next server fences this mount"
 
 
-async def test_a_farewell_waits_for_the_locks_of_its_mount(autojump_clock: MockClock) -> None:
+async def test_a_farewell_waits_for_the_locks_of_its_node(autojump_clock: MockClock) -> None:
     volume = memory_volume()
     record_mount(volume, 1, member=False)
     async with serving(volume=volume) as world:
@@ -237,7 +237,7 @@ async def test_a_farewell_waits_for_the_locks_of_its_mount(autojump_clock: MockC
         assert rids(world) == []
 
 
-async def test_open_inodes_are_queried_from_all_other_mounts(autojump_clock: MockClock) -> None:
+async def test_open_inodes_are_queried_from_all_other_nodes(autojump_clock: MockClock) -> None:
     async with serving() as world:
         peers = [await world.mounted(rid) for rid in (1, 2, 3)]
         await peers[0].ask(Command.OPEN_INO_MAP, OpenInoMapArgs.build({"group_nr": 7, "req_id": 0}))
@@ -254,7 +254,7 @@ async def test_open_inodes_are_queried_from_all_other_mounts(autojump_clock: Moc
         assert (found.args.group_nr, list(found.bits)) == (7, [0b11000] + [0] * 15)
 
 
-async def test_a_single_mount_gets_an_empty_open_inode_map(autojump_clock: MockClock) -> None:
+async def test_a_single_node_gets_an_empty_open_inode_map(autojump_clock: MockClock) -> None:
     async with serving() as world:
         peer = await world.mounted(1)
         answer = await peer.call(Command.OPEN_INO_MAP, OpenInoMapArgs.build({"group_nr": 0, "req_id": 0}))
@@ -269,7 +269,7 @@ async def test_inode_numbers_are_allocated_over_the_network(autojump_clock: Mock
         assert NetInodeAlloc.parse(answer.payload) == {"ino": 1024, "nr": 10240}
 
 
-async def test_a_server_stops_while_more_mounts_leave(autojump_clock: MockClock) -> None:
+async def test_a_server_stops_while_more_nodes_leave(autojump_clock: MockClock) -> None:
     async with serving() as world:
         one, two = [await world.mounted(rid, OTHER) for rid in (1, 2)]
 
@@ -288,7 +288,7 @@ async def test_a_server_stops_while_more_mounts_leave(autojump_clock: MockClock)
             await world.ended.wait()
 
 
-async def test_a_stopping_server_with_a_blocked_device_fences_no_mounts(autojump_clock: MockClock) -> None:
+async def test_a_stopping_server_with_a_blocked_device_fences_no_nodes(autojump_clock: MockClock) -> None:
     """The device blocks while a mount leaves, and the other mounts move to the next server."""
     async with serving() as world:
         peers = [await world.mounted(rid, OTHER) for rid in (1, 2, 3)]
@@ -308,7 +308,7 @@ async def test_a_stopping_server_with_a_blocked_device_fences_no_mounts(autojump
         assert world.fences.pending() == ()
 
 
-async def test_an_internal_error_in_a_change_ends_the_server_with_a_message(autojump_clock: MockClock) -> None:
+async def test_an_internal_error_in_a_change_stops_the_server_with_a_message(autojump_clock: MockClock) -> None:
     async with serving() as world:
 
         def wrong(volume: object) -> None:
@@ -321,7 +321,7 @@ async def test_an_internal_error_in_a_change_ends_the_server_with_a_message(auto
         assert "internal error: ZeroDivisionError: the test, in " in str(world.failure)
 
 
-async def test_mounts_reconnect_to_a_server_with_a_slow_device(autojump_clock: MockClock) -> None:
+async def test_nodes_reconnect_to_a_server_with_a_slow_device(autojump_clock: MockClock) -> None:
     """The time of the greeting counts: here the lookup of the record takes longer than the greeting timeout."""
     volume = memory_volume()
     record_mount(volume, 1)

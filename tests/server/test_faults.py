@@ -31,7 +31,7 @@ def entry(kind: int, family: int = 1) -> bytes:
     return struct.pack("<BBB5xQQHHI24x", kind, 1, 1, 7, 2500, family, 0, 0x0A000009)
 
 
-async def test_a_stall_is_known_for_as_long_as_it_is_reported(autojump_clock: MockClock) -> None:
+async def test_a_stall_is_listed_for_as_long_as_it_is_reported(autojump_clock: MockClock) -> None:
     async with serving() as world:
         sick, healthy = await world.mounted(7, OURS | MEMBER), await world.mounted(2, OURS)
         await report(sick, 2500)

@@ -22,7 +22,7 @@ def _open(meta: Image, data: Image) -> None:
     Volume.open("data", "meta", io=MemoryIO({"meta": meta, "data": data})).close()
 
 
-async def test_a_copy_from_before_a_mount_has_joined_is_refused(autojump_clock: MockClock, capsys) -> None:
+async def test_a_copy_made_before_a_node_joined_is_refused(autojump_clock: MockClock, capsys) -> None:
     images = new_images()
     async with Server(images).running() as server:
         await server.mounted(1)
@@ -69,7 +69,7 @@ async def test_metadata_that_is_two_generations_behind_is_refused(autojump_clock
 
 
 @pytest.mark.parametrize("id", [0, 5, 2**24 - 1, 2**64 - 1])
-def test_steps_from_any_id(id: int) -> None:
+def test_generations_advance_from_any_id(id: int) -> None:
     start = Generation(id)
     ours, theirs = start.next(1), start.next(2)
     assert ours.id < 2**64

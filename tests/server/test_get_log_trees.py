@@ -30,7 +30,7 @@ def images(meta: int = 2 * GIB, data: int = 4 * GIB) -> dict[str, Image]:
     return copied(_new(meta, data))
 
 
-async def test_three_mounts_write_on_a_small_volume(autojump_clock: MockClock) -> None:
+async def test_three_nodes_write_on_a_small_volume(autojump_clock: MockClock) -> None:
     async with Server(images()).running() as server:
         mounts = [await server.mounted(rid) for rid in (1, 2, 3)]
         assert server.damage() == []
@@ -96,7 +96,7 @@ async def test_space_is_not_low_while_the_other_tree_has_free_blocks(autojump_cl
                 await server.volume.change(functools.partial(begin, freed=freed))
 
 
-async def test_a_mount_can_use_all_that_is_free(autojump_clock: MockClock) -> None:
+async def test_a_node_can_use_all_free_space(autojump_clock: MockClock) -> None:
     async with Server(images(data=GIB // 8)).running() as server:
         mount = await server.mounted(1)
         await mount.begin()
@@ -115,7 +115,7 @@ async def test_inode_numbers_are_allocated_once(autojump_clock: MockClock) -> No
         assert await server.mount(1).inodes(5) == range(11265, 11270)
 
 
-async def test_sequence_numbers_continue_after_those_of_uncommitted_items(autojump_clock: MockClock) -> None:
+async def test_sequence_numbers_continue_past_uncommitted_items(autojump_clock: MockClock) -> None:
     """The lock with this number was granted by the previous server, and released before the recovery (spec 05 §2.9)."""
     async with Server(images()).running() as server:
         mount = await server.mounted(1)
@@ -142,7 +142,7 @@ async def test_a_repeated_get_log_trees_returns_the_open_transaction(autojump_cl
         assert mount.trees == first
 
 
-async def test_the_commit_of_our_own_mount_opens_its_next_transaction(autojump_clock: MockClock) -> None:
+async def test_the_commit_of_our_own_node_opens_its_next_transaction(autojump_clock: MockClock) -> None:
     async with Server(images(), own_rid=1).running() as server:
         own, other = [await server.mounted(rid) for rid in (1, 2)]
         for mount, commits in ((own, 1), (other, 2)):
@@ -222,7 +222,7 @@ async def test_a_commit_that_is_resent_is_recognised(autojump_clock: MockClock) 
         assert server.damage() == []
 
 
-async def test_resources_of_a_mount_are_reclaimed(autojump_clock: MockClock) -> None:
+async def test_resources_of_a_node_are_reclaimed(autojump_clock: MockClock) -> None:
     async with Server(images()).running() as server:
         mounts = [await server.mounted(rid) for rid in (1, 2)]
         for mount in mounts:

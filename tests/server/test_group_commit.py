@@ -96,7 +96,7 @@ def test_a_failed_change_is_undone_and_the_others_are_committed() -> None:
     assert damage(world.images) == []
 
 
-def test_a_commit_waits_for_the_blocks_that_a_mount_still_writes() -> None:
+def test_a_commit_waits_for_the_blocks_that_a_node_still_writes() -> None:
     world, blocks = World(), BlocksOfNode()
     for rid in (7, 8):
         world.run(mount(rid))  # all blocks are cached now: a change would not read blocks before they are written
@@ -123,7 +123,7 @@ def test_only_changes_that_refer_to_lost_blocks_are_undone() -> None:
     assert damage(world.images) == []
 
 
-def test_a_change_reads_no_blocks_that_a_mount_still_writes() -> None:
+def test_a_change_reads_no_blocks_that_a_node_still_writes() -> None:
     world, blocks = World(), BlocksOfNode()
     read = []
 
@@ -206,7 +206,7 @@ def test_a_failed_commit_is_atomic(fails_at: int) -> None:
     assert damage(world.images) == []
 
 
-def test_a_super_block_whose_write_failed_late_is_written_again() -> None:
+def test_a_superblock_whose_write_failed_late_is_written_again() -> None:
     """After a failed write, the device may return data that is only in its cache and can still be lost."""
     world = World()
     write = world.io.pwrite
@@ -229,7 +229,7 @@ def test_a_super_block_whose_write_failed_late_is_written_again() -> None:
     assert damage(world.images) == []
 
 
-def test_writing_stops_if_another_server_has_written_the_super_block() -> None:
+def test_writing_stops_if_another_server_has_written_the_superblock() -> None:
     world = World()
     other = OpenTransactions(world.volume, new_seq=itertools.count(1000).__next__)
     for rid in (5, 6, 7):

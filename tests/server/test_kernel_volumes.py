@@ -86,7 +86,7 @@ def first_transaction(trees: object) -> tuple[object, ...]:
     return *lists, *pools, *(trees[name] for name in others)  # type: ignore[index]
 
 
-async def test_mounts_get_the_same_space_as_from_a_kernel_server(autojump_clock: MockClock) -> None:
+async def test_nodes_get_the_same_space_as_from_a_kernel_module_server(autojump_clock: MockClock) -> None:
     recorded = [
         trees
         for capture in ("three-guests/br0", "cluster3/lo")

@@ -132,7 +132,7 @@ def test_repeated_starts_and_stops(member: Member) -> None:
 @pytest.mark.parametrize(
     ("mark", "keys", "is_recorded"), [(None, (), True), (Mark(THEM), (), False), (None, (OLD,), False)]
 )
-def test_a_former_member_of_the_kernel_module_is_recorded(
+def test_a_former_kernel_module_member_is_recorded(
     member: Member, mark: Mark | None, keys: tuple[SharedKey, ...], is_recorded: bool
 ) -> None:
     member.server.keys = holding(*keys)
@@ -148,7 +148,7 @@ def test_a_former_member_of_the_kernel_module_is_recorded(
         time.sleep(0.01)
 
 
-def test_no_kernel_host_is_recorded_on_a_volume_that_excludes_the_module(member: Member) -> None:
+def test_no_kernel_host_is_recorded_on_a_volume_that_excludes_the_kernel_module(member: Member) -> None:
     member.volume.super.raw.fmt_vers |= EXCLUDES_MODULE
     member.volume.meta.write(SUPER_OFFSET, member.volume.super.build())
     for event in (Event.BEGIN, Event.END):
@@ -159,7 +159,7 @@ def test_no_kernel_host_is_recorded_on_a_volume_that_excludes_the_module(member:
     assert not member.log.has("has mounted the volume with the kernel module")
 
 
-def test_a_start_while_it_runs_is_ignored(member: Member) -> None:
+def test_a_start_while_running_is_ignored(member: Member) -> None:
     member.start(1)
     member.reaches(STARTING, UP)
     member.server.start(2)
@@ -317,7 +317,7 @@ def test_the_server_of_a_new_node_advances_the_generation_first(member: Member, 
     assert member.volume.read_super().generation.lead(before) == is_new
 
 
-def test_a_failed_fence_ends_the_start(member: Member) -> None:
+def test_a_failed_fence_aborts_the_start(member: Member) -> None:
     member.volume.elected(1, THEM, 3)
     member.start(5)
     member.reaches(STARTING)
@@ -399,7 +399,7 @@ def test_no_leader_is_fenced_while_the_slots_cannot_be_read(member: Member) -> N
     assert not member.log.has("fencing previous leader")
 
 
-def test_a_super_block_that_cannot_be_read(member: Member) -> None:
+def test_a_superblock_that_cannot_be_read(member: Member) -> None:
     member.volume.super_error = ScoutfsError("/dev/meta: reading: Input/output error", errno.EIO)
     member.start()
     member.reaches(STARTING, STOPPING, DOWN)
@@ -411,7 +411,7 @@ def test_a_super_block_that_cannot_be_read(member: Member) -> None:
     member.reaches(STARTING, UP)
 
 
-def test_a_leader_that_has_missed_a_change_of_the_slots_fences_no_mount(member: Member) -> None:
+def test_a_leader_that_missed_a_slot_change_does_not_fence_any_node(member: Member) -> None:
     member.volume.elected(1, THEM, 3)
     member.server.config = replace(member.config, version=0)
     member.start(5)
@@ -420,7 +420,7 @@ def test_a_leader_that_has_missed_a_change_of_the_slots_fences_no_mount(member: 
     assert not member.log.has("fencing previous leader")
 
 
-def test_a_server_does_not_start_on_a_super_block_with_other_slots(member: Member) -> None:
+def test_a_server_does_not_start_on_a_superblock_with_other_slots(member: Member) -> None:
     member.server.config = replace(member.config, version=2)
     member.start()
     member.reaches(STARTING, STOPPING, DOWN)

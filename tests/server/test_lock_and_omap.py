@@ -66,7 +66,7 @@ def test_a_response_to_the_previous_server_is_not_matched_with_a_new_request() -
     assert [LockMessage.parse(message.payload).key for message in world.told(B)] == [ONE, OTHER]
 
 
-def test_a_mount_that_has_left_is_granted_no_locks() -> None:
+def test_a_node_that_has_left_is_granted_no_locks() -> None:
     """Processes may use its files until the mount process has ended."""
     world = World()
     session = world.sessions.pop(A)
@@ -78,7 +78,7 @@ def test_a_mount_that_has_left_is_granted_no_locks() -> None:
     assert LockMessage.parse(granted.payload).new_mode == WRITE
 
 
-def test_a_mount_may_leave_while_its_lock_is_revoked() -> None:
+def test_a_node_may_leave_while_its_lock_is_revoked() -> None:
     """Its response arrives after its farewell, and must not close the connection that awaits the farewell response."""
     world = World()
     world.asks(A, 10, ONE, WRITE)

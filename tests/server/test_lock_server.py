@@ -213,7 +213,7 @@ def test_locks_of_a_leaving_client_are_granted_to_others() -> None:
     assert list(driver.server.entries()) == []
 
 
-def test_the_lines_of_locks() -> None:
+def test_lock_status_line_format() -> None:
     """Spec 05 §3.4."""
     driver = Driver()
     driver.ask(A, WRITE_ONLY)
@@ -276,7 +276,7 @@ def timed(stream: Stream) -> list[tuple[float, Message]]:
 
 
 @pytest.mark.parametrize(("port", "locks"), [(19700, 164), (19702, 13)])
-def test_the_messages_are_those_of_a_kernel_server(port: int, locks: int) -> None:
+def test_messages_match_a_kernel_module_server(port: int, locks: int) -> None:
     """All LOCK and LOCK_RECOVER messages match those of a recorded cluster, in order for each mount and lock."""
     capture = Capture("cluster3/lo", port)
     recovering = [rid for _, rid, up, m in capture.messages if not up and m.cmd == Command.LOCK_RECOVER]

@@ -196,7 +196,7 @@ async def test_hundreds_of_inputs_are_removed_in_one_commit(autojump_clock: Mock
         assert await server.volume.change(end) == 0
 
 
-async def test_a_merge_of_one_mount(eager: None, autojump_clock: MockClock) -> None:
+async def test_a_merge_with_one_node(eager: None, autojump_clock: MockClock) -> None:
     async with Server(images()).running() as server:
         mount = await server.mounted(1)
         await mount.begin()
@@ -216,7 +216,7 @@ async def test_a_merge_of_one_mount(eager: None, autojump_clock: MockClock) -> N
         assert Root.of(raw.fs_root).height > 0
 
 
-async def test_no_mount_gets_a_transaction_before_all_are_finalized(eager: None, autojump_clock: MockClock) -> None:
+async def test_no_node_gets_a_transaction_before_all_are_finalized(eager: None, autojump_clock: MockClock) -> None:
     async with Server(images()).running() as server:
         one, two = [await server.mounted(rid) for rid in (1, 2)]
         await one.begin()
@@ -246,7 +246,7 @@ async def test_no_mount_gets_a_transaction_before_all_are_finalized(eager: None,
         assert server.damage() == []
 
 
-async def test_the_wait_for_a_mount_that_does_not_commit_is_short(eager: None, autojump_clock: MockClock) -> None:
+async def test_the_wait_for_a_node_that_does_not_commit_is_short(eager: None, autojump_clock: MockClock) -> None:
     async with Server(images()).running() as server:
         one, two = [await server.mounted(rid) for rid in (1, 2)]
         await one.begin()
@@ -265,7 +265,7 @@ async def test_the_wait_for_a_mount_that_does_not_commit_is_short(eager: None, a
         assert server.damage() == []
 
 
-async def test_the_log_tree_of_a_mount_without_a_record_is_reclaimed(eager: None, autojump_clock: MockClock) -> None:
+async def test_the_log_tree_of_a_node_without_a_record_is_reclaimed(eager: None, autojump_clock: MockClock) -> None:
     async with Server(images()).running() as server:
         one, two = [await server.mounted(rid) for rid in (1, 2)]
         await one.begin()
@@ -306,7 +306,7 @@ async def test_lost_responses_are_repeated(eager: None, autojump_clock: MockCloc
         assert server.damage() == []
 
 
-async def test_a_failed_part_is_assigned_to_another_mount(eager: None, autojump_clock: MockClock) -> None:
+async def test_a_failed_part_is_assigned_to_another_node(eager: None, autojump_clock: MockClock) -> None:
     async with Server(images()).running() as server:
         one, two = [await server.mounted(rid) for rid in (1, 2)]
         await one.begin()
@@ -373,7 +373,7 @@ async def test_log_trees_of_a_full_small_volume_can_be_merged(autojump_clock: Mo
 
 @soak
 @pytest.mark.slow
-async def test_a_volume_does_not_grow_by_being_used(eager: None, autojump_clock: MockClock) -> None:
+async def test_a_volume_does_not_leak_space_with_use(eager: None, autojump_clock: MockClock) -> None:
     rng = random.Random(3)
     async with Server(images()).running() as server:
         mounts = [await server.mounted(rid) for rid in (1, 2, 3)]
@@ -392,7 +392,7 @@ async def test_a_volume_does_not_grow_by_being_used(eager: None, autojump_clock:
 
 
 @pytest.mark.slow
-async def test_parts_of_a_high_tree_are_merged_in_parallel(eager: None, autojump_clock: MockClock) -> None:
+async def test_parts_of_a_tall_tree_are_merged_in_parallel(eager: None, autojump_clock: MockClock) -> None:
     async with Server(images(16 * GIB, 4 * GIB)).running() as server:
         mounts = [await server.mounted(rid) for rid in (1, 2, 3)]
         for mount in mounts:

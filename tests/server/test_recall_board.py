@@ -11,7 +11,7 @@ from scoutfs.server.locks.recall_board import RecallBoard
 WANTED = [WantedBlock(10), WantedBlock(11)]
 
 
-def test_each_file_has_one_archiver_until_that_is_silent():
+def test_each_file_stays_with_one_archiver_until_it_goes_silent():
     board = RecallBoard()
     assert board.post(1, WANTED, 0) == []
     assert board.take(2, [], 0) == WANTED

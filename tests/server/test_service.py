@@ -27,7 +27,7 @@ from tests.server.world import FAREWELL, FREE, FSID, TERM, serving
 # -- greeting ----------------------------------------------------------------------------------------------------------
 
 
-async def test_a_client_is_greeted_with_the_term_and_logged_as_the_original_does(autojump_clock: MockClock) -> None:
+async def test_a_client_is_greeted_with_the_term_and_logged_as_by_the_kernel_module(autojump_clock: MockClock) -> None:
     async with serving() as world:
         peer = await world.mounted(1)
         assert peer.session.server_term == TERM
@@ -39,7 +39,7 @@ async def test_a_client_is_greeted_with_the_term_and_logged_as_the_original_does
         assert world.log.lines[2:] == ["server closing 127.0.0.1:23450 -> 10.0.0.9:50001"]
 
 
-async def test_a_mount_of_another_volume_gets_einval_and_is_disconnected(autojump_clock: MockClock) -> None:
+async def test_a_node_of_another_volume_gets_einval_and_is_disconnected(autojump_clock: MockClock) -> None:
     async with serving() as world:
         peer = world.connect(1, fsid=FSID + 1)
         await peer.send_greeting()
@@ -70,7 +70,7 @@ async def test_anything_before_a_greeting_closes_the_connection(autojump_clock: 
         assert world.count("net_recv_invalid_message") == 1
 
 
-async def test_a_new_connection_of_a_mount_closes_the_old_one(autojump_clock: MockClock) -> None:
+async def test_a_new_connection_of_a_node_closes_the_old_one(autojump_clock: MockClock) -> None:
     async with serving() as world:
         older = await world.mounted(1)
         newer = await world.back(older)
@@ -80,7 +80,7 @@ async def test_a_new_connection_of_a_mount_closes_the_old_one(autojump_clock: Mo
         assert world.fences.pending() == ()
 
 
-async def test_a_lost_first_greeting_response_does_not_get_the_mount_fenced(autojump_clock: MockClock) -> None:
+async def test_a_lost_first_greeting_response_does_not_get_the_node_fenced(autojump_clock: MockClock) -> None:
     """The original keeps both connections, and fences the mount because of the older one (spec 03 §3.5)."""
     async with serving() as world:
         first = world.connect(1)
@@ -269,7 +269,7 @@ async def test_a_farewell_waits_across_a_reconnect(autojump_clock: MockClock) ->
         assert (await again.answer()) is not None
 
 
-async def test_a_mount_that_is_being_fenced_may_still_leave(autojump_clock: MockClock) -> None:
+async def test_a_node_that_is_being_fenced_may_still_leave(autojump_clock: MockClock) -> None:
     """For example, the network fails while the last members wait for each other to leave."""
     async with serving() as world:
         peers = [await world.mounted(rid) for rid in (1, 2, 3)]
@@ -290,7 +290,7 @@ async def test_a_mount_that_is_being_fenced_may_still_leave(autojump_clock: Mock
 
 
 @pytest.mark.parametrize("how", ["farewell", "fenced"])
-async def test_a_failed_reclaim_does_not_block_other_mounts(
+async def test_a_failed_reclaim_does_not_block_other_nodes(
     how: str, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A block that the reclaim has to change is damaged; the next server would fail at it too."""
@@ -323,7 +323,7 @@ async def test_a_failed_reclaim_does_not_block_other_mounts(
             assert (await peers[1].answer()) is not None
 
 
-async def test_the_last_members_do_not_wait_for_fenced_mounts(autojump_clock: MockClock) -> None:
+async def test_the_last_members_do_not_wait_for_fenced_nodes(autojump_clock: MockClock) -> None:
     async with serving() as world:
         peers = [await world.mounted(rid) for rid in (1, 2, 3)]
         await peers[2].close()
@@ -421,7 +421,7 @@ async def test_a_client_that_is_known_to_be_dead_is_fenced_immediately(
         assert list(world.clients.clients) == [silent.rid]
 
 
-async def test_a_proof_frees_the_locks_of_a_mount_that_seems_connected(autojump_clock: MockClock) -> None:
+async def test_proof_of_death_frees_the_locks_of_a_node_that_seems_connected(autojump_clock: MockClock) -> None:
     """After a reboot, the connection of the earlier mount ends only with the next packet."""
     wanted = LockMessage(Key(16, 1024).sort_bytes, LockMode.NULL, LockMode.WRITE).build()
     async with serving() as world:
@@ -437,7 +437,7 @@ async def test_a_proof_frees_the_locks_of_a_mount_that_seems_connected(autojump_
         assert not world.log.has("left to the fence daemon")
 
 
-async def test_a_mount_that_does_not_release_a_lock_is_logged(autojump_clock: MockClock) -> None:
+async def test_a_node_that_does_not_release_a_lock_is_logged(autojump_clock: MockClock) -> None:
     """Its connection lasts as long as its host runs, and waiting mounts know only the name of the lock."""
     key = Key(16, 1024).sort_bytes
     async with serving() as world:
@@ -457,7 +457,7 @@ async def test_a_mount_that_does_not_release_a_lock_is_logged(autojump_clock: Mo
 
 
 @pytest.mark.parametrize("steps", range(5))
-async def test_a_mount_that_dies_during_its_greeting_is_fenced_and_reclaimed(
+async def test_a_node_that_dies_during_its_greeting_is_fenced_and_reclaimed(
     steps: int, autojump_clock: MockClock
 ) -> None:
     async with serving() as world:
@@ -475,7 +475,7 @@ async def test_a_mount_that_dies_during_its_greeting_is_fenced_and_reclaimed(
         assert await world.volume.change(recorded_nodes) == []
 
 
-async def test_a_mount_above_the_limit_is_not_recorded(
+async def test_a_node_above_the_limit_is_not_recorded(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("scoutfs.server.clients.CLIENTS_MAX", 1)
@@ -513,7 +513,7 @@ async def test_a_fence_that_fails_is_requested_again(autojump_clock: MockClock) 
         assert not world.ended.is_set()
 
 
-async def test_the_connection_of_a_fenced_mount_is_closed(autojump_clock: MockClock) -> None:
+async def test_the_connection_of_a_fenced_node_is_closed(autojump_clock: MockClock) -> None:
     async with serving() as world:
         peer = await world.mounted(1)
         world.fences.start(1, "10.0.0.9", "client_recovery")

@@ -77,7 +77,7 @@ def about(seconds: float) -> object:
 
 
 @pytest.mark.parametrize("seconds", [5, 30])
-async def test_a_mount_that_cannot_write_is_fenced_and_its_lock_is_granted(seconds: int, autojump_clock: MockClock):
+async def test_a_node_that_cannot_write_is_fenced_and_its_lock_is_granted(seconds: int, autojump_clock: MockClock):
     async with serving() as world:
         world.limits = Limits(seconds)
         sick, waiter = await contended(world)
@@ -101,7 +101,7 @@ async def test_the_holder_of_a_lock_is_not_blamed_for_the_storage_of_the_leader(
         assert not world.log.has("umount")
 
 
-async def test_a_slow_mount_is_not_fenced(autojump_clock: MockClock) -> None:
+async def test_a_slow_node_is_not_fenced(autojump_clock: MockClock) -> None:
     async with serving() as world:
         sick, _ = await contended(world)
         async with reporting(sick, lambda: trio.current_time() % 20):
@@ -109,14 +109,14 @@ async def test_a_slow_mount_is_not_fenced(autojump_clock: MockClock) -> None:
 
 
 @pytest.mark.parametrize(("answers", "seconds"), [(True, 30), (False, 11)])
-async def test_a_stopped_mount_gets_more_time_than_a_silent_host(answers, seconds, autojump_clock: MockClock) -> None:
+async def test_a_stopped_node_gets_more_time_than_a_silent_host(answers, seconds, autojump_clock: MockClock) -> None:
     async with serving() as world:
         world.hosts_answer = answers
         await contended(world)
         assert await seconds_until_request(world) == about(seconds)
 
 
-async def test_a_mount_of_the_original_is_neither_asked_nor_fenced(autojump_clock: MockClock) -> None:
+async def test_a_kernel_module_node_is_not_asked_for_progress_and_not_fenced(autojump_clock: MockClock) -> None:
     async with serving() as world:
         world.hosts_answer = False
         sick, _ = await contended(world, MEMBER)
@@ -124,7 +124,7 @@ async def test_a_mount_of_the_original_is_neither_asked_nor_fenced(autojump_cloc
             assert await seconds_until_request(world) is None
 
 
-async def test_a_mount_that_waits_for_its_own_lock_delays_no_other(autojump_clock: MockClock) -> None:
+async def test_a_node_that_waits_for_its_own_lock_delays_no_other(autojump_clock: MockClock) -> None:
     async with serving() as world:
         sick = await world.mounted(SICK, OURS)
         await sick.call(Command.LOCK, lock(LockMode.WRITE_ONLY))
@@ -134,7 +134,7 @@ async def test_a_mount_that_waits_for_its_own_lock_delays_no_other(autojump_cloc
         assert [request.command for request in requests] == [Command.LOCK]
 
 
-async def test_a_missing_map_of_open_inodes_counts(autojump_clock: MockClock) -> None:
+async def test_a_missing_open_inode_map_leads_to_eviction(autojump_clock: MockClock) -> None:
     async with serving() as world:
         await world.mounted(SICK, OURS)
         waiter = await world.mounted(WAITER, OURS)
@@ -143,7 +143,9 @@ async def test_a_missing_map_of_open_inodes_counts(autojump_clock: MockClock) ->
 
 
 @pytest.mark.parametrize(("stalled", "seconds"), [(1000, about(30)), (0, None)])
-async def test_a_missing_response_to_growth_counts(stalled: int, seconds: object, autojump_clock: MockClock) -> None:
+async def test_a_missing_growth_response_leads_to_eviction(
+    stalled: int, seconds: object, autojump_clock: MockClock
+) -> None:
     async with serving() as world:
         sick, waiter = [await world.mounted(rid, OURS | GreetingFlag.GROWTH) for rid in (SICK, WAITER)]
         await waiter.ask(Command.GROWTH, bytes(16) + b"\x01" + bytes(127 + 8))
@@ -151,7 +153,9 @@ async def test_a_missing_response_to_growth_counts(stalled: int, seconds: object
             assert await seconds_until_request(world) == seconds
 
 
-async def test_a_commit_that_a_merge_needs_counts(autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_missing_commit_that_blocks_a_merge_leads_to_eviction(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with serving() as world:
         sick, waiter = await world.mounted(SICK, OURS), await world.mounted(WAITER, OURS)
         await sick.call(Command.GET_LOG_TREES)
@@ -163,7 +167,7 @@ async def test_a_commit_that_a_merge_needs_counts(autojump_clock: MockClock, mon
 
 
 @pytest.mark.parametrize("doubt", ["storage", "leadership"])
-async def test_the_time_starts_again_after_a_fault_of_the_leader(doubt: str, autojump_clock: MockClock) -> None:
+async def test_the_timeout_restarts_after_a_fault_on_the_leader(doubt: str, autojump_clock: MockClock) -> None:
     async with serving() as world:
         await contended(world)
         await trio.sleep(25)
@@ -174,7 +178,7 @@ async def test_the_time_starts_again_after_a_fault_of_the_leader(doubt: str, aut
         assert await seconds_until_request(world) == about(30)
 
 
-async def test_a_server_without_storage_ends_instead_of_fencing(autojump_clock: MockClock) -> None:
+async def test_a_server_without_storage_stops_instead_of_fencing(autojump_clock: MockClock) -> None:
     async with serving() as world:
         world.storage_error = ScoutfsError("down", errno.EIO)
         await contended(world)
@@ -184,7 +188,7 @@ async def test_a_server_without_storage_ends_instead_of_fencing(autojump_clock: 
 
 
 @pytest.mark.parametrize("stopped", [False, True])
-async def test_a_server_whose_large_packets_reach_no_mount_ends(stopped: bool, autojump_clock: MockClock, monkeypatch):
+async def test_a_server_stops_if_its_large_packets_reach_no_node(stopped: bool, autojump_clock: MockClock, monkeypatch):
     monkeypatch.setattr(Connection, "is_unacknowledged", not stopped)
     async with serving() as world:
         await contended(world)
@@ -192,7 +196,7 @@ async def test_a_server_whose_large_packets_reach_no_mount_ends(stopped: bool, a
         assert world.ended.is_set() != stopped
 
 
-async def test_a_failed_fence_is_repeated_until_the_mount_recovers(autojump_clock: MockClock) -> None:
+async def test_a_failed_fence_is_repeated_until_the_node_recovers(autojump_clock: MockClock) -> None:
     async with serving() as world:
         sick, _ = await contended(world)
         stalled = 1000
@@ -211,7 +215,7 @@ async def test_a_failed_fence_is_repeated_until_the_mount_recovers(autojump_cloc
     ("flags", "answers", "predecessor", "seconds"),
     [(OURS, False, None, 11), (OURS, False, SICK, 0.25), (OURS, True, SICK, 30), (MEMBER, False, SICK, 30)],
 )
-async def test_time_for_a_missing_mount_after_a_failover(
+async def test_timeout_for_a_missing_node_after_a_failover(
     flags, answers, predecessor, seconds, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     volume = memory_volume()
@@ -227,7 +231,7 @@ async def test_time_for_a_missing_mount_after_a_failover(
         assert await seconds_until_request(world) == about(seconds)
 
 
-async def test_time_in_which_a_greeting_waits_at_the_server_does_not_count(
+async def test_time_a_greeting_spends_waiting_at_the_server_does_not_count(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     volume = memory_volume()

@@ -169,7 +169,7 @@ def test_a_short_returned_list_is_freed_block_by_block() -> None:
     assert set(read_first(c.server.writer, BlockList(allocator._active.freed)).blknos) >= {*entries, blkno}
 
 
-def test_other_fields_of_the_super_block() -> None:
+def test_other_fields_of_the_superblock() -> None:
     c = cluster()
     old = c.server.stable.raw
     c.server.inode_count += 5

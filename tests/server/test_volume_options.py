@@ -58,7 +58,7 @@ async def test_options_are_set_kept_and_cleared(autojump_clock: MockClock) -> No
         assert server.damage() == []
 
 
-async def test_mounts_allocate_data_in_separate_zones(autojump_clock: MockClock) -> None:
+async def test_nodes_allocate_data_in_separate_zones(autojump_clock: MockClock) -> None:
     async with Server(images()).running() as server:
         mounts = [await server.mounted(rid) for rid in (1, 2, 3)]
         await mounts[0].ask(Command.SET_VOLOPT, options(ZONE))

@@ -12,7 +12,7 @@ from scoutfs.server.trees.watermarks import KERNEL_MODULE_TARGETS, AllocatorWate
 GIB_META, GIB_DATA = 1 << 14, 1 << 18
 
 
-def test_large_volumes_have_the_watermarks_of_the_original() -> None:
+def test_large_volumes_have_the_same_watermarks_as_the_kernel_module() -> None:
     # spec 03 §7.5
     targets = AllocatorWatermarks.of_volume(64 * GIB_META, 64 * GIB_DATA)
     assert replace(targets, gathered=1) == KERNEL_MODULE_TARGETS
@@ -24,7 +24,7 @@ def test_large_volumes_have_the_watermarks_of_the_original() -> None:
 
 
 @pytest.mark.parametrize("gib", [1, 2, 4, 16, 32])
-def test_small_volumes_serve_three_mounts(gib: int) -> None:
+def test_small_volumes_serve_three_nodes(gib: int) -> None:
     targets = AllocatorWatermarks.of_volume(gib * GIB_META, 2 * gib * GIB_DATA)
     # the free and freed lists of three mounts and of the server leave most blocks free
     lists = 2 * (3 * targets.client + 2 * targets.server)

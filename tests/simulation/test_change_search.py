@@ -51,7 +51,7 @@ def keeping_old_blocks(situation: Situation, rid: int, request: MembersRequest) 
         pytest.param(keeping_old_blocks, "I13", id="R3"),
     ],
 )
-def test_a_fault_shows_without_a_rule_of_the_leader(decide: Decide, invariant: str) -> None:
+def test_removing_a_leader_rule_violates_an_invariant(decide: Decide, invariant: str) -> None:
     assert search_changes(SMALL, decide=decide, only=[invariant]).violation is not None
 
 
@@ -63,18 +63,18 @@ def test_a_fault_shows_without_a_rule_of_the_leader(decide: Decide, invariant: s
         ("yield_to_rival", SMALL, "C9"),
     ],
 )
-def test_a_fault_shows_without_a_rule_of_the_start(rule: str, bounds: ChangeBounds, invariant: str) -> None:
+def test_removing_a_server_start_rule_violates_an_invariant(rule: str, bounds: ChangeBounds, invariant: str) -> None:
     rules = STRICT_SERVER_RULES._replace(**{rule: False})
     assert search_changes(bounds, rules, only=[invariant]).violation is not None
 
 
-def test_a_fault_shows_if_a_slot_in_use_gets_a_new_host(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_giving_a_slot_in_use_to_a_new_host_violates_an_invariant(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(changes, "_still_in_use", lambda situation, slot: None)
     assert search_changes(SMALL, only=["C7"]).violation is not None
     assert search_changes(ChangeBounds(2, 3, 2, 0), only=["C4"]).violation is not None
 
 
-def test_a_begin_that_arrives_after_its_slot_has_got_a_new_host_can_hide_a_leader() -> None:
+def test_a_begin_that_lands_after_its_slot_moved_to_a_new_host_can_hide_a_leader() -> None:
     """The limit of assumption A1: no block shows a mount that is paused before its first write."""
     bounds = ChangeBounds(2, 3, 3, 2, slow_begin=True, at_start=1)
     assert search_changes(bounds, only=["I13"]).violation is not None

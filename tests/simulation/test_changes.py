@@ -72,7 +72,7 @@ def test_a_successor_whose_server_has_failed_before_does_not_back_off() -> None:
 # -- two hosts ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_follower_of_two_that_loses_its_network_leaves_the_leader_alone() -> None:
+def test_a_follower_that_loses_its_network_leaves_the_leader_of_two_alone() -> None:
     for seed in TRIES:
         scene, leader = led(seed, 2)
         links = [[(0, 1), (1, 0)], [(leader.slot, 1 - leader.slot)]][seed // 2 % 2]
@@ -84,7 +84,7 @@ def test_a_follower_of_two_that_loses_its_network_leaves_the_leader_alone() -> N
 
 
 @pytest.mark.parametrize("has_network", [True, False])
-def test_two_that_start_together_do_not_fence_each_other(has_network: bool) -> None:
+def test_two_members_that_start_together_do_not_fence_each_other(has_network: bool) -> None:
     """In every other try, both disks stall until the same moment, so that both are elected in one term."""
     for seed in TRIES:
         scene = new_scene(seed, 2)
@@ -99,7 +99,7 @@ def test_two_that_start_together_do_not_fence_each_other(has_network: bool) -> N
 
 
 @pytest.mark.parametrize("leader_dies", [True, False])
-def test_one_of_two_goes_on_when_the_other_dies(leader_dies: bool) -> None:
+def test_one_of_two_members_continues_when_the_other_dies(leader_dies: bool) -> None:
     """In every other try, the network has failed before."""
     for seed in TRIES:
         scene, leader = led(seed, 2)
@@ -117,7 +117,7 @@ def test_one_of_two_goes_on_when_the_other_dies(leader_dies: bool) -> None:
 
 
 @pytest.mark.parametrize("cut_for", [None, 0.0, 15.0])
-def test_a_take_over_is_refused_while_the_leader_lives(cut_for: float | None) -> None:
+def test_a_take_over_is_refused_while_the_leader_is_alive(cut_for: float | None) -> None:
     for seed in FEW_TRIES:
         scene, leader = led(seed, 3)
         member = scene.followers()[0]
@@ -148,7 +148,7 @@ def test_survivors_take_over_after_the_loss_of_a_majority(members: int, survivor
         assert leader.rid in staying[0].server.fenced
 
 
-def test_take_overs_on_both_sides_of_a_split_leave_one_server_and_fence_only_the_dead_leader() -> None:
+def test_take_overs_on_both_sides_of_a_split_leave_one_server_and_fence_only_the_dead() -> None:
     """If both are elected in one term, neither serves, and the command has to be repeated."""
     for seed in FEW_TRIES:
         scene, leader = led(seed, 3)

@@ -323,7 +323,7 @@ def test_slot_of_a_follower_taken_on_another_host(seed: int) -> None:
     assert scene.elections == 1
 
 
-def test_clocks_of_hosts_have_nothing_to_do_with_each_other(seed: int) -> None:
+def test_host_clocks_may_be_offset_and_drift(seed: int) -> None:
     """The clocks differ by up to 11 days and have up to 0.1 % drift."""
     scene = Scene(seed, clock_drift=0.001)
     leader = scene.lead()
@@ -334,7 +334,7 @@ def test_clocks_of_hosts_have_nothing_to_do_with_each_other(seed: int) -> None:
 
 
 @pytest.mark.parametrize("heartbeat_timeout", [2.0, 10.0])
-def test_loss_of_30_percent_makes_no_election(seed: int, heartbeat_timeout: float) -> None:
+def test_loss_of_30_percent_causes_no_election(seed: int, heartbeat_timeout: float) -> None:
     scene = Scene(seed, heartbeat_timeout=heartbeat_timeout)
     leader = scene.lead()
     scene.fault(FaultKind.LOSS, amount=0.3)
@@ -367,7 +367,7 @@ def test_datagrams_that_arrive_twice_count_once(seed: int) -> None:
     assert_between(scene.until_other_leads(leader, 15.0), (0.25, FAILOVER[1]))
 
 
-def test_a_vote_that_arrives_twice_is_reported_and_no_majority(seed: int) -> None:
+def test_a_duplicate_vote_does_not_make_a_majority(seed: int) -> None:
     scene = Scene(seed, members=5)
     scene.fault(FaultKind.DUPLICATION, amount=1.0)
     scene.start_all()
@@ -377,7 +377,7 @@ def test_a_vote_that_arrives_twice_is_reported_and_no_majority(seed: int) -> Non
     assert scene.leaders == []
 
 
-def test_datagrams_that_are_overtaken(seed: int) -> None:
+def test_reordered_datagrams(seed: int) -> None:
     """A heartbeat that arrives after the resignation of its leader makes a follower wait for a heartbeat timeout."""
     scene = Scene(seed)
     leader = scene.lead()
@@ -389,7 +389,7 @@ def test_datagrams_that_are_overtaken(seed: int) -> None:
     assert_between(scene.until_other_leads(leader, 15.0), (0.25, FAILOVER[1]))
 
 
-def test_datagrams_that_are_corrupt_are_as_good_as_lost(seed: int) -> None:
+def test_corrupt_datagrams_are_treated_as_lost(seed: int) -> None:
     """No member hears another one: followers campaign without success, and the leader stays.
 
     They see each other's terms on the disk, and outbid each other with pauses of up to 5 s.
@@ -437,7 +437,7 @@ def test_forged_heartbeat_does_not_depose_the_leader(seed: int) -> None:
     assert scene.elections == 1
 
 
-def test_heartbeat_of_a_greater_term_deposes_the_leader_and_another_follows(seed: int) -> None:
+def test_heartbeat_of_a_higher_term_deposes_the_leader_and_another_follows(seed: int) -> None:
     scene = Scene(seed, rules=STRICT_RULES._replace(check_senders=False))
     leader = scene.lead()
     term = leader.term
@@ -447,7 +447,7 @@ def test_heartbeat_of_a_greater_term_deposes_the_leader_and_another_follows(seed
     assert_between(scene.until(lambda: scene.serving_leader is not None, 30.0), (9.0, FAILOVER[1] + FENCE_WAIT))
 
 
-def test_fence_agent_absent_lets_every_server_start_fail(seed: int) -> None:
+def test_missing_fence_agent_fails_every_server_start(seed: int) -> None:
     """One attempt every 15.3 to 15.7 s (spec 02 §12.5); our server first waits 0.6 to 1.5 s for the leader."""
     scene = Scene(seed)
     old = scene.lead()

@@ -69,7 +69,7 @@ def test_a_short_loss_of_heartbeats_interrupts_no_lease(timeout: float, seconds:
         assert not scene.run_until(lambda: not has_lease(scene, leader), 15.0)  # noqa: B023
 
 
-def test_a_leader_goes_on_if_its_doubters_elect_no_other() -> None:
+def test_a_leader_continues_if_its_doubters_elect_no_successor() -> None:
     scene = cluster(1)
     leader = scene.lead(calm=SETTLED)
     scene.fault(FaultKind.OUTAGE)
@@ -212,7 +212,7 @@ def violates(story: Callable[[Scene], None], members: int, seed: int) -> bool:
         (doubt_counts_before_it_is_durable, doubts_are_written_late, 3),
     ],
 )
-def test_the_invariant_finds_a_mistake(
+def test_the_invariant_detects_an_injected_bug(
     mistake: Callable[[pytest.MonkeyPatch], None],
     story: Callable[[Scene], None],
     members: int,

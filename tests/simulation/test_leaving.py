@@ -115,7 +115,7 @@ def test_the_successor_leaves_too_while_the_leader_steps_down() -> None:
     leave(scene, leader, other, seconds=6.5)
 
 
-def test_a_follower_of_a_greater_term_succeeds_the_leader_at_once() -> None:
+def test_a_follower_with_a_higher_term_succeeds_the_leader_immediately() -> None:
     scene, leader = started(members=2)
     (follower,) = scene.followers()
     # as after an isolation: the follower has a greater term, and has not timed out since
@@ -155,7 +155,7 @@ NEVER = property(lambda clients: False, lambda clients, value: None)
         ),
     ],
 )
-def test_a_fault_shows_without_its_rule(
+def test_removing_a_rule_exposes_its_fault(
     monkeypatch: pytest.MonkeyPatch, rule: str, without: object, case: Callable[[], None], fault: str
 ) -> None:
     monkeypatch.setattr(Clients, rule, without)
@@ -164,7 +164,7 @@ def test_a_fault_shows_without_its_rule(
 
 
 @soak
-def test_after_random_faults_all_write_and_then_leave() -> None:
+def test_after_random_faults_all_nodes_write_and_then_leave() -> None:
     for seed in range(SEED, SEED + budget(8, 1000)):
         random = Random(seed)
         scene, _ = started(seed, random.choice((1, 3, 4, 5)))

@@ -14,7 +14,7 @@ ELECTION_TIMEOUT = 0.25
 
 
 @pytest.mark.parametrize("members", [1, 2, 3, 5])
-def test_a_cold_election_takes_a_timeout_and_two_updates_at_least(members: int) -> None:
+def test_a_cold_election_takes_at_least_a_timeout_and_two_updates(members: int) -> None:
     figures = [cold_election(members, seed) for seed in SEEDS]
     assert all(isfinite(figure) for figure in figures)
     assert min(figures) >= ELECTION_TIMEOUT + 2 * 0.002
@@ -43,6 +43,6 @@ def test_an_isolation_shorter_than_the_heartbeat_timeout_is_never_noticed() -> N
 @pytest.mark.parametrize(
     ("percent", "figure"), [(0, 10.0), (10, 10.0), (10.1, 20.0), (50, 50.0), (90, 90.0), (99, 100.0), (100, 100.0)]
 )
-def test_a_percentile_is_the_least_figure_that_so_many_do_not_exceed(percent: float, figure: float) -> None:
+def test_percentile_uses_the_nearest_rank(percent: float, figure: float) -> None:
     figures = [float(number) for number in (70, 10, 100, 40, 20, 90, 50, 30, 80, 60)]
     assert percentile(figures, percent) == figure

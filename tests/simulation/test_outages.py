@@ -25,7 +25,7 @@ def leave(scene: Scene, *slots: int) -> None:
 
 @soak
 @pytest.mark.parametrize("kind", [FaultKind.OUTAGE, FaultKind.STORAGE_FAILS, FaultKind.STORAGE_HANGS])
-def test_a_fault_of_all_hosts_passes_without_a_fence(kind: FaultKind) -> None:
+def test_a_fault_on_all_hosts_clears_without_fencing(kind: FaultKind) -> None:
     for seed in range(SEED, SEED + budget(8, 2000)):
         random = Random(seed)
         scene = Scene(seed, members=random.choice((3, 5)), heartbeat_timeout=random.choice((2.0, 10.0)), evicts=True)
@@ -76,7 +76,7 @@ def test_a_single_member_that_is_cut_off_is_fenced_within_the_target(role: str) 
     assert len(scene.members) == 2
 
 
-def test_a_leader_whose_followers_are_powered_off_goes_on_alone() -> None:
+def test_a_leader_whose_followers_are_powered_off_continues_alone() -> None:
     scene = Scene(1, evicts=True, fence_time=(0.01, 0.02))
     leader = scene.lead()
     followers = scene.followers()
@@ -118,7 +118,7 @@ def test_members_leave_in_any_order_and_return(order: tuple[int, int, int]) -> N
 
 
 @pytest.mark.parametrize("members", [3, 5])
-def test_all_members_but_a_follower_leave_at_once(members: int) -> None:
+def test_all_members_but_a_follower_leave_together(members: int) -> None:
     scene = Scene(1, members=members)
     leader = scene.lead()
     last, *others = scene.followers()
@@ -162,7 +162,7 @@ def test_two_members_that_remain_need_each_others_votes() -> None:
     assert not scene.leaders
 
 
-def test_a_member_of_the_original_keeps_the_majority_of_all_slots_in_force() -> None:
+def test_a_kernel_module_member_keeps_the_majority_of_all_slots_in_force() -> None:
     scene = Scene(1, members=5, originals=frozenset({0}))
     scene.lead()
     leave(scene, 2, 3, 4)

@@ -23,7 +23,7 @@ REQUEST = Message(3, MessageType.REQUEST_VOTE, 0)
 # -- schedule ----------------------------------------------------------------------------------------------------------
 
 
-def test_callbacks_happen_in_order_of_time_and_then_of_addition() -> None:
+def test_callbacks_run_in_time_order_then_insertion_order() -> None:
     schedule = Schedule()
     happened: list[tuple[float, object]] = []
     for time, name in ((2.0, "c"), (1.0, "a"), (1.0, "b"), (3.0, "d")):
@@ -77,7 +77,7 @@ def test_a_datagram_arrives_once_after_its_latency() -> None:
     assert slot == 1
 
 
-def test_a_cut_is_of_one_direction_and_ends_when_every_cut_is_mended() -> None:
+def test_a_cut_is_one_way_and_lasts_until_all_overlapping_cuts_are_healed() -> None:
     wire = Wire()
     wire.network.cut([(0, 1)])
     wire.network.cut([(0, 1)])
@@ -94,7 +94,7 @@ def test_a_cut_is_of_one_direction_and_ends_when_every_cut_is_mended() -> None:
     ("fault", "least", "most"),
     [("loss", 400, 600), ("corruption", 1000, 1000), ("duplication", 1400, 1600), ("reordering", 1000, 1000)],
 )
-def test_half_of_1000_datagrams_meet_a_fault(fault: str, least: int, most: int) -> None:
+def test_a_fault_rate_of_one_half_affects_half_of_1000_datagrams(fault: str, least: int, most: int) -> None:
     wire = Wire()
     wire.network.set_faults(**{fault: 0.5})
     arrived = wire.send(1000)
@@ -115,7 +115,7 @@ def test_a_held_datagram_waits_until_it_is_released() -> None:
     assert wire.send(source=1) == [REQUEST, REQUEST]
 
 
-def test_links_between_two_groups_go_both_ways_and_never_to_oneself() -> None:
+def test_links_between_two_groups_are_bidirectional_without_self_links() -> None:
     assert sorted(links_between((0,), (0, 1, 2))) == [(0, 1), (0, 2), (1, 0), (2, 0)]
 
 
@@ -136,7 +136,7 @@ def test_a_path_to_the_disk_is_slow_stalled_blind_or_flaky() -> None:
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
-def test_drawn_faults_are_in_order_and_of_the_scenario(scenario: str) -> None:
+def test_random_faults_are_sorted_and_match_the_scenario(scenario: str) -> None:
     faults = random_faults(Random(3), SCENARIOS[scenario], (0, 2, 5), 6000.0)
     assert faults == random_faults(Random(3), SCENARIOS[scenario], (0, 2, 5), 6000.0)
     assert [fault.at for fault in faults] == sorted(fault.at for fault in faults)
@@ -164,7 +164,7 @@ def test_a_fault_of_an_absent_slot_does_nothing() -> None:
     assert sorted(cluster.members) == [1, 4]
 
 
-def test_a_scenario_selects_members_with_the_rules_of_the_original() -> None:
+def test_a_scenario_selects_members_with_the_kernel_module_rules() -> None:
     assert all(len(configure(seed, SCENARIOS["mixed"], members=3).originals) == 1 for seed in range(9))
     assert {min(configure(seed, SCENARIOS["mixed"], members=3).originals) for seed in range(30)} == {0, 1, 2}
     assert configure(1, SCENARIOS["original"], members=3).originals == {0, 1, 2}
@@ -174,7 +174,7 @@ def test_a_scenario_selects_members_with_the_rules_of_the_original() -> None:
 # -- failures ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_failure_has_its_origin_and_the_end_of_its_timeline(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failure_shows_its_origin_and_the_end_of_the_timeline(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(cluster: SimulatedCluster) -> float:
         raise Violation("I17", cluster.now, 1, "made up")
 
@@ -191,6 +191,6 @@ def test_a_failure_has_its_origin_and_the_end_of_its_timeline(monkeypatch: pytes
     assert caught.value.violation.invariant == "I17"
 
 
-def test_a_line_of_the_timeline() -> None:
+def test_timeline_line_format() -> None:
     assert format_line(Line(1.5, 3, "mount", "crashes")) == "    1.500000 s   slot 3  crashes"
     assert format_line(Line(1.5, -1, "fault", "rain")) == "    1.500000 s *         rain"

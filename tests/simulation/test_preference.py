@@ -32,7 +32,9 @@ def fences(scene: Scene) -> list[str]:
 
 @pytest.mark.parametrize(("members", "originals"), [(2, 1), (3, 1), (4, 1), (5, 1), (7, 1)])
 @pytest.mark.parametrize("seed", SEEDS)
-def test_the_first_of_ours_replaces_it_in_one_election(seed: int, members: int, originals: int) -> None:
+def test_our_first_member_replaces_a_kernel_module_leader_in_one_election(
+    seed: int, members: int, originals: int
+) -> None:
     scene, old = led_by_original(seed, members, originals)
     term = old.term
     scene.until(lambda: not old.server.served or old not in scene.servers, 6.0)
@@ -50,7 +52,7 @@ def test_a_dead_member_only_delays_the_next_one(seed: int) -> None:
 
 
 @pytest.mark.parametrize("members", [2, 3])
-def test_a_leader_that_does_not_hear_the_challenger_stays(members: int) -> None:
+def test_a_leader_that_receives_nothing_from_the_challenger_stays(members: int) -> None:
     scene, leader = led_by_original(1, members)
     for slot in range(1, members):
         scene.fault(FaultKind.CUT, slot, peer=leader.slot)
@@ -59,7 +61,7 @@ def test_a_leader_that_does_not_hear_the_challenger_stays(members: int) -> None:
     assert any("asking the kernel module" in text for text in scene.texts(1, "log"))
 
 
-def test_a_member_whose_server_fails_challenges_ever_more_rarely() -> None:
+def test_a_member_whose_server_fails_challenges_with_backoff() -> None:
     scene, _ = led_by_original(1, 2)
     ours = scene.members[1]
     while scene.run_until(lambda: ours in scene.servers, 200.0 - scene.now):
@@ -69,7 +71,7 @@ def test_a_member_whose_server_fails_challenges_ever_more_rarely() -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_hand_over_goes_past_the_original(seed: int) -> None:
+def test_a_hand_over_skips_the_kernel_module_member(seed: int) -> None:
     scene, old = led_by_original(seed, 3, spares=0)
     first = scene.until_other_serves(old, 7.0)
     scene.run(1.0)

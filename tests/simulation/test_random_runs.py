@@ -82,7 +82,7 @@ def test_a_member_mounts_while_a_candidate_repeats_its_write() -> None:
 
 
 @pytest.mark.parametrize(("seed", "members"), [(1006, 2), (7147, 5)])
-def test_a_mount_writes_its_block_after_the_slot_has_got_another_host(seed: int, members: int) -> None:
+def test_a_node_writes_its_block_after_the_slot_has_moved_to_another_host(seed: int, members: int) -> None:
     run_seed(seed, scenario="changes", members=members, seconds=100.0)
 
 

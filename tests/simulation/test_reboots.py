@@ -51,7 +51,7 @@ def test_a_survivor_does_not_wait_for_the_boot_of_the_leader(seed: int) -> None:
     scene.until_other_leads(old, 11.0)
 
 
-def test_the_proof_for_one_mount_does_not_hide_a_live_leader_of_the_slot(seed: int) -> None:
+def test_proof_of_death_for_one_node_does_not_hide_a_live_leader_in_the_slot(seed: int) -> None:
     scene = Scene(seed)
     old = scene.lead()
     scene.fencing = dict.fromkeys(scene.slots, Fencing.ABSENT)

@@ -102,7 +102,7 @@ def test_the_cluster_gets_its_full_strength_back_after_a_second_fault(step: Step
         assert scene.members[slot] is mount.node or fault in MOUNTED_AGAIN, f"seed {seed}"
 
 
-def test_a_member_that_is_fenced_again_and_again_waits_longer_each_time() -> None:
+def test_a_member_that_is_fenced_repeatedly_waits_longer_each_time() -> None:
     scene = cluster_of(0)
     slot = scene.followers()[0].slot
     for pause in (0, 2, 4, 8, 16, 32, 64, 120, 120):
@@ -111,7 +111,7 @@ def test_a_member_that_is_fenced_again_and_again_waits_longer_each_time() -> Non
     assert [next_pause(120.0, 10, lifetime) for lifetime in (599.0, 600.0)] == [120.0, 0.0]
 
 
-def test_a_mount_does_not_take_a_slot_that_was_removed_meanwhile() -> None:
+def test_a_node_does_not_take_a_slot_that_was_removed_in_the_meantime() -> None:
     scene = cluster_of(0)
     slot = scene.followers()[0].slot
     fence(scene, slot)
@@ -122,7 +122,7 @@ def test_a_mount_does_not_take_a_slot_that_was_removed_meanwhile() -> None:
     assert slot not in {*scene.disk.config.slots, *scene.members}
 
 
-def test_without_the_wait_for_its_io_a_write_of_the_old_life_lands(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_the_wait_for_old_io_a_write_of_the_fenced_node_lands(monkeypatch: pytest.MonkeyPatch) -> None:
     def fence_often() -> None:
         for seed in range(20):
             scene = cluster_of(seed)

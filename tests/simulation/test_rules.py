@@ -65,7 +65,7 @@ def rules_without(name: str) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("rule", [*Rules._fields, *ServerRules._fields])
-def test_without_the_rule_the_fault_shows_and_with_it_it_does_not(rule: str) -> None:
+def test_each_fault_appears_without_its_rule_and_not_with_it(rule: str) -> None:
     function, least, most = SCENARIOS[rule]
     assert share_that_shows(function) <= most
     assert share_that_shows(function, **rules_without(rule)) >= least
@@ -558,7 +558,7 @@ def test_every_rule_has_a_scenario() -> None:
 
 @pytest.mark.parametrize("members", [1, 3])
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_leader_is_fenced_even_if_the_next_mount_of_its_slot_crashes_first(seed: int, members: int) -> None:
+def test_a_leader_is_fenced_even_if_the_next_node_in_its_slot_crashes_first(seed: int, members: int) -> None:
     """The first is paused before its FENCE, so only its ELECT names it."""
     scene = Scene(seed, members=members)
     scene.start_all()
@@ -584,7 +584,7 @@ def test_a_leader_is_fenced_even_if_the_next_mount_of_its_slot_crashes_first(see
 
 
 @pytest.mark.slow
-def test_an_isolated_member_that_returns_deposes_the_originals_leader_and_never_ours() -> None:
+def test_a_returning_isolated_member_deposes_a_kernel_module_leader_but_never_ours() -> None:
     """W8; spec 02 §13.2 has 60 of 60 for the original."""
     seeds = range(50)
     assert sum(isolation_return(seed, rules=KERNEL_MODULE_RULES) for seed in seeds) >= 48

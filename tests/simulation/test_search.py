@@ -35,7 +35,7 @@ def assert_is_readable(path: tuple[str, ...], violation: str) -> None:
     ],
 )
 @pytest.mark.slow
-def test_no_interleaving_gives_two_leaders_of_a_term_or_takes_a_term_back(bounds: Bounds) -> None:
+def test_no_interleaving_gives_two_leaders_in_a_term_or_decreases_a_term(bounds: Bounds) -> None:
     result = search(bounds=bounds)
     assert result.violation is None, "\n".join(result.path)
     assert result.states > 100_000
@@ -68,7 +68,7 @@ def test_two_slots_need_no_vote_so_both_can_lead_a_term() -> None:
     assert not any("VOTE" in step for step in result.path)
 
 
-def test_a_term_that_goes_back_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_decreasing_term_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     stand = Campaign._campaign
     monkeypatch.setattr(Campaign, "_campaign", lambda self, term, now: stand(self, term - 2, now))
     result = search(bounds=Bounds(1, 0, 0, 0))

@@ -146,7 +146,7 @@ def test_an_impossible_change_is_refused(command: str) -> None:
 
 
 @pytest.mark.parametrize("words", ["members=16", "members=0", "members=3 rules=none", "members=3 without=sleep"])
-def test_a_cluster_that_cannot_be_is_refused(words: str) -> None:
+def test_an_impossible_cluster_is_refused(words: str) -> None:
     with pytest.raises(CommandError):
         perform(Console(), f"cluster seed=1 {words}")
 
@@ -172,7 +172,7 @@ def test_a_cluster_without_a_rule_shows_a_violated_invariant_and_then_nothing_mo
         replay(text.replace("----", "run 1s\n----"), "fault.txt")
 
 
-def test_a_fault_ends_after_its_time_but_not_one_that_came_after_it_was_healed() -> None:
+def test_a_timed_fault_expires_without_ending_a_later_fault() -> None:
     console = Console()
     perform(console, "cluster members=3 seed=1")
     network = console.cluster.network

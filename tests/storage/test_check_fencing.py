@@ -154,7 +154,7 @@ def test_two_hosts_with_one_host_id_fail(storage: Storage, capsys: pytest.Captur
         ("old_spdk", 2, ["lacks Preempt and Abort", "lacks PTPL"], "host ID"),
     ],
 )
-def test_both_hosts_name_what_a_target_lacks_and_leave_no_key(
+def test_both_hosts_report_missing_target_features_and_leave_no_key(
     storage: Storage, capsys: pytest.CaptureFixture[str], target: str, status: int, said: list[str], not_said: str
 ) -> None:
     storage.target.traits = TARGETS[target]
@@ -182,7 +182,7 @@ def test_a_signal_at_any_command_leaves_no_key(storage: Storage, target: str, nu
             break
 
 
-def test_a_host_that_arrives_at_any_moment_of_a_failing_check_names_the_cause(storage: Storage) -> None:
+def test_a_host_joining_at_any_point_of_a_failing_check_reports_the_cause(storage: Storage) -> None:
     storage.target.traits = TARGETS["tgt"]
     statuses = set()
     first = SeparateInitiator(storage.target, "a/1")
@@ -192,7 +192,7 @@ def test_a_host_that_arrives_at_any_moment_of_a_failing_check_names_the_cause(st
     assert (statuses, storage.target.registered()) == ({2}, set())
 
 
-def test_keys_that_a_restart_loses(storage: Storage, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_keys_lost_in_a_restart(storage: Storage, monkeypatch: pytest.MonkeyPatch) -> None:
     class Restart(io.StringIO):
         def readline(self, size: int = -1) -> str:  # type: ignore[override]
             for disk in storage.target.disks.values():
@@ -207,7 +207,7 @@ def test_keys_that_a_restart_loses(storage: Storage, monkeypatch: pytest.MonkeyP
     assert on_two_hosts(storage) == [3, 3]
 
 
-def test_one_host_alone_leaves_nothing(storage: Storage, capsys: pytest.CaptureFixture[str]) -> None:
+def test_one_host_alone_leaves_no_key(storage: Storage, capsys: pytest.CaptureFixture[str]) -> None:
     assert check(storage, Initiator(storage.target, "a"), lambda seconds: None, timeout=0.0, json=False) == 1
     assert capsys.readouterr().out.splitlines()[-1].startswith("No result: no other host has started")
     pauses = itertools.count()

@@ -77,7 +77,7 @@ def test_a_short_conflicting_claim_is_retried(file):
 
 
 @pytest.mark.parametrize("code", [errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOSYS])
-def test_a_filesystem_without_locks_of_ranges(file, code, monkeypatch):
+def test_a_filesystem_without_range_locks(file, code, monkeypatch):
     def refuse(fd, command, argument):
         raise OSError(code, "no")
 
@@ -131,7 +131,7 @@ def test_a_block_device_in_use_by_the_kernel(file, sharing):
 
 
 @needs_loop_devices
-def test_a_tool_waits_for_a_long_probe_of_udev_but_not_for_a_mount(file):
+def test_a_tool_waits_for_a_long_udev_probe_but_not_for_a_mount(file):
     class Counting(SystemIO):
         attempts = 0
 

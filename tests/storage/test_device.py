@@ -82,7 +82,7 @@ def test_a_read_only_open_refuses_writes(file):
         device.write(0, bytes(4096))
 
 
-def test_a_part_counts_from_its_start(file):
+def test_offsets_in_a_part_are_relative_to_its_start(file):
     part = opened(file, start=65536, size=8192)
     assert (part.start, part.size) == (65536, 8192)
     part.write(4096, b"p" * 4096)
@@ -391,7 +391,7 @@ def test_buffers_that_are_in_use_do_not_overlap() -> None:
             pool.give(buffer)
 
 
-def test_a_lack_of_memory_is_an_error_of_the_device(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_out_of_memory_is_a_device_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(size: int) -> memoryview:
         raise OSError(errno.ENOMEM, "no memory")
 

@@ -87,7 +87,7 @@ def test_a_clone_gets_no_key_while_its_original_may_write(storage: Storage, logi
     assert is_reserved(storage, login) == [False, False]
 
 
-def test_a_clone_with_the_nvme_host_id_is_told_where_to_change_it(storage: Storage) -> None:
+def test_the_error_for_a_cloned_nvme_host_id_says_where_to_change_it(storage: Storage) -> None:
     storage.target.traits = TARGETS["nvmet"]
     mount(storage, 2, "b/1", ELSEWHERE)
     with pytest.raises(ScoutfsError, match=f"has the host ID b of node {2:016x} .* in /etc/nvme/hostid;"):
@@ -104,7 +104,7 @@ def test_an_initiator_name_is_free_after_an_unmount_or_for_the_same_address(stor
     assert storage.target.registered() == {3}
 
 
-def test_a_host_with_a_new_address_proves_that_its_mount_is_dead(storage: Storage) -> None:
+def test_a_host_with_a_new_address_proves_that_its_node_is_dead(storage: Storage) -> None:
     fsid = mount(storage, 1, "b/1", ELSEWHERE).fsid
     Registration.create(fsid=fsid, rid=1, address=ELSEWHERE).release(clean=False)
     mount(storage, 2, "b/1")
@@ -127,7 +127,7 @@ def test_the_key_of_another_address_is_kept_on_a_path_without_a_name(storage: St
 
 
 @pytest.mark.parametrize("login", ["b/1", "b/2", "c/1"])
-def test_a_clone_with_the_same_address_keeps_the_key_of_a_live_mount(
+def test_a_clone_with_the_same_address_keeps_the_key_of_a_live_node(
     storage: Storage, monkeypatch: pytest.MonkeyPatch, login: str
 ) -> None:
     Mount(storage, 1, "a")

@@ -87,7 +87,7 @@ async def test_an_operation_waits_for_the_lease(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", OPERATIONS)
-def test_an_operation_fails_after_the_end_of_the_lease(name: str) -> None:
+def test_an_operation_fails_after_the_lease_expires(name: str) -> None:
     disk = Disk()
     disk.lease.extend(1.0)
     disk.lease.end("this node was fenced")
@@ -98,7 +98,7 @@ def test_an_operation_fails_after_the_end_of_the_lease(name: str) -> None:
     assert (caught.value.errno, disk.calls) == (errno.EIO, 0)
 
 
-async def test_a_read_that_ends_after_the_lease_is_thrown_away(nursery: trio.Nursery) -> None:
+async def test_a_read_that_completes_after_the_lease_expires_is_discarded(nursery: trio.Nursery) -> None:
     disk = Disk()
     disk.lease.extend(1.0)
     disk.image.write(0, b"x" * BLOCK)

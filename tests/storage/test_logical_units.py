@@ -81,7 +81,7 @@ def send_each_command(unit: LogicalUnit) -> None:
     unit.preempt(1, 2)
 
 
-def test_commands_of_scsi(kernel: Kernel) -> None:
+def test_scsi_commands(kernel: Kernel) -> None:
     """SPC-4 §6.16."""
     send_each_command(kernel.scsi(GOOD))
     assert kernel.sent == [
@@ -94,7 +94,7 @@ def test_commands_of_scsi(kernel: Kernel) -> None:
     ]
 
 
-def test_commands_of_nvme(kernel: Kernel) -> None:
+def test_nvme_commands(kernel: Kernel) -> None:
     """NVMe 2.0 §7.2 and §7.3."""
     send_each_command(kernel.nvme(0, 0x4083, 0))
     zero, one, two = (key.to_bytes(8, "little").hex() for key in range(3))
@@ -124,9 +124,7 @@ def test_commands_of_nvme(kernel: Kernel) -> None:
         ([(0, 3, ""), CONFLICT], ReservationError, "the command has timed out"),
     ],
 )
-def test_the_reason_of_a_scsi_device_is_given_in_words(
-    kernel: Kernel, answers: list[ScsiAnswer], kind: type, text: str
-) -> None:
+def test_scsi_errors_are_described_in_words(kernel: Kernel, answers: list[ScsiAnswer], kind: type, text: str) -> None:
     with pytest.raises(ReservationError, match=text) as raised:
         kernel.scsi(*answers).preempt(1, 2)
     assert raised.type is kind
@@ -142,7 +140,7 @@ def test_the_reason_of_a_scsi_device_is_given_in_words(
         (0x0102, ReservationError, r"reports an error \(NVMe status 0x102\)"),
     ],
 )
-def test_the_reason_of_an_nvme_device_is_given_in_words(kernel: Kernel, status: int, kind: type, text: str) -> None:
+def test_nvme_errors_are_described_in_words(kernel: Kernel, status: int, kind: type, text: str) -> None:
     with pytest.raises(ReservationError, match=text) as raised:
         kernel.nvme(status).preempt(1, 2)
     assert raised.type is kind
@@ -183,7 +181,7 @@ def test_the_short_report_is_requested_only_for_a_short_host_id(kernel: Kernel, 
     assert [command.split()[2] for command in kernel.sent] == forms
 
 
-def test_answers_of_devices() -> None:
+def test_device_responses() -> None:
     keys = bytes.fromhex("00000005 00000010 0000000000000001 0123456789abcdef")
     reservation = bytes.fromhex("00000005 00000010 0000000000000000 00000000 00 07 0000")
     both = UnitState(Reserved.FOR_REGISTRANTS, (1, 0x0123456789ABCDEF))
@@ -199,7 +197,7 @@ def test_answers_of_devices() -> None:
     assert parse_nvme_state(short, is_extended=False) == parse_nvme_state(extended, is_extended=True) == both
 
 
-def test_a_report_with_several_controllers_of_a_host_has_its_key_once() -> None:
+def test_a_report_with_several_controllers_of_a_host_lists_its_key_once() -> None:
     head = bytes.fromhex("05000000 05 0300")
     entries = [(1, b"a", 7), (2, b"b", 7), (3, b"a", 7)]
     short = head.ljust(24, b"\0") + b"".join(struct.pack("<H6x8sQ", *entry) for entry in entries)
@@ -235,7 +233,7 @@ def test_kinds_of_devices(tmp_path: Path, entries: list[str], refusal: str) -> N
     ],
     ids=["controller", "native_multipath", "device_mapper"],
 )
-def test_an_nvme_host_is_known_by_its_host_id(tmp_path: Path, files: list[str]) -> None:
+def test_an_nvme_host_is_identified_by_its_host_id(tmp_path: Path, files: list[str]) -> None:
     host_id = "4c4c4544-0034-5310-8052-b4c04f4b4d32"
     for name in files:
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
@@ -244,7 +242,7 @@ def test_an_nvme_host_is_known_by_its_host_id(tmp_path: Path, files: list[str]) 
     assert (unit.initiators(), unit.vocabulary()) == ({host_id}, NVME)
 
 
-def test_an_iscsi_host_is_known_by_its_initiator_name(tmp_path: Path) -> None:
+def test_an_iscsi_host_is_identified_by_its_initiator_name(tmp_path: Path) -> None:
     disk = tmp_path / "session1/target2:0:0/2:0:0:0/block/sda"
     (disk / "device/scsi_disk").mkdir(parents=True)
     (tmp_path / "session1/iscsi_session/session1").mkdir(parents=True)

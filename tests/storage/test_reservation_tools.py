@@ -33,7 +33,7 @@ blank, storage = test_reservations.blank, test_reservations.storage
         (("-Q", "2,192.0.2.1,6001"), False, "several quorum slots are on one host"),
     ],
 )
-def test_mkfs_decides(
+def test_mkfs_decides_whether_to_use_reservations(
     blank: Storage, capsys: pytest.CaptureFixture[str], options: tuple[str, ...], is_used: bool, said: str
 ) -> None:
     assert blank.mkfs(*options) == 0
@@ -60,7 +60,7 @@ def test_mkfs_changes_nothing_if_reservations_are_impossible(
     assert [os.stat(path).st_blocks for path in blank.paths] == [0, 0]
 
 
-def test_a_foreign_reservation_is_named(storage: Storage, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_foreign_reservation_is_reported(storage: Storage, capsys: pytest.CaptureFixture[str]) -> None:
     class Denied(Initiator):
         def pread(self, fd: int, buffer: memoryview, offset: int) -> int:
             raise OSError(errno.EBADE, os.strerror(errno.EBADE))
@@ -88,7 +88,7 @@ def change(storage: Storage, method: str) -> int:
 
 
 @pytest.mark.parametrize("tool", [lambda storage: storage.mkfs("-ff"), lambda storage: change(storage, "daemon")])
-def test_a_tool_fences_a_forgotten_mount(storage: Storage, tool: Callable[[Storage], int]) -> None:
+def test_a_tool_fences_a_forgotten_node(storage: Storage, tool: Callable[[Storage], int]) -> None:
     mount = Mount(storage, 1, "a")
     assert tool(storage) == 0
     with pytest.raises(KeyRemoved):
@@ -97,7 +97,7 @@ def test_a_tool_fences_a_forgotten_mount(storage: Storage, tool: Callable[[Stora
 
 
 @pytest.mark.parametrize("is_tool", [False, True], ids=["leader", "tool"])
-def test_a_mount_rejoins_unless_a_tool_has_fenced_it(
+def test_a_node_rejoins_unless_a_tool_has_fenced_it(
     storage: Storage, is_tool: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SCOUTFS_STATE_DIR", str(tmp_path / "state"))
@@ -120,7 +120,7 @@ def test_a_mount_rejoins_unless_a_tool_has_fenced_it(
         second.withdraw()
 
 
-def test_the_method_survives_other_changes(storage: Storage) -> None:
+def test_the_fencing_method_survives_other_changes(storage: Storage) -> None:
     Mount(storage, 1, "a")
     assert change_quorum_config.main(["-F", *SLOTS, storage.paths[0]], io=Initiator(storage.target, "tool")) == 0
     assert storage.target.registered() == {1}

@@ -127,7 +127,7 @@ def pairs(storage: Storage) -> Iterator[tuple[int, Mount, Mount]]:
 # -- mounts ------------------------------------------------------------------------------------------------------------
 
 
-def test_a_fenced_mount_never_writes_or_registers_again(storage: Storage) -> None:
+def test_a_fenced_node_never_writes_or_registers_again(storage: Storage) -> None:
     leader, victim = Mount(storage, 1, "a"), Mount(storage, 2, "b1", "b2")
     assert victim.writes() == [True, True]
     leader.key.fence(0, 2)
@@ -141,7 +141,7 @@ def test_a_fenced_mount_never_writes_or_registers_again(storage: Storage) -> Non
     assert leader.writes() == [True, True]
 
 
-def test_a_key_that_was_removed_by_hand_stays_away(storage: Storage) -> None:
+def test_a_key_removed_by_hand_is_not_registered_again(storage: Storage) -> None:
     other, victim = Mount(storage, 1, "a"), Mount(storage, 2, "b")
     other.volume.data.logical_unit().preempt(1, 2)
     for _ in range(2):
@@ -154,7 +154,7 @@ def test_a_key_that_was_removed_by_hand_stays_away(storage: Storage) -> None:
 
 @CAUSES
 @pytest.mark.parametrize("notices", [lambda mount: mount.key.keep(), Mount.writes], ids=["check", "write"])
-def test_a_healthy_mount_registers_again(storage: Storage, cause: Cause, notices: Callable[[Mount], object]) -> None:
+def test_a_healthy_node_registers_again(storage: Storage, cause: Cause, notices: Callable[[Mount], object]) -> None:
     first, second = Mount(storage, 1, "a"), Mount(storage, 2, "b")
     assert not second.key.keep()
     cause(storage, second)
@@ -165,7 +165,7 @@ def test_a_healthy_mount_registers_again(storage: Storage, cause: Cause, notices
         assert (disk.reserved, disk.keys) == (Reserved.FOR_REGISTRANTS, {"a": 1} | dict.fromkeys(second.host.paths, 2))
 
 
-def test_a_path_that_is_refused_with_its_key_registers_anew(storage: Storage) -> None:
+def test_a_path_refused_despite_its_key_registers_again(storage: Storage) -> None:
     Mount(storage, 2, "b")  # the only key would be the holder of the reservation, which is never refused
     mount = Mount(storage, 1, "a")
     for disk in storage.target.disks.values():
@@ -175,7 +175,7 @@ def test_a_path_that_is_refused_with_its_key_registers_anew(storage: Storage) ->
 
 
 @CAUSES
-def test_a_fence_at_any_moment_of_a_registration_lasts(storage: Storage, cause: Cause) -> None:
+def test_a_fence_at_any_point_of_a_registration_holds(storage: Storage, cause: Cause) -> None:
     for number, leader, victim in pairs(storage):
         cause(storage, victim)
         happened = victim.at_command(number, partial(leader.key.fence, 0, victim.rid))
@@ -189,7 +189,7 @@ def test_a_fence_at_any_moment_of_a_registration_lasts(storage: Storage, cause: 
 
 
 @CAUSES
-def test_a_registration_that_fails_after_a_fence_lets_no_write_pass(storage: Storage, cause: Cause) -> None:
+def test_a_registration_that_fails_after_a_fence_lets_no_write_through(storage: Storage, cause: Cause) -> None:
     rids = itertools.count(1)
     for number, later in itertools.product(range(3, 10), range(2, 7)):
         storage.reset()
@@ -208,7 +208,7 @@ def test_a_registration_that_fails_after_a_fence_lets_no_write_pass(storage: Sto
 
 
 @CAUSES
-def test_a_registration_at_any_moment_of_a_fence_does_not_undo_it(storage: Storage, cause: Cause) -> None:
+def test_a_registration_at_any_point_of_a_fence_does_not_undo_it(storage: Storage, cause: Cause) -> None:
     for number, leader, victim in pairs(storage):
 
         def registers(victim: Mount = victim) -> None:
@@ -228,7 +228,7 @@ def test_a_registration_at_any_moment_of_a_fence_does_not_undo_it(storage: Stora
     assert number > 8
 
 
-def test_of_two_mounts_that_fence_each_other_only_one_succeeds(storage: Storage) -> None:
+def test_only_one_of_two_nodes_fencing_each_other_succeeds(storage: Storage) -> None:
     for number, first, second in pairs(storage):
         winners: list[Mount] = []
 
@@ -248,7 +248,7 @@ def test_of_two_mounts_that_fence_each_other_only_one_succeeds(storage: Storage)
 
 @CAUSES
 @pytest.mark.parametrize("event", ["failure", "loss"])
-def test_a_fault_at_any_moment_of_a_registration_passes(storage: Storage, cause: Cause, event: str) -> None:
+def test_a_registration_recovers_from_a_fault_at_any_point(storage: Storage, cause: Cause, event: str) -> None:
     for number, other, mount in pairs(storage):
         cause(storage, mount)
         happened = mount.at_command(number, fail if event == "failure" else storage.target.lose_keys)
@@ -313,7 +313,7 @@ def test_a_tool_writes_after_a_crash_with_another_login(storage: Storage) -> Non
     assert storage.target.registered() == set()
 
 
-def test_the_reservation_lasts_while_the_only_host_registers_anew(storage: Storage) -> None:
+def test_the_reservation_persists_while_the_only_host_reregisters(storage: Storage) -> None:
     Mount(storage, 1, "a")
     mount, seen = Mount(storage, 2, "a", joins=False), set()
     mount.host.before = lambda: seen.update(disk.reserved for disk in storage.target.disks.values())
@@ -340,7 +340,7 @@ def test_a_fence_leaves_no_other_key_on_a_path_of_its_victim(storage: Storage, k
     assert storage.target.registered() == {1}
 
 
-def test_a_fence_removes_a_key_that_changes_meanwhile(storage: Storage) -> None:
+def test_a_fence_removes_a_key_that_changes_concurrently(storage: Storage) -> None:
     for number, leader, victim in pairs(storage):
         disk = storage.target.disks[os.stat(storage.paths[1]).st_ino]
         disk.keys["b3"] = 0xA2
@@ -356,7 +356,7 @@ def test_a_fence_removes_a_key_that_changes_meanwhile(storage: Storage) -> None:
             break
 
 
-def test_a_fence_spares_only_unfenced_mounts_of_other_hosts(storage: Storage) -> None:
+def test_a_fence_spares_only_unfenced_nodes_of_other_hosts(storage: Storage) -> None:
     leader = Mount(storage, 1, "a")
     for rid, path in enumerate(("b", "c", "d", "e"), 2):
         Mount(storage, rid, path)
@@ -372,7 +372,7 @@ def test_a_fence_spares_only_unfenced_mounts_of_other_hosts(storage: Storage) ->
 
 
 @pytest.mark.parametrize("notices", [lambda mount: mount.key.keep(), Mount.writes], ids=["check", "write"])
-def test_an_unknown_mount_survives_a_fence(storage: Storage, notices: Callable[[Mount], object]) -> None:
+def test_an_unknown_node_survives_a_fence(storage: Storage, notices: Callable[[Mount], object]) -> None:
     for is_fence_interrupted in (True, False):
         for number, leader, unknown in pairs(storage):
             fence, notice = partial(leader.key.fence, 0, 1000), partial(notices, unknown)
@@ -392,7 +392,7 @@ def test_an_unknown_mount_survives_a_fence(storage: Storage, notices: Callable[[
         unknown.key.keep()
 
 
-def test_an_unknown_mount_survives_a_fence_that_fails(storage: Storage) -> None:
+def test_an_unknown_node_survives_a_fence_that_fails(storage: Storage) -> None:
     for number, leader, unknown in pairs(storage):
         happened = leader.at_command(number, fail)
         with contextlib.suppress(ScoutfsError):
@@ -404,7 +404,7 @@ def test_an_unknown_mount_survives_a_fence_that_fails(storage: Storage) -> None:
         assert FenceRecords(leader.volume.data, leader.volume.fsid).read().epoch != SWEEPING
 
 
-def test_a_mount_starts_at_any_moment_of_a_fence(storage: Storage) -> None:
+def test_a_node_starts_at_any_point_of_a_fence(storage: Storage) -> None:
     for number, leader, victim in pairs(storage):
         mount = Mount(storage, 1000 + number, "c", joins=False)
         happened = mount.at_command(number, partial(leader.key.fence, 0, victim.rid))
@@ -428,7 +428,7 @@ def is_reserved(storage: Storage, through: str = "late") -> list[bool]:
     return refused
 
 
-def test_a_fence_outlasts_the_last_mount_until_its_victim_is_dead(storage: Storage) -> None:
+def test_a_fence_persists_after_the_last_node_leaves_until_its_victim_is_dead(storage: Storage) -> None:
     leader, other = Mount(storage, 1, "a"), Mount(storage, 2, "b1", "b2")
     Mount(storage, 3, "c")
     leader.key.fence(0, 3, {2})
@@ -446,7 +446,7 @@ def test_a_fence_outlasts_the_last_mount_until_its_victim_is_dead(storage: Stora
     assert storage.target.registered() == set()
 
 
-def test_no_key_stays_after_the_fence_of_a_mount_whose_host_is_back(storage: Storage) -> None:
+def test_no_key_stays_after_the_fence_of_a_node_whose_host_is_back(storage: Storage) -> None:
     leader = Mount(storage, 1, "a")
     Mount(storage, 2, "b")
     again = Mount(storage, 3, "b", dead=2)
@@ -457,7 +457,7 @@ def test_no_key_stays_after_the_fence_of_a_mount_whose_host_is_back(storage: Sto
 
 
 @pytest.mark.parametrize("fences_first", [True, False])
-def test_a_fence_outlasts_mounts_that_leave_at_once(storage: Storage, fences_first: bool) -> None:
+def test_a_fence_persists_when_nodes_leave_concurrently(storage: Storage, fences_first: bool) -> None:
     for number, leader, other in pairs(storage):
         victim = Mount(storage, 1000 + number, "c")
         if fences_first:
@@ -477,7 +477,7 @@ def test_a_fence_outlasts_mounts_that_leave_at_once(storage: Storage, fences_fir
     assert number > 10
 
 
-def test_a_host_has_one_mount_that_writes(storage: Storage, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_host_has_only_one_writing_node(storage: Storage, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("scoutfs.mount.cluster.device_key._CLOSING_TIMEOUT", 0)
     first, second = (storage.open(Initiator(storage.target, "a")) for _ in range(2))
     check_key(first, 0)
@@ -487,7 +487,7 @@ def test_a_host_has_one_mount_that_writes(storage: Storage, monkeypatch: pytest.
     check_key(second, 0)
 
 
-def test_which_mounts_need_a_key(storage: Storage) -> None:
+def test_which_nodes_need_a_key(storage: Storage) -> None:
     volume = storage.open(Initiator(storage.target, "a"))
     options = ("rw", "ro,quorum_slot_nr=0", "ro", "ro,norecovery")
     assert [needs_key(volume, parse_options(text)) for text in options] == [True, True, False, False]

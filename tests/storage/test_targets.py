@@ -85,7 +85,7 @@ def test_change_fencing_tries_the_fence(blank: Storage, target: str, cause: str)
     assert blank.target.registered() == set()
 
 
-def test_a_new_data_device_has_to_fence(
+def test_a_new_data_device_must_support_fencing(
     storage: Storage, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def prepare() -> int:
@@ -109,7 +109,7 @@ def test_a_new_data_device_has_to_fence(
     assert storage.target.registered() == {PLACEHOLDER}
 
 
-def test_only_the_answer_to_a_registrant_shows_that_a_fence_works(storage: Storage) -> None:
+def test_only_the_response_to_a_registrant_shows_that_a_fence_works(storage: Storage) -> None:
     host = Initiator(storage.target, "a")
     unit = storage.open(host).data.logical_unit()
     with pytest.raises(ReservationConflict):
@@ -122,7 +122,7 @@ def test_only_the_answer_to_a_registrant_shows_that_a_fence_works(storage: Stora
         try_fence(unit, 1)
 
 
-def test_a_refused_reservation_counts_only_if_the_key_is_admitted(storage: Storage) -> None:
+def test_a_reservation_conflict_is_an_error_unless_the_key_is_admitted(storage: Storage) -> None:
     unit = storage.open(Initiator(storage.target, "a")).data.logical_unit()
     unit.register("a", 1, replace=False)
     storage.target.disks[os.stat(storage.paths[1]).st_ino].reserved = Reserved.OTHERWISE
@@ -164,7 +164,7 @@ def test_two_nodes_reserve_at_the_same_time(storage: Storage) -> None:
 
 
 @CAN_FENCE
-def test_the_reservation_lasts_while_the_only_nvme_host_registers_anew(storage: Storage, target: str) -> None:
+def test_the_reservation_persists_while_the_only_nvme_host_reregisters(storage: Storage, target: str) -> None:
     storage.target.traits = TARGETS[target]
     Mount(storage, 1, "a/1", "a/2")
     mount, seen = Mount(storage, 2, "a/1", "a/2", joins=False), set()
@@ -173,7 +173,7 @@ def test_the_reservation_lasts_while_the_only_nvme_host_registers_anew(storage: 
     assert seen == {Reserved.FOR_REGISTRANTS}
 
 
-def test_a_host_beyond_the_limit_of_keys_is_told_the_reason(storage: Storage) -> None:
+def test_a_host_beyond_the_key_limit_gets_the_reason(storage: Storage) -> None:
     storage.target.traits = replace(TARGETS["spdk"], max_keys=2)
     first, second = Mount(storage, 1, "a"), Mount(storage, 2, "b")
     with pytest.raises(ScoutfsError, match="insufficient registration resources"):
@@ -181,7 +181,7 @@ def test_a_host_beyond_the_limit_of_keys_is_told_the_reason(storage: Storage) ->
     assert first.writes() == second.writes() == [True, True]
 
 
-def test_a_failed_change_does_not_cost_the_placeholder_of_another_path(storage: Storage) -> None:
+def test_a_failed_change_keeps_the_placeholder_of_another_path(storage: Storage) -> None:
     disk = storage.target.disks[os.stat(storage.paths[1]).st_ino]
     for number in range(12):
         disk.keys, disk.reserved = {"a1": PLACEHOLDER}, Reserved.FOR_REGISTRANTS

@@ -108,7 +108,7 @@ async def test_writes_of_aligned_and_other_memory(disk: Disk) -> None:
     assert disk.threads.call_count < 3
 
 
-async def test_nothing_reaches_the_device_behind_its_part(disk: Disk) -> None:
+async def test_no_io_reaches_the_device_past_the_end_of_its_part(disk: Disk) -> None:
     with pytest.raises(DeviceError, match="beyond the end"):
         await disk.transfers.read([(SIZE, memory(BLOCK))]).wait()
     with pytest.raises(DeviceError, match="beyond the end"):

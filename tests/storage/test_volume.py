@@ -61,7 +61,7 @@ def le64(value: int) -> bytes:
 
 
 @pytest.mark.parametrize("name", WHOLE_VOLUMES)
-def test_opens_volumes_of_the_original(name, tmp_path):
+def test_opens_volumes_made_by_the_upstream_tools(name, tmp_path):
     entry = manifest()[name]
     meta, data = unpack_volume(name, tmp_path)
     with Volume.open(data, meta) as volume:
@@ -141,7 +141,7 @@ def test_loop_devices_and_a_single_device_through_two_of_them(tmp_path):
         Volume.open(data_path, meta_path).close()
 
 
-def test_several_mounts_share_a_volume(tmp_path):
+def test_several_nodes_share_a_volume(tmp_path):
     meta, data = unpack_volume("v2-smallest", tmp_path)
     with Volume.open(data, meta) as first, Volume.open(data, meta) as second:
         first.write_quorum_block(first.read_quorum_block(1).updated(Event.BEGIN, 0x1122, 5, 77))
@@ -314,7 +314,7 @@ def test_missing_devices(images):
 
 
 @pytest.mark.parametrize("name", ["m", "d"])
-def test_unreadable_super_blocks(tmp_path, name):
+def test_unreadable_superblocks(tmp_path, name):
     meta, data = unpack_volume("v2-smallest", tmp_path)
 
     class OneBadDevice(BadSectors):
@@ -379,7 +379,7 @@ REREAD_REFUSALS: dict[str, tuple[Change, str]] = {
 
 
 @pytest.mark.parametrize("what", REREAD_REFUSALS)
-def test_every_later_read_of_the_super_block_is_checked(images, what):
+def test_every_later_read_of_the_superblock_is_checked(images, what):
     change, text = REREAD_REFUSALS[what]
     volume = Volume.open("d", "m", io=MemoryIO(images))
     assert volume.read_super() == volume.super
@@ -408,7 +408,7 @@ def test_later_reads_show_changes(images):
 
 
 @pytest.mark.parametrize("kind", ["EIO", "nothing", "short"])
-def test_the_nth_failure_of_opening(tmp_path, kind):
+def test_each_call_during_open_fails_in_turn(tmp_path, kind):
     meta, data = unpack_volume("v2-smallest", tmp_path)
     for n in range(1, 100):
         error = _open(data, meta, NthFails(n, kind))
@@ -445,7 +445,7 @@ def changes(last: int) -> Iterator[tuple[random.Random, int, bytes]]:
 
 
 @soak
-def test_fuzzed_super_blocks(original):
+def test_fuzzed_superblocks(original):
     for source, offset, value in changes(600):
         name, reseal = source.choice("md"), source.random() < 0.7
         images = {**original, name: original[name].copy()}
@@ -469,7 +469,7 @@ def test_fuzzed_quorum_blocks(original):
 
 
 @soak
-def test_fuzzed_super_blocks_of_a_single_device(single):
+def test_fuzzed_superblocks_of_a_single_device(single):
     for source, offset, value in changes(600):
         image = single["s"].copy()
         block = source.choice((SUPER, META_SIZE + SUPER))

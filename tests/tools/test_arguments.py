@@ -58,12 +58,12 @@ def test_scan(words, expected):
         (["--fo"], "option '--fo' is ambiguous; possibilities: '--force' '--format-version'"),
     ],
 )
-def test_wrong_command_lines(words, text):
+def test_invalid_command_lines(words, text):
     with pytest.raises(UsageError, match=f"^{re.escape(text)}$"):
         scanned(*words)
 
 
-def test_options_before_a_wrong_one_are_yielded():
+def test_options_before_an_invalid_one_are_yielded():
     scanning = scan(["-f", "--bogus"], OPTIONS)
     assert next(scanning) == (OPTIONS[1], "")
     with pytest.raises(UsageError):
@@ -108,7 +108,7 @@ def test_sizes(text, size):
         ("9" * 5000, "size too big: '" + "9" * 5000 + "'"),
     ],
 )
-def test_wrong_sizes(text, message):
+def test_invalid_sizes(text, message):
     with pytest.raises(BadValue, match=f"^{re.escape(message)}$"):
         parse_size(text)
 
@@ -123,7 +123,7 @@ def test_numbers(text, number):
 @pytest.mark.parametrize(
     "text", ["x", "", "1x", "-1", "+1", " 1", "1 ", "08", str(2**64), "0x1" + "0" * 16, "9" * 5000]
 )
-def test_wrong_numbers(text):
+def test_invalid_numbers(text):
     with pytest.raises(BadValue, match=f"^{re.escape(f'invalid 64bit value: {text!r}')}$"):
         parse_number(text)
 

@@ -54,7 +54,7 @@ def test_a_confirmation_changes_only_the_end_of_an_unused_block(meta: Path, caps
 @pytest.mark.parametrize(
     ("name", "text"), [(f"{LEADER:016x}", "is running on this host"), ("192.0.2.1", "is recorded")]
 )
-def test_live_and_unknown_mounts_are_refused(
+def test_live_and_unknown_nodes_are_refused(
     meta: Path, capsys: pytest.CaptureFixture[str], name: str, text: str
 ) -> None:
     before = start_of(meta)
@@ -78,7 +78,7 @@ def test_a_mount_point_selects_its_volume(meta: Path, tmp_path: Path, capsys: py
         other.release(clean=True)
 
 
-def test_a_name_stands_for_its_address_of_the_family_of_the_slots(
+def test_a_host_name_resolves_in_the_address_family_of_the_slots(
     meta: Path, capsys: pytest.CaptureFixture[str], names: dict[str, list[str]]
 ) -> None:
     names |= {"localhost": ["::1", "127.0.0.1"]}

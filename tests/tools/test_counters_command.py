@@ -17,7 +17,7 @@ def control(tmp_path: Path) -> str:
     return str(recreate(LEADER, tmp_path / "c"))
 
 
-def test_one_counter_a_line(control, capsys):
+def test_one_counter_per_line(control, capsys):
     assert counters.main([control]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert sorted(COUNTER_NAMES) == [line.split()[0] for line in lines]

@@ -136,7 +136,7 @@ def test_a_request_that_disappears_during_the_command_is_harmless(host: Host) ->
     assert not directory.exists()
 
 
-def test_a_request_that_a_proof_has_finished_during_an_earlier_command_runs_none(host: Host) -> None:
+def test_a_request_completed_by_a_proof_during_an_earlier_command_runs_no_command(host: Host) -> None:
     host.request("f.000001.r.000001", "1" * 16)
     proved = host.request("f.000001.r.000001", "2" * 16)
     host.script(f"echo 1 >'{proved}/fenced'")
@@ -285,7 +285,7 @@ def test_a_missing_configuration_is_refused(tmp_path: Path) -> None:
 # Command line
 
 
-def test_check_prints_the_configuration_like_the_original(
+def test_check_prints_the_configuration_like_the_upstream_daemon(
     host: Host, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     command = "/usr/bin/true"

@@ -59,7 +59,7 @@ def test_damage_is_reported_with_its_consequence(damaged, capsys):
     assert lines[-1].endswith("; nothing was changed")
 
 
-def test_damage_of_a_volume_that_may_be_in_use(capsys):
+def test_damage_to_a_volume_that_may_be_in_use(capsys):
     assert fsck.main(["/m", "/d"], io=_io("orphan_item")) == 4
     assert "/m: the volume may be in use: unmount it on all hosts and check again" in capsys.readouterr().out
 
@@ -119,7 +119,7 @@ def test_a_volume_on_one_device(tmp_path, capsys):
     assert found["findings"] == []
 
 
-def test_real_devices_of_the_kernel(tmp_path, capsys):
+def test_real_devices_written_by_the_kernel_module(tmp_path, capsys):
     paths = [str(kernel_images.unpack("fresh-v2", role, tmp_path / role)) for role in ("meta", "data")]
     assert fsck.main(paths) == 0
     assert capsys.readouterr().out.endswith("no damage found (1 inodes, 8 metadata blocks checked)\n")
@@ -172,7 +172,7 @@ def test_a_volume_that_may_be_mounted_is_not_repaired(name, capsys):
 
 
 @pytest.mark.parametrize(("damage", "status"), [(None, 0), ("inode_count", 1)])
-def test_after_offline_no_mount_is_left_to_be_fenced(damage, status, capsys):
+def test_offline_repair_leaves_no_node_to_be_fenced(damage, status, capsys):
     volume = Corruption("multi3-M2_killed")
     before = files(volume.meta, volume.data)
     if damage:
@@ -241,7 +241,7 @@ def test_the_result_of_a_repair_as_json(capsys):
     assert len(found["repair"]["lost_found"]) == 1
 
 
-def test_a_repair_is_taken_back(tmp_path, capsys, monkeypatch):
+def test_a_repair_is_undone(tmp_path, capsys, monkeypatch):
     io = _io("file_nlink")
     before = _Given(io).with_next_write_counter()
     undo = tmp_path / "undo"
@@ -262,7 +262,7 @@ def test_a_repair_is_taken_back(tmp_path, capsys, monkeypatch):
 
 
 @pytest.mark.parametrize("arguments", [[], ["-n"], ["a", "b", "c"], ["-n", "-y", "a"], ["-z", "a"], ["-Cx", "a"]])
-def test_wrong_usage(arguments, capsys):
+def test_invalid_usage(arguments, capsys):
     assert fsck.main(arguments) == 16
     assert "usage: " in capsys.readouterr().err
 

@@ -36,7 +36,9 @@ def test_large_trees_can_be_omitted(metadata: Path, option: str, capsys: pytest.
     assert capsys.readouterr().out == EXPECTED[: EXPECTED.index("meta_alloc[0] btree")]
 
 
-def test_something_missing(metadata: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_missing_block_is_reported_and_the_rest_is_printed(
+    metadata: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     with metadata.open("r+b") as file:
         file.truncate(1030 * 65536)
     assert cli.main(["print", str(metadata)]) == 1

@@ -157,7 +157,7 @@ def test_unreadable_quorum_blocks(image: Image) -> None:
 
 
 @pytest.mark.parametrize("size", [0, 1, 32768, SUPER, SUPER + 4095])
-def test_no_super_block_to_read(size: int) -> None:
+def test_no_superblock_to_read(size: int) -> None:
     with pytest.raises(ScoutfsError, match=r"^superblock: incomplete pread: m: "):
         print_image(Image(size))
 
@@ -210,7 +210,7 @@ def test_values_that_are_too_short(image: Image) -> None:
     assert printed.problems == []
 
 
-def test_a_value_that_passes_the_end_of_its_block(image: Image) -> None:
+def test_a_value_that_runs_past_the_end_of_its_block(image: Image) -> None:
     block = bytearray(image.read(1100 * LARGE, LARGE))
     root_inode = 440
     block[root_inode + 48 : root_inode + 50] = struct.pack("<H", LARGE - 100)
@@ -242,7 +242,7 @@ def test_loops_in_search_files(image: Image) -> None:
     assert printed.text.endswith(FS_ROOT)
 
 
-def test_search_entries_that_pass_the_end(image: Image) -> None:
+def test_search_entries_that_run_past_the_end(image: Image) -> None:
     block = bytearray(image.read(1143 * LARGE, LARGE))
     block[104:108] = struct.pack("<I", 2**32 - 1)
     image.write(1143 * LARGE, bytes(block))

@@ -42,12 +42,12 @@ def assert_equal(text: str, expected: str) -> None:
     assert len(lines) == len(expected_lines)
 
 
-def test_all_texts_are_here() -> None:
+def test_all_recorded_texts_are_present() -> None:
     assert len(TEXTS) == 18
 
 
 @pytest.mark.parametrize("name", TEXTS)
-def test_volumes_of_the_original_tools(name: str) -> None:
+def test_volumes_made_by_the_upstream_tools(name: str) -> None:
     printed = print_recorded(name)
     expected = (images.DIRECTORY / f"{name}.print.txt").read_text("ascii")
     assert_equal(printed.text, without_short_inode_projects(expected))
@@ -61,7 +61,7 @@ def test_large_trees_are_left_out() -> None:
 
 
 @pytest.mark.parametrize("name", kernel_images.VOLUMES)
-def test_volumes_of_the_kernel(name: str, tmp_path: Path) -> None:
+def test_volumes_written_by_the_kernel_module(name: str, tmp_path: Path) -> None:
     image = kernel_images.unpack(name, "meta", tmp_path / "m")
     try:
         with Device.open(image) as device:
@@ -78,7 +78,7 @@ def test_volumes_of_the_kernel(name: str, tmp_path: Path) -> None:
     assert took < 20
 
 
-def test_the_mask_hides_nothing_but_projects_of_short_inodes() -> None:
+def test_the_mask_hides_only_the_project_of_short_inodes() -> None:
     short = " vl 160\n    16.1.4.0.0.0 10 -\n    inode: ino 1 size 21 version 3 proj 77 nlink 3\n"
     assert without_short_inode_projects(short) == short.replace("proj 77", "proj 0")
     long = short.replace("vl 160", "vl 168")

@@ -63,7 +63,7 @@ def volume() -> Overview:
     return overview(super_block, blocks)
 
 
-def test_three_members_of_the_kernel() -> None:
+def test_three_kernel_module_members() -> None:
     snapshot = LiveCluster("/dev/m0", NOW, volume(), latest(recorded_views()[:3]))
     unusable = "m: quorum block 18: crc is 0x1, expected 0x2"
     # Recorded state: slot 0 leads term 11 with the votes 0x3, slot 1 voted for it 18.9 s ago, slot 2 only receives.

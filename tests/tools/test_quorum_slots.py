@@ -65,7 +65,7 @@ def test_slots(text, nr, address, port):
         ("", FORM),
     ],
 )
-def test_wrong_slots(text, message):
+def test_invalid_slots(text, message):
     with pytest.raises(BadValue, match=f"^{re.escape(message.format(text))}$"):
         parse_slot(text)
 
@@ -165,7 +165,7 @@ V4, V6 = {0: SlotAddress("10.0.0.1", 690)}, {0: SlotAddress("fd00::1", 690), 1: 
         ("localhost", V4, "127.0.0.1:690", "localhost resolves to 127.0.0.1\n"),
     ],
 )
-def test_the_address_of_a_further_slot(names, capsys, text, slots, expected, printed):
+def test_the_address_of_an_additional_slot(names, capsys, text, slots, expected, printed):
     names |= NAMES
     assert str(parse_address(text, slots)) == expected
     assert capsys.readouterr() == ("", printed)
@@ -187,13 +187,13 @@ def test_the_address_of_a_further_slot(names, capsys, text, slots, expected, pri
         ("debian", V4, "resolves to 127.0.1.1, which other hosts cannot reach"),
     ],
 )
-def test_wrong_addresses_of_a_further_slot(names, text, slots, message):
+def test_invalid_addresses_of_an_additional_slot(names, text, slots, message):
     names |= NAMES
     with pytest.raises(BadValue, match=re.escape(message)):
         parse_address(text, slots)
 
 
-def test_a_later_slot_decides_the_family_of_a_name(names, capsys):
+def test_a_later_slot_decides_the_address_family_of_a_host_name(names, capsys):
     names |= NAMES
     typed = dict(map(parse_slot, ["0,both,5", "1,both,6", "2,six,5"]))
     assert list(map(str, resolve_slots(typed).values())) == ["[fd00::2]:5", "[fd00::2]:6", "[fd00::6]:5"]

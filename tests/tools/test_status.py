@@ -80,7 +80,7 @@ def test_a_member_that_was_killed_and_reclaimed(status: Status, tmp_path: Path) 
     assert (view["total_data_blocks"], view["free_data_blocks"]) == (int(total), int(free))
 
 
-def test_the_processes_of_a_leader_of_this_host_have_ended(status: Status, busy: Path) -> None:
+def test_the_processes_of_a_leader_on_this_host_have_exited(status: Status, busy: Path) -> None:
     registration = Registration.create(fsid=0x8A9E71AE9A3E07DB, rid=0x1E97E322913247EF, slot=0)
     assert status(busy)[0] == 0
     registration.release(clean=False)
@@ -111,7 +111,7 @@ def test_a_damaged_tree(status: Status, busy: Path) -> None:
     assert f"block {blkno}" in problem["text"]
 
 
-def test_a_kernel_mount(status: Status, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_kernel_module_mount(status: Status, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Mounts of the kernel module are found by their data device."""
     control = recreate(LEADER, tmp_path / "sys" / "f.e55dd1.r.c9e76d")
     device = (control / "data_device_maj_min").read_text().strip()
@@ -290,7 +290,7 @@ def test_a_line_for_a_monitoring_system() -> None:
 
 
 @pytest.mark.parametrize("words", [["--check", "--other"], ["--check", "-w", "x"], ["--check", "-w", "9", "-c", "8"]])
-def test_wrong_options_of_a_plugin(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_plugin_options(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ended:
         cli.main(["status", *words])
     assert ended.value.code == 3
@@ -327,7 +327,7 @@ NO_LEASE = "waiting for a server for 1.0 s: the server at 10.0.0.1:1 is not rene
         ),
     ],
 )
-def test_what_mounts_know_beyond_the_device(
+def test_the_report_includes_state_known_only_to_the_nodes(
     busy: Path, mount: LocalNodeState, severity: ProblemSeverity, missing: list[int]
 ):
     report = judge(BUSY_FSID, read_volume(str(busy)), (mount,), Thresholds())
@@ -342,7 +342,9 @@ def test_the_leader_is_unknown_without_the_device_and_without_a_server() -> None
     assert "\nLeader     unknown\n" in shown
 
 
-def test_a_timeout_is_no_outage(status: Status, busy: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_timeout_is_not_reported_as_an_outage(
+    status: Status, busy: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     mount = add_dead_mount(tmp_path, "a", busy)
     monkeypatch.setattr("scoutfs.tools.status.collector.read_state", lambda *_: time.sleep(3600))
     number, view = status("-t", "0.5", mount)
@@ -369,7 +371,7 @@ NODE = "node 0000000000000017 at 10.0.0.9"
         (member(1, Role.FOLLOWER, {0: 0.1}, faults=[{"kind": "of a later version"}]), "fine", ""),
     ],
 )
-def test_faults_of_other_hosts(busy: Path, mount: LocalNodeState, verdict: str, line: str) -> None:
+def test_faults_on_other_hosts(busy: Path, mount: LocalNodeState, verdict: str, line: str) -> None:
     lines = text(judge(BUSY_FSID, read_volume(str(busy)), (mount,), Thresholds())).splitlines()
     assert lines[0].endswith(f": {verdict}")
     assert any(each.startswith(line) for each in lines), lines
@@ -387,7 +389,7 @@ def test_without_a_server_the_members_are_those_on_the_device(
     assert ("as recorded on the device" in line) == is_recorded
 
 
-def test_a_member_that_has_ended_is_told_from_an_unmount(busy: Path) -> None:
+def test_an_ended_member_is_distinguished_from_an_unmount(busy: Path) -> None:
     view = seen({slot: [(Event.BEGIN, rid, 0), (Event.END, rid, 0)] for slot, rid in enumerate((0xA, 0xB, 0xC))})
     trees = read_volume(str(busy)).trees
     assert trees is not None
@@ -397,7 +399,7 @@ def test_a_member_that_has_ended_is_told_from_an_unmount(busy: Path) -> None:
     assert unmounted.missing == "it was unmounted"
 
 
-def test_a_leader_that_waits_for_its_fence_is_no_member() -> None:
+def test_a_leader_waiting_to_be_fenced_does_not_count_as_a_member() -> None:
     view = seen(
         {
             0: [(Event.BEGIN, 0xA, 0), (Event.ELECT, 0xA, 1), (Event.FENCE, 0xA, 1)],
@@ -445,7 +447,9 @@ def test_the_headline_of_a_host_without_a_server(first_leader: list[tuple[Event,
         ("10.0.0.1 10.0.0.1 10.0.0.2 10.0.0.2 10.0.0.3", "", ""),
     ],
 )
-def test_a_cluster_that_one_lost_host_would_stop_is_degraded(busy: Path, slots: str, clients: str, problem: str):
+def test_a_cluster_that_cannot_survive_the_loss_of_one_host_is_degraded(
+    busy: Path, slots: str, clients: str, problem: str
+):
     config = {slot: SlotAddress(address, 4000 + slot) for slot, address in enumerate(slots.split())}
     blocks = {slot: [(Event.BEGIN, 0xA0 + slot, 0)] for slot in config}
     blocks[0] += [(Event.ELECT, 0xA0, 1), (Event.FENCE, 0xA0, 1)]

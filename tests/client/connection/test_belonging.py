@@ -80,7 +80,7 @@ async def test_a_writer_waits_until_the_leader_can_advance_the_generation(
             assert cluster.client.refused.is_set() == is_snapshot
 
 
-async def test_a_new_node_is_not_recorded_while_the_data_device_of_the_leader_hangs(
+async def test_a_new_node_is_not_recorded_while_the_leaders_data_device_hangs(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The commit of its record would hang, and with it those of all other nodes."""
@@ -108,7 +108,7 @@ async def test_a_server_on_a_snapshot_gets_no_request(autojump_clock: MockClock)
 
 
 @pytest.mark.parametrize("fails_at_first", [False, True])
-async def test_a_node_ends_if_its_data_device_was_rolled_back(
+async def test_a_node_stops_if_its_data_device_was_rolled_back(
     autojump_clock: MockClock, fails_at_first: bool, monkeypatch
 ) -> None:
     def fail(*_: object) -> bytes:
@@ -129,7 +129,7 @@ async def test_a_node_ends_if_its_data_device_was_rolled_back(
             assert "the leader writes to another data device than /dev/data" in cluster.client.lease_text
 
 
-async def test_a_reclaimed_node_gets_no_further_lease_from_the_module(
+async def test_a_reclaimed_node_gets_no_further_lease_from_the_kernel_module(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     imitate_module(monkeypatch.setattr)
@@ -140,7 +140,7 @@ async def test_a_reclaimed_node_gets_no_further_lease_from_the_module(
         assert cluster.client.ended.is_set()
 
 
-async def test_a_reclaimed_node_does_not_greet_the_module(
+async def test_a_reclaimed_node_does_not_greet_the_kernel_module(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     imitate_module(monkeypatch.setattr)

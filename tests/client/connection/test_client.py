@@ -111,7 +111,7 @@ async def test_the_client_finds_the_server_and_sends_a_request(autojump_clock: M
         assert cluster.log.lines[0] == "client connected 10.0.0.9:50001 -> 127.0.0.1:23450"
 
 
-async def test_many_callers_share_a_request_that_reads_the_state_of_the_volume(autojump_clock: MockClock) -> None:
+async def test_concurrent_callers_share_one_request_for_the_volume_state(autojump_clock: MockClock) -> None:
     """A server closes the connection of a mount with more than 1024 unanswered requests."""
     async with mounted() as cluster, trio.open_nursery() as nursery:
         answers: list[object] = []
@@ -142,7 +142,7 @@ async def test_requesting_the_roots(autojump_clock: MockClock) -> None:
         assert await cluster.client.roots() == ROOTS
 
 
-async def test_the_greeting_of_a_mount_without_a_slot(autojump_clock: MockClock) -> None:
+async def test_the_greeting_of_a_node_without_a_slot(autojump_clock: MockClock) -> None:
     async with mounted(member=False) as cluster, cluster.server(1, B, 5) as world:
         await cluster.client.wait_usable()
         assert not world.clients.clients[US].member
@@ -161,7 +161,7 @@ async def test_requests_wait_for_a_server_and_can_be_interrupted(autojump_clock:
                 assert world.statfs_reads == 1, "the interrupted one is forgotten"
 
 
-async def test_a_long_wait_for_a_server_is_logged_once_and_at_its_end(autojump_clock: MockClock) -> None:
+async def test_a_long_wait_for_a_server_is_logged_once_and_again_when_it_ends(autojump_clock: MockClock) -> None:
     async with mounted() as cluster:
         await trio.sleep(0.9)
         assert cluster.log.lines == []
@@ -234,7 +234,7 @@ async def test_w11_an_unreadable_block_does_not_hide_the_server_of_another_slot(
             await cluster.client.wait_usable()
 
 
-async def test_an_unreadable_super_block_is_retried(autojump_clock: MockClock) -> None:
+async def test_an_unreadable_superblock_is_retried(autojump_clock: MockClock) -> None:
     async with mounted() as cluster:
         cluster.volume.super_error = ScoutfsError("/dev/meta: reading: Input/output error", errno.EIO)
         await trio.sleep(5)
@@ -291,7 +291,7 @@ async def test_a_server_of_another_volume_is_retried_forever_and_logged_once(aut
             assert line.endswith("the server refused the greeting: EINVAL")
 
 
-async def test_a_fenced_mount_logs_the_probable_cause(autojump_clock: MockClock) -> None:
+async def test_a_fenced_node_logs_the_probable_cause(autojump_clock: MockClock) -> None:
     async with mounted() as cluster, cluster.server(1, B, 5) as world:
         await cluster.client.wait_usable()
         world.clients.fenced(US)
@@ -327,7 +327,9 @@ class Frozen:
 
 
 @pytest.mark.parametrize("greets", [False, True])
-async def test_a_frozen_server_is_left_once_a_later_leader_is_recorded(greets: bool, autojump_clock: MockClock) -> None:
+async def test_a_frozen_server_is_abandoned_once_a_later_leader_is_recorded(
+    greets: bool, autojump_clock: MockClock
+) -> None:
     async with mounted() as cluster:
         cluster.volume.elected(1, B, 5)
         cluster.worlds[SLOTS[1]] = Frozen(cluster.volume.fsid, 5, greets)
@@ -344,7 +346,7 @@ async def test_a_frozen_server_is_left_once_a_later_leader_is_recorded(greets: b
                 await trio.sleep(1)  # that server responds
 
 
-async def test_a_frozen_server_is_left_with_a_pending_lock_request(autojump_clock: MockClock) -> None:
+async def test_a_frozen_server_is_abandoned_even_with_a_pending_lock_request(autojump_clock: MockClock) -> None:
     async with mounted() as cluster:
         cluster.volume.elected(1, B, 5)
         cluster.worlds[SLOTS[1]] = Frozen(cluster.volume.fsid, 5, True)
@@ -373,7 +375,7 @@ async def test_quorum_blocks_are_not_read_without_pending_requests(autojump_cloc
         assert cluster.volume.reads == reads
 
 
-async def test_requests_of_the_server_get_a_response(autojump_clock: MockClock) -> None:
+async def test_requests_from_the_server_get_a_response(autojump_clock: MockClock) -> None:
     async with mounted() as cluster, cluster.server(1, B, 5) as world:
         await cluster.client.renewals.wait_valid()
         session = world.clients.clients[US].session
@@ -419,7 +421,7 @@ async def test_farewell(autojump_clock: MockClock) -> None:
         assert len(cluster.dials) == dials
 
 
-async def test_a_server_without_a_record_of_a_leaving_mount_accepts_its_farewell(autojump_clock: MockClock) -> None:
+async def test_a_server_without_a_record_of_a_leaving_node_accepts_its_farewell(autojump_clock: MockClock) -> None:
     """The farewell response was lost with the connection; the next greeting has the farewell flag (spec 03 §3.4)."""
     async with mounted() as cluster, cluster.server(1, B, 5) as world:
         # the next session must continue the sequence numbers of this one
@@ -469,7 +471,7 @@ async def test_a_farewell_without_a_server_is_reported_as_pending(autojump_clock
                 await cluster.left.wait()
 
 
-async def test_a_farewell_completes_when_the_last_server_is_gone_with_the_record(autojump_clock: MockClock) -> None:
+async def test_a_farewell_completes_once_the_record_and_the_last_server_are_gone(autojump_clock: MockClock) -> None:
     """The server's own mount left too: no server can respond, and the volume has no record of this mount."""
     async with mounted() as cluster:
         cluster.volume.record(0, Event.BEGIN, US, 1)

@@ -57,20 +57,20 @@ def test_w11_unreadable_blocks_are_ignored() -> None:
     assert quorum.unreadable == [1]
 
 
-def test_an_unreadable_super_block_is_an_error() -> None:
+def test_an_unreadable_superblock_is_an_error() -> None:
     volume = volume_of(3)
     volume.super_error = ScoutfsError("/dev/meta: gone", errno.EIO)
     with pytest.raises(ScoutfsError):
         read_quorum(volume)
 
 
-def test_a_mount_counts_as_present_if_its_record_cannot_be_read() -> None:
+def test_a_node_counts_as_present_if_its_record_cannot_be_read() -> None:
     volume = volume_of(3)
     volume.super_error = ScoutfsError("gone", errno.EIO)
     assert not has_left(volume, US)
 
 
-def test_a_mount_without_a_record_has_left(tmp_path: Path) -> None:
+def test_a_node_without_a_record_has_left(tmp_path: Path) -> None:
     """Servers write the record of a mount before accepting its greeting (spec 03 §11 I6)."""
     volume = MetadataOnly(Image.of_file(images.unpack(SYNTHETIC, "meta", tmp_path / "m")))
     assert not has_left(volume, 0x0011223344556677)
@@ -95,7 +95,7 @@ def test_reasons_for_a_pending_farewell() -> None:
     assert "the last quorum member gives every node" in farewell_delay_text(quorum_of(volume), US, True, "")
 
 
-def test_beside_hosts_with_the_kernel_module_a_client_waits_for_a_server() -> None:
+def test_a_client_keeps_waiting_for_a_server_if_the_volume_has_kernel_hosts() -> None:
     volume = volume_of(3)
     assert is_deserted(quorum_of(volume), 0.0)
     volume.super.raw.flags |= SuperFlag.KERNEL_HOSTS.value
@@ -103,7 +103,7 @@ def test_beside_hosts_with_the_kernel_module_a_client_waits_for_a_server() -> No
     assert not is_deserted(quorum_of(volume), 1000.0)
 
 
-def test_fenced_mounts_are_not_listed_for_unmounting() -> None:
+def test_fenced_nodes_are_not_listed_for_unmounting() -> None:
     """The block of a fenced mount looks in use until the slot is used again (spec 02 §5.3)."""
     volume = volume_of(3)
     for slot, rid in enumerate((US, B, C)):
@@ -115,7 +115,7 @@ def test_fenced_mounts_are_not_listed_for_unmounting() -> None:
     assert text.endswith("unmount slot 2 at 10.0.0.3 too, if it is still running")
 
 
-def test_no_confirmation_is_advised_before_a_fence_has_failed() -> None:
+def test_confirm_dead_is_not_suggested_until_a_fence_has_failed() -> None:
     """A leader whose storage hangs is alive, and cannot record its STOP.  Its pending writes may still arrive."""
     volume = volume_of(3)
     volume.elected(2, C, 3)

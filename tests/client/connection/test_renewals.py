@@ -42,7 +42,7 @@ async def test_the_lease_lasts_as_long_as_there_is_a_server(autojump_clock: Mock
         assert cluster.log.errors == []
 
 
-async def test_a_late_response_gives_no_lease(autojump_clock: MockClock) -> None:
+async def test_a_late_response_does_not_grant_a_lease(autojump_clock: MockClock) -> None:
     renewals = Renewals(Lease(trio.current_time), RecordedLog())
 
     async def ask() -> float:
@@ -56,7 +56,7 @@ async def test_a_late_response_gives_no_lease(autojump_clock: MockClock) -> None
             pytest.fail("the lease is valid")
 
 
-async def test_a_suspend_of_the_host_ends_the_lease(autojump_clock: MockClock) -> None:
+async def test_a_host_suspend_expires_the_lease(autojump_clock: MockClock) -> None:
     suspended = 0.0
     lease = Lease(lambda: trio.current_time() + suspended)
     renewals = Renewals(lease, RecordedLog())
@@ -84,7 +84,7 @@ async def test_a_server_without_the_extension(autojump_clock: MockClock, monkeyp
             pytest.fail("a mount without a lease has got roots")
 
 
-async def test_a_mount_without_its_record_ends(autojump_clock: MockClock) -> None:
+async def test_a_node_stops_if_its_record_is_gone(autojump_clock: MockClock) -> None:
     async with mounted() as cluster:
         client = cluster.client
         async with cluster.server(1, B, 5) as world:
@@ -106,7 +106,7 @@ async def test_a_mount_without_its_record_ends(autojump_clock: MockClock) -> Non
         assert len(cluster.dials) == dials
 
 
-async def test_a_reservation_conflict_ends_the_mount(autojump_clock: MockClock) -> None:
+async def test_a_reservation_conflict_stops_the_node(autojump_clock: MockClock) -> None:
     class Preempted(MemoryIO):
         def pwrite(self, fd, buffer, offset, *, durable=False):
             raise OSError(errno.EBADE, os.strerror(errno.EBADE))

@@ -34,7 +34,7 @@ async def with_locks() -> AsyncIterator[VolumeClient]:
 
 
 @pytest.mark.parametrize("obstacle", ["no lease", "leaving", "committing", "full"])
-async def test_an_operation_waits(obstacle: str) -> None:
+async def test_an_operation_blocks_on_each_obstacle(obstacle: str) -> None:
     async with with_locks() as files:
         target, name, value = {
             "no lease": (files.client.lease, "until", -math.inf),

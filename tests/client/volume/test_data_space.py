@@ -99,14 +99,14 @@ def test_freed_blocks_are_available_after_a_commit() -> None:
 
 
 @pytest.mark.parametrize(("flags", "error"), [(0, CommitNeeded), (LOW, NoSpace)])
-def test_the_flag_of_the_server_decides_if_space_is_exhausted(flags: int, error: type[Exception]) -> None:
+def test_the_server_flag_decides_whether_space_is_exhausted(flags: int, error: type[Exception]) -> None:
     space = World((64, 10), flags=flags).space
     assert space.allocate(100) == (64, 10)
     with pytest.raises(error):
         space.allocate(1)
 
 
-def test_blocks_that_are_freed_twice_or_free_already_are_left_out() -> None:
+def test_double_freed_and_already_free_blocks_are_skipped() -> None:
     world = World((64, 100))
     reports = world.damage_reports()
     world.space.free(1000, 5)

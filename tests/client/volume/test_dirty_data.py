@@ -169,7 +169,7 @@ async def test_blocks_are_flushed_early_except_during_a_commit() -> None:
     assert io.stable.read(BLOCK, 2 * BLOCK) == b"a" * BLOCK + b"b" * BLOCK
 
 
-async def test_the_background_does_not_write_what_a_commit_is_about_to_write() -> None:
+async def test_background_write_back_skips_blocks_that_a_commit_is_about_to_write() -> None:
     disk, io = device()
     data = DirtyData(disk)
     data.write(1, b"a" * BLOCK)
@@ -213,7 +213,7 @@ async def test_writers_wait_while_the_device_fails(nursery, autojump_clock) -> N
     assert disk.read(0, BLOCK) == b"a" * BLOCK
 
 
-async def test_an_abandoned_mount_writes_nothing(nursery) -> None:
+async def test_an_abandoned_node_writes_nothing(nursery) -> None:
     disk, _ = device(LIMIT)
     data = DirtyData(disk)
     writing = Writeback(data, lambda *line: None)

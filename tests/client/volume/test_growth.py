@@ -54,7 +54,7 @@ async def expect(mount: MemoryMount, inos: list[int], opened: set[int]) -> None:
     assert await mount.files.announce_growth({ino: ino // 2 for ino in inos}) == opened
 
 
-async def test_the_result_is_the_union_of_the_other_mounts():
+async def test_the_result_is_the_union_of_the_responses_of_other_nodes():
     inos = [5, 6, *range(100, 400), 1023, *range(1024, 30 * 1024, 512), 2**63 - 1]
     async with cluster_on(MemoryIO(new_images()), 20) as cluster:
         first, own = await mounted(cluster, 1, 6)
@@ -68,7 +68,7 @@ async def test_the_result_is_the_union_of_the_other_mounts():
 
 
 @pytest.mark.parametrize("end", ["farewell", "fence"])
-async def test_a_slow_mount_releases_locks_and_is_awaited_until_it_is_gone(end: str):
+async def test_a_slow_node_releases_locks_and_is_awaited_until_it_is_gone(end: str):
     async with cluster_on(MemoryIO(new_images()), 20) as cluster, trio.open_nursery() as nursery:
         (first, _), (second, kernel) = await mounted(cluster, 1), await mounted(cluster, 2, 5, answers=False)
         nursery.start_soon(expect, first, [5], set())
@@ -84,7 +84,7 @@ async def test_a_slow_mount_releases_locks_and_is_awaited_until_it_is_gone(end: 
             cluster.server.fences.answer(2, "fenced")
 
 
-async def test_a_new_server_gets_the_request_and_waits_for_a_late_mount():
+async def test_a_new_server_gets_the_request_and_waits_for_a_late_node():
     async def dial_late(*arguments):
         await may_connect.wait()
         return await cluster.dial(*arguments)
@@ -113,7 +113,7 @@ async def test_a_server_without_the_extension_is_sent_nothing(monkeypatch: pytes
         await expect(first, [6, 5000], {6, 5000})
 
 
-async def test_a_mount_without_the_extension_is_sent_nothing(monkeypatch: pytest.MonkeyPatch):
+async def test_a_node_without_the_extension_is_sent_nothing(monkeypatch: pytest.MonkeyPatch):
     async with cluster_on(MemoryIO(new_images()), 20) as cluster:
         first, _ = await mounted(cluster, 1)
         monkeypatch.setattr(client, "EXTENSIONS", EXTENSIONS ^ GreetingFlag.GROWTH)

@@ -47,7 +47,7 @@ async def test_two_trees_share_no_group_and_a_deep_one_needs_few(projects: tuple
     assert len(groups(tops)) == (1 if any(projects) else 2)
 
 
-async def test_a_burst_of_top_directories_shares_groups_but_later_ones_do_not() -> None:
+async def test_a_burst_of_top_level_directories_shares_groups_but_later_ones_do_not() -> None:
     node = Node()
     tops = [await node.mkdir(1, 1) for _ in range(10_000)]
     files = [await node.create(top) for top in tops]
@@ -58,7 +58,7 @@ async def test_a_burst_of_top_directories_shares_groups_but_later_ones_do_not() 
     assert len(groups([await node.mkdir(1, 1) for _ in range(2)]) - groups(tops)) == 2
 
 
-async def test_hundreds_of_trees_at_once_share_no_group() -> None:
+async def test_hundreds_of_trees_created_together_share_no_group() -> None:
     node = Node()
     tops = [await node.mkdir(1, 1) for _ in range(1024)]
     tops += [await node.mkdir(tops[0], 2) for _ in range(256)]
@@ -82,7 +82,7 @@ async def test_no_number_is_used_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     assert max(made) < node.next_ino
 
 
-async def test_fewer_inodes_for_each_lock_come_from_one_pool() -> None:
+async def test_with_fewer_inodes_per_lock_all_numbers_come_from_one_pool() -> None:
     node = Node()
     node.pools.reset(2)
     taken = [await node.pools.new(number % 2 == 0, COMMON + number, number % 3) for number in range(24)]

@@ -133,7 +133,7 @@ def erased(mount: Mount) -> list[bytes]:
 
 @soak
 @pytest.mark.parametrize("seed", range(budget(4, 12)))
-def test_mounts_that_take_turns_agree_with_a_dictionary(seed: int) -> None:
+def test_nodes_that_take_turns_agree_with_a_dictionary(seed: int) -> None:
     rng = random.Random(seed)
     trees, table, seq = Trees(), dict[bytes, bytes](), 100
     mounts = [Mount(rid, trees) for rid in (1, 2)]
@@ -269,7 +269,7 @@ def test_long_runs_of_deletions_hide_nothing(seed: int) -> None:
     assert list(mount.cache.items(keys[0], keys[-1])) == sorted(table.items())
 
 
-def test_searches_pass_deletions_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repeated_searches_do_not_rescan_deletion_items(monkeypatch: pytest.MonkeyPatch) -> None:
     """A caller that deletes items one by one must not pass all earlier deletions for each next item."""
     mount, passed = a_mount(), 0
     keys = [fs_key(GROUPS[0] << 10, FsType.DATA_EXTENT, n) for n in range(1000)]
@@ -290,7 +290,7 @@ def test_searches_pass_deletions_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("by_other_mount", [False, True])
-def test_an_item_is_found_where_a_search_has_passed_deletions(by_other_mount: bool) -> None:
+def test_a_new_item_is_found_in_a_range_previously_skipped_as_deleted(by_other_mount: bool) -> None:
     mount = a_mount()
     keys = [fs_key(GROUPS[0] << 10, FsType.DATA_EXTENT, n) for n in range(40)]
     for kind in (ChangeKind.CREATE, ChangeKind.DELETE):
@@ -319,7 +319,7 @@ def test_an_item_created_and_deleted_in_a_transaction_leaves_nothing() -> None:
     assert not mount.cache.is_dirty(NAMES[0])
 
 
-def test_an_item_that_only_the_open_log_has_is_removed() -> None:
+def test_an_item_that_exists_only_in_the_open_log_is_removed() -> None:
     mount = a_mount()
     mount.cache.apply([put(ChangeKind.CREATE, KEY, b"value")])
     mount.trees.commit(1, mount.cache)

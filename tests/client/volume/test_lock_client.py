@@ -97,7 +97,7 @@ def test_modes_that_include_others(held: LockMode, wanted: LockMode, served: boo
     assert actions == ([] if served else [ask(held, wanted)])
 
 
-def test_a_lock_that_was_written_under_after_reading_is_requested_for_writing_at_once() -> None:
+def test_a_lock_upgraded_last_time_is_requested_directly_in_write_mode() -> None:
     mount = Mount()
     mount.has(READ)
     writer, _ = mount.take(WRITE)
@@ -115,7 +115,7 @@ def test_a_lock_that_was_written_under_after_reading_is_requested_for_writing_at
 
 
 @pytest.mark.parametrize("is_free", [False, True])
-def test_any_write_confirms_this_mode(is_free: bool) -> None:
+def test_any_write_keeps_the_lock_being_requested_in_write_mode(is_free: bool) -> None:
     mount = Mount()
     mount.has(READ)
     writer, _ = mount.take(WRITE)
@@ -134,7 +134,7 @@ def test_any_write_confirms_this_mode(is_free: bool) -> None:
             mount.locks.release(mount.take(WRITE)[0])
 
 
-def test_the_generation_changes_if_other_mounts_may_have_written() -> None:
+def test_the_generation_changes_if_other_nodes_may_have_written() -> None:
     """Spec 05 §2.6, T6."""
     mount = Mount()
     mount.has(READ)
@@ -165,7 +165,7 @@ def test_r1_a_lock_is_released_during_a_request_for_a_higher_mode() -> None:
     assert mount.locks.refresh_gen(KEY) == 2
 
 
-def test_r2_an_invalidation_behind_a_grant_finds_the_lock_in_use() -> None:
+def test_r2_an_invalidation_after_a_grant_finds_the_lock_in_use() -> None:
     mount = Mount()
     holder, _ = mount.take(WRITE)
     mount.grant(NULL, WRITE, 9)
@@ -270,7 +270,7 @@ def test_r9_a_downgrade_to_null_during_a_request() -> None:
     assert mount.grant(NULL, WRITE, 4) == [Ready(holder)]
 
 
-def test_r10_the_number_of_the_second_grant_counts() -> None:
+def test_r10_the_write_seq_of_the_second_grant_is_used() -> None:
     mount = Mount()
     mount.take(WRITE)
     mount.locks.server_changed()
@@ -478,7 +478,7 @@ def test_taking_a_lock_without_a_request_to_the_server() -> None:
     assert not mount.locks.try_take(Holder(), LOCK)
 
 
-def test_the_line_of_a_lock() -> None:
+def test_lock_status_line_format() -> None:
     """Spec 05 §3.4."""
     mount = Mount()
     mount.take(READ)

@@ -36,6 +36,6 @@ def test_continuous_release_of_unused_locks(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(25))
-def test_other_mounts_continue_after_mounts_die(seed: int) -> None:
+def test_other_nodes_continue_after_nodes_die(seed: int) -> None:
     world = World(seed, mounts=5, names=3)
     world.run(60, restarts=0.01, deaths=0.005)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from scoutfs.client.volume.inodes import OpenInodes, open_elsewhere
 
 
-def test_bit_n_is_bit_n_modulo_64_of_word_n_through_64() -> None:
+def test_bit_n_is_stored_as_bit_n_mod_64_of_word_n_div_64() -> None:
     inodes = OpenInodes()
     for ino in (1024, 1024 + 70, 1024 + 1023, 5000):
         inodes.add(ino)

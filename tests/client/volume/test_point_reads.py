@@ -57,7 +57,7 @@ async def test_lookups_find_the_newest_entries(seed: int) -> None:
 
 
 @pytest.mark.parametrize("count", [250, 400], ids=["two leaves", "too many to skip"])
-async def test_rmdir_finds_the_last_entry_behind_deleted_ones(count: int) -> None:
+async def test_rmdir_finds_the_last_entry_after_deleted_ones(count: int) -> None:
     names, inos = [b"%03d" % number * 85 for number in range(count)], dict[bytes, int]()
     async with cluster_on(MemoryIO(new_images())) as cluster:
         first, second = [await cluster.mount(number, works=False) for number in (1, 2)]

@@ -42,7 +42,7 @@ def test_a_block_is_verified() -> None:
         MetadataMutex(reader).try_run(reader.btree_block, (ref._replace(seq=ref.seq + 1), 0))
 
 
-def test_a_device_that_hangs_ends_the_first_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_hung_device_aborts_the_first_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
     device, resumed = Blocks(), threading.Event()
     ref, reader, read = device.add_btree(0, [Given(Key(16, 1), b"value")]), device.reader(), device.read
     monkeypatch.setattr(quick_reads, "READ_TIMEOUT", 0.001)

@@ -58,7 +58,7 @@ async def make(mount: Mount, name: bytes) -> None:
     await mount.files.run(create, ROOT_INO, name, ino, 0o100644, USER)
 
 
-async def test_a_rule_of_one_mount_stops_the_other(tmp_path: Path) -> None:
+async def test_a_rule_set_on_one_node_is_enforced_on_the_other(tmp_path: Path) -> None:
     async with mounted(tmp_path) as cluster:
         one, other = cluster.mounts
         await make(other, b"before")

@@ -95,7 +95,7 @@ async def tenant_of(directory: Path, *owners: QuotaOwner) -> AsyncIterator[Tenan
 
 
 @pytest.mark.parametrize("owner", [ANN, STAFF, APOLLO])
-async def test_a_request_counts_and_so_do_earlier_ones(tmp_path: Path, owner: QuotaOwner) -> None:
+async def test_the_current_request_and_earlier_ones_count_against_the_quota(tmp_path: Path, owner: QuotaOwner) -> None:
     async with tenant_of(tmp_path, owner) as tenant:
         for other in {ANN, STAFF, APOLLO} - {owner}:
             await tenant.limit(other, 10 * LIMIT)
@@ -107,7 +107,7 @@ async def test_a_request_counts_and_so_do_earlier_ones(tmp_path: Path, owner: Qu
         assert await until_refused(lambda done: tenant.file(1)) == LIMIT - 30
 
 
-async def test_streams_get_the_limit_whatever_is_preallocated(tmp_path: Path) -> None:
+async def test_appending_streams_reach_the_limit_regardless_of_preallocation(tmp_path: Path) -> None:
     async with tenant_of(tmp_path, ANN) as tenant:
         inos = [await tenant.file() for _ in range(3)]
         assert await until_refused(lambda done: tenant.append(inos[done % 3], 1)) == LIMIT
@@ -121,7 +121,7 @@ async def test_preallocation_ends_at_the_limit(tmp_path: Path) -> None:
         assert extents[-1].end == LIMIT
 
 
-async def test_blocks_that_are_paid_for_can_be_written_at_the_limit(tmp_path: Path) -> None:
+async def test_already_charged_blocks_can_be_written_at_the_limit(tmp_path: Path) -> None:
     async with tenant_of(tmp_path, ANN) as tenant:
         written, reserved = await tenant.file(LIMIT // 2), await tenant.file()
         await tenant.run(preallocate, reserved, 0, LIMIT // 2 * BLOCK, USER, keep_size=True)
@@ -130,7 +130,7 @@ async def test_blocks_that_are_paid_for_can_be_written_at_the_limit(tmp_path: Pa
         await tenant.append(reserved, LIMIT // 2)
 
 
-async def test_what_is_freed_can_be_used_at_once(tmp_path: Path) -> None:
+async def test_freed_quota_is_usable_immediately(tmp_path: Path) -> None:
     async with tenant_of(tmp_path, ANN) as tenant:
         for is_marked in (False, True, False, True):
             ino = await tenant.file(LIMIT - 1)
@@ -175,13 +175,13 @@ async def test_a_new_total_neither_resets_nor_doubles_the_count(
         assert await tenant.room() == LIMIT - 50
 
 
-async def test_the_total_shows_what_other_nodes_have_written(tmp_path: Path) -> None:
+async def test_the_total_includes_writes_by_other_nodes(tmp_path: Path) -> None:
     async with tenant_of(tmp_path, ANN) as tenant:
         await tenant.mark(await Tenant(tenant.other_node, tenant.node, tenant.top).file(60), 60)
         assert await tenant.room() == LIMIT - 60
 
 
-async def test_unlinked_files_and_mapped_pages_count(tmp_path: Path) -> None:
+async def test_unlinked_files_and_mapped_pages_count_against_the_quota(tmp_path: Path) -> None:
     async with tenant_of(tmp_path, ANN) as tenant:
         ino = await tenant.node.files.new_ino(directory=False)
         tenant.node.files.keep_inode(ino)
@@ -190,7 +190,7 @@ async def test_unlinked_files_and_mapped_pages_count(tmp_path: Path) -> None:
         assert await tenant.room() == LIMIT - 70
 
 
-async def test_inodes_count(tmp_path: Path) -> None:
+async def test_inodes_count_against_the_quota(tmp_path: Path) -> None:
     async with tenant_of(tmp_path) as tenant:
         await tenant.limit(ANN, 40, QuotaOp.INODE)
         assert await until_refused(lambda done: tenant.file()) == 40
@@ -231,7 +231,7 @@ async def test_the_attributes_of_a_limited_inode_are_bounded(tmp_path: Path) -> 
         )
 
 
-async def test_no_name_leads_into_a_limited_project(tmp_path: Path) -> None:
+async def test_link_and_rename_into_a_limited_project_are_refused(tmp_path: Path) -> None:
     async with tenant_of(tmp_path) as tenant:
         outside, inside = await tenant.node.make(b"outside"), await tenant.file()
         await tenant.run(link, outside, tenant.top, b"before the limit")

@@ -57,7 +57,7 @@ async def fill(mount: MemoryMount, ino: int, size: int) -> None:
         at = await mount.files.run(preallocate, ino, at, size - at, ROOT)
 
 
-async def test_mounts_use_added_space() -> None:
+async def test_nodes_use_added_space() -> None:
     io = MemoryIO(small_images())
     async with cluster_on(io) as cluster:
         mount = await cluster.mount(0xB000)
@@ -72,7 +72,7 @@ async def test_mounts_use_added_space() -> None:
         assert cluster.errors() == cluster.server.log.errors == []
 
 
-async def test_no_file_gets_a_number_that_a_mount_cannot_show() -> None:
+async def test_inode_numbers_that_a_mount_cannot_show_are_not_allocated() -> None:
     images = small_images()
     parsed = SuperBlockStruct.parse(images["meta"].read(SUPER_OFFSET, 4096))
     parsed.next_ino = 2**63 - 5

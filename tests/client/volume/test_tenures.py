@@ -68,7 +68,7 @@ def test_pauses_are_longer_after_a_release_that_was_too_early() -> None:
     assert tenures.pause(LOCK) == PAUSE
 
 
-def test_an_unused_lock_is_released_without_a_pause_until_that_was_too_early() -> None:
+def test_an_unused_lock_is_released_without_a_pause_until_that_proves_premature() -> None:
     tenures = Tenures()
     tenures.released(0.02)
     tenures.granted(LOCK, 0.0)
@@ -97,7 +97,7 @@ def grants(mount: Mount) -> int:
     return mount.files.locks.last_gen
 
 
-async def test_mounts_that_create_files_in_one_directory_keep_its_lock_for_a_while(
+async def test_nodes_that_create_files_in_one_directory_keep_its_lock_for_a_while(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # long enough for a busy machine
@@ -183,7 +183,7 @@ UNUSED = inode_request(1 << 30, LockMode.WRITE)
 
 
 @pytest.mark.usefixtures("endless_tenures")
-async def test_a_lock_that_is_not_used_any_more_is_given_up_at_once(tmp_path: Path) -> None:
+async def test_a_lock_no_longer_in_use_is_released_immediately(tmp_path: Path) -> None:
     async with mounted(tmp_path) as cluster:
         mount = cluster.mounts[0]
         async with mount.files.locked(UNUSED):
@@ -212,7 +212,7 @@ async def test_a_lock_in_use_is_kept_while_its_dentries_expire(tmp_path: Path) -
         assert mount.files.locks.is_free(UNUSED)
 
 
-async def test_the_kernel_side_learns_that_another_mount_was_using_a_lock(tmp_path: Path) -> None:
+async def test_the_kernel_side_is_notified_that_a_lock_was_contended(tmp_path: Path) -> None:
     class Kernel(NoKernel):
         told: ClassVar[list[bytes]] = []
 

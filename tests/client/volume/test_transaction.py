@@ -53,7 +53,7 @@ def test_an_empty_transaction_changes_nothing(mount: Mount) -> None:
     assert problems(mount.server.images) == []
 
 
-def test_files_are_there_after_the_commit_and_not_before(mount: Mount) -> None:
+def test_files_are_visible_only_after_the_commit(mount: Mount) -> None:
     inode = mount.make(b"file")
     mount.run(write, inode.ino, 0, b"contents" * 1000, ROOT)
     assert read_inode(mount.server.forest(), inode.ino, 2) is None
@@ -76,7 +76,7 @@ def bloomed(mount: Mount, start: bytes) -> bool:
     return bloom_has(filter_of(mount), bloom_bits(Key.from_sort_bytes(start).build()))
 
 
-def test_the_filter_has_the_locks_of_all_items_and_no_others(mount: Mount) -> None:
+def test_the_bloom_filter_covers_exactly_the_locks_of_the_items(mount: Mount) -> None:
     """Spec 04 §7.4: kernel mounts skip log trees whose filter lacks the bits of their lock."""
     groups = range(1, 5)
     for number in range(2):
@@ -94,7 +94,7 @@ def test_the_filter_has_the_locks_of_all_items_and_no_others(mount: Mount) -> No
     assert bits == int.from_bytes(data[32:40], "little") == 3 * len(written)
 
 
-def test_the_filter_of_another_log_tree_has_no_bits() -> None:
+def test_the_bloom_filter_of_another_log_tree_has_no_bits() -> None:
     """If a server dies between two log trees of a mount, the next one may use the same number for both."""
     log = OwnLog()
     known = set[int]()
@@ -162,7 +162,7 @@ def test_a_commit_needs_no_more_blocks_than_estimated(mount: Mount) -> None:
         commit_within_the_estimate(mount)
 
 
-def test_a_log_tree_with_a_filter_has_an_item() -> None:
+def test_a_log_tree_with_a_bloom_filter_has_an_item() -> None:
     """Spec 04 §16.24."""
     mount = Mount(Server(), renews=False)
     key = fs_key(1500, FsType.XATTR, 7)

@@ -121,7 +121,7 @@ async def running() -> AsyncIterator[World]:
             nursery.cancel_scope.cancel()
 
 
-async def test_an_idle_mount_commits_every_ten_seconds(autojump_clock: MockClock) -> None:
+async def test_an_idle_node_commits_every_ten_seconds(autojump_clock: MockClock) -> None:
     async with running() as world:
         await trio.sleep(3.5 * COMMIT_INTERVAL)
         times = [time for time, command in world.asked if command is Command.COMMIT_LOG_TREES]
@@ -144,7 +144,7 @@ async def test_a_commit_includes_all_changes_and_is_shared(autojump_clock: MockC
 
 
 @pytest.mark.parametrize("executes", [True, False])
-async def test_a_lost_response_of_the_own_server(executes: bool, autojump_clock: MockClock) -> None:
+async def test_a_lost_response_from_the_local_server(executes: bool, autojump_clock: MockClock) -> None:
     async with running() as world:
         world.transactions._server.own = own = OwnServer(world, executes=executes)
         writes, device = own.writes, world.mount.writer.reader.device
@@ -244,7 +244,7 @@ async def test_a_commit_with_a_lost_response_is_done_once(autojump_clock: MockCl
         assert world.mount.server.cluster.log_trees(1).inode_count_delta == 1
 
 
-async def test_a_refused_commit_that_is_on_the_volume_has_succeeded(autojump_clock: MockClock) -> None:
+async def test_a_refused_commit_found_on_the_volume_counts_as_successful(autojump_clock: MockClock) -> None:
     """The server had opened the next transaction in the same commit, and died; the next server does not know that."""
     async with running() as world:
         ino = await world.make(b"file")
@@ -264,7 +264,7 @@ async def test_a_refused_commit_that_is_on_the_volume_has_succeeded(autojump_clo
         assert world.transactions.commits == 1
 
 
-async def test_nothing_is_sent_after_the_end(autojump_clock: MockClock) -> None:
+async def test_nothing_is_sent_after_shutdown(autojump_clock: MockClock) -> None:
     async with running() as world:
         ino = await world.make(b"file")
         world.transactions.want_commit()
@@ -302,7 +302,7 @@ async def test_the_last_commit_succeeds_if_no_transaction_can_be_opened(autojump
         assert len(refused) == count
 
 
-async def test_an_abandoned_mount_cannot_change_the_volume(autojump_clock: MockClock) -> None:
+async def test_an_abandoned_node_cannot_change_the_volume(autojump_clock: MockClock) -> None:
     async with running() as world:
         ino = await world.make(b"file")
         world.abandoned, world.failures = True, [errno.ECONNABORTED]
@@ -334,7 +334,7 @@ async def test_data_is_flushed_before_the_commit_request(autojump_clock: MockClo
         assert events[2] is Command.COMMIT_LOG_TREES
 
 
-async def test_data_is_flushed_before_the_commit_request_to_the_own_server(autojump_clock: MockClock) -> None:
+async def test_data_is_flushed_before_the_commit_request_to_the_local_server(autojump_clock: MockClock) -> None:
     """That server flushes the metadata device, but not the data device."""
     async with running() as world:
         world.transactions._server.own = OwnServer(world, executes=True)

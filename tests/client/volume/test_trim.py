@@ -99,7 +99,7 @@ async def test_the_selected_free_blocks_are_discarded_once(rid: int, monkeypatch
 
 
 @pytest.mark.parametrize("rid", [LEADER, 0xB000], ids=["leader", "client"])
-async def test_no_mount_gets_blocks_until_their_discard_has_ended(rid: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_node_gets_blocks_until_their_discard_completes(rid: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(data_recall, "RECALL_TIMEOUT", math.inf)
     async with cluster_on(io := Discards()) as cluster:
         trimmer, writer = await cluster.mount(rid), await cluster.mount(0xB001)
@@ -137,7 +137,9 @@ async def test_a_commit_interrupts_a_trim_which_then_continues(monkeypatch: pyte
         assert io.blocks == list(range(DATA_START_BLKNO + await held_by(mount), DATA))
 
 
-async def test_a_cancelled_trim_returns_at_once_and_begins_no_further_discard(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_cancelled_trim_returns_immediately_and_starts_no_more_discards(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(trim, "DISCARD_MAX", 10)
     async with cluster_on(io := Discards()) as cluster:
         mount = await cluster.mount(0xB000)
@@ -154,7 +156,7 @@ async def test_a_cancelled_trim_returns_at_once_and_begins_no_further_discard(mo
         assert len(io.blocks) == 10
 
 
-async def test_a_loan_whose_response_is_lost_goes_back(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_loan_is_returned_if_its_response_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     async with cluster_on(Discards()) as cluster:
         mount = await cluster.mount(0xB000)
 

@@ -34,7 +34,7 @@ from scoutfs.storage import Device
 from tests.client.cluster import Mount, mounted
 
 
-async def test_a_mount_reads_the_writes_of_another(tmp_path: Path) -> None:
+async def test_a_node_reads_the_writes_of_another(tmp_path: Path) -> None:
     async with mounted(tmp_path) as cluster:
         one, other = cluster.mounts
         ino = await one.make(b"file", b"contents" * 2000)
@@ -48,7 +48,7 @@ async def test_a_mount_reads_the_writes_of_another(tmp_path: Path) -> None:
     assert cluster.problems() == []
 
 
-async def test_what_the_kernel_writes_back_for_a_revocation_is_seen_by_the_next_holder(tmp_path: Path) -> None:
+async def test_write_back_during_a_revocation_is_visible_to_the_next_holder(tmp_path: Path) -> None:
     class Kernel(NoKernel):
         """Kernel with a change that it has not reported yet, like a dirty page of a mapping."""
 
@@ -357,7 +357,7 @@ async def test_a_file_is_deleted_by_its_last_user(tmp_path: Path) -> None:
     assert cluster.problems() == []
 
 
-async def test_a_paused_mount_does_not_block_access_to_neighbours_of_a_deleted_file(tmp_path: Path) -> None:
+async def test_a_paused_node_does_not_block_access_to_neighbours_of_a_deleted_file(tmp_path: Path) -> None:
     """The mount is paused and no lock of it is needed; but a deletion needs to know its inodes in use."""
     async with mounted(tmp_path, 3) as cluster:
         one, other, paused = cluster.mounts
@@ -379,7 +379,7 @@ async def test_a_paused_mount_does_not_block_access_to_neighbours_of_a_deleted_f
         paused.files.asked = answer  # type: ignore[method-assign]
 
 
-async def test_the_last_unlinked_files_are_deleted_before_a_mount_leaves(tmp_path: Path) -> None:
+async def test_the_last_unlinked_files_are_deleted_before_a_node_leaves(tmp_path: Path) -> None:
     async with mounted(tmp_path) as cluster:
         one, other = cluster.mounts
         inos = [await one.make(b"file%d" % number) for number in range(3)]
@@ -397,7 +397,7 @@ async def test_the_last_unlinked_files_are_deleted_before_a_mount_leaves(tmp_pat
     assert cluster.problems() == []
 
 
-async def test_blocks_of_a_file_that_another_mount_unlinked_are_freed_within_seconds(tmp_path: Path) -> None:
+async def test_blocks_of_a_file_that_another_node_unlinked_are_freed_within_seconds(tmp_path: Path) -> None:
     """On a quiet volume, there may be no merge for days."""
     async with mounted(tmp_path) as cluster:
         one, other = cluster.mounts
@@ -414,7 +414,7 @@ async def test_blocks_of_a_file_that_another_mount_unlinked_are_freed_within_sec
     assert cluster.problems() == []
 
 
-async def test_orphans_of_a_dead_mount_are_found_after_a_merge(tmp_path: Path) -> None:
+async def test_orphans_of_a_dead_node_are_found_after_a_merge(tmp_path: Path) -> None:
     async with mounted(tmp_path, 3) as cluster:
         one, other, third = cluster.mounts
         ino = await one.make(b"file", b"contents")
@@ -433,7 +433,7 @@ async def test_orphans_of_a_dead_mount_are_found_after_a_merge(tmp_path: Path) -
     assert cluster.problems() == []
 
 
-async def test_other_mounts_continue_when_the_leader_dies(tmp_path: Path) -> None:
+async def test_other_nodes_continue_when_the_leader_dies(tmp_path: Path) -> None:
     """Spec 05 §8: committed changes stay, and no other mount has seen the rest."""
     async with mounted(tmp_path, 3) as cluster:
         dead, one, other = cluster.mounts
@@ -464,7 +464,7 @@ async def test_other_mounts_continue_when_the_leader_dies(tmp_path: Path) -> Non
     assert cluster.problems() == []
 
 
-async def test_an_attribute_removed_by_another_mount_leaves_the_index(tmp_path: Path) -> None:
+async def test_an_attribute_removed_by_another_node_leaves_the_index(tmp_path: Path) -> None:
     """The deletion must be newer than the item, even if transaction and index lock of the mount are old."""
     name = b"scoutfs.indx.1.7"
     async with mounted(tmp_path) as cluster:

@@ -99,7 +99,7 @@ def test_the_end_of_a_file_is_staged_with_zeros() -> None:
     assert world.inode(ino).data_version == 3
 
 
-def test_release_frees_blocks_beyond_end_of_file() -> None:
+def test_release_frees_blocks_past_eof() -> None:
     """In the original, readers of a file that grew later wait for data that the archive does not have."""
     world = World()
     ino = written(world, b"f", 6 * BLOCK)

@@ -79,7 +79,7 @@ def test_reading_offline_data(blkno: int, flags: int) -> None:
     ]
 
 
-def test_offline_blocks_beyond_end_of_file_are_ignored() -> None:
+def test_offline_blocks_past_eof_are_ignored() -> None:
     files = file(5000, (0, 2, 100, 0), (2, 4, 0, OFFLINE)).filesystem()
     assert len(files.read(5, 0, 100_000)) == 5000
 

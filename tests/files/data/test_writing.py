@@ -57,7 +57,7 @@ def archived(size: int = 10 * BLOCK) -> tuple[World, int]:
     return world, ino
 
 
-def test_the_sequence_of_the_specification() -> None:
+def test_the_example_sequence_from_the_specification() -> None:
     """Spec 06 §13: results of the original's functions."""
     world = World()
     ino = world.make(b"f")
@@ -209,7 +209,7 @@ def test_old_data_does_not_reappear_when_a_file_grows() -> None:
     assert world.contents(ino) == b"x" * 5000 + bytes(10_000) + b"y" + bytes(4999)
 
 
-def test_garbage_beyond_end_of_file_is_zeroed() -> None:
+def test_garbage_past_eof_is_zeroed() -> None:
     world = World()
     ino = world.make(b"f")
     world.run(write, ino, 0, b"x" * 100, ROOT)
@@ -220,7 +220,7 @@ def test_garbage_beyond_end_of_file_is_zeroed() -> None:
 
 
 @pytest.mark.parametrize("kind", ["size", "size in the block", "write", "preallocate", "move to", "move from"])
-def test_garbage_beyond_end_of_file_does_not_appear_when_the_file_grows(kind: str) -> None:
+def test_garbage_past_eof_does_not_appear_when_the_file_grows(kind: str) -> None:
     world = World()
     ino, other = world.make(b"f"), world.make(b"g")
     world.run(write, ino, 0, b"x" * 100, ROOT)
@@ -248,7 +248,7 @@ def test_garbage_beyond_end_of_file_does_not_appear_when_the_file_grows(kind: st
 
 
 @given(st.lists(st.tuples(st.integers(0, 40_000), st.integers(1, 9000), st.integers(1, 255)), max_size=8), st.data())
-def test_writes_and_a_model(writes: list[tuple[int, int, int]], data: st.DataObject) -> None:
+def test_writes_match_a_model(writes: list[tuple[int, int, int]], data: st.DataObject) -> None:
     world = World()
     world.scribble(data.draw(st.integers(0, 99)))
     options = Preallocation(data.draw(st.sampled_from([1, 4, 16])), data.draw(st.booleans()))

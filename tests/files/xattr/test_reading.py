@@ -52,7 +52,7 @@ def test_every_attribute_is_found_and_listed(xattrs: dict[bytes, bytes]) -> None
 
 
 @pytest.mark.parametrize("missing", [0, 1, 2])
-def test_a_missing_part_is_damage(missing: int) -> None:
+def test_a_missing_part_is_reported_as_corruption(missing: int) -> None:
     items = Table()
     items.add_xattr(3, b"user.a", bytes(2000), 0)
     del items[fs_key(3, FsType.XATTR, xattr_name_hash(b"user.a"), 0, missing)]
@@ -66,7 +66,7 @@ def test_a_missing_part_is_damage(missing: int) -> None:
 
 
 @pytest.mark.parametrize("value", [b"", bytes(7), b"\0\0\0\0\0\0\0\0", b"\0\0\5\0\0\0\0\0abcd"])
-def test_a_header_that_does_not_fit_is_damage(value: bytes) -> None:
+def test_a_header_that_does_not_fit_is_reported_as_corruption(value: bytes) -> None:
     items = Table({fs_key(3, FsType.XATTR, xattr_name_hash(b"user.a"), 0, 0): value})
     for read in (lambda: find_xattr(items, 3, b"user.a"), lambda: list(list_xattrs(items, 3))):
         with pytest.raises(DamagedItem):
@@ -173,7 +173,7 @@ BASE = (AclEntry(AclTag.USER_OBJ, 6), AclEntry(AclTag.GROUP_OBJ, 4), AclEntry(Ac
         build_acl(BASE)[:6] + b"\x08\0" + build_acl(BASE)[8:],
     ],
 )
-def test_invalid_lists(value: bytes) -> None:
+def test_invalid_acls(value: bytes) -> None:
     with pytest.raises(BlockError, match="access control list"):
         parse_acl(value, "it")
 
@@ -199,7 +199,7 @@ def test_access_by_mode() -> None:
     assert may_access(inode(0o100001), Access.EXECUTE, 0, {0})
 
 
-def test_access_by_list() -> None:
+def test_access_by_acl() -> None:
     """acl(5): the first class that applies decides, a mask limits all but owner and others."""
     acl = (
         AclEntry(AclTag.USER_OBJ, 7),

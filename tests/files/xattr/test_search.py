@@ -102,7 +102,7 @@ def test_entries_of_removed_attributes_cancel_those_of_their_creation() -> None:
 
 @soak
 @pytest.mark.parametrize("members_max", [*budget([], [1]), 3, 50, 10**6])
-def test_portions(members_max: int) -> None:
+def test_searching_in_batches_matches_a_full_count(members_max: int) -> None:
     """Random entries in files of several blocks, compared with a full count."""
     source = random.Random(members_max)
     device = Blocks()
@@ -165,7 +165,7 @@ def test_invalid_files() -> None:
         searching(device, [(SrchType.LOG, bytes(87))])()
 
 
-def test_a_parent_that_refers_to_a_block_twice_is_damage() -> None:
+def test_a_parent_that_refers_to_a_block_twice_is_reported_as_corruption() -> None:
     device = Blocks()
     file = bytearray(add_file(device, [SearchEntry(WANTED, number, 1) for number in range(30)], per_block=10))
     (blkno,) = struct.unpack_from("<Q", file, 48)

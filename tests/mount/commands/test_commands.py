@@ -169,7 +169,7 @@ def test_unmounting_a_busy_directory_fails(monkeypatch: pytest.MonkeyPatch):
         ("__version__ = '3.5.0'", "pyfuse3 3.5.0 lacks the ScoutFS patch: install the ScoutFS package"),
     ],
 )
-def test_a_missing_binding_is_one_line(tmp_path, binding, text, where):
+def test_a_missing_fuse_binding_is_reported_in_one_line(tmp_path, binding, text, where):
     (tmp_path / "pyfuse3.py").write_text(binding)
     code = (
         f"import sys; from scoutfs.mount.commands import mount; sys.exit(mount.main(['-o', '{where}', '/dev/x', '/']))"

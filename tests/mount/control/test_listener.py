@@ -47,7 +47,7 @@ async def mount(tmp_path: Path, nursery: trio.Nursery) -> Mount:
     return Mount(tmp_path, nursery)
 
 
-async def test_orders_are_done_or_refused_or_end_with_the_mount(mount: Mount):
+async def test_orders_are_executed_refused_or_aborted_when_the_mount_ends(mount: Mount):
     said: list[str] = []
     await trio.to_thread.run_sync(send_order, mount.directory, Order(Verb.BE, 1), said.append)
     assert said == ["one", "two"]
@@ -57,7 +57,7 @@ async def test_orders_are_done_or_refused_or_end_with_the_mount(mount: Mount):
         assert caught.value.errno == number
 
 
-async def test_all_commands_that_follow_receive_messages(mount: Mount):
+async def test_all_following_commands_receive_messages(mount: Mount):
     async with await mount.connect(b'["follow", null]\n') as first:
         await mount.listener.has_followers.wait()
         mount.listener.say("waits for slot 2")
@@ -68,7 +68,9 @@ async def test_all_commands_that_follow_receive_messages(mount: Mount):
     await until(lambda: not mount.listener.has_followers.is_set())
 
 
-async def test_only_a_valid_request_of_root_or_the_owner_abandons(mount: Mount, monkeypatch: pytest.MonkeyPatch):
+async def test_only_a_valid_request_from_root_or_the_owner_abandons_the_mount(
+    mount: Mount, monkeypatch: pytest.MonkeyPatch
+):
     for garbage in (b"what\n", b"[]\n", b'["dance", 1]\n', b"[" * 2000 + b"\n"):
         async with await mount.connect(garbage) as stream:
             assert await stream.receive_some() == b""

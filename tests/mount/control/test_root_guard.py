@@ -98,7 +98,7 @@ async def test_no_dentry_is_cached_in_the_root_while_it_is_in_doubt(mounted, aut
     assert (await mounted.operations.lookup(ROOT_INO, b"name", CALLER)).entry_timeout > 0
 
 
-async def test_the_doubt_ends_at_once_if_nothing_has_changed(mounted, autojump_clock):
+async def test_the_doubt_ends_immediately_if_nothing_has_changed(mounted, autojump_clock):
     await chmod_elsewhere(mounted, 0o777)
     await trio.sleep(60)
     await timed_mode(mounted)

@@ -77,7 +77,7 @@ def as_recorded(name: str) -> FakeMount:
     return mount
 
 
-def test_a_client_has_the_files_of_the_original():
+def test_a_client_has_the_same_files_as_the_kernel_module():
     mount = as_recorded("sysfs-mount3-clientonly.txt")
     tree = shown(control_directory(mount))
     assert tree.pop(OUR_OPTION) == ("-rw-r--r--", b"30000")
@@ -88,7 +88,7 @@ def test_a_client_has_the_files_of_the_original():
     }
 
 
-def test_a_leader_has_the_files_of_the_original():
+def test_a_leader_has_the_same_files_as_the_kernel_module():
     mount = as_recorded("sysfs-mount0-leader.txt")
     # the recorded status: leader of term 11, votes of slots 0 and 1
     mount.member = FakeMember(
@@ -110,7 +110,7 @@ def test_a_leader_has_the_files_of_the_original():
     assert tree == recorded("sysfs-mount0-leader.txt")
 
 
-def test_202_counters():
+def test_there_are_202_counters():
     tree = control_directory(FakeMount())
     assert len(tree.entries()["counters"].entries()) == 202
 
@@ -130,7 +130,7 @@ def test_is_leader_is_one_byte():
     assert is_leader.read() == b"1"
 
 
-def test_status_before_the_member_has_published_one_is_empty():
+def test_status_is_empty_until_the_member_publishes_one():
     quorum = control_directory(FakeMount(member=FakeMember())).entries()["quorum"]
     assert quorum.entries()["status"].read() == b""
 

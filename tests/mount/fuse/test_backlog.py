@@ -81,7 +81,7 @@ async def in_session(mount: Mount, nursery: trio.Nursery, *requests: tuple[int, 
     await nursery.start(receive)
 
 
-async def test_another_user_waits_for_one_read_of_a_user_with_many_threads(mount: Mount, nursery: trio.Nursery):
+async def test_another_user_waits_for_only_one_read_of_a_user_with_many_threads(mount: Mount, nursery: trio.Nursery):
     flood = [(op.READ, USER, THREAD + number) for number in range(FLOOD)]
     await in_session(mount, nursery, *flood, (op.READ, USER + 1, 1), (op.GETATTR, USER + 1, 2))
     order = await mount.order()
@@ -109,7 +109,7 @@ async def test_reads_in_the_backlog_count_as_queued_and_in_flight(mount: Mount, 
     assert len(mount.started) == FLOOD
 
 
-async def test_reads_stay_while_the_device_is_busy_but_can_be_killed(mount: Mount, nursery, autojump_clock):
+async def test_reads_stay_queued_while_the_device_is_busy_but_can_be_killed(mount: Mount, nursery, autojump_clock):
     mount.device_answers = False
     await in_session(mount, nursery, *[(op.READ, USER, THREAD)] * FLOOD)
     await trio.sleep(PATIENCE / 2)
@@ -121,7 +121,7 @@ async def test_reads_stay_while_the_device_is_busy_but_can_be_killed(mount: Moun
     assert len(mount.inflight.pending()) == len(mount.started) == started
 
 
-async def test_reads_stay_while_a_commit_holds_them_up(mount: Mount, nursery, autojump_clock):
+async def test_reads_stay_queued_while_a_commit_blocks_them(mount: Mount, nursery, autojump_clock):
     """In the queue for the items' mutex they would all come before the next step of that commit."""
     mount.commit = trio.Event()
     await in_session(mount, nursery, *[(op.READ, USER, THREAD)] * FLOOD)
@@ -131,7 +131,7 @@ async def test_reads_stay_while_a_commit_holds_them_up(mount: Mount, nursery, au
     assert len(await mount.order()) == FLOOD
 
 
-async def test_reads_that_wait_for_long_do_not_stop_the_backlog(mount: Mount, nursery, autojump_clock):
+async def test_long_blocked_reads_do_not_stall_the_backlog(mount: Mount, nursery, autojump_clock):
     mount.commit = trio.Event()
     await in_session(mount, nursery, *[(op.READ, USER, THREAD)] * FLOOD)
     await trio.sleep(PATIENCE * (FLOOD // AT_ONCE + 1))

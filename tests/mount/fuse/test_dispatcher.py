@@ -121,7 +121,7 @@ async def test_a_request_is_decoded_only_if_it_is_complete(opcode, body, call):
 @example(1)
 @example(2**32)
 @example(2**64 - 1)
-def test_each_inode_has_a_node_id_of_its_own(number):
+def test_each_inode_has_its_own_fuse_node_id(number):
     assert ino_of(node_of(number)) == node_of(ino_of(number)) == number
     assert node_of(number) == node_id(number) or number in (2**32, 2**64 - 1)
     # the handle that a program builds for the root must not open another file
@@ -269,7 +269,7 @@ async def in_a_nursery() -> None:
 
 
 @pytest.mark.parametrize("handler", [trio.sleep_forever, in_a_nursery])
-async def test_signals_are_looked_at_only_after_an_interrupt(handler, nursery, autojump_clock):
+async def test_signals_are_checked_only_after_an_interrupt(handler, nursery, autojump_clock):
     recorder = Recorder(handler)
     nursery.start_soon(recorder.inflight.watch)
     async with trio.open_nursery() as requests:

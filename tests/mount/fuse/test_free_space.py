@@ -56,7 +56,7 @@ async def test_concurrent_requests_ask_the_server_once(world):
     assert (await space.statfs()).free_data_blocks == 300
 
 
-async def test_without_a_server_the_last_numbers_are_the_answer(world):
+async def test_without_a_server_the_last_known_numbers_are_returned(world):
     server, _, space = world
     server.connected, server.delay = False, float("inf")
     start = trio.current_time()
@@ -68,7 +68,7 @@ async def test_without_a_server_the_last_numbers_are_the_answer(world):
     assert trio.current_time() - start < 2 * SOON
 
 
-async def test_own_changes_count_before_they_are_committed(world):
+async def test_local_changes_count_before_they_are_committed(world):
     _, own, space = world
     await space.statfs()
     own.freed_data_blocks = 50
@@ -84,7 +84,7 @@ async def test_committed_changes_count_once(world):
     assert (await space.statfs()).free_data_blocks == 560
 
 
-async def test_space_that_this_mount_cannot_get_is_not_writable(world):
+async def test_space_that_this_node_cannot_get_is_not_writable(world):
     _, own, space = world
     assert (await space.statfs()).writable_data_blocks == 500
     own.writable_data_blocks = 3

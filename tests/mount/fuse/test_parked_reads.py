@@ -178,7 +178,7 @@ async def test_reads_of_a_fast_device_need_no_task_and_few_submissions(mount: Mo
     assert (mount.suspended.add.call_count, mount.dispatcher.count("read"), mount.health.pending) == (0, 12, {})
 
 
-async def test_no_more_reads_are_taken_than_have_buffers(mount: Mount) -> None:
+async def test_no_more_reads_are_accepted_than_there_are_buffers(mount: Mount) -> None:
     def handle(number: int) -> Any:
         mount.queue.hangs = number < AT_ONCE
         return mount.read(number)
@@ -189,7 +189,7 @@ async def test_no_more_reads_are_taken_than_have_buffers(mount: Mount) -> None:
     assert mount.replies() == data(*range(1, AT_ONCE + 1))
 
 
-async def test_reads_that_the_kernel_refuses_are_made_by_a_thread(mount: Mount) -> None:
+async def test_reads_that_the_kernel_refuses_are_done_by_a_thread(mount: Mount) -> None:
     mount.queue.room = 3
     mount.send(1, 2, 3, 4, 5)
     await serve(mount)
@@ -197,7 +197,9 @@ async def test_reads_that_the_kernel_refuses_are_made_by_a_thread(mount: Mount) 
     assert (mount.replies(), mount.health.pending, mount.transfers._reads) == (data(1, 2, 3, 4, 5), {}, 0)
 
 
-async def test_a_hanging_device_stops_nothing_else(mount: Mount, nursery: trio.Nursery, autojump_clock: Any) -> None:
+async def test_a_hung_device_does_not_block_other_requests(
+    mount: Mount, nursery: trio.Nursery, autojump_clock: Any
+) -> None:
     def handle(number: int) -> Any:
         if number == 3:
             mount.dispatcher.turn = 0
@@ -251,7 +253,7 @@ async def test_a_read_in_a_cancel_scope_of_its_own_keeps_its_task(mount: Mount, 
     assert mount.replies() == data(1, 2, 3)
 
 
-async def test_a_request_beside_parked_reads_finds_them_in_flight(mount: Mount) -> None:
+async def test_a_concurrent_request_sees_parked_reads_as_in_flight(mount: Mount) -> None:
     """A lock request has to wait for them: the kernel sends the RELEASE of a closed file only after their replies."""
     seen: list[list[int]] = []
 
@@ -307,7 +309,7 @@ async def test_a_read_needs_the_lease(mount: Mount, expires: str) -> None:
     assert mount.replies() == data(1) | data(2, 3, version=100)
 
 
-async def test_a_lock_is_handed_over_only_after_a_read_that_was_parked(queue: Queue) -> None:
+async def test_a_lock_is_handed_over_only_after_a_parked_read_completes(queue: Queue) -> None:
     async with cluster_on(MemoryIO(new_images())) as cluster:
         mount = ClientMount(await cluster.mount(1, works=False))
         other, requests = (await cluster.mount(2, works=False)).files, mount.operations
@@ -358,7 +360,7 @@ async def test_reads_are_not_parked_soon_after_a_slow_one_or_another_request(mou
     assert mount.replies() == {1: b""} | data(2, 3)
 
 
-async def test_a_read_that_has_got_a_task_can_wait_for_a_lock(mount: Mount) -> None:
+async def test_a_read_promoted_to_a_task_can_wait_for_a_lock(mount: Mount) -> None:
     """It needs the mutex again if its blocks were freed meanwhile."""
 
     async def read_twice(number: int) -> memoryview:

@@ -126,7 +126,7 @@ async def test_data_of_another_version_is_not_used() -> None:
     assert await disk.stream(WARM_UP + 1, WARM_UP * SMALLEST, version=2) == [False] * WARM_UP + [True]
 
 
-async def test_requests_of_another_size_begin_again() -> None:
+async def test_a_change_of_request_size_restarts_the_warm_up() -> None:
     disk, size = Disk(), 2 * SMALLEST
     await disk.stream()
     found = [await disk.request(WARM_UP * SMALLEST + number * size, size) for number in range(WARM_UP + 2)]
@@ -163,7 +163,7 @@ async def test_random_readers_take_no_memory_from_a_sequential_one() -> None:
     assert any(await disk.stream(WARM_UP + 1))
 
 
-async def test_a_request_does_not_wait_for_the_blocks_of_later_ones() -> None:
+async def test_a_request_does_not_wait_for_the_blocks_of_later_requests() -> None:
     disk = Disk()
     disk.slow_from = START + (WARM_UP + 1) * SMALLEST
     disk.responds.clear()

@@ -94,7 +94,7 @@ def test_a_signal_to_the_command_ends_the_child():
     assert process.returncode == ExitCode.INTERRUPTED
 
 
-def test_an_interrupt_that_the_command_was_started_to_ignore_does_not_end_the_child():
+def test_an_interrupt_ignored_at_startup_does_not_end_the_child():
     """A script starts its background jobs like this."""
     body = "os.kill(os.getppid(), signal.SIGINT)\nreadiness.ready()\nreturn 0"
     done = background(body, preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_IGN))

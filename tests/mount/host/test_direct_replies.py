@@ -58,7 +58,7 @@ def kernel(monkeypatch: pytest.MonkeyPatch) -> Iterator[Kernel]:
         yield found
 
 
-async def test_one_process_writes_the_replies_of_a_user_and_ends_when_it_is_idle(kernel: Kernel, monkeypatch):
+async def test_one_process_writes_the_replies_of_a_user_and_exits_when_idle(kernel: Kernel, monkeypatch):
     monkeypatch.setattr(direct_replies, "IDLE_TIMEOUT", 0.05)
     monkeypatch.setattr(direct_replies, "CHECK_INTERVAL", 0.05)
     assert await kernel.passes(1000, *(reply(n, (0, 4096, 1 << 20)[n % 3] if n < 9 else 9) for n in range(900)))
@@ -69,7 +69,7 @@ async def test_one_process_writes_the_replies_of_a_user_and_ends_when_it_is_idle
     assert await kernel.passes(1000, reply(1))
 
 
-async def test_further_users_share_a_process_but_root_does_not(kernel: Kernel, monkeypatch):
+async def test_additional_users_share_a_process_but_root_does_not(kernel: Kernel, monkeypatch):
     monkeypatch.setattr(direct_replies, "WRITERS_MAX", 1)
     for uid, count in ((1, 1), (2, 2), (3, 2), (1, 2), (0, 3)):
         assert await kernel.passes(uid, reply(uid))
@@ -120,7 +120,7 @@ async def test_only_the_reads_of_a_blocked_user_wait_and_their_data_is_not_kept(
     assert (reads, done) == ([1000, 1001, 1000, 1000], [1001, 1000, 1000])
 
 
-async def test_reads_that_wait_for_room_are_not_all_repeated_when_there_is_some(kernel: Kernel, monkeypatch):
+async def test_reads_waiting_for_backlog_space_are_not_all_retried_together(kernel: Kernel, monkeypatch):
     monkeypatch.setattr(direct_replies, "BACKLOG_MAX", 1 << 20)
     reads, count, large = list[int](), 150, reply(1, 1 << 20)
 

@@ -20,7 +20,7 @@ from scoutfs.mount.options import parse_options
         ("odd", False),
     ],
 )
-def test_kernels_that_pass_on_sync(release: str, supported: bool):
+def test_kernel_versions_that_forward_sync(release: str, supported: bool):
     assert fuseblk.is_supported(release) is supported
 
 

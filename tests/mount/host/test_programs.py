@@ -11,7 +11,7 @@ import pytest
 from scoutfs.mount.host import programs, reply_writer
 
 
-def test_a_program_gets_no_signals_of_the_terminal_even_if_python_lacks_setsid(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_program_gets_no_terminal_signals_even_if_python_lacks_setsid(monkeypatch: pytest.MonkeyPatch) -> None:
     """The Python of conda-forge is built for a C library without POSIX_SPAWN_SETSID."""
     posix_spawn = os.posix_spawn
 

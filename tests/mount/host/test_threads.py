@@ -8,7 +8,7 @@ from scoutfs.mount.host import threads
 from scoutfs.mount.host.threads import Calls, SystemCall
 
 
-async def test_a_thread_whose_call_cannot_be_read_hides_no_other_and_takes_one_thread(monkeypatch):
+async def test_an_unreadable_system_call_hides_no_other_thread_and_blocks_only_one_worker(monkeypatch):
     released, reads = threading.Event(), list[int]()
 
     def call(tid: int) -> SystemCall:

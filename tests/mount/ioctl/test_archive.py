@@ -169,7 +169,7 @@ async def test_the_owner_of_a_retained_file_cannot_replace_its_contents():
 
 
 @pytest.mark.parametrize(("options", "result"), [("acl", 0), ("noacl", -errno.EACCES)])
-async def test_an_acl_that_the_kernel_ignores_does_not_let_a_user_read_by_a_move(options: str, result: int):
+async def test_an_acl_that_the_kernel_ignores_does_not_let_a_user_read_by_moving_blocks(options: str, result: int):
     mount = Served(f"archive_group=1000,{options}")
     box, own = make(mount, b"box"), make(mount, b"own", b"")
     # user::rw- user:1000:rw- group::--- mask::rw- other::-w-

@@ -16,7 +16,7 @@ from tests.mount.ioctl.programs import USER, Served
 BLOCK = 4096
 
 
-async def test_an_envelope_holds_no_unknown_request_and_no_envelope():
+async def test_an_envelope_rejects_unknown_requests_and_nested_envelopes():
     for number in (0, abi.ENVELOPE):
         result, _, text = await Served().call(abi.SYNC._replace(number=number))
         assert (result, text.startswith(b"unknown request")) == (-errno.ENOTTY, True)
@@ -56,7 +56,7 @@ async def test_paths_through_directories_under_other_locks():
         assert (rows[24:].rstrip(b"\0"), (head.dir_ino, head.pos)) == (path, place)
 
 
-async def test_extents_in_several_replies_equal_those_in_one():
+async def test_extents_in_several_replies_match_a_single_reply():
     mount = Served()
     world = mount.world
     ino = world.run(create, 1, b"file", 1100, 0o100644, ROOT).ino

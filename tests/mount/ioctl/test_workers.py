@@ -31,7 +31,7 @@ async def test_a_killed_worker_is_an_io_error(has_job: bool):
     await ended.wait()
 
 
-async def test_copies_outlast_the_next_job():
+async def test_copied_data_survives_the_next_job():
     worker = Worker()
     for size in (5, ALIGNED_MIN + 5):
         worker.shared[:size] = data = os.urandom(size)

@@ -52,7 +52,7 @@ async def invalidation(nursery: trio.Nursery) -> Invalidation:
     return made
 
 
-async def test_a_thread_that_has_not_opened_its_file_is_left_behind(invalidation: Invalidation):
+async def test_a_thread_that_has_not_opened_its_file_is_abandoned(invalidation: Invalidation):
     assert await invalidation.ends()
     assert invalidation.bulk.wanted_by(THREAD) is None
 

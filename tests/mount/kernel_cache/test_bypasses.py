@@ -55,7 +55,7 @@ async def kernel(nursery: trio.Nursery) -> Kernel:
     return kernel
 
 
-async def test_the_invalidations_end(kernel: Kernel):
+async def test_invalidations_stop_once_no_pages_are_cached(kernel: Kernel):
     await kernel.write(times=BYPASSES)
     with trio.fail_after(60):
         while kernel.mounted.cache.known(kernel.ino).has_pages:

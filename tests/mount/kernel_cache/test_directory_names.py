@@ -37,7 +37,7 @@ async def test_only_the_lookup_of_a_cached_directory_succeeds_on_a_fenced_node(m
         await refused(errno.EIO, operations.lookup(ROOT_INO, name, WALKER))
 
 
-async def test_a_path_walk_begins_again_if_the_node_rejoins_in_its_middle(monkeypatch: pytest.MonkeyPatch):
+async def test_a_path_walk_restarts_if_the_node_rejoins_midway(monkeypatch: pytest.MonkeyPatch):
     """Another node may have moved the directory meanwhile."""
     mounted = Mounted(Kernel())
     ino = (await mounted.operations.mkdir(ROOT_INO, b"directory", 0o755, CALLER)).st_ino

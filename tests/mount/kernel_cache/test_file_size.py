@@ -99,7 +99,7 @@ async def test_a_file_that_one_thread_uses_needs_no_step_and_no_announcement(fil
     assert (linux.has_attributes, file.client.announced) == (True, [])
 
 
-async def test_growth_is_announced_until_no_other_mount_has_the_file_open(file: File, autojump_clock):
+async def test_growth_is_announced_until_no_other_node_has_the_file_open(file: File, autojump_clock):
     ino, announced = file.linux.ino, file.client.announced
     await file.resize_elsewhere(10_000)
     await file.linux.setattr(file.thread, size=11_000)
@@ -127,7 +127,7 @@ async def test_an_announcement_needs_no_lock(file: File, autojump_clock):
 
 @pytest.mark.parametrize("waits_for", ["announcement", "lock"])
 @pytest.mark.parametrize("call", ["fallocate", "ftruncate"])
-async def test_two_mounts_extend_a_file_at_once(file: File, call: str, waits_for: str, autojump_clock):
+async def test_two_nodes_extend_a_file_concurrently(file: File, call: str, waits_for: str, autojump_clock):
     """The call keeps the inode lock, and the other mount may let it go on only after the response."""
     linux, responded = file.linux, trio.Event()
     await file.open(os.O_RDWR)
@@ -155,7 +155,7 @@ async def test_two_mounts_extend_a_file_at_once(file: File, call: str, waits_for
     assert linux.size == len(file.contents())
 
 
-async def test_a_fallocate_that_fails_keeps_the_inode_lock_until_growth_has_ended(file: File, autojump_clock):
+async def test_a_failed_fallocate_keeps_the_inode_lock_until_growth_completes(file: File, autojump_clock):
     linux = file.linux
     await file.open(os.O_RDWR)
     await file.client.lose(linux.ino)
@@ -173,7 +173,7 @@ async def test_a_fallocate_that_fails_keeps_the_inode_lock_until_growth_has_ende
 @pytest.mark.parametrize(
     ("call", "seconds", "size"), [("write", 60, 12_000), ("chmod", 2, 12_000), ("chmod", 60, 10_000)]
 )
-async def test_the_response_to_an_announcement_waits_for_a_thread_that_does_not_run_but_not_for_ever(
+async def test_an_announcement_response_waits_a_bounded_time_for_a_stalled_thread(
     file: File, call: str, seconds: float, size: int, nursery, autojump_clock
 ):
     linux, writer = file.linux, (await file.open(os.O_RDWR)).fh
@@ -190,7 +190,7 @@ async def test_the_response_to_an_announcement_waits_for_a_thread_that_does_not_
     assert (linux.size, trio.current_time() - begun < PATIENCE + 0.1) == (size, True)
 
 
-async def test_a_reader_that_does_not_run_delays_one_append_for_a_moment(file: File, autojump_clock):
+async def test_a_stalled_reader_briefly_delays_one_append(file: File, autojump_clock):
     slow = Thread(file.linux)
     slow.who = caller(1000, pid=slow.tid)
     for limits in ((GRACE, 2 * GRACE), (0, GRACE / 10)):
@@ -200,9 +200,7 @@ async def test_a_reader_that_does_not_run_delays_one_append_for_a_moment(file: F
         assert limits[0] <= trio.current_time() - begun < limits[1]
 
 
-async def test_without_a_path_to_the_mount_a_file_can_grow_but_one_that_has_shrunk_is_not_cached(
-    file: File, autojump_clock
-):
+async def test_without_a_path_to_the_mount_a_file_can_grow_but_a_shrunk_file_is_not_cached(file: File, autojump_clock):
     with mock.patch.object(file.linux, "probe", mock.AsyncMock(return_value=None)):
         await file.resize_elsewhere(20_000)
         assert len(await file.read()) == 20_000
@@ -212,7 +210,7 @@ async def test_without_a_path_to_the_mount_a_file_can_grow_but_one_that_has_shru
         assert (await file.open()).direct_io
 
 
-async def test_only_a_probe_resolves_its_name(file: File, autojump_clock):
+async def test_only_a_probe_can_look_up_a_probe_name(file: File, autojump_clock):
     await refused(errno.ENOENT, file.linux.mounted.operations.lookup(FIRST_INO, b"size-1", CALLER))
 
 
@@ -262,7 +260,7 @@ async def test_an_earlier_probe_does_not_undo_growth(file: File, autojump_clock)
     assert linux.size == 5000
 
 
-async def test_a_probe_clears_no_store_into_the_gap_of_a_direct_write(file: File, autojump_clock):
+async def test_a_probe_does_not_clear_a_store_in_the_gap_of_a_direct_write(file: File, autojump_clock):
     linux = file.linux
     mapped, writer = (await file.open(os.O_RDWR | os.O_APPEND)).fh, (await file.open(os.O_WRONLY)).fh
     await file.resize_elsewhere(100)
@@ -273,7 +271,7 @@ async def test_a_probe_clears_no_store_into_the_gap_of_a_direct_write(file: File
     assert file.contents()[200:201] == b"m"
 
 
-async def test_the_size_shrinks_to_more_than_an_ignored_probe_has_brought(file: File, autojump_clock):
+async def test_the_size_shrinks_to_a_value_above_that_of_an_ignored_probe(file: File, autojump_clock):
     linux = file.linux
     await file.resize_elsewhere(100)
     async with file.during(linux.stop("probe", "reply", 0.01), linux.fault, Thread(linux), file.reader, 0):
@@ -312,7 +310,7 @@ async def test_a_truncate_does_not_extend_over_bytes_that_write_back_has_cleared
     assert await file.read() == file.contents() == expected
 
 
-async def test_a_late_chmod_clears_no_data_past_the_size_of_a_probe(file: File, autojump_clock):
+async def test_a_late_chmod_does_not_clear_data_past_the_probed_size(file: File, autojump_clock):
     linux, mapped = file.linux, (await file.open(os.O_RDWR | os.O_APPEND)).fh
     async with file.during(linux.stop("program", "reply", 0.3), lambda: linux.setattr(Thread(linux), mode=0o600)):
         await file.resize_elsewhere(50)
@@ -324,7 +322,7 @@ async def test_a_late_chmod_clears_no_data_past_the_size_of_a_probe(file: File, 
     assert file.contents() == b"y" * 10_000
 
 
-async def test_fallocate_exposes_no_padding_if_another_mount_truncates_before_the_reply(file: File, autojump_clock):
+async def test_fallocate_exposes_no_padding_if_another_node_truncates_before_the_reply(file: File, autojump_clock):
     async def announce(sizes: object) -> set[int]:
         del file.client.announce_growth
         await file.resize_elsewhere(11_000)
@@ -337,7 +335,7 @@ async def test_fallocate_exposes_no_padding_if_another_mount_truncates_before_th
     assert await file.linux.read(file.thread, file.reader, 0, 12_000) == file.contents()
 
 
-async def test_a_punch_leaves_no_zeros_over_a_later_write_of_another_mount(file: File, autojump_clock):
+async def test_a_punch_leaves_no_zeros_over_a_later_write_of_another_node(file: File, autojump_clock):
     linux = file.linux
     async with file.during(linux.stop("program", "truncate_pages", 0.1), linux.punch_hole, Thread(linux), 10, 9000):
         await file.elsewhere(write, 0, b"y" * 10_000)
@@ -412,7 +410,7 @@ async def test_the_size_does_not_grow_past_a_writer_that_waits_for_the_last_page
     assert file.contents()[10_000:10_500] == b"y" * 500
 
 
-async def test_readers_of_the_last_page_do_not_keep_the_size_from_lseek(file: File, nursery, autojump_clock):
+async def test_readers_of_the_last_page_do_not_hide_the_new_size_from_lseek(file: File, nursery, autojump_clock):
     linux = file.linux
     await file.open(os.O_RDWR)
     await file.resize_elsewhere(11_000)
@@ -435,7 +433,7 @@ async def test_readers_of_the_last_page_do_not_keep_the_size_from_lseek(file: Fi
     assert linux.size == 11_000
 
 
-def test_a_probe_does_without_the_inode_lock_if_that_goes_from_a_chmod_to_lseek():
+def test_a_probe_proceeds_without_the_inode_lock_if_it_passes_from_chmod_to_lseek():
     size = KernelSize(10_000, (0o644, 0, 0, 1))
     size.handles_counted(1, 1)
     size.probe_blocked(size.probe_begun(True))
@@ -454,7 +452,7 @@ async def test_a_late_chmod_does_not_cut_a_read_short(file: File, autojump_clock
         assert await linux.read(file.thread, file.reader, 0, 100) == b"y" * 100
 
 
-async def test_a_chmod_that_waits_for_the_size_hides_no_later_mode(file: File, autojump_clock):
+async def test_a_chmod_waiting_for_the_size_does_not_hide_a_later_mode(file: File, autojump_clock):
     linux = file.linux
     await file.resize_elsewhere(50)
     async with file.during(linux.stop("probe", "start", 0.1), lambda: linux.setattr(Thread(linux), mode=0o666)):
@@ -487,7 +485,7 @@ async def test_a_probe_does_not_undo_an_append(file: File, autojump_clock):
         assert await linux.fault(file.thread, file.reader, 3 * PAGE) == b"a"
 
 
-async def test_the_size_that_a_probe_has_read_before_an_append_does_not_count(file: File, autojump_clock):
+async def test_a_size_probed_before_an_append_is_ignored(file: File, autojump_clock):
     linux = file.linux
     await file.elsewhere(set_attributes, NewAttributes(mode=0o600))
     async with file.during(linux.stop("probe", "start", 0.1), linux.fstat, Thread(linux)):
@@ -500,7 +498,7 @@ async def test_the_size_that_a_probe_has_read_before_an_append_does_not_count(fi
     assert await linux.seek_end(file.thread) == 10_003
 
 
-async def test_no_store_is_lost_after_an_announcement_that_was_given_up(file: File, autojump_clock):
+async def test_no_store_is_lost_after_an_abandoned_announcement(file: File, autojump_clock):
     """The sender cannot give up the lock before the response, for which a writer here waits behind a READ."""
 
     async def load() -> None:

@@ -117,7 +117,7 @@ async def test_dentries_stay_when_another_lock_is_revoked(world):
     assert world.names(root) == DENTRY_LEASE
 
 
-async def test_no_dentry_is_cached_under_a_lock_that_was_requested_back(world):
+async def test_no_dentry_is_cached_under_a_lock_that_is_being_revoked(world):
     """A CREATE that waits for the lock would keep it from expiring, until its lease ends."""
     await world.cache.forget_names(inode_request(DIRECTORY // LOCK_GROUP).start)
     assert world.names() == 0
@@ -139,7 +139,7 @@ async def lose_while_locked(world: World) -> None:
     world.client.grant(DIRECTORY)
 
 
-async def test_a_directory_has_no_attributes_until_its_overdue_dentries_have_expired(world, monkeypatch):
+async def test_directory_attributes_are_not_cached_until_overdue_dentries_expire(world, monkeypatch):
     monkeypatch.setattr("scoutfs.mount.kernel_cache.inodes.NAMES_TIMEOUT", float("inf"))
     monkeypatch.setattr("scoutfs.mount.kernel_cache.inodes.CONSUMED", 1000.0)
     for ino in (DIRECTORY, DIRECTORY + 1):
@@ -182,7 +182,7 @@ async def test_a_dentry_that_is_renamed_during_its_expiry_expires_under_its_new_
         assert ("name", DIRECTORY, b"b") in world.kernel.told
 
 
-async def test_a_rename_into_a_contended_directory_ends_the_caching_in_its_source(world, nursery):
+async def test_a_rename_into_a_contended_directory_stops_caching_in_the_source(world, nursery):
     nursery.start_soon(world.cache.run)
     await world.lose(DIRECTORY)
     world.client.grant(DIRECTORY)
@@ -263,7 +263,7 @@ async def test_dentries_have_a_lease_that_a_notification_ends(world, mock_clock)
 
 
 @pytest.mark.parametrize("is_renamed", [False, True])
-async def test_an_expiry_that_stays_blocked_ends_with_the_last_lease(world, autojump_clock, is_renamed):
+async def test_a_blocked_expiry_ends_when_the_last_lease_runs_out(world, autojump_clock, is_renamed):
     world.names()
     if is_renamed:
         await world.lose(DIRECTORY)

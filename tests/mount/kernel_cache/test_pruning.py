@@ -80,7 +80,7 @@ async def test_a_kernel_with_prune_keeps_all_other_inodes(nursery, autojump_cloc
     assert await want_deletion(world, ino, 3 * PAUSE) == 0
 
 
-async def test_a_file_is_deleted_that_an_older_kernel_elsewhere_had_cached(tmp_path: Path):
+async def test_a_file_cached_by_an_older_kernel_on_another_node_is_deleted(tmp_path: Path):
     async with mounted(tmp_path) as cluster, trio.open_nursery() as nursery:
         one, other = cluster.mounts
         ino = await one.make(b"file", b"contents")

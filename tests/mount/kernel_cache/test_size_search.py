@@ -285,6 +285,6 @@ def test_a_late_probe_does_not_end_a_read_of_a_file_that_has_grown_again(seed: i
 @soak
 @pytest.mark.parametrize("first", range(0, budget(400, 100_000), 100))
 @pytest.mark.slow
-def test_every_order_gives_right_results(first: int, monkeypatch: pytest.MonkeyPatch):
+def test_every_interleaving_gives_correct_results(first: int, monkeypatch: pytest.MonkeyPatch):
     for seed in range(SEED * 10**6 + first, SEED * 10**6 + first + 100):
         run_seed(seed, monkeypatch)

@@ -68,7 +68,7 @@ def test_reads_return_the_latest_bytes(steps):
     assert page.read() == page.expected
 
 
-def test_ranges_that_the_pages_lack_are_returned():
+def test_ranges_missing_from_the_cached_pages_are_returned():
     past_pages = StaleRanges()
     past_pages.written(INO, "one", 10, 20)
     past_pages.written(INO, "one", 30, 40)

@@ -73,7 +73,7 @@ async def test_replies_have_a_timeout(volume, unchanging, timeout):
     assert (nothing.st_ino, nothing.entry_timeout) == (0, timeout)
 
 
-async def test_too_long_names_and_missing_inodes(volume):
+async def test_overlong_names_and_missing_inodes(volume):
     operations = make(volume).operations
     await refused(errno.ENAMETOOLONG, operations.lookup(1, b"n" * 256, CALLER))
     await refused(errno.ESTALE, operations.getattr(1 << 40, CALLER))
@@ -83,7 +83,7 @@ async def test_too_long_names_and_missing_inodes(volume):
 
 
 @pytest.mark.parametrize("room", [1, 3, 31, 10_000])
-async def test_a_listing_in_several_replies_equals_that_of_the_kernel(volume, room):
+async def test_a_listing_in_several_replies_matches_the_kernel_module(volume, room):
     operations = make(volume).operations
     lines = map(json.loads, kernel_images.recording(NAME, "readdir.jsonl").splitlines())
     largest = max(lines, key=lambda line: len(line["ents"]))
@@ -156,7 +156,7 @@ async def test_reading_an_open_file_that_was_deleted(volume, autojump_clock):
     await refused(errno.ESTALE, world.operations.read(info.fh, 0, 10))
 
 
-async def test_changes_of_files_are_refused(volume):
+async def test_changes_to_files_are_refused(volume):
     world = make(volume)
     ino = await found(world.operations, "files/sz1048589")
     for flags in (os.O_WRONLY, os.O_RDWR, os.O_RDONLY | os.O_TRUNC):

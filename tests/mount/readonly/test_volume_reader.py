@@ -119,7 +119,7 @@ async def test_stale_roots_are_fetched_again_immediately():
     assert world.reader.generation == 1
 
 
-async def test_an_error_of_the_server_is_raised_by_the_query():
+async def test_a_server_error_is_raised_by_the_query():
     world = World()
     world.source.answer = ScoutfsError("no", errno.ECONNABORTED)
     with pytest.raises(ScoutfsError, match="no"):
@@ -189,7 +189,7 @@ async def test_a_reader_without_a_server_is_responsive_while_its_roots_are_recen
     assert world.reader.is_responsive
 
 
-async def test_latest_roots_come_from_a_later_request_that_is_shared(autojump_clock):
+async def test_callers_of_latest_share_one_follow_up_request_for_the_roots(autojump_clock):
     world = World()
     world.source.answer = None
     async with trio.open_nursery() as nursery:

@@ -92,7 +92,7 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(backed_pages, name, value)
 
 
-async def test_only_the_blocks_that_were_stored_to_stay(file: File):
+async def test_only_blocks_that_were_written_stay_allocated(file: File):
     await file.read(10, 8)
     assert file.blocks() == list(range(10, 18))
     await file.operations.write_pages(file.handle, 12 * BLOCK, b"x" * BLOCK)
@@ -109,7 +109,7 @@ async def test_a_fallocate_of_part_of_a_loan_keeps_that_part(file: File, mode: i
 
 
 @pytest.mark.parametrize("mode", [LockMode.NULL, LockMode.READ])
-async def test_a_fallocate_of_another_node_is_not_undone(file: File, mode: LockMode):
+async def test_a_fallocate_by_another_node_is_not_undone(file: File, mode: LockMode):
     await file.read(10, 8)
     await file.mounted.client.lose(file.ino, mode)
     assert file.blocks() == []
@@ -161,7 +161,7 @@ async def test_all_files_share_a_limit(
     assert [len(each.blocks()) for each in files] == left
 
 
-async def test_a_user_ends_no_loans_of_another(file: File, faulting: None, small_limits: None):
+async def test_one_user_does_not_end_the_loans_of_another(file: File, faulting: None, small_limits: None):
     other = await file.another(b"other")
     await file.read(0, 5, uid=1)
     await file.read(10, uid=1)
@@ -180,7 +180,7 @@ async def test_loans_give_way_to_writes_and_to_other_loans(file: File, faulting:
     await refused(errno.ENOSPC, file.read(0))
 
 
-async def test_a_page_fault_fails_over_quota_but_lent_blocks_take_their_stores(file: File, faulting: None):
+async def test_over_quota_a_page_fault_fails_but_stores_to_lent_blocks_succeed(file: File, faulting: None):
     await file.read(10)
     await file.exhaust_quota()
     assert await file.operations.write_pages(file.handle, 10 * BLOCK, b"x" * BLOCK) == BLOCK
@@ -207,7 +207,7 @@ async def test_a_reader_gets_its_readahead_without_space(file: File, unmapped: N
 
 
 @pytest.mark.parametrize("count", [1, 8])
-async def test_no_page_goes_without_a_block_while_loans_hold_the_space(
+async def test_every_page_gets_a_block_even_if_loans_hold_the_space(
     file: File, unmapped: None, small_limits: None, count: int
 ):
     """The reader may store to it next, and the volume is not full."""

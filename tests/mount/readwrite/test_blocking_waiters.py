@@ -19,7 +19,7 @@ CALLS = {
 }
 
 
-def test_a_waiter_gives_way_to_a_thread_that_has_looked_its_file_up_in_the_same_call():
+def test_a_waiter_yields_to_a_thread_that_looked_up_its_file_in_the_same_call():
     def found(waiters: list[Waiter], blocked: list[Sleep], looked_up_in: bytes) -> list[Waiter]:
         return [it.waiter for it in obstacles(waiters, HostThreads(blocked, CALLS, {7: {10: looked_up_in}}))]
 
@@ -29,7 +29,7 @@ def test_a_waiter_gives_way_to_a_thread_that_has_looked_its_file_up_in_the_same_
     assert found([READER, FAULT], [RENAME, PAGE_WRITE], b"82") == [READER]
 
 
-def test_each_suspect_of_a_frozen_directory_gives_way_once_and_ever_more_rarely():
+def test_each_suspect_of_a_frozen_directory_yields_in_turn_with_backoff():
     frozen = FrozenDirectories()
 
     def found(now: float, *waiters: Waiter, blocked: tuple[Sleep, ...] = (RENAME,)) -> list[Waiter]:

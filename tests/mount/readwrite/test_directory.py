@@ -105,7 +105,7 @@ async def test_attributes_are_repeated_only_if_the_kernel_lacks_them(mounted, au
     assert await repeated() == []
 
 
-async def test_a_directory_in_use_by_another_mount_is_listed_with_its_own_lock_only(mounted):
+async def test_a_directory_in_use_by_another_node_is_listed_with_its_own_lock_only(mounted):
     near, far = mounted.world.new_ino(), LOCK_GROUP * 5
     for name, ino in ((b"near", near), (b"far", far)):
         await mounted.client.run(create, 1, name, ino, REGULAR, ROOT)
@@ -155,7 +155,7 @@ async def test_the_cache_of_directories_is_limited(mounted, monkeypatch):
         assert sum(len(directory.encoded) for directory in cached) <= 100
 
 
-async def test_a_listing_continues_behind_the_cached_entries(mounted, monkeypatch):
+async def test_a_listing_continues_after_the_cached_entries(mounted, monkeypatch):
     monkeypatch.setattr(directories, "ENTRIES_MAX", 100)
     names = [b"f%d" % number for number in range(150)]
     for name in names:
@@ -169,7 +169,7 @@ async def test_a_listing_continues_behind_the_cached_entries(mounted, monkeypatc
             assert [name for name, *_ in (await listing.all(1))[2:]] == names
 
 
-async def test_a_listing_ends_though_each_entry_is_renamed(mounted):
+async def test_a_listing_terminates_even_if_every_entry_is_renamed(mounted):
     names = [b"f%d" % number for number in range(10)]
     for name in names:
         await mounted.new(name)

@@ -57,7 +57,7 @@ async def test_a_new_file_is_cached_and_open(mounted):
     assert entry.st_ino not in mounted.client.kept
 
 
-async def test_create_opens_a_file_that_another_mount_has_just_created(mounted):
+async def test_create_opens_a_file_that_another_node_has_just_created(mounted):
     inode = mounted.other_mount(create, 1, b"file", mounted.world.new_ino(), REGULAR, ROOT)
     mounted.other_mount(write, inode.ino, 0, b"theirs", ROOT)
     await refused(errno.EEXIST, mounted.operations.create(1, b"file", REGULAR, os.O_CREAT | os.O_EXCL, CALLER))
@@ -109,7 +109,7 @@ async def test_create_checks_the_permission_for_the_file_of_another_user(mounted
     assert mounted.world.contents(inode.ino) == b"theirs"
 
 
-async def test_create_succeeds_if_another_mount_creates_and_removes_the_name(mounted, monkeypatch):
+async def test_create_succeeds_if_another_node_creates_and_removes_the_name(mounted, monkeypatch):
     theirs = mounted.other_mount(create, 1, b"file", mounted.world.new_ino(), REGULAR, ROOT).ino
     ask = mounted.client.ask
 
@@ -421,7 +421,7 @@ async def test_attributes_are_set_together_with_the_size(is_before_6_16: bool):
 
 @pytest.mark.parametrize("flags", [os.O_WRONLY, os.O_RDWR])
 @pytest.mark.parametrize(("opener", "writer", "kept"), [(CALLER, USER, 0), (USER, CALLER, 0o6000)])
-async def test_the_writer_decides_if_set_id_bits_stay(mounted, flags, opener, writer, kept):
+async def test_the_writer_decides_whether_set_id_bits_stay(mounted, flags, opener, writer, kept):
     ino = (await mounted.operations.mknod(1, b"program", stat.S_IFREG | 0o6755, 0, CALLER)).st_ino
     info = await mounted.operations.open(ino, flags, opener)
     await mounted.operations.write(info.fh, 0, b"other", who=writer)
@@ -508,7 +508,7 @@ async def test_attributes_with_tags_require_privileges(mounted):
     await refused(errno.E2BIG, mounted.operations.setxattr(ino, b"user.a", bytes(65536), CALLER))
 
 
-async def test_with_noacl_lists_cannot_be_changed():
+async def test_with_noacl_acls_cannot_be_changed():
     """Spec 06 §4.7: with noacl, existing lists stay."""
     mounted = Mounted(acl=False)
     ino, _ = await mounted.new()
@@ -577,7 +577,7 @@ async def test_only_the_superuser_sees_the_names_of_trusted_attributes(mounted):
     assert sorted(await mounted.operations.listxattr(ino, CALLER)) == [b"trusted.overlay.opaque", b"user.mine"]
 
 
-async def test_an_inode_with_the_number_of_a_control_file_is_damage():
+async def test_an_inode_with_the_number_of_a_control_file_is_reported_as_corruption():
     mounted = Mounted()
     mounted.other_mount(create, 1, b"f", FIRST_INO, REGULAR, ROOT)
     await refused(errno.EIO, mounted.operations.lookup(1, b"f", CALLER))

@@ -23,22 +23,22 @@ def child_of(parent: int, pid: int) -> list[int]:
 
 
 @pytest.mark.parametrize("ino", [FILE, VOLUME])
-def test_each_script_is_told_once(lost: LostChanges, ino: int) -> None:
+def test_a_loss_is_reported_once_to_each_script(lost: LostChanges, ino: int) -> None:
     callers = child_of(SCRIPT, 100), child_of(SCRIPT, 101), child_of(OTHER_SCRIPT, 102), child_of(OTHER_SCRIPT, 103)
     assert [lost.tell([ino], each) for each in callers] == [True, False, True, False]
 
 
-def test_each_thread_of_the_time_is_told_once(lost: LostChanges) -> None:
+def test_a_loss_is_reported_once_to_each_thread_that_existed_at_the_time(lost: LostChanges) -> None:
     callers = [[tid, OTHER_SCRIPT, INIT] for tid in (THREAD, OTHER_SCRIPT, THREAD)]
     assert [lost.tell([FILE], each) for each in callers] == [True, True, False]
 
 
-def test_a_call_that_drops_the_error_does_not_use_it_up(lost: LostChanges) -> None:
+def test_a_call_that_drops_the_error_does_not_consume_it(lost: LostChanges) -> None:
     assert lost.tell([VOLUME], child_of(SCRIPT, 100), is_heard=False)
     assert lost.tell([VOLUME], child_of(SCRIPT, 101))
 
 
-def test_other_files_are_not_concerned(lost: LostChanges) -> None:
+def test_other_files_are_not_affected(lost: LostChanges) -> None:
     assert not lost.tell([FILE + 1], child_of(SCRIPT, 100))
 
 

@@ -46,7 +46,7 @@ async def begin_prefetch(mount: ClientMount, ino: int) -> int:
     return handle
 
 
-async def test_a_waiting_request_does_not_get_data_of_the_file_that_its_blocks_were_moved_to(
+async def test_a_waiting_request_does_not_read_blocks_that_were_moved_to_another_file(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with cluster_on(MemoryIO(new_images())) as cluster:
@@ -79,7 +79,7 @@ async def test_a_waiting_request_does_not_get_data_of_the_file_that_its_blocks_w
             responds.set()
 
 
-async def test_data_is_read_again_after_another_mount_had_the_lock() -> None:
+async def test_data_is_read_again_after_another_node_had_the_lock() -> None:
     """That mount may have overwritten blocks, and died before it has committed the inode."""
     async with cluster_on(MemoryIO(new_images())) as cluster:
         mount = ClientMount(await cluster.mount(1, works=False))

@@ -15,7 +15,7 @@ from tests.mount.mounted_in_memory import CALLER, REGULAR, Mounted
 from tests.mount.requests import caller, refused
 
 
-async def test_the_truncation_after_a_failed_direct_write_keeps_what_others_have_appended():
+async def test_truncation_after_a_failed_direct_write_keeps_data_appended_by_others():
     """After such a write the kernel truncates the file to the size that it knows."""
     mounted, who = Mounted(), caller(pid=os.getpid())
     ino, handle = await mounted.new(flags=os.O_WRONLY | os.O_DIRECT, who=who)
@@ -27,7 +27,7 @@ async def test_the_truncation_after_a_failed_direct_write_keeps_what_others_have
 
 
 @pytest.mark.parametrize("is_granted_again", [False, True])
-async def test_a_dentry_is_cached_only_if_the_lock_of_the_directory_was_held_all_the_time(is_granted_again):
+async def test_a_dentry_is_cached_only_if_the_directory_lock_was_held_throughout(is_granted_again):
     mounted = Mounted(Kernel())
     mounted.other_mount(create, 1, b"f", 5000, REGULAR, ROOT)
     ask, calls = mounted.client.ask, []

@@ -33,7 +33,7 @@ async def test_an_exchange_needs_both_names(mounted: Mounted):
     await refused(errno.ENOENT, mounted.operations.rename(1, b"gone", 1, b"a", EXCHANGE, CALLER))
 
 
-async def test_an_exchange_makes_no_loop_of_directories(mounted: Mounted):
+async def test_an_exchange_cannot_create_a_directory_loop(mounted: Mounted):
     top = (await mounted.operations.mkdir(1, b"top", 0o755, CALLER)).st_ino
     await mounted.operations.mkdir(top, b"below", 0o755, CALLER)
     await refused(errno.EINVAL, mounted.operations.rename(1, b"top", top, b"below", EXCHANGE, CALLER))
@@ -72,7 +72,7 @@ async def test_both_dentries_of_an_exchange_are_tracked(mounted: Mounted):
     assert renamed.mock_calls == [mock.call(1, b"a", 1, b"b"), mock.call(1, b"b", 1, b"a")]
 
 
-async def test_both_files_of_an_exchange_keep_the_losses_of_their_names(mounted: Mounted):
+async def test_exchanged_files_keep_the_lost_changes_inherited_from_their_old_names(mounted: Mounted):
     lost, predecessors = mounted.operations.files.runner.lost_changes, {b"a": 7001, b"b": 7002}
     for name, ino in predecessors.items():
         lost.add_name(Link(ino=ino, dir_ino=1, pos=0, type=0, name=name))

@@ -22,7 +22,7 @@ USER = caller(1234, 77, umask=0o027)
 
 
 @pytest.mark.parametrize(("acl", "mode", "names"), [(True, 0o664, [ACCESS_NAME]), (False, 0o640, [])])
-async def test_it_inherits_the_default_list_unless_the_mount_has_noacl(acl, mode, names):
+async def test_a_tmpfile_inherits_the_default_acl_unless_mounted_with_noacl(acl, mode, names):
     mounted = Mounted(acl=acl)
     owners = AclEntry(AclTag.USER_OBJ, 7), AclEntry(AclTag.USER, 7, 1001), AclEntry(AclTag.GROUP_OBJ, 7)
     default = build_acl((*owners, AclEntry(AclTag.MASK, 7), AclEntry(AclTag.OTHER, 5)))
@@ -34,7 +34,7 @@ async def test_it_inherits_the_default_list_unless_the_mount_has_noacl(acl, mode
     mounted.world.check()
 
 
-async def test_it_is_linked_once_also_after_a_failure_and_after_the_close():
+async def test_a_tmpfile_can_be_linked_once_even_after_a_failed_link_and_a_close():
     mounted = Mounted()
     operations = mounted.operations
     await mounted.new(b"taken")
@@ -47,7 +47,7 @@ async def test_it_is_linked_once_also_after_a_failure_and_after_the_close():
     await refused(errno.ENOENT, operations.link(entry.st_ino, 1, b"again", USER))
 
 
-async def test_no_other_inode_without_links_is_linked():
+async def test_other_inodes_without_links_cannot_be_linked():
     mounted = Mounted()
     removed, _ = await mounted.new(b"removed")
     mounted.other_mount(unlink, 1, b"removed")
@@ -57,7 +57,7 @@ async def test_no_other_inode_without_links_is_linked():
         await refused(errno.ENOENT, mounted.operations.link(ino, 1, b"name", CALLER))
 
 
-async def test_quotas_and_the_control_directory_refuse_it():
+async def test_a_tmpfile_is_refused_over_quota_and_in_the_control_directory():
     mounted = Mounted()
     await mounted.operations.lookup(1, NAME, CALLER)
     await refused(errno.EPERM, mounted.operations.tmpfile(FIRST_INO, 0o600, os.O_RDWR, CALLER))

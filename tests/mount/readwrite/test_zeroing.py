@@ -27,13 +27,13 @@ async def fragmented_file() -> tuple[Mounted, int]:
 
 
 @pytest.mark.parametrize("mode", [ZERO_RANGE, ZERO_RANGE | KEEP_SIZE])
-async def test_a_zero_range_that_gets_no_blocks_has_zeroed_nothing(mode: int):
+async def test_a_zero_range_that_gets_no_blocks_zeroes_nothing(mode: int):
     mounted, ino = await fragmented_file()
     await refused(errno.ENOSPC, mounted.operations.fallocate(ino, mode, 1, 2 * len(DATA), CALLER))
     assert mounted.world.contents(ino)[: len(DATA)] == DATA
 
 
-async def test_a_punch_whose_last_block_needs_metadata_has_zeroed_nothing():
+async def test_a_punch_whose_last_block_needs_metadata_zeroes_nothing():
     mounted, ino = await fragmented_file()
     mounted.world.low = True
     await refused(errno.ENOSPC, mounted.operations.fallocate(ino, PUNCH_HOLE, 0, len(DATA) - 1, CALLER))
@@ -41,7 +41,7 @@ async def test_a_punch_whose_last_block_needs_metadata_has_zeroed_nothing():
 
 
 @pytest.mark.parametrize("mode", [PUNCH_HOLE, ZERO_RANGE])
-async def test_zeroing_that_has_begun_ends_although_metadata_becomes_low(mode: int):
+async def test_zeroing_in_progress_completes_even_if_metadata_runs_low(mode: int):
     mounted, ino = await fragmented_file()
 
     def after_step(ino: int) -> None:

@@ -125,7 +125,7 @@ async def test_unknown_names():
     await refused(errno.ENOENT, operations.getattr(FIRST_INO + 4711, CALLER))
 
 
-async def test_dots_are_looked_up():
+async def test_dot_and_dot_dot_are_looked_up():
     _, operations = make()
     quorum = await control_ino(operations, b"quorum")
     assert (await operations.lookup(1, b".", CALLER)).st_ino == 1
@@ -133,7 +133,7 @@ async def test_dots_are_looked_up():
     assert (await operations.lookup(quorum, b"..", CALLER)).st_ino == FIRST_INO
 
 
-async def test_the_size_of_a_control_file_is_that_of_its_contents():
+async def test_the_size_of_a_control_file_matches_its_contents():
     _, operations = make()
     entry = await operations.getattr(await control_ino(operations, b"fsid"), CALLER)
     assert (entry.st_size, entry.st_mode) == (17, stat.S_IFREG | 0o444)
@@ -223,7 +223,7 @@ async def test_no_extended_attributes():
     await refused(errno.ENODATA, operations.getxattr(1, b"user.x", CALLER))
 
 
-async def test_statfs_counts_as_the_original_except_for_the_available_blocks():
+async def test_statfs_matches_the_kernel_module_except_for_available_blocks():
     # spec 01 §8.8: 16 blocks of 4 KiB for each of metadata, 32 inodes for each block of metadata
     _, operations = make()
     data = await operations.statfs(CALLER)
@@ -253,7 +253,7 @@ async def test_statfs_ends_when_the_connection_is_lost(autojump_clock):
         nursery.cancel_scope.cancel()
 
 
-async def test_an_error_of_the_server_is_passed_on():
+async def test_a_server_error_is_passed_on():
     async def fail():
         raise ScoutfsError("no", errno.EIO)
 

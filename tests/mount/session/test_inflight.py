@@ -63,7 +63,7 @@ async def test_blocked_requests_are_listed_with_the_reason(nursery, autojump_clo
     assert progress.text(trio.current_time()) == "2.0 s: mkdir(7, b'name') of thread 123: no server\n"
 
 
-async def test_a_request_that_is_blocked_for_long_is_logged_once(nursery, autojump_clock):
+async def test_a_long_blocked_request_is_logged_once(nursery, autojump_clock):
     callers, ended = Callers(), []
     callers.why = "no server"
     progress = callers.progress()

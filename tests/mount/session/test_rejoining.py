@@ -77,7 +77,7 @@ def node(monkeypatch: pytest.MonkeyPatch) -> FencedNode:
 
 
 @pytest.mark.parametrize("obstacle", ["member", "metadata I/O", "data I/O", "file lock", "open file", "record"])
-async def test_the_next_life_waits(autojump_clock: MockClock, node: FencedNode, obstacle: str) -> None:
+async def test_rejoining_waits_for_each_obstacle(autojump_clock: MockClock, node: FencedNode, obstacle: str) -> None:
     node.block(obstacle, True)
     with trio.fail_after(1000):
         async with trio.open_nursery() as nursery:
@@ -90,7 +90,7 @@ async def test_the_next_life_waits(autojump_clock: MockClock, node: FencedNode, 
     assert node.successor.call_count == 1
 
 
-async def test_the_next_life_waits_for_a_late_lock(autojump_clock: MockClock, node: FencedNode) -> None:
+async def test_rejoining_waits_for_a_late_file_lock(autojump_clock: MockClock, node: FencedNode) -> None:
     """Linux grants the local locks of `ro` and `local_lock` mounts at any time."""
     node.retire.side_effect = lambda _: node.block("file lock", True) or True
     with trio.move_on_after(300):
@@ -103,7 +103,9 @@ async def test_the_next_life_waits_for_a_late_lock(autojump_clock: MockClock, no
     ("found", "refusal"),
     [("another volume", "now holds a different volume"), ("no other node", "all other hosts have unmounted")],
 )
-def test_the_next_life_is_refused(found: str, refusal: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rejoining_is_refused_for_another_volume_or_if_all_other_hosts_have_unmounted(
+    found: str, refusal: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def prepared(volume: Volume) -> SimpleNamespace:
         return SimpleNamespace(volume=volume, directory="/mnt", request=request, needs_key=False)
 

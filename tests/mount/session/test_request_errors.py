@@ -9,7 +9,7 @@ from scoutfs.mount.session.dispatch import RequestErrors
 from scoutfs.storage.device import DeviceError
 
 
-def test_an_error_of_a_device_is_no_damage_of_the_volume() -> None:
+def test_device_error_is_not_reported_as_corruption() -> None:
     logged: list[str] = []
     errors = RequestErrors(lambda level, text: logged.append(text))
     for _ in range(2):

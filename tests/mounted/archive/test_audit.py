@@ -34,7 +34,7 @@ def test_the_service_finds_a_lost_pack_and_copies_what_is_online(cluster: Cluste
     assert read(offline) == data
 
 
-def test_status_shows_when_every_copy_was_verified(cluster: Cluster):
+def test_status_shows_when_all_copies_were_last_verified(cluster: Cluster):
     site = Site(cluster).init("scrub=30%")
     for number in range(4):
         site.file(str(number), action="release")

@@ -65,7 +65,7 @@ def test_a_restored_volume_equals_the_old_one_and_owns_the_archive_after_adopt(c
     assert read(path) == read(new.root / "later") == data
 
 
-def test_the_service_resumes_at_once_after_adopt(clusters: Callable[[str], Cluster]):
+def test_the_service_resumes_immediately_after_adopt(clusters: Callable[[str], Cluster]):
     old, new = Site(clusters("old")).init(), Site(clusters("new"))
     old.file("file", action="copy")
     new.archive("restore", new.root, old.target)
@@ -75,7 +75,7 @@ def test_the_service_resumes_at_once_after_adopt(clusters: Callable[[str], Clust
     wait_until(lambda: not new.status()["problems"], "a clean status, before the next catalog is due", 30)
 
 
-def test_restore_names_what_it_cannot_vouch_for(clusters: Callable[[str], Cluster]):
+def test_restore_reports_outdated_and_missing_files(clusters: Callable[[str], Cluster]):
     old, new = Site(clusters("old")).init(), Site(clusters("new"))
     _, first = old.file("changed", action="copy")
     old.file("changed", 7), old.file("uncopied")
@@ -124,7 +124,7 @@ def test_undelete(cluster: Cluster):
     assert "no such file" in site.refusal("undelete", site.root / "never")
 
 
-def test_the_collector_deletes_only_what_nothing_has_needed_for_long(cluster: Cluster):
+def test_the_collector_deletes_only_packs_that_have_long_been_unreferenced(cluster: Cluster):
     def collect_after(days: float) -> None:
         site.let_days_pass(days)
         site.archive("collect", site.root)

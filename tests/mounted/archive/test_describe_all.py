@@ -59,7 +59,7 @@ def watch(volume: MountedVolume, refusal=lambda ioctl, inos: 0) -> list[abi.Ioct
     return seen
 
 
-def test_it_yields_what_single_requests_do(site: Site, volume: MountedVolume):
+def test_describe_all_matches_single_requests(site: Site, volume: MountedVolume):
     inos = [*inos_of(site, "link", ".", "many", *(f"many/{number}" for number in range(300))), 1 << 40, 0, 1]
     for order in (inos, inos[::-1]):
         found = list(volume.describe_all(iter(order)))
@@ -70,7 +70,7 @@ def test_it_yields_what_single_requests_do(site: Site, volume: MountedVolume):
     assert dict(found)[inos[0]].target == b"t" * 3000
 
 
-def test_small_inodes_share_requests_also_for_their_quota(site: Site, volume: MountedVolume):
+def test_small_inodes_share_requests_even_for_their_quota(site: Site, volume: MountedVolume):
     inos, seen = inos_of(site, *(f"many/{number}" for number in range(3, 99))), watch(volume)
     charged = [quotas.quota_marks(volume, file, [QuotaSource.UID]) for _, file in volume.describe_all(inos)]
     assert [int(size) for marks in charged for size in marks.values()] == [0, 8192, 12288] * 32
@@ -91,13 +91,13 @@ def test_a_damaged_inode_affects_only_itself(site: Site, volume: MountedVolume):
     assert [it.inode.ino for it in found.values()] == inos[:4] + inos[5:]
 
 
-def test_a_node_without_the_request_gets_single_ones(site: Site, volume: MountedVolume):
+def test_describe_all_falls_back_to_single_requests_if_the_node_lacks_the_ioctl(site: Site, volume: MountedVolume):
     inos = inos_of(site, *(f"many/{number}" for number in range(10)))
     watch(volume, lambda ioctl, asked: errno.ENOTTY * (ioctl is abi.GET_MANY_ITEMS))
     assert list(volume.describe_all(inos)) == [(ino, volume.describe(ino)) for ino in inos]
 
 
-def test_it_needs_root(volume: MountedVolume):
+def test_describe_all_needs_root(volume: MountedVolume):
     os.seteuid(7)
     try:
         with pytest.raises(ScoutfsError) as caught:

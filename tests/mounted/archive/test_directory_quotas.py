@@ -77,7 +77,7 @@ def test_a_tree_is_limited_with_its_contents_and_released_again(cluster: Cluster
     assert (inode_of(inner).proj, df(tree)[0]) == (0, df(site.root)[0])
 
 
-def test_a_directory_that_was_moved_out_is_not_taken_for_its_tree(cluster: Cluster):
+def test_a_directory_moved_out_of_a_tree_is_not_mistaken_for_that_tree(cluster: Cluster):
     site = Site(cluster)
     apollo, gemini, third = (site.root / name for name in ("apollo", "gemini", "third"))
     limit(site, apollo, "10M")
@@ -98,7 +98,9 @@ def test_a_directory_that_was_moved_out_is_not_taken_for_its_tree(cluster: Clust
     assert (df(apollo)[0], inode_of(gemini / "file").proj) == (10 * MIB, 0)
 
 
-def test_an_interrupted_walk_is_completed_or_fails_whatever_is_moved(cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
+def test_an_interrupted_walk_completes_or_fails_regardless_of_concurrent_moves(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+):
     site = Site(cluster)
     tree, file = site.root / "tree", site.file("tree/sub/half/file", 1)[0]
     half, entries = file.parent.stat().st_ino, projects._entries

@@ -337,7 +337,7 @@ def test_an_archiver_that_wakes_after_its_successor_has_taken_over(hosts: Hosts)
 
 @only_soak
 @pytest.mark.timeout(SECONDS + 1800)
-def test_every_file_reads_as_it_last_did(hosts: Hosts):
+def test_every_file_keeps_its_contents_under_random_faults(hosts: Hosts):
     with contextlib.ExitStack() as stack:
         checker, end = Checker(hosts, stack, "48M"), time.monotonic() + SECONDS
         checker.init("copy-after=3s", "release-min-size=0")

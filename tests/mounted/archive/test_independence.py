@@ -90,7 +90,7 @@ def test_a_long_comparison_delays_no_other_release(cluster: Cluster, proxy: Prox
     assert not inode_of(large).offline_blocks
 
 
-def test_changes_of_attributes_do_not_delay_a_copy(cluster: Cluster):
+def test_attribute_changes_do_not_delay_a_copy(cluster: Cluster):
     def is_copied() -> bool:
         path.chmod(0o640)
         os.utime(path)

@@ -50,7 +50,7 @@ def contents(site: Site) -> dict[str, bytes]:
     return {str(path.relative_to(site.root)): read(path) for path in files if path.parent.name != ".scoutfs-archive"}
 
 
-def test_a_killed_restore_resumes_and_cannot_be_adopted_before(clusters: Clusters):
+def test_a_killed_restore_resumes_and_cannot_be_adopted_until_it_completes(clusters: Clusters):
     old, new = Site(clusters("old")).init(), Site(clusters("new"))
     retained, _ = old.file("a/retained")
     for number in range(200):
@@ -121,7 +121,7 @@ def test_the_service_indexes_new_objects(cluster: Cluster):
 
 
 @pytest.mark.parametrize("program", ["rclone", "cp"])
-def test_the_mirror_of_the_guide_restores_a_live_archive(clusters: Clusters, tmp_path: Path, program: str):
+def test_the_mirror_from_the_guide_restores_a_live_archive(clusters: Clusters, tmp_path: Path, program: str):
     def run(command: str) -> None:
         command = command.replace(" /archive", f" {old.target}").replace(" /backup", f" {backup}")
         old.cluster.run(executable, *shlex.split(command)[1:])
@@ -191,7 +191,7 @@ def test_the_copy_replaces_another_version_as_offline_data_even_on_a_full_volume
     assert [read(path), read(site.root / "filler")] == [data, filler]
 
 
-def test_an_archive_of_0_2_0_is_restored(cluster: Cluster):
+def test_an_archive_from_version_0_2_0_is_restored(cluster: Cluster):
     site = Site(cluster)
     cluster.run("tar", "-C", str(site.target), "-xf", str(RECORDED / "target.tar.xz"))
     between = datetime.fromtimestamp((site.target / "catalog/000000000004.json.gz").stat().st_mtime + 1, UTC)
@@ -205,7 +205,7 @@ def test_an_archive_of_0_2_0_is_restored(cluster: Cluster):
     assert contents(site) == RECORDED_FILES | undeleted
 
 
-def test_a_volume_of_0_2_0_goes_on_archiving(clusters: Clusters):
+def test_a_volume_from_version_0_2_0_continues_archiving(clusters: Clusters):
     old, new = Site(cluster := clusters("old")), Site(clusters("new"))
     old.mount.umount()
     cluster.run("tar", "-C", str(cluster.directory), "-xf", str(RECORDED / "volume.tar.xz"))

@@ -55,7 +55,7 @@ def falsify(method: str, exchange: Exchange) -> None:
         exchange.falsify()
 
 
-def test_small_files_share_requests_and_large_ones_are_cut(site: Site, proxy: Proxy, cluster: Cluster):
+def test_small_files_share_requests_and_large_ones_are_split(site: Site, proxy: Proxy, cluster: Cluster):
     files, seen = dict(site.file(f"many/{number}", 16384) for number in range(100)), list[Exchange]()
     with proxy.failing(lambda exchange: exchange.status and "/packs/" in exchange.path and seen.append(exchange)):
         site.archive("release", site.root / "many")
@@ -112,7 +112,7 @@ def test_readers_wait_for_the_target(site: Site, proxy: Proxy, tmp_path: Path, f
     assert (reader.wait(60), read(tmp_path / path.name)) == (0, data)
 
 
-def test_lost_responses_and_wrong_bytes_that_pass(site: Site, proxy: Proxy):
+def test_lost_responses_and_corrupt_bytes_are_retried(site: Site, proxy: Proxy):
     def once(method: str, fault, exchange: Exchange) -> None:
         if exchange.status and exchange.method == method and (kind := (method, "/packs/" in exchange.path)) not in seen:
             seen.add(kind)
@@ -137,7 +137,7 @@ def test_slow_recalls_of_one_user_leave_room_for_others(site: Site, proxy: Proxy
     assert [reader.wait(60) for reader in readers] == [0] * 8
 
 
-def test_a_slow_recall_fails_none_of_two_writers(site: Site, proxy: Proxy):
+def test_a_slow_recall_fails_neither_of_two_writers(site: Site, proxy: Proxy):
     (path, data), go = site.file("two-writers", action="release"), threading.Event()
     with proxy.failing(lambda exchange: "/packs/" in exchange.path and go.wait(100)):
         writers = [site.cluster.start("sh", "-c", f"exec printf x 1<>{path}") for _ in range(2)]

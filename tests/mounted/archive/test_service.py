@@ -114,7 +114,7 @@ def test_stores_to_a_mapping_wait_for_space_and_for_the_whole_file(cluster: Clus
     assert store(20 * MIB, 3) == -signal.SIGBUS
 
 
-def test_holes_that_were_cached_before_the_mapping_take_stores_on_a_full_volume(cluster: Cluster):
+def test_holes_cached_before_mapping_accept_stores_on_a_full_volume(cluster: Cluster):
     site = Site(cluster, size="16M").init()
     site.serve()
     with (path := site.root / "mapped").open("w+b") as file:
@@ -161,7 +161,7 @@ def test_a_sparse_mapping_keeps_only_the_blocks_that_it_stores_to(cluster: Clust
     cluster.run("fsck.scoutfs", "-n", str(site.volume.metadev), site.volume.device)
 
 
-def test_only_the_largest_writer_fails_if_their_files_do_not_fit_together(cluster: Cluster):
+def test_only_the_largest_writer_fails_if_the_files_do_not_all_fit(cluster: Cluster):
     site = Site(cluster, size="16M").init()
     site.file("large", 9 * MIB)
     append = "dd", "if=/dev/zero", "bs=1M", "count=9", "oflag=append", "conv=notrunc"
@@ -170,7 +170,7 @@ def test_only_the_largest_writer_fails_if_their_files_do_not_fit_together(cluste
     assert ["No space" in writer.communicate(timeout=200)[1] for writer in writers] == [True, False]
 
 
-def test_writers_do_not_wait_for_ever_without_a_service(cluster: Cluster):
+def test_writers_do_not_wait_forever_without_a_service(cluster: Cluster):
     cluster.constants["scoutfs.mount.readwrite.staging.ARCHIVER_GRACE"] = 0.5
     site = Site(cluster, size="16M").init()
     assert "No space" in cluster.run("dd", "if=/dev/zero", f"of={site.root}/huge", "bs=1M", check=False).stderr

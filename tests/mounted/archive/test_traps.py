@@ -104,7 +104,7 @@ def test_a_partly_offline_file_is_compared_too(site: Site):
         "ln $0 $0.2; rm $0; mv $0.2 $0",
     ],
 )
-def test_changes_of_an_offline_file(site: Site, other: Path, tmp_path: Path, script: str):
+def test_changes_to_an_offline_file(site: Site, other: Path, tmp_path: Path, script: str):
     path, data = site.file(tmp_path.name, action="release")
     (tmp_path / "model").write_bytes(data)
     for file in (other / path.name, tmp_path / "model"):
@@ -217,7 +217,7 @@ def test_tar_alone_gets_files_back(site: Site, tmp_path: Path):
         assert (tmp_path / "tar" / path.name).read_bytes() == data
 
 
-def test_not_even_root_releases_a_file_behind_the_back_of_the_archiver(site: Site):
+def test_not_even_root_can_bypass_the_archiver_to_release_a_file(site: Site):
     path, data = site.file("without-a-copy")
     for option in ("--any-version", f"-V{inode_of(path).data_version}"):
         done = site.cluster.run("scoutfs", "release", option, str(path), check=False)

@@ -150,7 +150,7 @@ def test_staged_bytes_that_differ_from_the_copy_are_a_conflict(site: Archived) -
     assert_survives(site)
 
 
-def test_a_file_that_setattr_makes_offline_is_named(site: Archived) -> None:
+def test_a_file_made_offline_by_setattr_is_reported_as_lost(site: Archived) -> None:
     (path := site.root / "made").touch()
     site.scoutfs("setattr", "-V", 1, "-s", 100_000, "-o", path)
     assert "made" in site.refusal("verify", site.root)

@@ -64,7 +64,7 @@ def test_staging_from_a_pipe_reads_to_the_end(monkeypatch: pytest.MonkeyPatch) -
         "data-versions",
     ],
 )
-def test_command_lines_that_leave_a_version_or_an_archive_in_doubt(line: str) -> None:
+def test_command_lines_with_an_ambiguous_version_or_archive_are_refused(line: str) -> None:
     with pytest.raises(SystemExit, match="64"):
         cli.main(line.split())
 

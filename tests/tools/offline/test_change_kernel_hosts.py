@@ -56,7 +56,7 @@ def mkfs_excluding_the_module(*words: str) -> None:
     assert cli.main(["change-kernel-hosts", "never", "m"]) == 0
 
 
-def test_the_flag_is_set_and_taken_back() -> None:
+def test_the_flag_is_set_and_cleared() -> None:
     assert mkfs(*SLOTS, "--kernel-hosts") == 0
     assert (flags(), flags("d")) == (META | KERNEL_HOSTS, DATA)
     for answer, expected in (("no", META), ("yes", META | KERNEL_HOSTS)):
@@ -72,7 +72,7 @@ def test_a_repair_keeps_the_flag() -> None:
     assert flags() == META | KERNEL_HOSTS
 
 
-def test_members_of_the_module_are_forgotten_once_they_are_dead() -> None:
+def test_kernel_module_members_are_forgotten_once_they_are_dead() -> None:
     assert mkfs(*SLOTS, "--kernel-hosts") == 0
     with Volume.open("d", "m") as volume:
         assert update_block(volume, 1, Event.BEGIN, 0xABC, 3).is_of_module
@@ -85,7 +85,7 @@ def test_members_of_the_module_are_forgotten_once_they_are_dead() -> None:
     assert (flags(), block.is_of_module, block.may_be_running, block.greatest_term) == (META, False, False, 3)
 
 
-def test_what_the_module_cannot_use_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
+def test_features_the_kernel_module_cannot_use_are_refused(capsys: pytest.CaptureFixture[str]) -> None:
     def refusal(status: int) -> str:
         assert status
         return capsys.readouterr().err
@@ -100,7 +100,7 @@ def test_what_the_module_cannot_use_is_refused(capsys: pytest.CaptureFixture[str
 
 
 @pytest.mark.parametrize(("answer", "flag"), [("no", 0), ("yes", KERNEL_HOSTS)])
-def test_the_module_is_excluded_and_admitted_again(answer: str, flag: int) -> None:
+def test_the_kernel_module_is_excluded_and_admitted_again(answer: str, flag: int) -> None:
     mkfs_excluding_the_module("--kernel-hosts")
     assert (versions(), flags()) == ((2 | EXCLUDES_MODULE, 2), META)
     with Volume.open("d", "m") as volume:
@@ -109,13 +109,13 @@ def test_the_module_is_excluded_and_admitted_again(answer: str, flag: int) -> No
     assert (versions(), flags()) == ((2, 2), META | flag)
 
 
-def test_mkfs_does_not_exclude_the_module() -> None:
+def test_mkfs_does_not_exclude_the_kernel_module() -> None:
     """Hosts that have not been upgraded would refuse the new volume too."""
     assert mkfs("-Q0,::1,6000") == 0
     assert versions() == (2, 2)
 
 
-def test_the_module_is_not_excluded_while_one_of_its_members_waits() -> None:
+def test_the_kernel_module_is_not_excluded_while_one_of_its_members_waits() -> None:
     """Such a member has no record in the superblock.  As a leader, it would write its own format version there."""
     assert mkfs(*SLOTS) == 0
     with Volume.open("d", "m") as volume:
@@ -177,7 +177,7 @@ def test_a_repair_keeps_the_exclusion(device: str, offset: int) -> None:
     assert versions() == (2 | EXCLUDES_MODULE, 2)
 
 
-def test_a_repair_does_not_take_a_damaged_version_for_the_exclusion() -> None:
+def test_a_repair_does_not_mistake_a_damaged_version_for_the_exclusion() -> None:
     assert mkfs(*SLOTS) == 0
     overwrite("m", FMT_VERS, b"\xff" * 8)
     assert cli.main(["fsck", "-y", "--offline", "m", "d"]) == 1

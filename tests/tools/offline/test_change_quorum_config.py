@@ -81,7 +81,7 @@ def test_a_leader_in_the_block_of_an_added_slot_is_not_fenced():
 # Comparison with the original
 
 
-def test_the_blocks_are_those_of_the_original(capsys):
+def test_the_blocks_match_the_upstream_tools(capsys):
     images = {"m": load("v2-1slot", "meta")}
     entry = manifest()["v2-changed-quorum"]
     assert main(images, *entry["then"][0][1:]) == 0
@@ -190,7 +190,7 @@ def test_unconfigured_slots_are_ignored():
     assert main(images, *NEW, "m") == 0
 
 
-def test_a_mount_that_ended_is_ignored():
+def test_a_node_that_ended_is_ignored():
     images = {"m": load("v2-3slot", "meta")}
     put_block(images["m"], 1, (Event.BEGIN, 0x1122, 7), (Event.TERM, 0x1122, 8), (Event.END, 0x1122, 8))
     assert main(images, *NEW, "m") == 0
@@ -265,7 +265,7 @@ EVENTS = st.lists(
 
 
 @given(EVENTS, st.sets(st.sampled_from([0xA, 0xB, 0xC])))
-def test_an_ignored_mount_has_ended_or_is_fenced_or_dead(events, dead):
+def test_an_ignored_node_has_ended_or_is_fenced_or_dead(events, dead):
     """Compare with the rule of a new leader: a mount that it would fence is not ignored."""
     blocks = {slot: QuorumBlock(1, slot) for slot in range(4)}
     for slot, event, rid, term in events:
@@ -284,7 +284,7 @@ def test_an_ignored_mount_has_ended_or_is_fenced_or_dead(events, dead):
             }
 
 
-def test_dead_mounts_of_this_host_are_ignored(capsys):
+def test_dead_nodes_on_this_host_are_ignored(capsys):
     images = {"m": load("v2-3slot", "meta")}
     put_block(images["m"], 1, (Event.BEGIN, 0x1122, 7))
     registration = Registration.create(fsid=int(FSID, 16), rid=0x1122, slot=1)
@@ -296,7 +296,7 @@ def test_dead_mounts_of_this_host_are_ignored(capsys):
     assert main(images, *NEW, "m") == 1, "of others this host knows nothing"
 
 
-def test_a_live_mount_of_this_host_is_not_killed():
+def test_a_live_node_on_this_host_is_not_killed():
     code = (
         "import sys; from scoutfs.fencing.registration import Registration;"
         f"r = Registration.create(fsid=0x{FSID}, rid=0x1122, slot=1); print(flush=True); sys.stdin.read()"
@@ -317,7 +317,7 @@ def test_a_live_mount_of_this_host_is_not_killed():
 
 
 @pytest.mark.parametrize("writable", [True, False])
-def test_a_live_mount_of_this_host_holds_the_device(writable, capsys):
+def test_a_live_node_on_this_host_holds_the_device(writable, capsys):
     unpack_volume("v2-1slot", Path())
     with Volume.open("d", "m", writable=writable):
         assert change_quorum_config.main([*NEW, "m"]) == (1 if writable else 0)
@@ -330,7 +330,7 @@ def test_a_live_mount_of_this_host_holds_the_device(writable, capsys):
 # Damaged volumes
 
 
-def test_a_damaged_quorum_block_is_replaced_if_no_mount_is_recorded(capsys):
+def test_a_damaged_quorum_block_is_replaced_if_no_node_is_recorded(capsys):
     slot = 1
     images = {"m": load("v2-3slot", "meta")}
     start = (17 + slot) * 4096
@@ -342,7 +342,7 @@ def test_a_damaged_quorum_block_is_replaced_if_no_mount_is_recorded(capsys):
     assert images["m"].read(start, 4096)[4:] == unused[4:]
 
 
-def test_a_damaged_quorum_block_is_not_replaced_while_mounts_are_recorded(capsys):
+def test_a_damaged_quorum_block_is_not_replaced_while_nodes_are_recorded(capsys):
     images = {"m": load("v2-3slot", "meta")}
     images["m"].write(18 * 4096, bytes(4096))
     raw = SuperBlock.parse(images["m"].read(SUPER, 4096)).raw
@@ -393,14 +393,14 @@ def test_a_device_that_is_too_small(capsys):
 # Command line
 
 
-def test_wrong_values_end_the_command(capsys, names):
+def test_invalid_values_abort_the_command(capsys, names):
     assert main({}, "-F", "-Q", "0,1.2.3.4,5", "-Q", "1,x,5", "m") == 64
     out, err = capsys.readouterr()
     text = "cannot resolve the host name 'x': Name or service not known: correct it, or give the address"
     assert (out, err.splitlines()[0]) == ("", f"change-quorum-config: {text}")
 
 
-def test_a_change_of_the_family(capsys, names):
+def test_a_change_of_the_address_family(capsys, names):
     names["b"] = ["10.0.0.2", "fd00::2"]
     assert main({"m": load("v2-1slot", "meta")}, "-F", "-Q", "0,fd00::1,5", "-Q", "1,b,5", "m") == 0
     out, err = capsys.readouterr()
@@ -409,7 +409,7 @@ def test_a_change_of_the_family(capsys, names):
     assert "one family" in capsys.readouterr().err
 
 
-def test_two_slots_of_one_address(capsys):
+def test_two_slots_with_the_same_address(capsys):
     assert main({}, "-F", "-Q", "0,1.2.3.4,5", "-Q", "1,1.2.3.4,5", "m") == 64
     assert capsys.readouterr().err.startswith(
         "change-quorum-config: quorum slot nr 0 and 1 have the same address 1.2.3.4:5\nTry "
@@ -464,7 +464,7 @@ class FailingMemory(NthFails, MemoryIO):
 
 
 @pytest.mark.parametrize("kind", ["EIO", "ENOSPC", "short", "nothing"])
-def test_the_nth_failure(kind, capsys):
+def test_each_call_fails_in_turn(kind, capsys):
     """After any failure the old super block is unchanged; exit status 0 means that the new one is written."""
     old, new = load("v2-1slot", "meta"), load("v2-changed-quorum", "meta")
     for n in range(1, 100):

@@ -63,7 +63,7 @@ def refusal(path, **options):
     return str(caught.value), caught.value.errno
 
 
-def test_nothing(file):
+def test_an_empty_device(file):
     with Device.open(file) as device:
         check_empty(device)
         assert probe(device) == {}
@@ -106,12 +106,12 @@ def test_scoutfs(tmp_path, role):
     assert refusal(path) == (f"{path}: appears to contain an existing ScoutFS superblock", errno.EINVAL)
 
 
-def test_a_damaged_super_block_is_detected(file):
+def test_a_damaged_superblock_is_detected(file):
     put(file, 65540, bytes.fromhex("8b423c10"))
     assert refusal(file) == (f"{file}: appears to contain an existing ScoutFS superblock", errno.EINVAL)
 
 
-def test_an_unreadable_super_block(file):
+def test_an_unreadable_superblock(file):
     with Device.open(file, io=BadSectors(range(65536, 65537))) as device:
         with pytest.raises(DeviceError, match="reading 4096 bytes at 65536: Input/output error"):
             check_empty(device)
@@ -161,7 +161,7 @@ def test_blkid_that_fails(file, fake_blkid):
     assert refusal(file) == (f"{file}: blkid failed: no luck", errno.EIO)
 
 
-def test_blkid_that_is_ambivalent(file, fake_blkid):
+def test_blkid_with_an_ambivalent_result(file, fake_blkid):
     fake_blkid("import sys; sys.exit(8)")
     assert refusal(file) == (f"{file}: appears to contain several superblocks or partition tables", errno.EPERM)
 
@@ -186,7 +186,7 @@ def running(image: Image, slot: int, *events: Event) -> None:
     image.write((17 + slot) * 4096, block.build())
 
 
-def test_running_mounts():
+def test_running_nodes_are_detected():
     image = load("v2-3slot", "meta")
     io = MemoryIO({"m": image})
     assert running_node_warnings(Device.open("m", io=io)) == []
@@ -199,13 +199,13 @@ def test_running_mounts():
     assert has_super_block(Device.open("m", io=io))
 
 
-def test_data_devices_have_no_running_mounts():
+def test_data_devices_have_no_running_nodes():
     image = load("v2-3slot", "data")
     running(image, 0, Event.BEGIN)
     assert running_node_warnings(Device.open("d", io=MemoryIO({"d": image}))) == []
 
 
-def test_the_refusal_of_a_volume_names_running_mounts(tmp_path):
+def test_the_refusal_of_a_volume_names_running_nodes(tmp_path):
     image = load("v2-3slot", "meta")
     running(image, 1, Event.BEGIN)
     path = unpack("v2-3slot", "meta", tmp_path / "x")

@@ -151,7 +151,7 @@ def test_trim_on_every_pairing(devices):
             _store(path, before[path])
 
 
-def test_a_mount_which_could_resize_opens_only_the_devices_of_one_volume(devices):
+def test_a_mount_opens_only_the_devices_of_one_volume(devices):
     names = list(itertools.chain(*VOLUMES))
     for meta, data in itertools.product(names, names):
         if (meta, data) not in VOLUMES:
@@ -162,7 +162,7 @@ def test_a_mount_which_could_resize_opens_only_the_devices_of_one_volume(devices
 @pytest.mark.parametrize("other", ["B.meta", "B.data", "B.one", "A.meta-copy"])
 @pytest.mark.parametrize("damage", [bytes(4096), b"x"], ids=["zeros", "one byte"])
 @pytest.mark.parametrize("first", ["A.meta", "A.data"])
-def test_a_damaged_super_block_does_not_make_a_device_ours(devices, first, other, damage):
+def test_a_device_with_a_damaged_superblock_is_not_assumed_to_be_ours(devices, first, other, damage):
     _write(other, SUPER, damage)
     before = {path: Image.of_file(Path(path)) for path in (first, other)}
     # Only its size says anything about a data device without a super block: -y relies on that, -p does not.
@@ -180,7 +180,7 @@ def test_the_advice_for_a_signature_works(devices, capsys):
     assert cli.main(["fsck", "-y", "A.meta", "A.data+swap"]) == 1
 
 
-def test_earlier_metadata_does_not_prepare_the_present_data_device(tmp_path, capsys) -> None:
+def test_outdated_metadata_cannot_prepare_the_current_data_device(tmp_path, capsys) -> None:
     meta, data = str(tmp_path / "m"), str(tmp_path / "d")
     sparse(meta, 1024 * MIB)
     sparse(data, 256 * MIB)

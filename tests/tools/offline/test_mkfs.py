@@ -57,7 +57,7 @@ def mkfs_runs(capsys, *arguments, status=0):
 
 
 @pytest.mark.parametrize("name", VOLUMES)
-def test_blocks_and_texts_are_those_of_the_original(name, capsys):
+def test_blocks_and_output_match_the_upstream_tools(name, capsys):
     entry = manifest()[name]
     sparse("m", entry["meta_device_bytes"])
     sparse("d", entry["data_device_bytes"])
@@ -249,7 +249,7 @@ def test_the_owner_of_the_root_directory(version, capsys):
 
 
 @pytest.mark.parametrize("owner", ["1000", "1000:", ":5", "-1:5", "alice:users", "4294967295:5", "5:5:5", "5.5"])
-def test_wrong_owners(owner, capsys):
+def test_invalid_owners(owner, capsys):
     _, err = mkfs_runs(capsys, "-A", *SLOT, "--root-owner", owner, "v", status=64)
     assert err.startswith(f"mkfs: root-owner '{owner}' is not in the form UID:GID, such as ")
 
@@ -313,7 +313,7 @@ def test_minimum_sizes_with_A(meta, data, capsys):
     assert (Image.of_file(Path("m")), Image.of_file(Path("d"))) == (Image(meta), Image(data))
 
 
-def test_a_device_without_room_for_a_super_block(capsys):
+def test_a_device_without_room_for_a_superblock(capsys):
     sparse("m", 65536)
     sparse("d", 65536)
     _, err = mkfs_runs(capsys, "-A", *SLOT, "m", "d", status=1)
@@ -462,7 +462,7 @@ def test_without_hooks_every_volume_has_a_unique_identity(capsys, monkeypatch):
 
 
 @pytest.mark.parametrize("name", ["FSID", "UUID", "TIME"])
-def test_a_wrong_hook(name, capsys, monkeypatch):
+def test_an_invalid_hook(name, capsys, monkeypatch):
     monkeypatch.setenv(f"SCOUTFS_MKFS_{name}", "x")
     _, err = mkfs_runs(capsys, "-A", *SLOT, "m", status=1)
     assert err.startswith("SCOUTFS_MKFS_*: ")

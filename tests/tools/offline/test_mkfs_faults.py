@@ -122,7 +122,7 @@ def _covers(images: dict[str, Image], expected: dict[str, Image]) -> bool:
 
 @pytest.mark.parametrize("kind", ["EIO", "ENOSPC", "short", "nothing"])
 @pytest.mark.parametrize("case", CASES)
-def test_the_nth_failure(case, kind, capsys):
+def test_each_call_fails_in_turn(case, kind, capsys):
     """Each device operation fails once: the result is a clear error, and no volume, the old one or the new one.
 
     Only a look at the volume that is to be overwritten by force may fail unnoticed.
@@ -245,7 +245,7 @@ def test_the_crash_test_finds_a_wrong_order():
     )
 
 
-def test_the_crash_test_finds_old_super_blocks():
+def test_the_crash_test_finds_old_superblocks():
     """Without the first step, an old super block remains next to blocks of the new volume."""
     before, log, arguments = _recorded_run("two devices with a volume")
     wrong = log[2:]

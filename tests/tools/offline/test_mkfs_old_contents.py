@@ -106,7 +106,7 @@ def test_a_volume_that_may_be_mounted_elsewhere(capsys):
     assert "could still be running" not in err
 
 
-def test_force_needs_each_recorded_mount_to_be_dead(capsys, monkeypatch, tmp_path):
+def test_force_needs_each_recorded_node_to_be_dead(capsys, monkeypatch, tmp_path):
     monkeypatch.setenv("SCOUTFS_STATE_DIR", str(tmp_path / "state"))
     for role in ("meta", "data"):
         kernel_images.unpack("multi3-M1_busy3", role, tmp_path / role)

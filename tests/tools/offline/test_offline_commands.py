@@ -118,13 +118,13 @@ def test_all_recorded_runs_are_repeated():
 # Blocks
 
 
-def test_the_upgraded_volume_is_that_of_the_original():
+def test_the_upgraded_volume_matches_the_upstream_tools():
     images = {"m": load("v1-1slot", "meta"), "d": load("v1-1slot", "data")}
     assert change_format_version.main(["--offline", "m", "d"], io=MemoryIO(images)) == 0
     assert images == {"m": load("v1-changed-to-v2", "meta"), "d": load("v1-changed-to-v2", "data")}
 
 
-def test_the_prepared_device_is_that_of_the_original():
+def test_the_prepared_device_matches_the_upstream_tools():
     entry = manifest()["v2-prepared-data"]
     images = {"m": load("v2-1slot", "meta"), "n": Image(entry["data"]["device_bytes"])}
     assert prepare_empty_data_device.main(["-f", "m", "n"], io=MemoryIO(images)) == 0

@@ -90,7 +90,7 @@ def directory(tmp_path, monkeypatch) -> None:
     monkeypatch.setenv("SCOUTFS_STATE_DIR", str(tmp_path / "state"))
 
 
-def test_a_volume_of_the_kernel_module_shrinks_and_keeps_its_files(tmp_path, capsys):
+def test_a_kernel_module_volume_shrinks_and_keeps_its_files(tmp_path, capsys):
     meta, data = kernel_images.unpack_volume("rich-v1", tmp_path)
     before, size = contents(meta, data), stored(meta)
     with Filesystem.open(data, meta) as files:
@@ -179,7 +179,7 @@ def test_a_damaged_volume_is_refused(path, offset):
     assert (io.ranges, Image.of_file(Path("meta"))) == ([], before)
 
 
-def test_discards_end_when_another_host_mounts_the_volume():
+def test_discards_stop_when_another_host_mounts_the_volume():
     class Mounting(Discards):
         def discard(self, fd: int, offset: int, length: int) -> None:
             super().discard(fd, offset, length)
@@ -191,7 +191,7 @@ def test_discards_end_when_another_host_mounts_the_volume():
     assert len(io.ranges) == 1
 
 
-def test_a_device_without_discards_is_named(capsys):
+def test_a_device_without_discard_support_is_reported(capsys):
     make("meta", "data")
     assert run(io := Discards("meta"), "meta", "data") == 0
     assert "meta: the discard operation is not supported" in capsys.readouterr().err

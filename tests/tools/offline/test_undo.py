@@ -41,9 +41,7 @@ def server_crashed_before_its_first_commit() -> None:
 @pytest.mark.parametrize(
     "then", [second_repair_taken_back, second_repair_interrupted, server_crashed_before_its_first_commit]
 )
-def test_a_repair_is_not_taken_back_after_writes_to_free_blocks(
-    then: Callable[[], None], tmp_path, monkeypatch, capsys
-):
+def test_a_repair_cannot_be_undone_after_writes_to_free_blocks(then: Callable[[], None], tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     make("meta", "data")
     assert damage_and_repair("--undo", "first") == 1

@@ -48,7 +48,7 @@ def test_help_has_examples_and_exit_statuses(rich: Commands, command: str) -> No
 
 
 @pytest.mark.parametrize("command", [*ON_PATHS, *QUERIES, "cp"])
-def test_wrong_command_lines_exit_with_64_and_a_hint(rich: Commands, command: str) -> None:
+def test_invalid_command_lines_exit_with_64_and_a_hint(rich: Commands, command: str) -> None:
     done = rich.run(command, "--no-such-option")
     assert done.status == 64
     assert done.err.endswith(f"Try `scoutfs {command} --help' for more information.\n")
@@ -151,7 +151,7 @@ class TestDamage:
         return Commands(meta, rich.data, capsysbinary)
 
     @pytest.mark.parametrize("command", ["find", "ls", "tree", "xattr"])
-    def test_readable_files_are_shown_and_the_block_is_named(
+    def test_readable_files_are_shown_and_the_block_is_reported(
         self, rich: Commands, damaged: Commands, command: str
     ) -> None:
         options = {"ls": ["-lR"], "xattr": ["-R", "-d"]}.get(command, [])

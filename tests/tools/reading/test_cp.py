@@ -298,7 +298,7 @@ def test_damaged_files_do_not_stop_the_copy(rich: Commands, target: Path, monkey
 
 
 @pytest.mark.parametrize("name", [b"..", b".", b"../outside", b"/outside", b"a\0b"])
-def test_invalid_names_do_not_leave_the_target(
+def test_invalid_names_do_not_escape_the_target(
     rich: Commands, target: Path, monkeypatch: pytest.MonkeyPatch, name: bytes
 ) -> None:
     """A volume may be damaged or malicious."""
@@ -343,7 +343,7 @@ def test_values_that_system_calls_refuse_do_not_stop_the_copy(
     assert os.getxattr(target / "files" / "sz7", "user.c") == b"2"
 
 
-def test_damage_of_other_names_is_ignored(rich: Commands, target: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_damage_to_other_names_is_ignored(rich: Commands, target: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def paths(files: Filesystem, ino: int) -> Iterator[Any]:
         raise DamagedItem("a link is damaged")
 

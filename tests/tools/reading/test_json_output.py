@@ -44,7 +44,7 @@ def test_times_keep_their_nanoseconds(time_ns: int, text: str) -> None:
     assert json_time(time_ns) == text
 
 
-def test_types_of_entries_are_those_of_files() -> None:
+def test_entry_types_match_file_types() -> None:
     assert [entry_type(number) for number in (4, 8, 10, 0)] == ["directory", "regular file", "symbolic link", "unknown"]
 
 

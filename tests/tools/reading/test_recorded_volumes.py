@@ -127,7 +127,7 @@ def test_ls_shows_targets_and_all_names(on_volume: On, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", [name for name in VOLUMES if name.startswith("rich")])
-def test_unsorted_ls_has_the_order_of_the_kernel(on_volume: On, name: str) -> None:
+def test_unsorted_ls_uses_the_same_order_as_the_kernel_module(on_volume: On, name: str) -> None:
     for line in kernel_images.recording(name, "readdir.jsonl").splitlines():
         directory = json.loads(line)
         names = [base64.b64decode(entry[3]) for entry in directory["ents"]]
@@ -205,7 +205,7 @@ def test_df_shows_the_recorded_totals(on_volume: On, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", [name for name in VOLUMES if name.startswith(("rich", "multi3-final"))])
-def test_stat_prints_the_lines_of_the_original(on_volume: On, name: str) -> None:
+def test_stat_prints_the_same_lines_as_the_upstream_tools(on_volume: On, name: str) -> None:
     text = kernel_images.recording(name, "scoutfs-stat.txt").decode("utf-8", "surrogateescape")
     blocks = re.findall(r"^== (.*)\n((?:\w+ +[\d.]+\n){6})", text, re.MULTILINE)
     assert len(blocks) > 50

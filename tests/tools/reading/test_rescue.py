@@ -32,9 +32,7 @@ def _expected() -> dict[str, str]:
     return {path.decode()[2:]: entry["sha256"] for path, entry in manifest(KILLED).items() if "sha256" in entry}
 
 
-def test_without_a_filter_and_the_super_block_of_the_data_device_everything_is_copied(
-    killed: Commands, target: Path
-) -> None:
+def test_without_a_bloom_filter_and_the_data_superblock_everything_is_copied(killed: Commands, target: Path) -> None:
     devices = Devices(killed.meta, killed.data)
     with devices.without(FILTERS[0]), devices.without(SUPER_BLKNO, SMALL_BLOCK_SIZE, data=True):
         done = killed.on_paths("cp", "-r", "/", str(target))
