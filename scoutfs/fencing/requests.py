@@ -29,7 +29,7 @@ __all__ = [
     "FenceRequests",
     "FenceTimeout",
     "FenceView",
-    "Host",
+    "HostIdentity",
     "LocalFencer",
     "Registration",
     "Verdict",

@@ -138,7 +138,7 @@ class BtreeWriter(Btree):
 
         items: items with strictly ascending keys
         may_continue: called before each leaf; the merge stops if it returns False
-        keeps_root: True to never split the root; `may_continue` must then ensure that the root has room for another child
+        keeps_root: True to never split the root; `may_continue` must then ensure that it has room for another child
         """
         columns = _checked(items)
         start = 0

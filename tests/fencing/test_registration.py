@@ -79,7 +79,7 @@ def end_group(pid: int) -> None:
         os.killpg(pid, signal.SIGKILL)
 
 
-def fencer(directory: Path, *, own_rid: int = OWN_RID, host: Host | None = None, deadline: float = 10.0) -> LocalFencer:
+def fencer(directory: Path, *, own_rid: int = OWN_RID, host: HostIdentity | None = None, deadline: float = 10.0) -> LocalFencer:
     return LocalFencer(fsid=FSID, own_rid=own_rid, directory=directory, host=host, deadline=deadline)
 
 
@@ -145,7 +145,7 @@ records = st.builds(
     NodeRecord,
     st.integers(0, 2**64 - 1),
     st.integers(0, 2**64 - 1),
-    st.builds(Host, names, names, st.integers(0, 2**32), st.integers(0, 2**32)),
+    st.builds(HostIdentity, names, names, st.integers(0, 2**32), st.integers(0, 2**32)),
     st.lists(st.builds(Process, st.integers(1, 2**22), st.integers(0, 2**63)), max_size=4).map(tuple),
     st.integers(-1, 14),
     names,

@@ -6,9 +6,12 @@ import errno
 import json
 import math
 import signal
+from collections import deque
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Generic, TypeVar
+
+import outcome
 
 from scoutfs.mount.options import parse_options
 from scoutfs.mount.session.preflight import MountRequest
@@ -24,6 +27,7 @@ from tests.world.system_calls import SystemCalls
 PATIENCE = 300.0
 """Virtual seconds after which a wait of the scenario counts as a hang."""
 
+_HEX_DEVICE = ":".join(f"{int(number):02x}" for number in DEVICE.split(":"))
 _Result = TypeVar("_Result")
 
 
@@ -54,6 +58,40 @@ class Job(Generic[_Result]):
             raise self._failure
         assert self._results, f"{self.process.name} was killed"
         return self._results[0]
+
+
+class Shell:
+    """Process that makes one system call at a time, as the scenario directs, and keeps its files open in between."""
+
+    def __init__(self, machine: Machine) -> None:
+        self._waiting = deque[Callable[[SystemCalls], None]]()
+        self._changed = WaitQueue(machine.scheduler)
+        machine.start(self._shell)
+
+    def start(self, name: str, *arguments: Any, **keywords: Any) -> Callable[[], Any]:
+        """Start a method of `SystemCalls`; return a function that waits for its result."""
+        results: list[Any] = []
+
+        def call(calls: SystemCalls) -> None:
+            results.append(outcome.capture(getattr(calls, name), *arguments, **keywords))
+            self._changed.wake_all()
+
+        def result() -> Any:
+            assert self._changed.wait_for(lambda: results, PATIENCE), f"{name} hangs"
+            return results[0].unwrap()
+
+        self._waiting.append(call)
+        self._changed.wake_all()
+        return result
+
+    def call(self, name: str, *arguments: Any, **keywords: Any) -> Any:
+        """Return the result of a method of `SystemCalls`."""
+        return self.start(name, *arguments, **keywords)()
+
+    def _shell(self, calls: SystemCalls) -> None:
+        while True:
+            self._changed.wait_for(lambda: self._waiting)
+            self._waiting.popleft()(calls)
 
 
 class MountCommand:
@@ -144,6 +182,8 @@ class Machine:
         self.mount_point = directory / "mnt"
         self.mount_point.mkdir(parents=True)
         self.log: list[str] = []
+        self.local_locks: list[int] = []
+        """Inode numbers of the files on which Linux itself keeps a lock."""
         self.boots = 0
         self.is_on = False
         self.kernel: Process
@@ -259,6 +299,9 @@ class Machine:
         process.at_exit["files"] = lambda: self._programs.pop(process.pid)
         return Job(process, lambda: program(calls, *arguments, **keywords))
 
+    def shell(self) -> Shell:
+        return Shell(self)
+
     def run(self, program: Callable[..., _Result], *arguments: Any, **keywords: Any) -> _Result:
         """Run a program to its end, see `start`."""
         return self.start(program, *arguments, **keywords).result()
@@ -365,7 +408,9 @@ class Machine:
                 return f"machine {self.nr}"
             case [*_, "boot_id"]:
                 return f"boot {self.boots} of machine {self.nr}"
-            case ["proc", _, "mountinfo"] | ["proc", "locks"] | ["proc", _, "net", _]:
+            case ["proc", "locks"]:
+                return "".join(f"1: FLOCK ADVISORY WRITE 1 {_HEX_DEVICE}:{ino} 0 EOF\n" for ino in self.local_locks)
+            case ["proc", _, "mountinfo"] | ["proc", _, "net", _]:
                 return ""
             case ["proc", tid, *_, name] if thread := self._thread(tid):
                 return self._thread_file(thread, name)
@@ -391,6 +436,6 @@ class Machine:
                 return process.name
             case "maps":
                 files = self._programs[process.pid].files if process.pid in self._programs else []
-                device = ":".join(f"{int(number):02x}" for number in DEVICE.split(":"))
-                return "".join(f"1000-2000 rw-s 0 {device} {file.inode.ino} \n" for file in files if file.is_mapped)
+                inos = [file.inode.ino for file in files if file.is_mapped]
+                return "".join(f"1000-2000 rw-s 0 {_HEX_DEVICE} {ino} \n" for ino in inos)
         raise error(errno.ENOENT)

@@ -116,6 +116,8 @@ class Search:
         world.note("all faults end")
         self._is_running = False
         self._heal_at = dict.fromkeys(self._heal_at, 0.0)
+        for host in self.hosts:
+            host.adapter.clear_delays()
 
         def has_healed() -> bool:
             self.tend_hosts()
@@ -199,10 +201,13 @@ class Search:
         host.fail_storage()
         self._lasts(host)
 
-    def fault_late_write(self, host: Machine) -> None:
+    def fault_slow_command(self, host: Machine) -> None:
+        kind = self.random.choice(("read", "write", "write"))
         device = self.random.choice((META, DATA))
-        host.adapter.write_delays[device] = 40.0 * self.random.random()
-        host.note(f"its next write to {device} takes {host.adapter.write_delays[device]:.1f} s")
+        process = self.random.choice(("mount.scoutfs", "scoutfs-member"))
+        seconds = 40.0 * self.random.random()
+        host.note(f"the next {kind} of {device} by {process} takes {seconds:.1f} s")
+        host.adapter.delay_next(kind, device, seconds, process)
 
     def fault_memory_pressure(self, host: Machine) -> None:
         if host.linux is not None:

@@ -84,12 +84,27 @@ class Adapter(MemoryIO):
         """True while commands neither fail nor reach the storage."""
         self.is_failing = False
         """True while commands fail with EIO."""
-        self.write_delays: dict[str, float] = {}
-        """By device, the seconds that the next write spends on its way."""
+        self._delays: dict[tuple[str, str, str], float] = {}
+        """Arguments of `delay_next`."""
         self._scheduler = storage.scheduler
         self._resets = 0
         self._last_keys: dict[str, int] = {}
         """By device, the last reservation key that this host has had."""
+
+    def delay_next(self, kind: str, path: str, seconds: float, process_name: str) -> None:
+        """Let the next "read" or "write" of a device by a process spend some time on its way."""
+        self._delays[kind, path, process_name] = seconds
+
+    @property
+    def has_delays(self) -> bool:
+        """True until the commands for all calls of `delay_next` have been sent."""
+        return bool(self._delays)
+
+    def clear_delays(self) -> None:
+        self._delays.clear()
+
+    def _delay(self, kind: str, path: str) -> float:
+        return self._delays.pop((kind, path, self._scheduler.current.process.name), 0.0)
 
     def reset(self) -> None:
         """Discard the commands that are on their way, as a new login after a reboot does."""
@@ -110,7 +125,7 @@ class Adapter(MemoryIO):
     def pread(self, fd: int, buffer: memoryview, offset: int) -> int:
         image = self.images[self._opened[fd]]
         size = len(buffer)
-        data = self._command(lambda: image.read(offset, size))
+        data = self._command(lambda: image.read(offset, size), self._delay("read", self._opened[fd]))
         buffer[: len(data)] = data
         return len(data)
 
@@ -120,7 +135,7 @@ class Adapter(MemoryIO):
     def pwrite(self, fd: int, buffer: Any, offset: int, *, durable: bool = False) -> int:
         path = self._opened[fd]
         data = bytes(buffer)
-        self._change(path, lambda: self.storage.write(path, offset, data, durable), self.write_delays.pop(path, 0.0))
+        self._change(path, lambda: self.storage.write(path, offset, data, durable), self._delay("write", path))
         return len(data)
 
     def discard(self, fd: int, offset: int, length: int) -> None:

@@ -121,8 +121,8 @@ class World:
         return [leader, *(host for host in self.hosts if host is not leader)]
 
     def volume(self) -> Volume:
-        """Return the volume as it is on the storage; reading it takes no time."""
-        return Volume.open(DATA, META, writable=False, io=MemoryIO(self.storage.images))
+        """Return the volume as it is on the storage.  Its I/O takes no time, and ignores reservations."""
+        return Volume.open(DATA, META, io=MemoryIO(self.storage.images))
 
     def check(self) -> None:
         """Assert that fsck finds no error in the committed state."""

@@ -1,0 +1,229 @@
+"""Fenced nodes that rejoin, and everything that they wait for first (docs/design.md#rejoining)."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+from dataclasses import replace
+
+import pytest
+
+from scoutfs.format.quorum import Mark
+from scoutfs.storage.confirmations import confirm
+from scoutfs.storage.creation import NewVolume
+from tests.mount.requests import Failed
+from tests.world.machine import Machine, Shell
+from tests.world.storage import DATA, META
+from tests.world.system_calls import SystemCalls
+from tests.world.world import World, simulated
+
+LONG = 40.0
+"""Seconds after which a node that waits for nothing has certainly rejoined."""
+
+
+def fence(world: World, host: Machine) -> str:
+    """Make a node end immediately, by a mistaken `confirm-dead`; return its rid."""
+    rid = host.rid
+    since = len(host.log)
+    volume = world.volume()
+    confirm(volume.meta, volume.fsid, volume.quorum_config, [int(rid, 16)])
+    world.await_log(host, "all requests fail", since)
+    return rid
+
+
+def assert_waits(world: World, host: Machine, rid: str, text: str) -> None:
+    world.sleep(LONG)
+    assert host.rid == rid
+    assert text in host.control("waiting")
+
+
+def assert_fails(shell: Shell, *call: object) -> None:
+    with pytest.raises(Failed) as failure:
+        shell.call(*call)
+    assert failure.value.errno == errno.EIO
+
+
+@simulated
+def test_frozen_leader_is_replaced_and_rejoins_as_a_member(world: World) -> None:
+    leader, first, second = world.start(3)
+    leader.run(SystemCalls.write_file, "synced", b"old", syncs=True)
+    leader.run(SystemCalls.write_file, "unsynced", b"lost")
+    rid = leader.rid
+    leader.freeze()
+    first.run(SystemCalls.write_file, "synced", b"new", syncs=True)
+    leader.heal()
+    world.await_rejoin(leader, rid)
+    for host in (leader, second):
+        assert host.run(SystemCalls.read_file, "synced") == b"new"
+        assert host.run(SystemCalls.listdir, "") == ["synced"]
+    world.wait_until(lambda: "member" in leader.control("pids"), "its member")
+    world.check()
+
+
+@pytest.mark.parametrize("device", [META, DATA])
+@simulated
+def test_node_waits_for_its_io(world: World, device: str) -> None:
+    leader, client = world.start(1, 1)
+    leader.run(SystemCalls.write_file, "file", b"data", syncs=True)
+    reader = client.shell()
+    file = reader.call("open", "file")
+    client.adapter.delay_next("read", device, 2 * LONG, "mount.scoutfs")
+    reader.start("read", file)
+    world.sleep(0.1)
+    rid = client.rid
+    client.cut()
+    world.await_log(leader, "successfully reclaimed")
+    client.heal()
+    world.await_log(client, "all requests fail")
+    world.sleep(10.0)
+    assert "for its I/O to complete" in client.control("waiting")
+    world.await_rejoin(client, rid)
+
+
+@simulated
+def test_node_waits_for_the_last_write_of_its_member(world: World) -> None:
+    """The storage fails the test if that write lands under the key of the successor."""
+    leader, other, _ = world.start(3)
+    leader.adapter.delay_next("write", META, 2 * LONG, "scoutfs-member")
+    leader.start(SystemCalls.write_file, "file", b"data", syncs=True)
+    rid = leader.rid
+    world.wait_until(lambda: not leader.adapter.has_delays, "the write")
+    leader.cut()
+    other.run(SystemCalls.write_file, "file", b"new", syncs=True)
+    leader.heal()
+    assert_waits(world, leader, rid, "for its I/O to complete")
+    world.await_rejoin(leader, rid)
+
+
+@simulated
+def test_file_that_was_open_fails_although_it_was_cached(world: World) -> None:
+    leader, client = world.start(1, 1)
+    leader.run(SystemCalls.write_file, "file", b"old", syncs=True)
+    reader = client.shell()
+    file = reader.call("open", "file")
+    assert reader.call("read", file) == b"old"
+    rid = fence(world, client)
+    leader.run(SystemCalls.write_file, "file", b"new")
+    world.await_rejoin(client, rid)
+    # This fills the page cache again.
+    assert client.run(SystemCalls.read_file, "file") == b"new"
+    assert_fails(reader, "read", file)
+
+
+@simulated
+def test_client_waits_until_it_is_reclaimed(world: World) -> None:
+    leader, client = world.start(1, 1)
+    leader.pause()
+    rid = fence(world, client)
+    assert_waits(world, client, rid, "for the leader to reclaim it")
+    leader.heal()
+    world.await_rejoin(client, rid)
+
+
+@pytest.mark.parametrize("is_flock", [True, False], ids=["flock", "fcntl"])
+@simulated
+def test_node_waits_for_a_lost_lock_before_it_retires_the_file(world: World, is_flock: bool) -> None:
+    leader, client = world.start(1, 1)
+    holder = client.shell()
+    file = holder.call("open", "lock", os.O_RDWR | os.O_CREAT)
+    holder.call("fsync", file)
+    holder.call("lock", file, is_flock=is_flock)
+    rid = fence(world, client)
+    successor = leader.shell()
+    successor.call("lock", successor.call("open", "lock", os.O_RDWR), is_flock=is_flock)
+    assert_waits(world, client, rid, "to give up their lost file locks")
+    assert_fails(holder, "write_file", "journal", b"outdated")
+    assert not file.inode.is_bad, "Linux would not report a close that releases the lock"
+    holder.call("lock", file, fcntl.F_UNLCK, is_flock=is_flock)
+    world.await_rejoin(client, rid)
+
+
+@simulated
+def test_read_only_node_waits_for_a_local_lock_that_is_taken_late(world: World) -> None:
+    leader, client = world.create(1, 1)
+    leader.mount("quorum_slot_nr=0")
+    leader.run(SystemCalls.write_file, "file", b"data", syncs=True)
+    client.mount("ro")
+    file = client.shell().call("open", "file")
+    leader.pause()
+    rid = fence(world, client)
+    assert_waits(world, client, rid, "for the leader to reclaim it")
+    client.local_locks.append(file.inode.ino)
+    leader.heal()
+    assert_waits(world, client, rid, "to give up their lost file locks")
+    client.local_locks.clear()
+    world.await_rejoin(client, rid)
+    assert client.run(SystemCalls.read_file, "file") == b"data"
+
+
+@simulated
+def test_node_waits_for_its_devices_and_longer_after_each_fence(world: World) -> None:
+    _, client = world.start(1, 1)
+    rid = fence(world, client)
+    world.await_rejoin(client, rid)
+    for pause in (2, 4, 8):
+        rid = fence(world, client)
+        fenced_at = world.now
+        world.await_rejoin(client, rid)
+        assert world.now - fenced_at > pause - 0.5
+    rid = fence(world, client)
+    world.wait_until(lambda: "waiting 16 s, because it was fenced again" in client.control("waiting"), "the pause")
+    client.fail_storage()
+    assert_waits(world, client, rid, "for its devices: /dev/meta")
+    client.heal()
+    world.await_rejoin(client, rid)
+    assert client.metrics["fenced"]["count"] == 5
+
+
+def fenced_while_the_cluster_shuts_down(world: World) -> tuple[Machine, Machine, str]:
+    leader, client = world.start(1, 1)
+    rid = client.rid
+    client.freeze()
+    world.await_log(leader, "successfully reclaimed")
+    leader.unmount()
+    return leader, client, rid
+
+
+@simulated
+def test_node_does_not_restart_a_cluster_that_was_shut_down(world: World) -> None:
+    leader, client, rid = fenced_while_the_cluster_shuts_down(world)
+    client.heal()
+    assert_waits(world, client, rid, "all other hosts have unmounted the volume")
+    leader.mount("quorum_slot_nr=0")
+    world.await_rejoin(client, rid)
+
+
+@simulated
+def test_node_does_not_rejoin_another_volume(world: World) -> None:
+    leader, client, rid = fenced_while_the_cluster_shuts_down(world)
+    old = world.volume().super
+    blocks = old.total_meta_blocks, old.total_data_blocks
+    world.format(NewVolume(old.fsid, b"another volume!!", 0, 2, *blocks, old.quorum_config.slots, uses_reservations=True))
+    leader.mount("quorum_slot_nr=0")
+    client.heal()
+    assert_waits(world, client, rid, "now holds a different volume")
+
+
+@simulated
+def test_member_that_finds_its_fence_in_a_quorum_block_ends_its_node(world: World) -> None:
+    """The node keeps its record, as it does until a leader that runs the kernel module gets around to reclaiming it."""
+    host, _ = world.create(2)
+    host.mount("quorum_slot_nr=0,on_fence=stay")
+    volume = world.volume()
+    mark = Mark(0xB2, fenced=frozenset({int(host.rid, 16)}))
+    volume.write_quorum_block(replace(volume.read_quorum_block(1), mark=mark))
+    world.wait_until(lambda: host.control("waiting").startswith("this node was fenced: all"), "the end", 10.0)
+
+
+@simulated
+def test_changed_options_apply_and_survive_a_rejoin(world: World) -> None:
+    _, client = world.start(1, 1)
+    client.run(SystemCalls.write_file, ".scoutfs/mount_options/ino_alloc_per_lock", b"1\n")
+
+    def inode_groups(calls: SystemCalls, prefix: str) -> set[int]:
+        return {calls.open(f"{prefix}{nr}", os.O_WRONLY | os.O_CREAT).inode.ino // 1024 for nr in range(3)}
+
+    assert len(client.run(inode_groups, "before")) == 3
+    world.await_rejoin(client, fence(world, client))
+    assert len(client.run(inode_groups, "after")) == 3

@@ -1,0 +1,30 @@
+"""The search for broken guarantees, and its ability to replay a run."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+
+from tests.budget import SEED, budget, soak
+from tests.world.search import Search, search
+from tests.world.world import World, simulate
+
+
+@soak
+@pytest.mark.parametrize("seed", range(SEED, SEED + budget(3, 500)))
+def test_guarantees_hold_under_random_faults_and_commands(seed: int) -> None:
+    run = simulate(search, seed)
+    assert not run.failure, run.report()
+
+
+def short_search(world: World, garbage: int) -> None:
+    keep = [object() for _ in range(garbage)]  # noqa: F841 - moves all later objects to other addresses
+    Search(world).run(10.0)
+
+
+def test_seed_determines_the_whole_run() -> None:
+    first, second = (simulate(partial(short_search, garbage=garbage), SEED) for garbage in (0, 1001))
+    assert not first.failure, first.report()
+    assert first.history == second.history
+    assert first.digest == second.digest
