@@ -14,6 +14,8 @@ SCALE ?= 1
 
 # Tests start hundreds of commands, and each would compile all that it imports.
 export PYTHONDONTWRITEBYTECODE :=
+# The order of sets of strings is part of a simulated run, which has to be the same each time.
+export PYTHONHASHSEED := 0
 
 bin := .venv/bin
 pytest := $(bin)/pytest --dist loadfile --no-loadscope-reorder

@@ -79,7 +79,9 @@ def end_group(pid: int) -> None:
         os.killpg(pid, signal.SIGKILL)
 
 
-def fencer(directory: Path, *, own_rid: int = OWN_RID, host: HostIdentity | None = None, deadline: float = 10.0) -> LocalFencer:
+def fencer(
+    directory: Path, *, own_rid: int = OWN_RID, host: HostIdentity | None = None, deadline: float = 10.0
+) -> LocalFencer:
     return LocalFencer(fsid=FSID, own_rid=own_rid, directory=directory, host=host, deadline=deadline)
 
 

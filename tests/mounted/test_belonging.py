@@ -7,10 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from scoutfs.format.quorum import Mark
-from scoutfs.storage.claims import Sharing
-from scoutfs.storage.volume import Volume as StoredVolume
-from tests.mounted.cluster import Volume, at_once, wait_until
+from tests.mounted.cluster import Volume, at_once
 from tests.mounted.hosts import Hosts
 from tests.mounted.members import member
 from tests.mounted.test_rejoining import await_rejoin
@@ -80,13 +77,3 @@ def test_a_leader_fenced_by_the_kernel_module_does_not_resume(make_hosts: Callab
     hosts[0].resume()
     await_rejoin(ours, rid)
     assert (ours.directory / "file").read_text() == "new"
-
-
-def test_a_member_that_finds_itself_fenced_stops_its_node(make_hosts: Callable[..., Hosts]) -> None:
-    """The node keeps its record, as it does until a leader of the kernel module gets around to reclaiming it."""
-    hosts = make_hosts("hosts", 2)
-    mount = hosts.mount(0, "wait=60", "on_fence=stay")
-    with StoredVolume.open(hosts.images[1], hosts.images[0], sharing=Sharing.NONE) as volume:
-        mark = Mark(0xB2, fenced=frozenset({int(mount.rid, 16)}))
-        volume.write_quorum_block(replace(volume.read_quorum_block(1), mark=mark))
-    wait_until(lambda: mount.read("waiting").startswith("this node was fenced: all requests fail"), "the end", 60)

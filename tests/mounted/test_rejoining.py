@@ -242,19 +242,6 @@ def a_read_only_mount_rejoins(hosts: Hosts) -> None:
         assert (path.read_bytes(), reader("os.pread(fd, 9, 0)")) == (b"data", "EIO")
 
 
-def it_does_not_restart_a_cluster_that_was_shut_down(hosts: Hosts) -> None:
-    hosts.set_constants(QUICK)
-    at_once(lambda: hosts.mount(0, "wait=60"), lambda: hosts.mount(1, "wait=60"))
-    mount, rid = hosts.mounts[1], hosts.mounts[1].rid
-    hosts[1].freeze()
-    wait_until(lambda: rid in [each.rid for each in hosts.separate.fences()], "the fence", 60)
-    hosts.mounts[0].umount()
-    hosts[1].resume()
-    wait_until(lambda: "all other hosts have unmounted the volume" in mount.read("waiting"), "the refusal", 60)
-    hosts.mount(0, "wait=60")
-    await_rejoin(mount, rid)
-
-
 def a_file_that_was_open_is_freed(hosts: Hosts) -> None:
     hosts.set_constants(QUICK)
     at_once(lambda: hosts.mount(0, "wait=60"), lambda: hosts.mount(1, "wait=60"))
@@ -315,7 +302,6 @@ def test_a_fenced_node_rejoins(make_hosts: Callable[..., Hosts], scenarios: Scen
     [
         it_waits_for_its_devices_and_longer_each_time,
         a_read_only_mount_rejoins,
-        it_does_not_restart_a_cluster_that_was_shut_down,
         a_file_that_was_open_is_freed,
         a_covered_mount_waits_for_its_files,
     ],

@@ -16,6 +16,7 @@ may have lost it.
 
 from __future__ import annotations
 
+import errno
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable
@@ -164,6 +165,8 @@ class Model:
 
     def call_failed(self, node: NodeHistory, started: float, failed: Failed, action: str) -> None:
         """Record an error that only a fault of the caller's own node can excuse."""
+        if node.is_read_only and failed.errno == errno.ESTALE:
+            return  # other nodes do not know of its open files, and delete them
         if not node.is_dead and node.machine.storage_failed_until < started:
             self._failures.append((node, self._world.now, f"{action} failed on {node.machine}: {failed}"))
 

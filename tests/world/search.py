@@ -254,10 +254,10 @@ class Search:
         spare.note(f"mount a snapshot of {' and '.join(copied)}")
         command = spare.start_mount("wait=10", meta=meta, data=data)
 
-        def assert_refusal(calls: SystemCalls) -> None:
+        def assert_refusal() -> None:
             assert not command.wait(), "a snapshot was mounted"
 
-        self._start(spare, assert_refusal)
+        self._jobs.append(Job(spare.new_process("mount"), assert_refusal))
 
     def _order(self, host: Machine, order: Order) -> None:
         def give_order(calls: SystemCalls) -> None:

@@ -197,11 +197,14 @@ def test_node_does_not_restart_a_cluster_that_was_shut_down(world: World) -> Non
 @simulated
 def test_node_does_not_rejoin_another_volume(world: World) -> None:
     leader, client, rid = fenced_while_the_cluster_shuts_down(world)
+    client.heal()
+    world.await_log(client, "cannot rejoin yet")
     old = world.volume().super
     blocks = old.total_meta_blocks, old.total_data_blocks
-    world.format(NewVolume(old.fsid, b"another volume!!", 0, 2, *blocks, old.quorum_config.slots, uses_reservations=True))
+    world.format(
+        NewVolume(old.fsid, b"another volume!!", 0, 2, *blocks, old.quorum_config.slots, uses_reservations=True)
+    )
     leader.mount("quorum_slot_nr=0")
-    client.heal()
     assert_waits(world, client, rid, "now holds a different volume")
 
 

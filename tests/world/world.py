@@ -10,6 +10,7 @@ import inspect
 import os
 import pickle
 import resource
+import select
 import signal
 import sys
 import tempfile
@@ -40,6 +41,8 @@ from tests.world.system_calls import SystemCalls
 PORT = 7000
 REAL_TIMEOUT = 120
 """Seconds of processor time after which a world counts as stuck.  Hangs in virtual time are found much earlier."""
+DEADLOCK_TIMEOUT = 10.0
+"""Real seconds without any processor time after which a world counts as stuck."""
 HISTORY_LINES = 60
 """Number of lines of the history that a failure shows."""
 
@@ -207,7 +210,7 @@ def simulate(scenario: Callable[[World], Any], seed: int = 1) -> Run:
             finally:
                 _exit(1)
         try:
-            status = os.waitpid(child, 0)[1]
+            status = _wait_for_child(child)
         except BaseException:
             os.kill(child, signal.SIGKILL)
             os.waitpid(child, 0)
@@ -215,8 +218,29 @@ def simulate(scenario: Callable[[World], Any], seed: int = 1) -> Run:
         results.seek(0)
         data = results.read()
     if status:
-        return Run(seed, f"the process has ended with status {status}\n{data.decode(errors='replace')}", None, [], 0, 0)
+        stacks = data.decode(errors="replace").split("\n\n")
+        running = "\n\n".join(stack for stack in stacks if "scheduler.py" not in "".join(stack.splitlines()[:2]))
+        return Run(seed, f"the process has ended with status {status}\n{running}", None, [], 0, 0)
     return pickle.loads(data)
+
+
+def _wait_for_child(child: int) -> int:
+    """Return the exit status.  A child that stops using the processor blocks on a real lock, so it is ended."""
+    pidfd = os.pidfd_open(child)
+    try:
+        used = None
+        while not select.select([pidfd], [], [], DEADLOCK_TIMEOUT)[0]:
+            before, used = used, _process_fields(child)[11:13]
+            if used == before:
+                os.kill(child, signal.SIGPROF)
+    finally:
+        os.close(pidfd)
+    return os.waitpid(child, 0)[1]
+
+
+def _process_fields(pid: int | str) -> list[str]:
+    """Return the fields of /proc/PID/stat after the name."""
+    return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
 
 
 _exit = os._exit
@@ -251,7 +275,7 @@ def _run_in_child(scenario: Callable[[World], Any], seed: int, directory: Path, 
 
 def _current_processor(permitted: list[int]) -> int:
     """Return the processor on which Linux has placed this process."""
-    processor = int(Path("/proc/self/stat").read_text().rpartition(")")[2].split()[36])
+    processor = int(_process_fields("self")[36])
     return processor if processor in permitted else permitted[0]
 
 
