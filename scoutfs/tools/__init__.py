@@ -1,1 +1,1 @@
-"""Command-line tools: families of commands, single commands, and what all of them share."""
+"""The subcommands of `scoutfs`, the standalone tools, and the helpers that they share."""

@@ -1,6 +1,6 @@
-"""IP addresses and host names in command lines (spec 07 §6.3).
+"""Parsing of IP addresses and host names on the command line (spec 07 §6.3).
 
-A command resolves a name once and prints the result.  Volumes and mounts know only addresses.
+A command resolves each name once and prints the result.  Volumes and nodes deal only in addresses.
 """
 
 from __future__ import annotations
@@ -16,17 +16,20 @@ from scoutfs.quorum.slots import address_fault
 from scoutfs.tools.arguments import BadValue
 
 _NAME = re.compile(r"([\w-]+\.)*(?!(0x[0-9a-f]*|[0-9]+)\.?$)[\w-]+\.?", re.ASCII | re.IGNORECASE)
-"""Host name; its last label is not a number, so that a mistyped address is never looked up."""
+"""The syntax of a host name.  The last label must not be numeric, so that a mistyped address is never looked up."""
 _LOOPBACK_NAME = re.compile(r"(.*[.-])?localhost[46]?(\.localdomain[46]?)?\.?|ip6-loopback", re.IGNORECASE)
 
 
 def is_name(text: str) -> bool:
-    """Return True if a text has the form of a host name."""
+    """Return True if `text` is syntactically a host name."""
     return _NAME.fullmatch(text) is not None
 
 
 def literal_address(text: str) -> str | None:
-    """Return the usual form of an IP address, None if the text is none.  IPv6 may have brackets; a scope is dropped."""
+    """Return the canonical form of an IP address, or None if `text` is not one.
+
+    An IPv6 address may be in brackets, and its scope is dropped.
+    """
     try:
         if ":" in text:
             bare = text[1:-1] if text.startswith("[") and text.endswith("]") else text
@@ -37,7 +40,7 @@ def literal_address(text: str) -> str | None:
 
 
 def split_port(text: str) -> tuple[str, str | None]:
-    """Return host and port of HOST, HOST:PORT, IPV6, [IPV6] or [IPV6]:PORT, unchecked; None for no port."""
+    """Split HOST, HOST:PORT, IPV6, [IPV6] or [IPV6]:PORT into (host, port or None), without validating either."""
     host, colon, port = text.rpartition(":")
     if colon and (":" not in host or host.endswith("]")):
         return host, port
@@ -45,12 +48,15 @@ def split_port(text: str) -> tuple[str, str | None]:
 
 
 def resolve(host: str, others: Iterable[str] = ()) -> str:
-    """Return the one address of an IP address or a host name; see `addresses_of` and `choose`.  Raises BadValue."""
+    """Resolve an IP address or host name to a single address; see `addresses_of` and `choose`.  Raises BadValue."""
     return choose(host, addresses_of(host), others)
 
 
 def addresses_of(host: str) -> list[str]:
-    """Return an IP address, or the addresses of a name that other hosts can use; at least one.  Raises BadValue."""
+    """Return the addresses at which other hosts can reach `host`, which is a name or an IP address.
+
+    Raises BadValue if there are none.
+    """
     if address := literal_address(host):
         return [address]
     if not is_name(host):
@@ -63,7 +69,7 @@ def addresses_of(host: str) -> list[str]:
     found = sorted({str(literal_address(str(answer[4][0]))) for answer in answers})
     usable = [address for address in found if not address_fault(address)]
     if not _LOOPBACK_NAME.fullmatch(host):
-        # /etc/hosts of Debian gives the name of the host itself the address 127.0.1.1
+        # Debian's /etc/hosts maps the host's own name to 127.0.1.1.
         usable = [address for address in usable if not ipaddress.ip_address(address).is_loopback]
     if not usable:
         text = f"the host name '{host}' resolves to {' and '.join(found)}, which other hosts cannot reach"
@@ -72,10 +78,11 @@ def addresses_of(host: str) -> list[str]:
 
 
 def choose(host: str, addresses: Sequence[str], others: Iterable[str]) -> str:
-    """Return the only one of the `addresses_of` a host, and print it to standard error if the host is a name.
+    """Pick one of a host's `addresses`, and print the choice to standard error if `host` is a name.
 
-    others: addresses of other hosts; their family is preferred
-    Raises BadValue if several remain.
+    others: the addresses of the other hosts, whose address family is preferred
+
+    Raises BadValue if the choice is still ambiguous.
     """
     families = set(map(family_of, others))
     chosen, *more = [address for address in addresses if family_of(address) in families] or addresses

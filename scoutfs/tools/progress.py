@@ -1,4 +1,4 @@
-"""Progress bar of a command for many files, on terminals and only if `rich` is installed."""
+"""A progress bar for commands that process many files.  It appears only on a terminal, and needs the `rich` package."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 Advance = Callable[[int, int], None]
-"""Callback with the numbers of additional files and bytes that are done."""
+"""A callback that takes the number of files and of bytes completed since its previous call."""
 
 
 @contextmanager
 def shown_progress(expected: Callable[[], int | None], *, wanted: bool = True) -> Iterator[Advance]:
-    """Show the progress; yields the callback that advances it.  `expected` returns the number of files, if known."""
+    """Show a progress bar and yield the callback that advances it.  `expected` returns the total files, or None."""
     if not wanted or not sys.stderr.isatty():
         yield lambda count, size: None
         return
@@ -29,7 +29,7 @@ def shown_progress(expected: Callable[[], int | None], *, wanted: bool = True) -
     )
     terminal = console.Console(stderr=True, soft_wrap=True)
     with progress.Progress(*columns, console=terminal, transient=True, redirect_stdout=False) as bar:
-        # Ctrl-C during an ioctl ends the process at once
+        # Keep the cursor visible: Ctrl-C during an ioctl kills the process before it could restore the cursor.
         terminal.show_cursor()
         task = bar.add_task("", total=expected(), size="")
         done = 0

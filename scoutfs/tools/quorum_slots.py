@@ -1,4 +1,4 @@
-"""Quorum slots in command lines and in summaries (spec 01 §6.1)."""
+"""Parsing of quorum slots on the command line, and their formatting in summaries (spec 01 §6.1)."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ _NUMBER = re.compile(r"[+-]?[0-9]{1,20}")
 
 
 def parse_address(text: str, slots: Mapping[int, SlotAddress]) -> SlotAddress:
-    """Return the address of HOST[:PORT] or [IPV6]:PORT for a further slot; raises BadValue.
+    """Parse HOST[:PORT] or [IPV6]:PORT as the address of an additional quorum slot.  Raises BadValue.
 
-    A host name is resolved, and the result printed to standard error.  The caller checks the new set of slots with
-    `scoutfs.quorum.slots.check_slots`.
+    A host name is resolved, and the result is printed to standard error.  The caller must check the new set of slots
+    with `scoutfs.quorum.slots.check_slots`.
 
-    slots: the other slots; a name prefers their family, and their common port is the default
+    slots: the existing slots, which determine the preferred address family and, if they share one, the default port
     """
     host, port = split_port(text)
     ports = {slot.port for slot in slots.values()}
@@ -40,15 +40,21 @@ def parse_address(text: str, slots: Mapping[int, SlotAddress]) -> SlotAddress:
 
 
 def parse_slot(text: str) -> tuple[int, SlotAddress]:
-    """Return the slot number and address of NR,ADDR,PORT; raises BadValue.  A host name is left to `resolve_slots`.
+    """Parse NR,ADDR,PORT into (slot number, address), leaving a host name for `resolve_slots`.  Raises BadValue.
 
-    Port 65535 is accepted because existing volumes may use it, although mounts refuse it; see `slot_warnings`.
+    Port 65535 is accepted because existing volumes may use it, although nodes refuse it; see `slot_warnings`.
     """
     words = text.split(",")
     if len(words) != 3 or not all(words):
         raise BadValue(f"quorum slot '{text}' is not in the form NR,ADDRESS,PORT, such as 0,192.168.1.1,6000")
-    where, host = f"in quorum slot '{text}'", words[1]
-    kind = "" if is_name(host) else "ipv6 " if host.count(":") > 1 else "ipv4 "
+    where = f"in quorum slot '{text}'"
+    host = words[1]
+    if is_name(host):
+        kind = ""
+    elif host.count(":") > 1:
+        kind = "ipv6 "
+    else:
+        kind = "ipv4 "
     nr = _number(words[0], "nr", where, 0, QUORUM_MAX_SLOTS - 1)
     port = _number(words[2], f"{kind}port", where, 1, _PORT_LIMIT)
     if is_name(host):
@@ -71,9 +77,10 @@ def add_slot(slots: dict[int, SlotAddress], text: str) -> None:
 
 
 def resolve_slots(typed: Mapping[int, SlotAddress]) -> dict[int, SlotAddress]:
-    """Return the slots of `add_slot` with addresses in place of host names; raises UsageError unless they are valid.
+    """Resolve the host names in slots collected by `add_slot`, and validate the result.  Raises UsageError.
 
-    The address of each name is printed to standard error.  Hosts that have one family decide that of the others.
+    Each name's address is printed to standard error.  If a host has both IPv4 and IPv6 addresses, the family is decided
+    by the hosts that have only one.
     """
     if not typed:
         text = "hint: -Q 0,127.0.0.1,6000 is enough for a volume that only this host uses"
@@ -90,7 +97,7 @@ def resolve_slots(typed: Mapping[int, SlotAddress]) -> dict[int, SlotAddress]:
 
 
 def slot_warnings(slots: Mapping[int, SlotAddress]) -> list[str]:
-    """Return a warning for each slot that mounts refuse."""
+    """Return a warning for each slot whose port a node would refuse when it mounts."""
     return [
         f"warning: quorum slot {nr} at {address}: members refuse port {address.port} when they mount"
         for nr, address in sorted(slots.items())
@@ -99,7 +106,7 @@ def slot_warnings(slots: Mapping[int, SlotAddress]) -> list[str]:
 
 
 def slot_lines(slots: Mapping[int, SlotAddress]) -> str:
-    """Return the lines of a summary that list the slots."""
+    """Format the slots for a command's summary, one per line."""
     return "\n".join(
         f"{'' if index else '  quorum slots:':26}{nr}: {address}"
         for index, (nr, address) in enumerate(sorted(slots.items()))
@@ -107,14 +114,14 @@ def slot_lines(slots: Mapping[int, SlotAddress]) -> str:
 
 
 def _number(word: str, what: str, where: str, least: int, greatest: int) -> int:
-    """Return a decimal number; raises BadValue if it is none or out of range."""
+    """Parse a decimal number from `least` to `greatest`.  Raises BadValue if it is malformed or out of range."""
     if not _NUMBER.fullmatch(word) or not least <= int(word) <= greatest:
         raise BadValue(f"invalid {what} '{word}' {where}, must be between {least} and {greatest}")
     return int(word)
 
 
 def _ipv4(text: str) -> str | None:
-    """Return the dotted quad of an address in any form of inet_aton(3), such as 127.1; None if it is invalid."""
+    """Convert any address that inet_aton(3) accepts, such as 127.1, to a dotted quad.  Return None if it is invalid."""
     try:
         return None if any(map(str.isspace, text)) else socket.inet_ntoa(socket.inet_aton(text))
     except (OSError, ValueError):

@@ -1,4 +1,4 @@
-"""Text of sizes in bytes, in the original's format."""
+"""Human-readable formatting of byte counts, matching the kernel module's tools."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ _STEP = 1024
 
 
 def size_text(size: int, separator: str = "") -> str:
-    """Return `size` in the greatest unit (power of 1024) that gives at least 1, with two decimals: `128.00MB`.
+    """Format a byte count with two decimals in the largest binary unit that keeps it at least 1, as in `128.00MB`.
 
-    The value is first rounded to single precision, as in the original; this affects the last digit of large sizes.
+    Like the kernel module's tools, this first rounds to single precision, which affects the last digit of large sizes.
     """
     value: float = struct.unpack("<f", struct.pack("<f", float(size)))[0]
     unit = 0

@@ -1,4 +1,7 @@
-"""Actions of `scoutfs archive` for lists of files.  Root does the work itself; other users leave it to the service."""
+"""The actions of `scoutfs archive` that take a list of files, such as `copy`, `release` and `recall`.
+
+When run by root, the command does the work itself.  For other users, it asks the archive service to do it.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,7 @@ from scoutfs.tools.reading.problems import Problems
 
 
 class _Found(NamedTuple):
-    """Regular file; `is_named` if it was given itself, and not as part of a tree."""
+    """A regular file to process.  `is_named` is True if the user named it directly, not a directory above it."""
 
     path: str
     status: os.stat_result
@@ -38,14 +41,15 @@ class _Found(NamedTuple):
 
 
 def run(args: argparse.Namespace) -> int:
-    """Run an action, and return the exit status."""
-    problems, paths = Problems(f"archive {args.action}"), given_paths(args)
+    """Apply the action `args.action` to the given files, and return the exit status."""
+    problems = Problems(f"archive {args.action}")
+    paths = given_paths(args)
     if args.action in ("pin", "skip"):
         paths = list(paths)
         for root, same in groupby(paths, mount_point):
             with opened(root) as volume:
                 rule = None if args.remove else args.action.encode()
-                # the walk reports a symbolic link, which a user may have pointed anywhere
+                # Skip symbolic links, which a user could have pointed anywhere.  The walk below reports them.
                 inos = [found.st_ino for found in map(os.lstat, same) if not stat.S_ISLNK(found.st_mode)]
                 administration.set_rule(volume, inos, rule)
     if args.action == "verify" and len(args.operands) == 1 and os.path.ismount(args.operands[0]):
@@ -56,7 +60,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _verify_volume(args: argparse.Namespace, root: str, problems: Problems) -> None:
-    """Verify all files, whatever their paths, and the catalog too."""
+    """Verify the archived copy of every file on the volume, including files without a path, and then the catalog."""
     with opened(root) as volume:
         begun = volume.clock.now()
         reconcile(volume)
@@ -96,23 +100,26 @@ def _show(args: argparse.Namespace, path: str, result: dict[str, object], proble
 
 
 def given_paths(args: argparse.Namespace) -> Iterable[str]:
-    """Return the operands, or the entries of the list.  Raises UsageError."""
+    """Return the paths given as operands or in the --files-from list.  Raises UsageError unless exactly one is used."""
     if bool(args.operands) == (args.files_from is not None):
         raise UsageError("give the files either as operands or with --files-from")
     return args.operands or (row[0] for row in listed_rows(args.files_from, 1, null=args.null))
 
 
 def _regular_files(paths: Iterable[str], problems: Problems) -> Iterator[_Found]:
-    """Yield the files in trees, without following symbolic links or entering other filesystems."""
+    """Yield the regular files at or below `paths`, without following symbolic links or entering other filesystems."""
     for top in paths:
-        stack, device = [iter([top])], None
+        stack = [iter([top])]
+        device = None
         while stack:
-            if (path := next(stack[-1], None)) is None:
+            path = next(stack[-1], None)
+            if path is None:
                 stack.pop()
                 continue
             try:
                 found = os.lstat(path)
-                device = found.st_dev if device is None else device
+                if device is None:
+                    device = found.st_dev
                 if stat.S_ISDIR(found.st_mode) and found.st_dev == device and not _is_lock_folder(path):
                     stack.append(entry.path for entry in os.scandir(path))
                 elif stat.S_ISREG(found.st_mode):
@@ -131,7 +138,7 @@ def _is_lock_folder(path: str) -> bool:
 def _results(
     args: argparse.Namespace, batch: list[_Found], progress: copier.Progress
 ) -> Iterator[tuple[str, dict[str, object]]]:
-    """Yield each file of one mount with its fields for `--json`."""
+    """Apply the action to a batch of files on one mount, and yield (path, result fields for `--json`) for each."""
     root = mount_point(batch[0].path)
     if os.stat(root).st_dev != batch[0].status.st_dev:
         raise ScoutfsError(f"{batch[0].path} was replaced concurrently", errno.ESTALE)
@@ -169,7 +176,9 @@ def _work(
 
 
 def _without_target(action: str, root: str, batch: list[_Found]) -> Iterator[tuple[str, dict[str, object]]]:
-    if not (stored := _xattrs(root, policy.XATTR)):
+    """Handle an action that this process can do without the archive target: `ls`, or a user's release or recall."""
+    stored = _xattrs(root, policy.XATTR)
+    if not stored:
         raise no_archive(root)
     settings = policy.Policy.parse(stored[policy.XATTR])
     if not settings.belongs_to(read_fsid(root)):
@@ -178,7 +187,9 @@ def _without_target(action: str, root: str, batch: list[_Found]) -> Iterator[tup
         ancestry = Ancestry(volume)
         for path, found, _ in batch:
             try:
-                file = (not os.geteuid() and volume.describe(found.st_ino)) or _as_user(action, path)
+                file = volume.describe(found.st_ino) if os.geteuid() == 0 else None
+                if not file:
+                    file = _as_user(action, path)
             except (ScoutfsError, OSError) as error:
                 yield path, {"error": getattr(error, "strerror", None) or str(error).removeprefix(f"{path}: ")}
                 continue
@@ -195,10 +206,11 @@ def _without_target(action: str, root: str, batch: list[_Found]) -> Iterator[tup
 
 
 def _as_user(action: str, path: str) -> Description:
-    """Ask the service for an action, and return as much of a file as its reader may know."""
+    """Request a release or recall without privileges, and describe the file as far as its readers may see it."""
     with MountedVolume(path) as file:
         if action == "release" and file.own_inode().online_blocks:
             os.setxattr(file.fileno(), marks.REQUEST, b"")
+        # Reading an offline file makes the service recall it.
         while action == "recall" and file.own_inode().offline_blocks and os.read(file.fileno(), 1 << 20):
             pass
         skipped = marks.total_name(0, ArchiveState.SKIPPED)

@@ -1,4 +1,4 @@
-"""`scoutfs archive restore` and `scoutfs archive undelete`."""
+"""`scoutfs archive restore` and `undelete`: re-create a whole volume or single files from an archive."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ from scoutfs.tools.reading.problems import Problems
 
 
 def add_moment(parser: argparse.ArgumentParser) -> None:
-    """Add the option `--at`."""
+    """Add the option `--at`, which selects an earlier state of the archive by time or by catalog number."""
 
     def time(text: str) -> Moment:
         if found := re.fullmatch(r"catalog:([0-9]{1,12})", text):
             return CatalogNumber(int(found[1]))
-        if re.fullmatch(r"[0-9]+\.[0-9]{9}", text):  # as --json prints times
+        if re.fullmatch(r"[0-9]+\.[0-9]{9}", text):  # the format in which --json prints times
             return float(text)
         return datetime.fromisoformat(text).timestamp()
 
@@ -39,7 +39,7 @@ def add_moment(parser: argparse.ArgumentParser) -> None:
 
 
 def restore_volume(args: argparse.Namespace) -> int:
-    """Run `restore`, and return the exit status."""
+    """Run `scoutfs archive restore` and return the exit status."""
     with opened(args.mount, needs_archive=False) as volume:
         work = partial(restore.restore, volume, args.target, args.endpoint_url, args.at, merge=args.merge)
         status = _make_files(args, volume.name, work)
@@ -54,7 +54,7 @@ def restore_volume(args: argparse.Namespace) -> int:
 
 
 def undelete(args: argparse.Namespace) -> int:
-    """Run `undelete`, and return the exit status."""
+    """Run `scoutfs archive undelete` and return the exit status."""
 
     def names(path: str) -> Names:
         root, found = split_at_mount(path)
@@ -96,7 +96,7 @@ def _list_versions(args: argparse.Namespace, volume: ArchivedVolume, paths: list
 
 
 def _make_files(args: argparse.Namespace, root: str, work: Callable[[Report], int]) -> int:
-    """Run work that makes files, and return the exit status."""
+    """Run a restore or undelete (`work`), report on each file that it creates, and return the exit status."""
     problems = Problems(f"archive {args.action}")
 
     def report(names: Names, problem: str) -> None:

@@ -1,8 +1,8 @@
-"""Separate hosts on one machine, and their faults.
+"""Simulated hosts on one machine, with injectable power, network and storage faults.
 
-Each host has a network namespace, state and run directories, devices and a fence daemon of its own: so it knows nothing
-of the mounts of the others.  Its processes are those in its namespace.  The hosts share the kernel, and so the clocks
-and the table of mounts.  All state is in files and in the kernel, so that any process can go on with it.
+Each host has its own network namespace, state and run directories, devices and fence daemon, so it cannot see the nodes
+of the other hosts.  A process belongs to the host whose namespace it is in.  All hosts share the kernel, and therefore
+the clocks and the mount table.  All state is kept in files and in the kernel, so any process can manage the hosts.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _TIMEOUT = 30.0
 
 @dataclass(frozen=True, slots=True)
 class FenceRun:
-    """Run of the fence command: at `time` in seconds since 1970, host `by` has fenced `host` for the mount `rid`."""
+    """A run of the fence command: host `by` fenced node `rid` on host `host`, at `time` (seconds since the epoch)."""
 
     time: float
     by: int
@@ -48,7 +48,10 @@ class FenceRun:
 
 
 class SeparateHosts:
-    """Hosts with the directories `directory`/0, `directory`/1 and so on.  Methods raise ScoutfsError or OSError."""
+    """The simulated hosts of a cluster; host N keeps its files in `directory`/N.
+
+    Methods raise ScoutfsError or OSError.
+    """
 
     def __init__(self, directory: Path, network: IsolatedNetwork) -> None:
         self.directory = directory
@@ -59,7 +62,7 @@ class SeparateHosts:
         self._fence_log = directory / "fences"
 
     def create(self, images: Sequence[Path], *, fence_daemons: bool = True) -> None:
-        """Make the hosts with devices over `images`, and boot them; `remove` cleans up also if this fails."""
+        """Create and boot the hosts, with devices backed by `images`.  If this fails, `remove` still cleans up."""
         self.directory.mkdir()
         self.network.create()
         for host in self.hosts:
@@ -72,7 +75,7 @@ class SeparateHosts:
         self.boot(self.hosts)
 
     def create_last(self, images: Sequence[Path]) -> None:
-        """Make and boot the last host, while the others run."""
+        """Create and boot the highest-numbered host, to add it to a cluster that is already running."""
         host = self.hosts[-1]
         self.network.add_port(host.nr)
         host.storage.attach(images)
@@ -80,7 +83,7 @@ class SeparateHosts:
         self.boot([host])
 
     def boot(self, hosts: Collection[SeparateHost]) -> None:
-        """Boot hosts that are off; return when their fence daemons run.  Nothing is mounted."""
+        """Boot hosts that are powered off, and wait for their fence daemons to start.  Nothing is mounted."""
         for host in hosts:
             host.switch_on()
         if self.fence_config.exists():
@@ -95,7 +98,7 @@ class SeparateHosts:
         return [FenceRun(float(at), int(by), int(host), rid) for at, by, host, rid in lines]
 
     def remove(self) -> None:
-        """End all processes and mounts of the hosts, and remove everything; may be repeated."""
+        """Power off all hosts and delete their mounts, devices, network and files.  Idempotent."""
         for host in self.hosts:
             host.power_off()
         for host in self.hosts:
@@ -106,7 +109,7 @@ class SeparateHosts:
             shutil.rmtree(self.directory)
 
     def _write_fence_command(self) -> None:
-        # a shell that runs the command goes on reading its file
+        # Replace the file instead of overwriting it: a shell that is running the script may still be reading it.
         new = self.fence_command.with_suffix(".new")
         new.write_text(self._fence_script())
         new.chmod(0o755)
@@ -121,7 +124,7 @@ class SeparateHosts:
 
 
 class SeparateHost:
-    """One of `SeparateHosts`.  Methods raise ScoutfsError or OSError."""
+    """One simulated host, with methods that inject and clear its faults.  They raise ScoutfsError or OSError."""
 
     def __init__(self, hosts: SeparateHosts, nr: int) -> None:
         self.nr = nr
@@ -131,29 +134,33 @@ class SeparateHost:
         self.address = hosts.network.address(nr)
         self.namespace = hosts.network.namespace(nr)
         self.storage = HostStorage(self.directory / "storage")
-        self._hosts, self._network = hosts, hosts.network
+        self._hosts = hosts
+        self._network = hosts.network
 
     @property
     def prefix(self) -> list[str]:
-        """Words before a command that is to run on this host, with `environment`."""
+        """The command prefix that runs a program on this host.  The program also needs `environment`."""
         return ["nsenter", f"--net={self.namespace}", "--"]
 
     @property
     def environment(self) -> dict[str, str]:
-        """Variables that the commands of this host need in addition."""
+        """The additional environment variables for programs that run on this host."""
         return {"SCOUTFS_RUN_DIR": str(self.run_directory), "SCOUTFS_STATE_DIR": str(self.state_directory)}
 
     @property
     def is_on(self) -> bool:
-        """False from `power_off` until `boot`."""
+        """True if the host is powered on."""
         return self.namespace.exists()
 
     def faults(self) -> list[str]:
-        """Return the present faults of its power, network and storage, in words."""
+        """Return a short description of each current power, network and storage fault of the host."""
         found = [] if self.is_on else ["powered off"]
         found += self._network.faults(self.nr)
-        found += [f"storage {self.storage.fault}"] if self.storage.fault else []
-        return found + (["fenced"] if self.storage.is_fenced else [])
+        if self.storage.fault:
+            found.append(f"storage {self.storage.fault}")
+        if self.storage.is_fenced:
+            found.append("fenced")
+        return found
 
     def processes(self) -> list[Process]:
         """Return all processes of this host."""
@@ -167,9 +174,9 @@ class SeparateHost:
         return [process for process in found if process]
 
     def fence_script(self) -> str:
-        """Return shell commands that fence the mount $SCOUTFS_FENCED_REQ_RID as a persistent reservation would.
+        """Return shell commands that fence the node $SCOUTFS_FENCED_REQ_RID the way a persistent reservation would.
 
-        The devices refuse writes until the mount has ended all I/O with that rid, and continues with another one.
+        The host's devices reject writes until the node has finished all I/O under that rid and is ready to rejoin.
         """
         mounts = shlex.quote(str(self.state_directory / "mounts"))
         is_disowned = """grep -q '"processes": \\[]' <&8"""
@@ -189,9 +196,9 @@ class SeparateHost:
         return "\n".join(lines)
 
     def power_off(self) -> None:
-        """End all processes, without a word to other hosts; writes that hang are lost.  Does nothing if it is off.
+        """Kill all processes without notifying other hosts; hung writes are lost.  Do nothing if the host is off.
 
-        Its mounts stay attached until `boot`: so programs get errors, and write nothing into the directories below.
+        Its mounts stay attached until `boot`, so programs get errors instead of writing to the underlying directories.
         """
         if not self.is_on:
             return
@@ -201,7 +208,7 @@ class SeparateHost:
         self._kill(self._mount_processes())
         if hangs:
             self.storage.set_fault(StorageFault.FAILS)
-        # The guardians go last: a mount process that waits for its own mount ends only with their help.
+        # Kill the guardians last: a mount process that is blocked on its own mount can exit only with their help.
         self._continue()
         failure = f"{self.directory}: its processes have not exited {_TIMEOUT:.0f} s after SIGKILL"
         wait_for(lambda: not self._kill(self._mount_processes()) and not self._has_live_mounts(), failure)
@@ -211,7 +218,7 @@ class SeparateHost:
         self._network.switch_off(self.nr)
 
     def boot(self) -> None:
-        """Boot the host, which is off: it has a new boot ID, no mounts, and is not fenced.  Other faults stay."""
+        """Boot a powered-off host.  It comes up with a new boot ID, no mounts and no fence; other faults persist."""
         self._hosts.boot([self])
 
     def reboot(self) -> None:
@@ -222,10 +229,10 @@ class SeparateHost:
     def pause(self) -> None:
         """Stop all processes, as on an overloaded host; its kernel still acknowledges packets.
 
-        A fence command that has begun goes on: it holds a lock on the storage of another host.
+        A fence command that has already started keeps running, because it holds a lock on another host's storage.
         """
         for process in self.processes():
-            process.send_signal(signal.SIGSTOP, partial(_is_no_fence_command, process))
+            process.send_signal(signal.SIGSTOP, partial(_is_not_fence_command, process))
 
     def freeze(self) -> None:
         """Stop all processes and the network card, as in a paused virtual machine."""
@@ -233,35 +240,35 @@ class SeparateHost:
         self._network.set_card(self.nr, up=False)
 
     def resume(self) -> None:
-        """End `pause` or `freeze`."""
+        """Let the host run again after `pause` or `freeze`."""
         if self.is_on:
             self._network.set_card(self.nr, up=True)
             self._continue()
 
     def cut(self) -> None:
-        """Disconnect its network."""
+        """Disconnect the host from the network."""
         self._network.disconnect(self.nr)
 
     def drop_large_packets(self) -> None:
-        """Let only small packets pass from and to the host."""
+        """Drop large packets to and from the host, but let small ones through."""
         self._network.drop_large_packets(self.nr)
 
     def deafen(self) -> None:
-        """Drop all packets to the host, but none from it."""
+        """Drop all of the host's incoming packets, but let outgoing ones through."""
         self._network.deafen(self.nr)
 
     def connect(self) -> None:
-        """End `cut`, `drop_large_packets` and `deafen`."""
+        """Restore the host's network after `cut`, `drop_large_packets` or `deafen`."""
         self._network.connect(self.nr)
 
     def heal(self) -> None:
-        """End all faults of its network, storage and processes.  A host that is off or fenced stays so."""
+        """Clear all network, storage and process faults.  A host that is powered off or fenced remains so."""
         self.connect()
         self.storage.set_fault(None)
         self.resume()
 
     def switch_on(self) -> None:
-        """Do the part of `boot` before the fence daemon starts."""
+        """Power the host on with fresh state: everything that `boot` does except starting the fence daemon."""
         self.detach_mounts()
         if self.run_directory.exists():
             shutil.rmtree(self.run_directory)
@@ -270,7 +277,7 @@ class SeparateHost:
         self._network.switch_on(self.nr)
 
     def start_fence_daemon(self) -> None:
-        """Start `scoutfs-fenced`, which is no child of this process and logs to `fenced.log`."""
+        """Start `scoutfs-fenced` on the host, detached from this process and logging to `fenced.log`."""
         own = {"SCOUTFS_FENCED_CONFIG_FILE": str(self._hosts.fence_config), "SCOUTFS_CLUSTER_HOST": str(self.nr)}
         with (self.directory / "fenced.log").open("a") as log:
             subprocess.run(
@@ -284,14 +291,15 @@ class SeparateHost:
             )
 
     def detach_mounts(self) -> None:
-        """Remove the mounts of a host that is off from the table of mounts."""
+        """Remove the mounts of a powered-off host from the mount table."""
         for entry in reversed(mount_table()):
             if entry.is_scoutfs and entry.source in self.storage.devices:
                 run("umount", "--internal-only", "--no-canonicalize", "--force", "--lazy", entry.target)
 
     def _change_boot_id(self) -> None:
-        """Give the files of the state directory another boot ID, since that of the kernel cannot change."""
-        present, earlier = HostIdentity.current().boot_id.encode(), str(uuid.uuid4()).encode()
+        """Simulate a reboot by replacing the boot ID in the state files, since the kernel's own ID cannot change."""
+        present = HostIdentity.current().boot_id.encode()
+        earlier = str(uuid.uuid4()).encode()
         for path in filter(Path.is_file, self.state_directory.rglob("*")):
             status = path.stat()
             path.write_bytes(path.read_bytes().replace(present, earlier))
@@ -309,21 +317,21 @@ class SeparateHost:
 
     @staticmethod
     def _kill(processes: Sequence[Process]) -> bool:
-        """Send SIGKILL; return True if there was a process."""
+        """Send SIGKILL to `processes`; return True if there were any."""
         for process in processes:
             process.send_signal(signal.SIGKILL)
         return bool(processes)
 
 
 def mount_processes(state_directory: Path) -> list[tuple[str, Process]]:
-    """Return the running processes of the mounts that are registered in a directory, each with its mount point."""
+    """Return (mount point, process) for each running process of the nodes registered in a state directory."""
     records = live_mounts(state_directory / "mounts", HostIdentity.current().boot_id)
     found = [(record.mount_point, process) for record in records for process in record.processes]
     return [(mount_point, process) for mount_point, process in found if Process.of(process.pid) == process]
 
 
 def wait_for(condition: Callable[[], object], failure: str) -> None:
-    """Wait until `condition` is true; raises ScoutfsError with the text `failure` after 30 s."""
+    """Poll until `condition` is true.  After 30 s, raise ScoutfsError with the message `failure`."""
     deadline = time.monotonic() + _TIMEOUT
     while not condition():
         if time.monotonic() > deadline:
@@ -331,6 +339,6 @@ def wait_for(condition: Callable[[], object], failure: str) -> None:
         time.sleep(POLL)
 
 
-def _is_no_fence_command(process: Process) -> bool:
-    """Return False for the processes of a fence command.  Raises OSError."""
+def _is_not_fence_command(process: Process) -> bool:
+    """Return True unless the process is part of a fence command.  Raises OSError."""
     return b"SCOUTFS_FENCED_REQ_RID=" not in Path(f"/proc/{process.pid}/environ").read_bytes()

@@ -1,7 +1,7 @@
-"""Throw-away cluster on this machine: a volume in image files, and its mounts, on separate hosts or on one.
+"""A throwaway cluster on this machine: a volume in image files, and nodes on simulated hosts or on the real one.
 
-Everything is in one directory, also the registrations of the mounts, so that the machine stays unchanged.  The file
-`cluster.json` is created first and removed last: so `down` can clean up after a command that was killed.
+Everything, including the nodes' registrations, lives in one directory, so the rest of the machine is left untouched.
+The file `cluster.json` is created first and removed last, so that `down` can clean up after a command that was killed.
 """
 
 from __future__ import annotations
@@ -37,26 +37,26 @@ from scoutfs.tools.cluster.hosts import POLL, SeparateHost, SeparateHosts, mount
 from scoutfs.tools.cluster.network import IsolatedNetwork
 
 IMAGE_SIZE = 64 << 30
-"""Size in bytes of each of the two sparse images: the minimum of mkfs.scoutfs without -A."""
+"""Size in bytes of each of the two sparse images, which is the smallest that mkfs.scoutfs accepts without -A."""
 START_TIMEOUT = 60
-"""Seconds until all mounts of a new cluster must be usable; on a busy machine that takes several."""
+"""Seconds allowed for all nodes of a new cluster to become usable.  A busy machine needs several."""
 CLIENTS_MAX = 200
 
 _DESCRIPTION = "cluster.json"
 _PORT = 23450
 _PORTS = range(20000, 32000)
-"""Ports on loopback addresses, below those that Linux assigns to clients."""
+"""Ports for quorum slots on loopback addresses.  They lie below Linux's range of ephemeral ports."""
 _INTERRUPTED_TIMEOUT = 5.0
-"""Seconds that interrupted mounts may take to leave by themselves."""
+"""Seconds that interrupted mount commands get to exit cleanly before the nodes are killed."""
 
 
 class LocalCluster:
-    """A cluster in `directory`; mount N is at `directory`/N.
+    """A throwaway cluster in `directory`.  Node N is mounted at `directory`/N.
 
-    slots: quorum slots of the new volume; slot N has the address of mount N
-    clients: number of further mounts
-    options: mount options of all mounts
-    network: name of the network of separate hosts, None if all mounts are on this host
+    slots: the volume's initial quorum slots; slot N has the address of node N
+    clients: number of additional nodes without a slot
+    options: mount options for all nodes
+    network: name of the simulated hosts' network, or None if all nodes run on the real host
     """
 
     def __init__(
@@ -85,7 +85,7 @@ class LocalCluster:
         separate: bool = True,
         ipv6: bool = False,
     ) -> LocalCluster:
-        """Reserve a missing or empty directory for a cluster; `create` makes the rest.  Raises ScoutfsError."""
+        """Reserve a missing or empty directory for a cluster, which `create` then sets up.  Raises ScoutfsError."""
         directory = Path(os.path.realpath(directory))
         network = f"scoutfs-{secrets.token_hex(4)}" if separate else None
         if network:
@@ -112,7 +112,7 @@ class LocalCluster:
 
     @classmethod
     def at(cls, directory: Path) -> LocalCluster:
-        """Return the cluster in a directory.  Raises ScoutfsError if there is none."""
+        """Load the existing cluster in `directory`.  Raises ScoutfsError if there is none."""
         directory = Path(os.path.realpath(directory))
         try:
             fields = json.loads((directory / _DESCRIPTION).read_text())
@@ -129,18 +129,18 @@ class LocalCluster:
             raise ScoutfsError(f"{directory / _DESCRIPTION}: {text}", errno.EINVAL) from error
 
     def mount_point(self, nr: int) -> Path:
-        """Return the directory at which a member is mounted."""
+        """Return the mount point of node `nr`."""
         return self.directory / str(nr)
 
     def host(self, nr: int) -> SeparateHost:
-        """Return the host of a mount.  Raises ScoutfsError if all mounts are on this host."""
+        """Return the simulated host of node `nr`.  Raises ScoutfsError if the cluster has no simulated hosts."""
         if self.separate is None:
             text = "this needs separate hosts, but all nodes of the cluster are on one: see `scoutfs cluster --help`"
             raise ScoutfsError(f"{self.directory}: {text}", errno.EOPNOTSUPP)
         return self.separate.hosts[nr]
 
     def slots(self) -> dict[int, tuple[int, SlotAddress]]:
-        """Return the number and the address of the present slot of each mount that has one.  Raises ScoutfsError."""
+        """Return {node number: (slot number, address)} for the nodes that now have a slot.  Raises ScoutfsError."""
         present = read_slots(self.meta_image).items()
         if self.separate:
             hosts = self.separate.hosts
@@ -148,18 +148,18 @@ class LocalCluster:
         return {nr: slot for nr, address in self._first_slots.items() for slot in present if slot[1] == address}
 
     def create(self, data_size: int = IMAGE_SIZE) -> None:
-        """Make the volume, with `data_size` bytes for data, and the hosts.  Raises ScoutfsError."""
+        """Create the volume, with `data_size` bytes of data space, and any simulated hosts.  Raises ScoutfsError."""
         with reported(self.directory):
             make_volume(self.meta_image, self.data_image, self._first_slots, data_size)
             if self.separate:
                 self.separate.create([self.meta_image, self.data_image])
 
     def start(self) -> None:
-        """Make all mounts; return when they are usable.  Raises ScoutfsError."""
+        """Mount all nodes and wait until they are usable.  Raises ScoutfsError."""
         self.mount(self.numbers, wait=True)
 
     def add(self) -> LocalCluster:
-        """Make one more host and mount; return the cluster with it.  Raises ScoutfsError or OSError."""
+        """Add and mount one more node, and return the enlarged cluster.  Raises ScoutfsError or OSError."""
         description = self.directory / _DESCRIPTION
         fields = json.loads(description.read_text())
         if fields["clients"] >= CLIENTS_MAX:
@@ -176,19 +176,19 @@ class LocalCluster:
         return larger
 
     def command(self, nr: int, words: Sequence[str]) -> tuple[list[str], dict[str, str]]:
-        """Return the words and the environment of a command that runs on the host of a mount."""
+        """Return the argv and the environment that run the command `words` on the host of node `nr`."""
         if self.separate:
             return [*self.host(nr).prefix, *words], {**os.environ, **self.host(nr).environment}
         own = {"SCOUTFS_RUN_DIR": str(self._run_directory), "SCOUTFS_STATE_DIR": str(self._state_directory)}
         return list(words), {**os.environ, **own}
 
     def processes(self, nr: int) -> list[Process]:
-        """Return the running processes of a member."""
+        """Return the running processes of node `nr`."""
         target = str(self.mount_point(nr))
         return [process for mount_point, process in self._all_processes() if mount_point == target]
 
     def send_signal(self, nr: int, number: int) -> None:
-        """Send a signal to all processes of a member.  Raises ScoutfsError if it has none."""
+        """Send signal `number` to all processes of node `nr`.  Raises ScoutfsError if the node is not running."""
         processes = self.processes(nr)
         if not processes:
             text = f"is not running: `scoutfs cluster heal {self.directory} {nr}` mounts it again"
@@ -197,20 +197,23 @@ class LocalCluster:
             process.send_signal(number)
 
     def kill(self, nr: int) -> None:
-        """Kill a member, and return when it has ended.  Raises ScoutfsError if it is not running.
+        """Kill node `nr` and wait for its processes to exit.  Raises ScoutfsError if it is not running.
 
-        Its directory stays attached: so programs get errors, and write nothing into the directory below.
+        The mount stays attached, so programs get errors instead of writing to the underlying directory.
         """
         self.send_signal(nr, signal.SIGKILL)
         wait_for(lambda: not self.processes(nr), self._not_ended)
 
     def reboot(self, members: Collection[int]) -> None:
-        """Power hosts off, boot them, and mount them without waiting for a leader.  Raises ScoutfsError or OSError."""
+        """Power-cycle the hosts of the given nodes and mount them again, without waiting for a leader.
+
+        Raises ScoutfsError or OSError.
+        """
         self._boot(members)
         self.mount(members, wait=False)
 
     def heal(self, members: Collection[int]) -> None:
-        """End all faults of members, and mount those again that have ended.  Raises ScoutfsError or OSError.
+        """Clear all faults of the given nodes, and mount any dead ones again.  Raises ScoutfsError or OSError.
 
         Hosts that are off or fenced are booted.  Returns without waiting for a leader.
         """
@@ -228,16 +231,17 @@ class LocalCluster:
         self.mount(ended, wait=False)
 
     def remove(self) -> None:
-        """Kill all mounts of the volume, and remove everything; may be repeated.  Raises ScoutfsError."""
+        """Kill all nodes and delete everything that belongs to the cluster.  Idempotent.  Raises ScoutfsError."""
         if self.separate:
             with reported(self.directory):
                 self.separate.remove()
         else:
             for _, process in self._all_processes():
                 process.send_signal(signal.SIGKILL)
-            source, below = str(self.data_image), f"{self.directory}/"
+            source = str(self.data_image)
+            prefix = f"{self.directory}/"
             table = mount_table()
-            self._detach(0, [each.target for each in table if each.source == source or each.target.startswith(below)])
+            self._detach(0, [each.target for each in table if each.source == source or each.target.startswith(prefix)])
             wait_for(lambda: not self._all_processes(), self._not_ended)
         with reported(self.directory):
             for nr in self.numbers:
@@ -248,12 +252,12 @@ class LocalCluster:
                     shutil.rmtree(directory)
             for file in (self.meta_image, self.data_image, self.directory / _DESCRIPTION):
                 file.unlink(missing_ok=True)
-        # it may have files of others, or be a mount point
+        # The directory may contain unrelated files, or be a mount point.
         with contextlib.suppress(OSError):
             self.directory.rmdir()
 
     def mount(self, members: Collection[int], *, wait: bool) -> None:
-        """Mount members concurrently; with `wait` return when they are usable.  Raises ScoutfsError."""
+        """Mount the given nodes concurrently; with `wait`, wait until they are usable.  Raises ScoutfsError."""
         options = [f"wait={START_TIMEOUT}"] if wait else []
         slots = {} if self.separate else {nr: f"quorum_slot_nr={slot}" for nr, (slot, _) in self.slots().items()}
         started: list[subprocess.Popen[str]] = []
@@ -267,7 +271,7 @@ class LocalCluster:
                 started.append(self._start(nr, "mount", operands))
             running = list(started)
             while running:
-                # in the order in which they end: one failure may make all others wait in vain
+                # Check each command as soon as it exits: if one fails, the others may wait for a quorum in vain.
                 for process in [process for process in running if process.poll() is not None]:
                     _check(process)
                     running.remove(process)
@@ -285,7 +289,7 @@ class LocalCluster:
             self.separate.boot(hosts)
 
     def _stop(self, started: Sequence[subprocess.Popen[str]]) -> None:
-        """End mount commands that still run, with what they have started."""
+        """Terminate the mount commands that are still running.  If they do not exit in time, kill all nodes."""
         for command in started:
             command.terminate()
         deadline = time.monotonic() + _INTERRUPTED_TIMEOUT
@@ -296,14 +300,14 @@ class LocalCluster:
             time.sleep(POLL)
 
     def _detach(self, nr: int, targets: Sequence[str]) -> None:
-        """End mounts on the host of mount `nr` without a farewell."""
+        """Force-unmount `targets` on the host of node `nr`, without a farewell to the server."""
         mounted = {entry.target for entry in mount_table()}
         attached = [target for target in targets if target in mounted]
         if attached:
             _check(self._start(nr, "umount", ["-f", *attached]))
 
     def _start(self, nr: int, name: str, arguments: Sequence[str]) -> subprocess.Popen[str]:
-        """Start `mount.scoutfs` or `umount.scoutfs` of this installation, out of reach of Ctrl-C."""
+        """Start this installation's `mount.scoutfs` or `umount.scoutfs` in a new session, where Ctrl-C misses it."""
         module = f"scoutfs.mount.commands.{name}"
         words, environment = self.command(nr, [sys.executable, "-P", "-m", module, *arguments])
         return subprocess.Popen(
@@ -318,9 +322,11 @@ class LocalCluster:
         )
 
     def _all_processes(self) -> list[tuple[str, Process]]:
-        """Return the running processes of all members, each with its mount point."""
+        """Return (mount point, process) for each running process of every node."""
         directories = [host.state_directory for host in self.separate.hosts] if self.separate else []
-        return [each for directory in directories or [self._state_directory] for each in mount_processes(directory)]
+        if not directories:
+            directories = [self._state_directory]
+        return [each for directory in directories for each in mount_processes(directory)]
 
     @property
     def _not_ended(self) -> str:
@@ -330,7 +336,7 @@ class LocalCluster:
 def make_volume(
     meta_image: Path, data_image: Path, slots: Mapping[int, SlotAddress], data_size: int = IMAGE_SIZE
 ) -> None:
-    """Make a volume in two new sparse files.  Raises ScoutfsError or OSError."""
+    """Create a volume in two new sparse files.  Raises ScoutfsError or OSError."""
     for image in (meta_image, data_image):
         with image.open("xb") as file:
             file.truncate(IMAGE_SIZE)
@@ -351,19 +357,19 @@ def make_volume(
 
 
 def read_slots(meta_image: Path) -> Mapping[int, SlotAddress]:
-    """Return the present quorum slots of a volume.  Raises ScoutfsError."""
+    """Read the current quorum slots from a volume's superblock.  Raises ScoutfsError."""
     with Device.open(meta_image) as device:
         return read_super_block(device).quorum_config.slots
 
 
 def separate_slots(network: IsolatedNetwork, count: int) -> dict[int, SlotAddress]:
-    """Return the quorum slots of members on separate hosts."""
+    """Return quorum slots for the first `count` simulated hosts of `network`."""
     return {nr: SlotAddress(network.address(nr), _PORT) for nr in range(count)}
 
 
 @contextlib.contextmanager
 def reported(directory: Path) -> Iterator[None]:
-    """Turn OSError into ScoutfsError, which names `directory` unless the error names a file."""
+    """Convert OSError to ScoutfsError.  The message names the error's file, or `directory` if it has none."""
     try:
         yield
     except OSError as error:
@@ -371,7 +377,7 @@ def reported(directory: Path) -> Iterator[None]:
 
 
 def _check(process: subprocess.Popen[str]) -> None:
-    """Wait for a command; raises ScoutfsError with its last message if it fails."""
+    """Wait for a command to exit.  If it fails, raise ScoutfsError with the last line of its error output."""
     _, errors = process.communicate()
     if process.returncode:
         lines = errors.splitlines() or [f"{process.args!r} exited with status {process.returncode}"]
@@ -379,7 +385,7 @@ def _check(process: subprocess.Popen[str]) -> None:
 
 
 def _free_slots(count: int, *, ipv6: bool) -> dict[int, SlotAddress]:
-    """Return loopback addresses with different ports that no program uses.  Raises ScoutfsError."""
+    """Return `count` quorum slots on loopback addresses, each with its own unused port.  Raises ScoutfsError."""
     network = f"127.{random.randrange(1, 255)}.{random.randrange(256)}"
     ports = iter(random.sample(_PORTS, len(_PORTS)))
     return {nr: _free_slot("::1" if ipv6 else f"{network}.{nr + 1}", ports) for nr in range(count)}

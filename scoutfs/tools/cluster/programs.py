@@ -1,4 +1,4 @@
-"""Programs of the system that make simulated hosts: ip(8), losetup(8) and others."""
+"""A runner for the system utilities that set up simulated hosts, such as ip(8) and losetup(8)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _PACKAGES = MappingProxyType({"ip": "iproute2"})
 
 
 def run(*words: str) -> str:
-    """Run a program and return its output.  Raises ScoutfsError."""
+    """Run a program and return its standard output.  Raises ScoutfsError if it is missing, fails or times out."""
     command = " ".join(words)
     try:
         done = subprocess.run(words, check=False, timeout=_TIMEOUT, capture_output=True, text=True)

@@ -1,4 +1,4 @@
-"""State of a throw-away cluster, as text and as JSON."""
+"""The status of a throwaway cluster, as text and as JSON."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _ANSWER_TIMEOUT = 5.0
 
 
 class Condition(StrEnum):
-    """Condition of the processes of a member."""
+    """The run state of a node's processes."""
 
     RUNNING = "running"
     PAUSED = "paused"
@@ -32,11 +32,11 @@ class Condition(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class MemberState:
-    """State of mount `nr`.
+    """The state of node `nr` of a throwaway cluster.
 
-    pids: its running processes
-    view: state that the mount publishes, None unless it is running
-    faults: faults of its host, see `SeparateHost.faults`
+    pids: the node's live processes
+    view: the state that the node publishes in its control directory; None unless it is running
+    faults: the faults of its host, see `SeparateHost.faults`
     """
 
     nr: int
@@ -47,24 +47,24 @@ class MemberState:
 
     @property
     def role(self) -> str | None:
-        """Role in the quorum: leader, follower or candidate."""
+        """The node's role in the quorum ("leader", "follower" or "candidate"), or None if it reports none."""
         status = self.view and self.view.status
         return status.role.name.lower() if status else None
 
     @property
     def term(self) -> int | None:
-        """Present election term of the member."""
+        """The node's current election term, or None if it reports none."""
         status = self.view and self.view.status
         return status.term if status else None
 
     @property
     def notes(self) -> tuple[str, ...]:
-        """Lines about its connection to the server, and about operations that wait."""
+        """Messages about the node's connection to the server and its blocked operations."""
         return self.view.notes if self.view else ()
 
 
 def read_state(cluster: LocalCluster) -> list[MemberState]:
-    """Return the state of all members.  Raises ScoutfsError."""
+    """Return the state of every node, waiting at most 5 s for unresponsive ones.  Raises ScoutfsError."""
     pids = {nr: tuple(process.pid for process in cluster.processes(nr)) for nr in cluster.numbers}
     paused = {nr for nr in cluster.numbers if any(map(_is_stopped, pids[nr]))}
     running = (nr for nr in cluster.numbers if pids[nr] and nr not in paused)
@@ -72,10 +72,12 @@ def read_state(cluster: LocalCluster) -> list[MemberState]:
     deadline = time.monotonic() + _ANSWER_TIMEOUT
     members = []
     for nr in cluster.numbers:
-        condition, view = Condition.PAUSED if nr in paused else Condition.ENDED, None
+        condition = Condition.PAUSED if nr in paused else Condition.ENDED
+        view = None
         if nr in reads:
             try:
-                condition, view = Condition.RUNNING, reads[nr].result(deadline)
+                view = reads[nr].result(deadline)
+                condition = Condition.RUNNING
             except ScoutfsError:
                 condition = Condition.HANGS
         faults = tuple(cluster.host(nr).faults()) if cluster.separate else ()
@@ -84,13 +86,16 @@ def read_state(cluster: LocalCluster) -> list[MemberState]:
 
 
 def leader_of(members: Sequence[MemberState]) -> int | None:
-    """Return the number of the leader, None if there is none.  An old one that is cut off has a lower term."""
+    """Return the node number of the leader, or None if there is none.
+
+    A former leader that is cut off may still claim the role, so the highest term wins.
+    """
     leaders = [(member.term or 0, member.nr) for member in members if member.role == "leader"]
     return max(leaders)[1] if leaders else None
 
 
 def state_text(cluster: LocalCluster, members: Sequence[MemberState]) -> str:
-    """Return the state as a table."""
+    """Format the cluster's state as a table with one row per node."""
     rows = [("DIRECTORY", "ADDRESS", "STATE", "TERM", "PIDS", "NOTES")]
     addresses = {host.nr: host.address for host in cluster.separate.hosts} if cluster.separate else {}
     addresses |= {nr: str(address) for nr, (_, address) in cluster.slots().items()}
@@ -113,7 +118,7 @@ def state_text(cluster: LocalCluster, members: Sequence[MemberState]) -> str:
 
 
 def state_fields(cluster: LocalCluster, members: Sequence[MemberState]) -> dict[str, Any]:
-    """Return the state as a JSON object."""
+    """Return the cluster's state as a JSON object."""
     found = json_name("directory", str(cluster.directory))
     found |= json_name("meta_device", str(cluster.meta_image)) | json_name("data_device", str(cluster.data_image))
     slots = {nr: {"slot": slot} | json_address(address) for nr, (slot, address) in cluster.slots().items()}

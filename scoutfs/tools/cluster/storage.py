@@ -1,8 +1,8 @@
-"""Storage of a simulated host: its own devices over image files that all hosts share, and faults of them.
+"""The storage of a simulated host: private loop devices over the shared image files, with injectable faults.
 
-Each image has two loop devices with direct I/O, one on top of the other.  The host uses the upper one, which keeps its
-size and reports EIO if the lower one refuses a request.  The lower one stands for the target: so a fence also stops
-writes that hang on their way.
+Each image has two stacked loop devices with direct I/O.  The host uses the upper one, which keeps its size and reports
+EIO if the lower one rejects a request.  The lower one plays the part of the storage array, so a fence also stops writes
+that are stuck on their way there.
 """
 
 from __future__ import annotations
@@ -20,17 +20,21 @@ from pathlib import Path
 from scoutfs.errors import ScoutfsError
 from scoutfs.tools.cluster.programs import run
 
-_BLKROSET, _LOOP_SET_STATUS64, _LOOP_GET_STATUS64 = 0x125D, 0x4C04, 0x4C05
-_LOOP_INFO_SIZE, _SIZE_LIMIT_AT = 232, 32
+_BLKROSET = 0x125D
+_LOOP_SET_STATUS64 = 0x4C04
+_LOOP_GET_STATUS64 = 0x4C05
+_LOOP_INFO_SIZE = 232
+_SIZE_LIMIT_AT = 32
+"""Offset of `lo_sizelimit` in `struct loop_info64`."""
 _STUB = 4096
-"""Size in bytes of a lower device that fails; volumes do not use their first block."""
+"""Size in bytes to which a lower device is shrunk to make all I/O fail.  Volumes never use their first block."""
 _CGROUPS = Path("/sys/fs/cgroup")
 _STALLED = 2
-"""Lowest rate that Linux accepts as a limit, in bytes per second: a block takes half an hour."""
+"""The lowest I/O limit that Linux accepts, in bytes per second.  At this rate, one block takes half an hour."""
 
 
 class StorageFault(StrEnum):
-    """Fault of the devices of a host."""
+    """A fault that can be injected into a host's devices."""
 
     FAILS = "fails"
     """Reads and writes fail with EIO."""
@@ -39,23 +43,24 @@ class StorageFault(StrEnum):
     READ_ONLY = "read-only"
     """The devices are marked as read-only, and writes fail with EPERM."""
     HANGS = "hangs"
-    """Reads and writes wait for the end of the fault, and signals do not interrupt them."""
+    """Reads and writes block uninterruptibly until the fault is cleared."""
 
 
 class HostStorage:
-    """The devices of one host.  All state is in `directory`, so that any process can go on with it.
+    """The devices of one simulated host.  All state is kept in `directory`, so any process can manage them.
 
     Methods raise ScoutfsError or OSError.
     """
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self._fenced, self._fault, self._limits, self._lock = (
-            directory / name for name in ("fenced", "fault", "limits", "lock")
-        )
+        self._fenced = directory / "fenced"
+        self._fault = directory / "fault"
+        self._limits = directory / "limits"
+        self._lock = directory / "lock"
 
     def attach(self, images: Sequence[Path]) -> None:
-        """Make the devices; `detach` also removes them if this fails."""
+        """Create the loop devices for `images`.  If this fails, `detach` still cleans up."""
         self._directory.mkdir(parents=True)
         for index, image in enumerate(images):
             below = str(image)
@@ -71,11 +76,11 @@ class HostStorage:
 
     @property
     def fault(self) -> StorageFault | None:
-        """Present fault, if there is one."""
+        """The current fault, or None."""
         return StorageFault(self._fault.read_text()) if self._fault.exists() else None
 
     def set_fault(self, fault: StorageFault | None) -> None:
-        """Replace the present fault; None ends it.  A fence stays."""
+        """Replace the current fault, or clear it if `fault` is None.  A fenced host stays fenced."""
         with self._locked():
             if fault is StorageFault.HANGS:
                 self._stall()
@@ -89,11 +94,11 @@ class HostStorage:
 
     @property
     def is_fenced(self) -> bool:
-        """True from the run of `fence_script` until `unfence`."""
+        """True if `fence_script` has run and `unfence` has not been called since."""
         return self._fenced.exists()
 
     def fence_script(self) -> str:
-        """Return shell commands that make the devices read-only, and end when no write is in flight."""
+        """Return shell commands that make the devices read-only and then wait until no write is in flight."""
         lower = self._layer("lower")
         lines = [
             f"exec 9>{shlex.quote(str(self._lock))}; flock 9",
@@ -105,17 +110,17 @@ class HostStorage:
         return "\n".join(lines)
 
     def unfence(self) -> None:
-        """Give the host its write access back."""
+        """Restore the host's write access after a fence."""
         with self._locked():
             self._fenced.unlink(missing_ok=True)
             self._apply()
 
     def detach(self) -> None:
-        """Remove the devices, each as soon as it is closed; may be repeated."""
+        """Remove the loop devices; one that is still open disappears when it is closed.  Idempotent."""
         self._release()
         for link in (*self._directory.glob("upper*"), *self._directory.glob("lower*")):
             device = str(link.readlink())
-            # Linux would keep the flag for the next user of the number
+            # Linux would keep the read-only flag for the next user of this loop device.
             _set_read_only(device, False)
             run("losetup", "--detach", device)
             link.unlink()
@@ -132,7 +137,7 @@ class HostStorage:
             _limit_size(lower, _STUB if fault is StorageFault.FAILS else 0)
 
     def _stall(self) -> None:
-        """Throttle the devices for the control group of this process, which the processes of the host share."""
+        """Make I/O hang by throttling the devices in this process's cgroup, which the host's processes share."""
         files = _limit_files()
         self._limits.write_text("\n".join(map(str, files)))
         self._limit(files, _STALLED)
@@ -150,21 +155,21 @@ class HostStorage:
 
     @contextlib.contextmanager
     def _locked(self) -> Iterator[None]:
-        """Exclude the fence script, so that no change undoes a fence."""
+        """Hold the lock that the fence script also takes, so that a concurrent change cannot undo a fence."""
         with self._lock.open("w") as file:
             fcntl.flock(file, fcntl.LOCK_EX)
             yield
 
 
 def can_hang() -> bool:
-    """Return True if this machine can stage `StorageFault.HANGS`."""
+    """Return True if this machine has the cgroup I/O limits that `StorageFault.HANGS` needs."""
     with contextlib.suppress(ScoutfsError):
         return bool(_limit_files())
     return False
 
 
 def _limit_files() -> list[Path]:
-    """Return the files that limit reads and writes of the control group of this process.  Raises ScoutfsError."""
+    """Return the files that set the read and write limits of this process's cgroup.  Raises ScoutfsError."""
     for line in Path("/proc/self/cgroup").read_text().splitlines():
         _, controllers, group = line.split(":", 2)
         names = [f"blkio{group}/blkio.throttle.{kind}_bps_device" for kind in ("read", "write")]

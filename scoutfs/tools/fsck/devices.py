@@ -1,4 +1,4 @@
-"""Devices of a volume that may be damaged: roles, opening, and where they are mounted."""
+"""Opening the devices of a possibly damaged volume for fsck, and checking that it is safe to repair them."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from scoutfs.tools.wrong_paths import refuse_directory
 def open_devices(
     paths: Sequence[str], io: SystemIO | None = None, *, writable: bool = False, accept_outdated: bool = False
 ) -> Iterator[Identity]:
-    """Open one device, or two in any order, and yield them in their roles.
+    """Open one device, or two in either order, and yield an `Identity` that says which holds metadata and which data.
 
-    Raises ScoutfsError: as `identify` and `identify_for_writing` do, and with EBUSY if a device is to be writable and
-    anything on this host uses it.
+    Raises ScoutfsError like `identify` and `identify_for_writing`, and with EBUSY if `writable` is set and a device is
+    in use on this host.
     """
     for path in paths:
         refuse_directory(path)
@@ -32,7 +32,7 @@ def open_devices(
 
 
 def reason_not_to_accept(found: Identity, *, automatic: bool) -> str:
-    """Return the reason why a repair must not take `found.data` for the data device, or an empty string."""
+    """Return why a repair must not trust `found.data` to be the volume's data device, or "" if it may."""
     assert found.data is not None
     if found.proof is Proof.SUPER_BLOCK or (found.proof is Proof.SIZE and not automatic):
         return ""
@@ -45,7 +45,7 @@ def reason_not_to_accept(found: Identity, *, automatic: bool) -> str:
 
 
 def reason_not_to_repair(outcome: Outcome) -> str:
-    """Return the reason why a mount of any host may use the volume, or an empty string."""
+    """Return why the volume may still be mounted on some host, or "" if it is safe to repair."""
     if outcome.super_block is None:
         text = "the superblock is damaged, so the list of mounted nodes is lost"
         return f"{text}: if no host has the volume mounted, use --offline"
@@ -54,12 +54,10 @@ def reason_not_to_repair(outcome: Outcome) -> str:
         if finding.kind in (Kind.MOUNTED_CLIENT, Kind.QUORUM_SLOT_USED):
             rid = finding.details["rid"]
             if not fencer.fence(rid, given_up=lambda: True).dead:
-                text = (
-                    f"node {rid:016x} is recorded as mounted: unmount the volume on all hosts. If that node has"
-                    " crashed, mount"
-                )
+                text = f"node {rid:016x} is recorded as mounted: unmount the volume on all hosts."
+                remedy = "If that node has crashed, mount and unmount the volume"
                 override = "only if that fails and no host has the volume mounted, use --offline"
-                return f"{text} and unmount the volume; {override}: see fsck.scoutfs(8)"
+                return f"{text} {remedy}; {override}: see fsck.scoutfs(8)"
         elif finding.where == "mounted_clients":
             return "the records of mounted nodes are damaged: if no host has the volume mounted, use --offline"
     return ""

@@ -1,4 +1,4 @@
-"""Output of a check as text and as JSON, and its progress bar."""
+"""The output of fsck: its report as text or JSON, and its progress bar."""
 
 from __future__ import annotations
 
@@ -48,14 +48,16 @@ _INTERVAL = 0.25
 
 
 def text(path: str, outcome: Outcome, *, show_all: bool = False, repairs: bool = False) -> str:
-    """Return the findings, grouped by kind with an explanation of each kind, and a summary line.
+    """Format the findings of a check, grouped by kind, with an explanation of each kind and a summary line.
 
-    repairs: True if a repair follows
+    show_all: list every finding instead of the first few of each kind
+    repairs: True if a repair will follow
     """
     report = outcome.report
     lines = []
     for kind, group in groupby(report.findings(), key=lambda finding: finding.kind):
-        findings, count = list(group), report.counts[kind]
+        findings = list(group)
+        count = report.counts[kind]
         shown = findings if show_all else findings[:SHOWN]
         lines.append(f"{kind.severity.value}: {kind.code}" + (f" ({count} times)" if count > 1 else ""))
         lines += ["  " + finding.text for finding in shown]
@@ -69,11 +71,12 @@ def text(path: str, outcome: Outcome, *, show_all: bool = False, repairs: bool =
 
 
 def repair_lines(path: str, result: Repaired) -> Iterator[str]:
-    """Yield a line for each file that a repair cannot vouch for, and a summary.
+    """Yield a line for each file that the repair cannot vouch for, followed by a summary.
 
-    No file is left out: after the repair, nothing else knows them.
+    The list is never abbreviated, because it is the only record of these files after the repair.
     """
-    lines, seen = [], Counter[Reason]()
+    lines = []
+    seen = Counter[Reason]()
     for ino, reasons, name in result.files():
         seen.update(list(reasons))
         yield f"inode {ino} {shown_name(name) or '(no path)'}: {', '.join(_code(reason) for reason in reasons)}"
@@ -82,7 +85,8 @@ def repair_lines(path: str, result: Repaired) -> Iterator[str]:
     for reason, meaning in _REASONS.items():
         if seen[reason]:
             yield f"{seen[reason]} {_code(reason)}: {meaning}"
-    found, left = result.before.report.errors, result.after.report.errors
+    found = result.before.report.errors
+    left = result.after.report.errors
     errors = "error" if found == 1 else "errors"
     if not result.changed:
         lines.append(f"{path}: nothing was changed")
@@ -99,7 +103,7 @@ def repair_lines(path: str, result: Repaired) -> Iterator[str]:
 
 
 def json_text(meta: Device, data: Device | None, outcome: Outcome, result: Repaired | None = None) -> str:
-    """Return the result of a check, and of the repair that followed, as one line of JSON."""
+    """Format the result of a check, and of the subsequent repair if there was one, as one line of JSON."""
     report = outcome.report
     repaired = result.repaired if result is not None else frozenset()
     devices = json_name("meta_device", meta.path)
@@ -172,10 +176,15 @@ def _verdict(outcome: Outcome, repairs: bool) -> str:
 
 
 class ProgressBar:
-    """Progress of a check on `stream`, unless that is None: one line that is redrawn, or separate lines."""
+    """The progress display of a check: a bar that is redrawn in place or, with `as_lines`, one line per update.
+
+    Nothing is shown if `stream` is None.
+    """
 
     def __init__(self, stream: TextIO | None, path: str, *, as_lines: bool = False) -> None:
-        self._stream, self._path, self._as_lines = stream, path, as_lines
+        self._stream = stream
+        self._path = path
+        self._as_lines = as_lines
         self._next = time.monotonic() + _INTERVAL
         self._drawn = False
 

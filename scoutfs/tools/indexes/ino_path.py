@@ -1,4 +1,4 @@
-"""`scoutfs ino-path`: all paths of an inode, in the original's format (spec 06 §7)."""
+"""`scoutfs ino-path`: print all paths of an inode, in the same format as the kernel module's tool (spec 06 §7)."""
 
 from __future__ import annotations
 
@@ -48,10 +48,11 @@ def _run(args: argparse.Namespace) -> int:
 
 
 def _paths(args: argparse.Namespace) -> Generator[tuple[bytes, int, int], None, None]:
-    """Yield each path with the inode number of its directory and the position of the entry there."""
+    """Yield (path, inode number of its directory, position in that directory) for each link to the inode."""
     if mount_to_ask(args) is not None:
         with MountedPath(args.device) as volume:
-            volume.call(abi.GET_INODE, ino=args.ino)  # INO_PATH has the same error for no inode and no further path
+            # Check that the inode exists, since INO_PATH returns ENOENT both for that and for "no more paths".
+            volume.call(abi.GET_INODE, ino=args.ino)
             yield from _asked_paths(volume, args.ino)
         return
     with open_volume(args) as files:
@@ -60,7 +61,8 @@ def _paths(args: argparse.Namespace) -> Generator[tuple[bytes, int, int], None, 
 
 
 def _asked_paths(volume: MountedPath, ino: int) -> Iterator[tuple[bytes, int, int]]:
-    dir_ino = pos = 0
+    dir_ino = 0
+    pos = 0
     while True:
         try:
             rows = volume.call(abi.INO_PATH, ino=ino, dir_ino=dir_ino, pos=pos, room=ROOM).rows
@@ -70,4 +72,5 @@ def _asked_paths(volume: MountedPath, ino: int) -> Iterator[tuple[bytes, int, in
             return
         head = abi.PathHead.parse(rows)
         yield rows[abi.PathHead.sizeof() :][: head.path_bytes - 1], head.dir_ino, head.pos
-        dir_ino, pos = head.dir_ino, head.pos + 1
+        dir_ino = head.dir_ino
+        pos = head.pos + 1

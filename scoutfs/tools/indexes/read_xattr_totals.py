@@ -1,4 +1,7 @@
-"""`scoutfs read-xattr-totals`: totals of attributes with the tag totl, in the original's format (spec 06 §7, §8.4)."""
+"""`scoutfs read-xattr-totals`: print the sums of the extended attributes tagged `totl` (spec 06 §7, §8.4).
+
+The output has the same format as that of the kernel module's tool.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""`scoutfs search-xattrs`: inodes that have a given attribute, in the original's format (spec 06 §7, §8.2)."""
+"""`scoutfs search-xattrs`: list the inodes that have a given extended attribute (spec 06 §7, §8.2).
+
+The output has the same format as that of the kernel module's tool.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""`scoutfs walk-inodes`: inodes by the transaction of their last change, in the original's format (spec 06 §7)."""
+"""`scoutfs walk-inodes`: list inodes in the order in which they were last changed (spec 06 §7).
+
+The output has the same format as that of the kernel module's tool.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ _EXAMPLES = """\
   scoutfs walk-inodes --json -p image meta_seq 0 -1 | jq .ino"""
 _INDEXES = {"meta_seq": InodeIndexType.META_SEQ, "data_seq": InodeIndexType.DATA_SEQ}
 _ROWS = 25
-"""Number of rows after each header."""
+"""Number of rows after which the header is repeated."""
 _HEADER = f"{'#':20} {'major':20} {'minor':10} {'ino':20}\n"
 
 
@@ -47,7 +50,8 @@ def _run(args: argparse.Namespace) -> int:
     with open_volume(args) as files:
         if args.stable or operands_on_mount(args):
             stable = files.last_stable_seq()
-            last = last if last[0] <= stable else (stable, 2**64 - 1)
+            if last[0] > stable:
+                last = (stable, 2**64 - 1)
         for batch in files.walk_inode_batches(_INDEXES[args.index], first, last):
             if args.json:
                 # There may be millions of lines, and json_line() takes ten times as long.

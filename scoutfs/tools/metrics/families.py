@@ -1,7 +1,7 @@
-"""Metrics for Prometheus from the reports of `scoutfs status`.
+"""Prometheus metrics derived from the reports of `scoutfs status`.
 
-Names and units follow the conventions of Prometheus: base units, totals of counters end in `_total`, and times are
-timestamps.  Metrics of a volume have the label `fsid`, those of a mount also `mountpoint`.
+Names and units follow the Prometheus conventions: values are in base units, counters end in `_total`, and times are
+timestamps.  Per-volume metrics have the label `fsid`; per-node metrics also have `mountpoint`.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from scoutfs.tools.status.report import ProblemSeverity, StatusReport, votes_nee
 
 
 class Families:
-    """Collector of metrics; each name is described once, at its first value."""
+    """A collection of metric families.  A family's help text and label names come from its first sample."""
 
     def __init__(self) -> None:
         self._found: dict[str, Metric] = {}
@@ -36,19 +36,19 @@ class Families:
         return iter(self._found.values())
 
     def gauge(self, name: str, text: str, labels: Mapping[str, str], value: float | None) -> None:
-        """Add a value that can go down; None is left out."""
+        """Add a gauge sample with the help text `text`, unless `value` is None."""
         if value is not None:
             family = self._family(GaugeMetricFamily, name, text, labels)
             family.add_metric(list(labels.values()), value)
 
     def counter(self, name: str, text: str, labels: Mapping[str, str], value: float | None) -> None:
-        """Add a total since the start of a mount; None is left out."""
+        """Add a sample of a counter that started at mount time, unless `value` is None."""
         if value is not None:
             family = self._family(CounterMetricFamily, name, text, labels)
             family.add_metric(list(labels.values()), value)
 
     def summary(self, name: str, text: str, labels: Mapping[str, str], count: int, total: float) -> None:
-        """Add the number of observations and their sum."""
+        """Add a summary sample: `count` observations that add up to `total`."""
         family = self._family(SummaryMetricFamily, name, text, labels)
         family.add_metric(list(labels.values()), count_value=count, sum_value=total)
 
@@ -63,8 +63,9 @@ class Families:
     ) -> None:
         """Add a histogram.
 
-        bounds: upper bounds of the buckets, except for the last one, which has none
-        counts: observations in each bucket
+        bounds: the upper bound of each bucket except the last, which is unbounded
+        counts: the number of observations in each bucket, not cumulative
+        total: the sum of all observations
         """
         buckets = list(zip([*(f"{bound:g}" for bound in bounds), "+Inf"], accumulate(counts), strict=True))
         family = self._family(HistogramMetricFamily, name, text, labels)
@@ -77,12 +78,12 @@ class Families:
 
 
 def families(reports: Iterable[StatusReport]) -> Families:
-    """Return the metrics of volumes and their mounts on this host."""
+    """Return the metrics for the reported volumes and for their nodes on this host."""
     found = Families()
     mounts = 0
     states: dict[str, ProblemSeverity] = {}
     for report in reports:
-        # several volumes may be unknown, but each sample must have its own labels
+        # Several reports may lack an fsid.  Samples must have distinct labels, so keep only the worst state.
         states[_fsid(report)] = worst((report.severity, states.get(_fsid(report), report.severity)))
         _add_volume(found, report)
         _add_faults(found, report)
@@ -129,7 +130,7 @@ def _add_volume(found: Families, report: StatusReport) -> None:
 
 
 def _add_faults(found: Families, report: StatusReport) -> None:
-    """Add what the leader knows about the nodes of all hosts."""
+    """Add the I/O stalls and fences that the leader has recorded for nodes on any host."""
     for stall in told_stalls(report.mounts):
         labels = {"fsid": _fsid(report), "address": stall.address, "rid": json_id(stall.rid)}
         text = "Time for which a node's I/O has been hanging or failing, as known to the leader; reported from 1 s."
@@ -212,7 +213,7 @@ _COUNTERS = (
     ("scoutfs_network_receive_bytes", "net_recv_bytes", "Bytes received from servers and clients."),
     ("scoutfs_network_transmit_bytes", "net_send_bytes", "Bytes sent to servers and clients."),
 )
-"""Names of metrics, and the counters of the original with their values."""
+"""Metrics that export one of the kernel module's counters, as (metric name, counter name, help text)."""
 
 
 def _add_requests(found: Families, mount: LocalNodeState, labels: Mapping[str, str]) -> None:

@@ -1,1 +1,1 @@
-"""Commands that send requests to a mount, as the original does by ioctl."""
+"""Commands that operate on a mounted volume through the kernel module's ioctl interface."""

@@ -1,4 +1,4 @@
-"""Attributes of get-attr-x and set-attr-x, with their options (spec 06 §6.1, §7)."""
+"""The inode attributes of `get-attr-x` and `set-attr-x`, and their command-line options (spec 06 §6.1, §7)."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 
 class Attribute(NamedTuple):
-    """Attribute: its name, the letter of its option, and its help text."""
+    """An inode attribute: its name, the letter of its short option, and its help text."""
 
     name: str
     letter: str

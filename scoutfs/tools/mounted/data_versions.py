@@ -1,4 +1,4 @@
-"""`scoutfs data-versions`: list of files with the versions of their contents, for `release` and `stage`."""
+"""`scoutfs data-versions`: list files with their data versions, as input for `release` and `stage`."""
 
 from __future__ import annotations
 
@@ -34,9 +34,10 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _print(args: argparse.Namespace, entry: ListedFile, mount: MountedPath, advance: Advance) -> dict[str, Any]:
-    ino, version = mount.status.st_ino, mount.attributes()["data_version"]
+    ino = mount.status.st_ino
+    version = mount.attributes()["data_version"]
     try:
-        # the kernel module tells uncommitted versions, which a crash would give to other contents
+        # The kernel module reports uncommitted versions.  After a crash, other contents could get the same version.
         os.fsync(mount.descriptor())
     except OSError as error:
         raise ScoutfsError(error.strerror or str(error), error.errno or errno.EIO) from error

@@ -1,4 +1,4 @@
-"""`scoutfs data-waiting`: list of operations blocked on offline data (spec 06 §5.8, §7)."""
+"""`scoutfs data-waiting`: list the operations that are blocked on offline data (spec 06 §5.8, §7)."""
 
 from __future__ import annotations
 
@@ -33,7 +33,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(args: argparse.Namespace) -> int:
-    after, room = {"ino": args.inode, "block": args.block}, ROOM // abi.WaitingEntry.sizeof()
+    after = {"ino": args.inode, "block": args.block}
+    room = ROOM // abi.WaitingEntry.sizeof()
     with MountedPath(args.path) as volume:
         while entries := volume.call(abi.DATA_WAITING, room=room, **after).entries(abi.WaitingEntry):
             for found in entries:

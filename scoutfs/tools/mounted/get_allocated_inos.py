@@ -1,4 +1,4 @@
-"""`scoutfs get-allocated-inos`: inode numbers in use, in the original's format (spec 06 §7)."""
+"""`scoutfs get-allocated-inos`: list the inode numbers in use, like the kernel module's tool (spec 06 §7)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`scoutfs get-attr-x`: attributes of a file that are specific to ScoutFS, in the original's format (spec 06 §7)."""
+"""`scoutfs get-attr-x`: print a file's ScoutFS-specific attributes, like the kernel module's tool (spec 06 §7)."""
 
 from __future__ import annotations
 
@@ -53,5 +53,5 @@ def _run(args: argparse.Namespace) -> int:
 
 
 def attribute_text(name: str, value: int) -> str:
-    """Return the value of an attribute in the original's format; `value` is in nanoseconds for times."""
+    """Format an attribute's value like the kernel module's tool.  For timestamps, `value` is in nanoseconds."""
     return f"{value // _NANOSECONDS}.{value % _NANOSECONDS}" if name in TIMES else str(int(value))

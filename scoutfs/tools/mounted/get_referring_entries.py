@@ -1,4 +1,7 @@
-"""`scoutfs get-referring-entries`: directory entries of an inode, in the original's format (spec 06 §7)."""
+"""`scoutfs get-referring-entries`: list the directory entries that refer to an inode (spec 06 §7).
+
+The output has the same format as that of the kernel module's tool.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(args: argparse.Namespace) -> int:
-    out, quote = sys.stdout.buffer, quoting()
+    out = sys.stdout.buffer
+    quote = quoting()
     with MountedPath(args.path) as volume:
         for link in _links(volume, args.ino):
             if args.json:
@@ -45,13 +49,19 @@ def _run(args: argparse.Namespace) -> int:
 
 
 def _links(volume: MountedPath, ino: int) -> Iterator[Link]:
-    """Yield the links of an inode, with the types of readdir(3)."""
-    dir_ino = pos = 0
-    while (reply := volume.call(abi.GET_REFERRING_ENTRIES, ino=ino, dir_ino=dir_ino, pos=pos, room=ROOM)).result:
+    """Yield the directory entries that refer to an inode.  Their types are `d_type` values, as in readdir(3)."""
+    dir_ino = 0
+    pos = 0
+    while True:
+        reply = volume.call(abi.GET_REFERRING_ENTRIES, ino=ino, dir_ino=dir_ino, pos=pos, room=ROOM)
+        if not reply.result:
+            return
         rows = reply.rows
         for _ in range(reply.result):
             head = abi.LinkHead.parse(rows)
             yield Link(head.dir_ino, head.pos, ino, head.type, rows[abi.LinkHead.sizeof() :][: head.name_bytes])
             if head.is_last & 1:
                 return
-            dir_ino, pos, rows = head.dir_ino, head.pos + 1, rows[head.entry_bytes :]
+            dir_ino = head.dir_ino
+            pos = head.pos + 1
+            rows = rows[head.entry_bytes :]

@@ -1,4 +1,4 @@
-"""`scoutfs list-hidden-xattrs`: attributes hidden from listxattr(2), in the original's format (spec 06 §7)."""
+"""`scoutfs list-hidden-xattrs`: list the extended attributes that listxattr(2) does not show (spec 06 §7)."""
 
 from __future__ import annotations
 

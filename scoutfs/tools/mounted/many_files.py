@@ -1,7 +1,7 @@
-"""Commands for many files of mounts: their options, the format of lists, and the report for each file.
+"""Support for commands that process many files on a mount: common options, list parsing and per-file reporting.
 
-An entry of a list has the fields VERSION, ARCHIVE and FILE, or those of them that the command needs.  Tabs separate the
-fields and a newline ends the entry; or a zero byte ends each field.
+An entry in a list has the fields VERSION, ARCHIVE and FILE, or the subset that the command needs.  Fields are separated
+by tabs and entries by newlines.  With -0, every field is terminated by a zero byte instead.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ STATUS = "0 on success, 1 if any file fails, 64 for a usage error, 130 if interr
 
 _VERSION = re.compile(r"(0|[1-9][0-9]{0,19})(?:@([1-9][0-9]{0,19}))?")
 _FIELD_MAX = 1 << 16
-"""Maximum number of bytes without a line end or zero byte: more than any entry has."""
+"""Limit on the bytes read without finding a terminator.  No valid entry is this long."""
 
 
 class ListedFile(NamedTuple):
-    """File to process.  `version` and `ino` are those that the caller expects, None for any."""
+    """A file to process.  `version` and `ino` are the expected data version and inode number; None accepts any."""
 
     file: str
     archive: str = ""
@@ -40,7 +40,10 @@ class ListedFile(NamedTuple):
 
 
 Action = Callable[[ListedFile, MountedPath, Advance], dict[str, Any]]
-"""Work on a regular file.  It reports its bytes, and returns fields for `--json`.  Raises ScoutfsError."""
+"""A function that processes one regular file, reports its progress in bytes, and returns the fields for `--json`.
+
+It raises ScoutfsError on failure.
+"""
 
 
 def add_list(parser: argparse.ArgumentParser) -> None:
@@ -57,7 +60,10 @@ def add_any_version(parser: Parser) -> None:
 
 
 def is_single(parser: Parser, args: argparse.Namespace, operands: Sequence[str]) -> bool:
-    """Return True for the original's command line, which has these `operands`.  Exits if the two forms are mixed."""
+    """Return True if the command line has the single-file form of the kernel module's tool: -V and `operands`.
+
+    Exits with a usage error if it mixes that form with the options for many files.
+    """
     if args.data_version is None:
         if not args.any_version and args.files_from is None:
             parser.error("give the version of the archived contents with -V, or a list of versions with --files-from")
@@ -74,18 +80,21 @@ def is_single(parser: Parser, args: argparse.Namespace, operands: Sequence[str])
 def for_each_file(
     parser: Parser, args: argparse.Namespace, names: Sequence[str], action: Action, *, prints: bool = False
 ) -> int:
-    """Run an action for the operands, or for each entry of a list as it arrives; return the exit status.
+    """Run `action` on each operand, or on each list entry as it is read, and return the exit status.
 
-    names: fields of an entry
-    prints: the action writes to standard output
+    names: the fields of a list entry
+    prints: True if the action writes to standard output
 
-    A file that fails gets one line, and the others go on.  Raises ScoutfsError if the list cannot be read to its end.
+    A failure is reported in one line and does not stop the other files.  Raises ScoutfsError if the list cannot be read
+    to the end.
     """
     if bool(args.operands) == (args.files_from is not None):
         parser.error("give the files either as operands or with --files-from")
-    problems, count = Problems(parser.prog.removeprefix("scoutfs ")), len(args.operands)
+    problems = Problems(parser.prog.removeprefix("scoutfs "))
+    count = len(args.operands)
     rows = ([file] for file in args.operands) if count else listed_rows(args.files_from, len(names), null=args.null)
-    with shown_progress(lambda: count or None, wanted=not ((prints or args.json) and sys.stdout.isatty())) as advance:
+    prints_to_terminal = (prints or args.json) and sys.stdout.isatty()
+    with shown_progress(lambda: count or None, wanted=not prints_to_terminal) as advance:
         for row in rows:
             try:
                 result = _process(_entry(row, names), action, advance)
@@ -103,17 +112,17 @@ def _process(entry: ListedFile, action: Action, advance: Advance) -> dict[str, A
     with MountedPath(entry.file) as mount:
         if not stat.S_ISREG(mount.status.st_mode):
             raise ScoutfsError("not a regular file", errno.EINVAL)
-        # an archive has the link, not the contents of its target
+        # For a symbolic link, the archive holds the link itself and not the contents of its target.
         if os.path.islink(entry.file):
             raise ScoutfsError("a symbolic link: name its target", errno.ELOOP)
-        # a new file under the same name often has the same version
+        # The version alone is not enough: a new file with the same name often has the same version.
         if entry.ino not in (None, mount.status.st_ino):
             raise ScoutfsError(f"it was replaced: its inode is {mount.status.st_ino}, not {entry.ino}", errno.ESTALE)
         return action(entry, mount, advance)
 
 
 def _entry(row: Sequence[str], names: Sequence[str]) -> ListedFile:
-    """Return the entry with these fields.  Raises ScoutfsError."""
+    """Parse one row of a list, whose fields are called `names`.  Raises ScoutfsError."""
     if len(row) != len(names) or any("\0" in field for field in row):
         raise ScoutfsError(f"a line of the list must be {'<tab>'.join(names)}; -0 allows any name", errno.EINVAL)
     fields = dict(zip(names, row))
@@ -127,11 +136,19 @@ def _entry(row: Sequence[str], names: Sequence[str]) -> ListedFile:
 
 
 def listed_rows(path: str, width: int, *, null: bool) -> Iterator[list[str]]:
-    """Yield the fields of each entry of a list.  Raises ScoutfsError."""
-    rest, row = b"", list[str]()
+    """Read a list of files ("-" for standard input) and yield the fields of each entry.  Raises ScoutfsError.
+
+    width: the number of fields in an entry
+    null: True if every field is terminated by a zero byte
+    """
+    rest = b""
+    row: list[str] = []
     try:
         with open(0 if path == "-" else path, "rb", buffering=0, closefd=path != "-") as source:
-            while len(rest) < _FIELD_MAX and (data := os.read(source.fileno(), _FIELD_MAX)):
+            while len(rest) < _FIELD_MAX:
+                data = os.read(source.fileno(), _FIELD_MAX)
+                if not data:
+                    break
                 *pieces, rest = (rest + data).split(b"\0" if null else b"\n")
                 for piece in map(os.fsdecode, pieces):
                     row += [piece] if null or width == 1 else piece.split("\t")
@@ -140,7 +157,7 @@ def listed_rows(path: str, width: int, *, null: bool) -> Iterator[list[str]]:
                         row = []
     except OSError as error:
         raise ScoutfsError(f"{path}: {error.strerror}", error.errno or errno.EIO) from error
-    # a name that is cut off could be that of another file
+    # Never process a truncated name: it could be the name of a different file.
     if rest or row:
         end = "a zero byte after each field" if null else "a newline, or the list needs -0"
         raise ScoutfsError(f"{path}: the last entry is incomplete, and was skipped: it lacks {end}", errno.EINVAL)

@@ -65,14 +65,14 @@ def _release_whole(directory: str | None, entry: ListedFile, mount: MountedPath,
     version = mount.attributes()["data_version"] if entry.version is None else entry.version
     if directory:
         _compare(mount, directory, entry.file)
-    # for an empty file too: a request without a length checks nothing
+    # Use a nonzero length even for an empty file, because a zero-length request does not check the version.
     mount.release(0, _whole_blocks(mount) or BLOCK_SIZE, version)
     advance(0, mount.status.st_size)
     return {"data_version": version, "size": mount.status.st_size}
 
 
 def _compare(mount: MountedPath, directory: str, file: str) -> None:
-    """Raise ScoutfsError unless the online contents of a file are those of its copy."""
+    """Raise ScoutfsError unless a file matches its copy in `directory`.  A file that is entirely offline passes."""
     found = mount.attributes()
     if found["offline_blocks"]:
         if found["online_blocks"]:
@@ -86,5 +86,5 @@ def _compare(mount: MountedPath, directory: str, file: str) -> None:
 
 
 def _whole_blocks(mount: MountedPath) -> int:
-    """Return the size of the file in bytes, rounded up to blocks."""
+    """Return the size of the file in bytes, rounded up to a whole number of blocks."""
     return -(-mount.status.st_size // BLOCK_SIZE) * BLOCK_SIZE

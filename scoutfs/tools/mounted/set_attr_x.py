@@ -1,4 +1,4 @@
-"""`scoutfs set-attr-x`: change the attributes that are specific to ScoutFS (spec 06 §6.1, §7)."""
+"""`scoutfs set-attr-x`: change a file's ScoutFS-specific attributes (spec 06 §6.1, §7)."""
 
 from __future__ import annotations
 

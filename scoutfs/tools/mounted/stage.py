@@ -1,4 +1,4 @@
-"""`scoutfs stage`: restore released contents of files from an archive (spec 06 §6.1, §7)."""
+"""`scoutfs stage`: write the released contents of files back from an archive (spec 06 §6.1, §7)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from scoutfs.tools.progress import Advance
 from scoutfs.tools.reading.arguments import Parser
 
 PIECE_SIZE = 1 << 20
-"""Number of bytes that are staged at once."""
+"""Number of bytes staged per request."""
 
 _USAGE = """\
 %(prog)s -V VERSION [-o SIZE] [-l SIZE] ARCHIVE FILE
@@ -58,11 +58,17 @@ def _run(parser: Parser, args: argparse.Namespace) -> int:
     if not is_single(parser, args, ["ARCHIVE", "FILE"]):
         if args.operands and not args.archive_dir:
             parser.error("without -V, operands need --any-version and --archive-dir")
-        names = [*["VERSION"] * (not args.any_version), *["ARCHIVE"] * (not args.archive_dir), "FILE"]
+        names = []
+        if not args.any_version:
+            names.append("VERSION")
+        if not args.archive_dir:
+            names.append("ARCHIVE")
+        names.append("FILE")
         return for_each_file(parser, args, names, partial(_stage_whole, args.archive_dir))
     path, file = args.operands
     with errors_of(path), open(path, "rb") as archive, MountedPath(file) as mount:
-        length, status = args.length, os.fstat(archive.fileno())
+        length = args.length
+        status = os.fstat(archive.fileno())
         if length is None and stat.S_ISREG(status.st_mode):
             length = status.st_size
         _copy(archive, mount, args.offset, length, args.data_version, lambda count, size: None)
@@ -71,8 +77,9 @@ def _run(parser: Parser, args: argparse.Namespace) -> int:
 
 def _stage_whole(directory: str | None, entry: ListedFile, mount: MountedPath, advance: Advance) -> dict[str, Any]:
     found = mount.attributes()
-    size, version = found["size"], found["data_version"] if entry.version is None else entry.version
-    # a request would overwrite online contents, such as those of an archive that was given in place of the file
+    size = found["size"]
+    version = found["data_version"] if entry.version is None else entry.version
+    # Staging would overwrite online data, for example that of an archive copy that was named instead of the file.
     if not found["offline_blocks"]:
         return {"data_version": found["data_version"], "size": size, "staged": False}
     path = copy_in(directory, entry.file) if directory else entry.archive
@@ -84,17 +91,17 @@ def _stage_whole(directory: str | None, entry: ListedFile, mount: MountedPath, a
 
 
 def copy_in(directory: str, file: str) -> str:
-    """Return the path of the copy of a file in a directory.  Raises ScoutfsError."""
+    """Return the path of a file's copy in an archive directory.  Raises ScoutfsError if it contains a symbolic link."""
     path = f"{directory.rstrip('/')}/{file.lstrip('/')}"
     with errors_of(path):
-        # the owner of the file may have got a link to a secret into the archive
+        # The file's owner could have smuggled a link to a secret file into the archive.
         if os.path.realpath(path) != os.path.normpath(f"{os.path.realpath(directory)}/{file}"):
             raise OSError(errno.ELOOP, "the path in the archive has a symbolic link")
     return path
 
 
 def open_copy(path: str, mount: MountedPath, size: int) -> BinaryIO:
-    """Open the copy of a file with `size` bytes.  Raises OSError."""
+    """Open an archive copy, after checking that it is a separate regular file of `size` bytes.  Raises OSError."""
     status = os.lstat(path)
     if not stat.S_ISREG(status.st_mode):
         raise OSError(errno.EINVAL, "the archive is not a regular file")
@@ -106,7 +113,7 @@ def open_copy(path: str, mount: MountedPath, size: int) -> BinaryIO:
 
 
 def _data_ranges(fd: int, size: int) -> Iterator[tuple[int, int]]:
-    """Yield start and end of the parts of a file that are no holes; offline blocks count as data.  Raises OSError."""
+    """Yield (start, end) for each range of a file that is not a hole, including offline ranges.  Raises OSError."""
     end = 0
     while end < size:
         try:
@@ -122,7 +129,10 @@ def _data_ranges(fd: int, size: int) -> Iterator[tuple[int, int]]:
 def _copy(
     archive: BinaryIO, mount: MountedPath, offset: int, length: int | None, version: int, advance: Advance
 ) -> None:
-    """Stage `length` bytes, or all up to the end of a pipe or a tape.  Raises ScoutfsError, OSError for the archive."""
+    """Stage `length` bytes from `archive` at `offset`; if `length` is None, stage until EOF, as for a pipe or tape.
+
+    Raises OSError for errors of the archive, and ScoutfsError for errors of the mount.
+    """
     at = 0
     while length is None or at < length:
         wanted = PIECE_SIZE if length is None else min(PIECE_SIZE, length - at)
@@ -138,7 +148,7 @@ def _copy(
 
 @contextmanager
 def errors_of(path: str) -> Iterator[None]:
-    """Raise an OSError as a ScoutfsError that names the archive."""
+    """Convert OSError to a ScoutfsError whose message names `path`."""
     try:
         yield
     except OSError as error:

@@ -1,1 +1,1 @@
-"""Commands that make a volume, or change one that is not mounted."""
+"""Commands that create a volume, or modify one that is not mounted."""

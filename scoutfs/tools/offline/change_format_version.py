@@ -1,4 +1,4 @@
-"""`scoutfs change-format-version`: upgrade of the format version of an unmounted volume (spec 01 §8.3)."""
+"""`scoutfs change-format-version`: upgrade the format version of an unmounted volume (spec 01 §8.3)."""
 
 from __future__ import annotations
 
@@ -89,7 +89,10 @@ def _parse(arguments: Sequence[str]) -> _Request:
 
 @contextmanager
 def _devices(paths: Sequence[str], io: SystemIO) -> Iterator[tuple[Device, Device]]:
-    """Open the metadata and the data device, or both parts of an only device; raises ScoutfsError or UsageError."""
+    """Open and yield (metadata device, data device), which may be two parts of one device.
+
+    Raises ScoutfsError or UsageError.
+    """
     with ExitStack() as opened:
         meta = opened.enter_context(open_device(paths[0], "meta", io))
         if len(paths) == 1:
@@ -104,7 +107,7 @@ def _devices(paths: Sequence[str], io: SystemIO) -> Iterator[tuple[Device, Devic
 
 
 def _is_same(path: str, other: str) -> bool:
-    """Return True if both paths are the same file or device, which cannot be opened exclusively twice."""
+    """Return True if both paths name the same file or device, which could not be opened exclusively twice."""
     try:
         return os.path.samefile(path, other)
     except OSError:
@@ -112,7 +115,7 @@ def _is_same(path: str, other: str) -> bool:
 
 
 def _change(meta: Device, data: Device, wanted: int, is_dead: IsDead) -> None:
-    """Check everything, write the super blocks that have another version, print the result; raises ScoutfsError."""
+    """Run the safety checks, write version `wanted` to each superblock, and print a summary.  Raises ScoutfsError."""
     meta_super = read_super(meta, "meta")
     data_super = read_super(data, "data", fsid=meta_super.fsid)
     versions = (meta_super.fmt_vers, data_super.fmt_vers)

@@ -1,4 +1,4 @@
-"""Contents of a device, which a tool must know before it writes to the device."""
+"""Checks of a device's existing contents, which keep a tool from overwriting the wrong device."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from scoutfs.storage.signatures import TIMEOUT, find_program, probe
 from scoutfs.storage.volume import SUPER_OFFSET
 
 _HEADERS_MAX = 16
-"""Maximum number of headers of one format; LUKS has most of them."""
+"""Upper bound on the number of redundant headers that a format keeps on a device.  LUKS has the most."""
 
 
 def identify_for_writing(devices: Sequence[Device], *, accept_outdated: bool = False) -> Identity:
-    """Return the result of `identify` if a command may write to the devices.  Raises ScoutfsError.
+    """Identify the devices like `identify`, and raise ScoutfsError unless it is safe to write to them.
 
     Every command that changes an unmounted volume calls this before its first write.
 
-    accept_outdated: take an earlier copy of one of the devices
+    accept_outdated: proceed even if one device is an older copy than the other
     """
     for device in devices:
         refuse_signatures(device)
@@ -38,7 +38,7 @@ def identify_for_writing(devices: Sequence[Device], *, accept_outdated: bool = F
 def refuse_signatures(device: Device) -> None:
     """Raise ScoutfsError (EPERM) if the device has the signature of another filesystem or of a partition table.
 
-    An intact ScoutFS super block beside it proves nothing: most programs do not erase that place.
+    An intact ScoutFS superblock next to it proves nothing, because most formatting tools leave that area alone.
     """
     try:
         _check_signatures(device)
@@ -51,24 +51,24 @@ def refuse_signatures(device: Device) -> None:
 
 
 def refuse_contents(device: Device) -> None:
-    """Raise the errors of `check_empty`, with a hint at the option that overwrites the contents."""
+    """Check that the device is empty like `check_empty`, but add a hint to the error that -f overwrites it anyway."""
     try:
         check_empty(device)
     except ScoutfsError as error:
         if error.errno == errno.ENOENT:
             raise ScoutfsError(f"{error}; -f overwrites without a check", error.errno) from error
         if error.errno not in (errno.EPERM, errno.EINVAL) or "\n" in str(error):
-            # No advice to overwrite a volume that may be mounted.
+            # Never suggest overwriting a volume that may be mounted.
             raise
         hint = "hint: if these contents are not needed any more, -f overwrites them"
         raise ScoutfsError(f"{error}\n{hint}", error.errno) from error
 
 
 def check_empty(device: Device) -> None:
-    """Raise ScoutfsError if the device holds a filesystem, a partition table or a ScoutFS super block.
+    """Raise ScoutfsError if the device holds a filesystem, a partition table or a ScoutFS superblock.
 
-    The errno is EPERM for contents that blkid detects, EINVAL for ScoutFS. The message lists mounts of the existing
-    volume that may still be running.
+    The errno is EPERM for contents that blkid detects, and EINVAL for ScoutFS.  In that case the message also lists the
+    volume's nodes that may still be running.
     """
     _check_signatures(device)
     if has_super_block(device):
@@ -82,8 +82,10 @@ def wipe_signatures(device: Device) -> None:
     Erases nothing if wipefs is not installed or fails.  Raises DeviceError.
     """
     path = find_program("wipefs")
-    # some formats have a second header, which shows only after the first one is erased
-    for _ in range(_HEADERS_MAX if path is not None else 0):
+    if path is None:
+        return
+    # Some formats have backup headers, which wipefs finds only after the previous header has been erased.
+    for _ in range(_HEADERS_MAX):
         command = [str(path), "--no-act", "--noheadings", "--output", "OFFSET,LENGTH", os.path.abspath(device.path)]
         device.drop_cache()
         try:
@@ -93,7 +95,8 @@ def wipe_signatures(device: Device) -> None:
             return
         for offset, length in found:
             start = offset // ALIGNMENT * ALIGNMENT
-            sectors = bytearray(device.read(start, (offset + length - start + ALIGNMENT - 1) // ALIGNMENT * ALIGNMENT))
+            end = (offset + length + ALIGNMENT - 1) // ALIGNMENT * ALIGNMENT
+            sectors = bytearray(device.read(start, end - start))
             sectors[offset - start : offset - start + length] = bytes(length)
             device.write(start, sectors)
         if not found:
@@ -109,15 +112,15 @@ def _check_signatures(device: Device) -> None:
 
 
 def has_super_block(device: Device) -> bool:
-    """Return True if the device has the magic number of a ScoutFS super block, valid or not; raises DeviceError."""
+    """Return True if the device has a ScoutFS superblock's magic number, even in a bad block.  Raises DeviceError."""
     raw = device.read(SUPER_OFFSET, SMALL_BLOCK_SIZE)
     return int.from_bytes(raw[4:8], "little") == Magic.SUPER
 
 
 def running_node_warnings(device: Device) -> list[str]:
-    """Return a line for each sign that the volume of this metadata device is mounted on any host.
+    """Return a message for each sign on a metadata device that its volume is mounted on some host.
 
-    Unreadable blocks and other devices give no lines.
+    Unreadable blocks are ignored.  The list is empty if this is not a metadata device.
     """
     try:
         super_block = SuperBlock.parse(device.read(SUPER_OFFSET, SMALL_BLOCK_SIZE))

@@ -1,4 +1,4 @@
-"""Choice between persistent reservations and the fence daemon, for `mkfs.scoutfs` and `scoutfs change-fencing`."""
+"""The choice between persistent reservations and the fence daemon, for `mkfs.scoutfs` and `scoutfs change-fencing`."""
 
 from __future__ import annotations
 
@@ -13,15 +13,18 @@ from scoutfs.format.quorum import SlotAddress
 from scoutfs.storage import Device
 from scoutfs.storage.logical_units import NoReservations
 
-RESERVATIONS, DAEMON, AUTO = "reservations", "daemon", "auto"
+RESERVATIONS = "reservations"
+DAEMON = "daemon"
+AUTO = "auto"
 
 
 def choose_method(
     wanted: str, devices: Sequence[Device], slots: Mapping[int, SlotAddress], *, force: bool
 ) -> tuple[str, str]:
-    """Return the method for a new volume, and a note about it that may be empty.  Raises ScoutfsError.
+    """Choose the fencing method of a new volume.  Return it with a note for the user, which may be empty.
 
-    The devices are claimed exclusively.  Mounts of an earlier volume lose their keys, which needs `force`.
+    The caller must have claimed the devices exclusively.  If nodes of a previous volume have reserved them, `force` is
+    required, and those nodes lose their keys.  Raises ScoutfsError.
     """
     for visitor in filter(None, (device.visitor for device in devices)):
         if _has_mounts(visitor):
@@ -53,9 +56,10 @@ def choose_method(
 
 
 def try_reservations(devices: Sequence[Device]) -> str:
-    """Return why devices cannot fence a host, or an empty string.
+    """Test fencing by persistent reservations on the devices.  Return why it does not work, or "" if it does.
 
-    The devices are claimed exclusively.  They lose all other keys, and stay reserved until they are closed.
+    The caller must have claimed the devices exclusively.  The test removes all other hosts' keys, and the devices stay
+    reserved until they are closed.
     """
     try:
         for unit in [device.logical_unit() for device in devices]:
@@ -73,7 +77,7 @@ def try_reservations(devices: Sequence[Device]) -> str:
 
 
 def no_reservations(obstacle: str) -> ScoutfsError:
-    """Return the error for a result of `try_reservations`."""
+    """Return the error that tells the user why reservations cannot be used; `obstacle` is from `try_reservations`."""
     remedy = "use whole SCSI or NVMe devices that pass 'scoutfs check-fencing DEVICES', or fence with scoutfs-fenced(8)"
     return ScoutfsError(f"cannot use reservations: {obstacle}: {remedy}", errno.EOPNOTSUPP)
 

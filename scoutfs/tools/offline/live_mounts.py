@@ -1,4 +1,4 @@
-"""Check of devices for mounts of other hosts, for the commands that need no intact volume."""
+"""Detection of nodes on other hosts that still use a device, for commands that also work on damaged volumes."""
 
 from __future__ import annotations
 
@@ -20,17 +20,18 @@ from scoutfs.storage.confirmations import confirmed
 
 
 def refuse_mounted(devices: Sequence[Device], override: str) -> None:
-    """Raise ScoutfsError (EBUSY) if keys or records show a mount that is not known to be dead.
+    """Raise ScoutfsError (EBUSY) if reservation keys or on-disk records show a node that may still be running.
 
-    devices: claimed exclusively; what cannot be read shows no mount
-    override: what to do if those mounts have crashed
+    devices: exclusively claimed devices; anything unreadable on them is ignored
+    override: advice for the error message on how to proceed if those nodes have crashed
     """
     found: dict[int, str] = {}
     for device in devices:
         found = dict.fromkeys(_keys(device), "") | found
     for device in devices:
         with contextlib.suppress(ScoutfsError, FormatError):
-            if (super_block := read_super_block(device)).is_meta:
+            super_block = read_super_block(device)
+            if super_block.is_meta:
                 _add_records(found, device, super_block)
     if found:
         names = ", ".join(f"{rid:016x}{address and f' at {address}'}" for rid, address in sorted(found.items()))
@@ -41,6 +42,7 @@ def refuse_mounted(devices: Sequence[Device], override: str) -> None:
 
 
 def _keys(device: Device) -> set[int]:
+    """Return the reservation keys that other nodes have registered on the device."""
     with contextlib.suppress(ReservationError):
         if device.visitor and (state := device.visitor.unit.read()).reserved is Reserved.FOR_REGISTRANTS:
             return set(state.keys) - {device.visitor.key, PLACEHOLDER}
@@ -48,8 +50,9 @@ def _keys(device: Device) -> set[int]:
 
 
 def _add_records(found: dict[int, str], meta: Device, super_block: SuperBlock) -> None:
-    """Add the addresses of the mounts that a volume records to `found`, and remove those that are known to be dead."""
-    volume, config = Volume(meta, meta, super_block, single_device=False, is_whole=False), super_block.quorum_config
+    """Add the nodes recorded on a volume to `found` ({rid: address}), then remove all that are known to be dead."""
+    volume = Volume(meta, meta, super_block, single_device=False, is_whole=False)
+    config = super_block.quorum_config
     blocks = {
         slot: None if isinstance(block, Exception) else block
         for slot, block in volume.read_quorum_blocks(config.slots).items()
@@ -60,7 +63,8 @@ def _add_records(found: dict[int, str], meta: Device, super_block: SuperBlock) -
             found[block.own_mark.rid] = config.slots[slot].address
     with contextlib.suppress(ScoutfsError, FormatError):
         found |= node_addresses(tree_of(volume, super_block.raw.mounted_clients))
-    fencer, dead = LocalFencer(fsid=volume.fsid, own_rid=0), confirmed(meta, volume.fsid, config)
+    fencer = LocalFencer(fsid=volume.fsid, own_rid=0)
+    dead = confirmed(meta, volume.fsid, config)
     for rid in list(found):
         if rid in dead or fencer.look(rid).dead:
             del found[rid]

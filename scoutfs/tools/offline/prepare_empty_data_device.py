@@ -1,4 +1,4 @@
-"""`scoutfs prepare-empty-data-device`: replacement of the data device of an unmounted volume (spec 01 §8.4)."""
+"""`scoutfs prepare-empty-data-device`: replace the data device of an unmounted volume (spec 01 §8.4)."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ examples:
 _ERRORS_FOUND = "Errors were found that must be addressed before a new empty data device could be prepared and used."
 
 _KEPT = ("id", "uuid", "seq", "total_meta_blocks", "total_data_blocks")
-"""Fields that are copied to the new device.  The others are zero, except header, format version and flags."""
+"""Superblock fields that are copied to the new device.  All others but the header, version and flags are zeroed."""
 
 
 @dataclass
@@ -105,7 +105,7 @@ def _parse(arguments: Sequence[str]) -> _Request:
 
 
 def _prepare(request: _Request, io: SystemIO, is_dead: IsDead) -> None:
-    """Check everything, write the super block of the new device, print the result; raises ScoutfsError."""
+    """Run the safety checks, write the new device's superblock, and print a summary.  Raises ScoutfsError."""
     with open_device(request.paths[0], "meta", io, read_only=request.check) as meta:
         super_block = read_meta_super(meta)
         identify_for_writing([meta])
@@ -130,13 +130,13 @@ def _prepare(request: _Request, io: SystemIO, is_dead: IsDead) -> None:
 
 
 def _check_fencing(data: Device) -> None:
-    """Raise ScoutfsError if the new device cannot fence a host.  If it is open read-only, only its kind is checked."""
+    """Raise ScoutfsError if the new device cannot fence a host.  If opened read-only, only its type is checked."""
     remedy = "use another device, or run 'scoutfs change-fencing daemon DEVICES' first"
     (unit,) = require_reservations([data], remedy)
     if data.visitor is None:
         return
     refuse_mounted([data], f"remove the keys with {unit.vocabulary().clear}")
-    # a reservation that an earlier fence has left still guards against a late write
+    # Keep a reservation left by an earlier fence: it still guards against a late write from the fenced host.
     data.visitor.stays_reserved = unit.read().reserved is Reserved.FOR_REGISTRANTS
     if obstacle := try_reservations([data]):
         raise ScoutfsError(f"the volume is fenced by persistent reservations: {obstacle}: {remedy}", errno.EOPNOTSUPP)
@@ -157,7 +157,7 @@ def _check_new(meta: Device, data: Device, super_block: SuperBlock, request: _Re
         text = f"this is the {role} device of the volume {uuid.UUID(bytes=found.uuid)}: check the device name"
         erase = f"dd if=/dev/zero of={data.path} bs=128K count=1 conv=notrunc"
         raise ScoutfsError(f"{data.path}: {text}; if it is not needed any more, '{erase}' releases it", errno.EINVAL)
-    # An earlier copy of the data device may be prepared again.
+    # An outdated copy of this volume's data device may be reused, so the following check exempts it.
     if (
         found is not None
         and found.generation.lead(super_block.generation) >= 0
@@ -170,7 +170,7 @@ def _check_new(meta: Device, data: Device, super_block: SuperBlock, request: _Re
 
 
 def _data_super(super_block: SuperBlock) -> bytes:
-    """Return the super block for the new device."""
+    """Build the new data device's superblock from that of the metadata device."""
     raw = super_block.raw
     empty = SuperBlockStruct.parse(bytes(SMALL_BLOCK_SIZE))
     kept = {name: raw[name] for name in _KEPT}
@@ -181,7 +181,8 @@ def _data_super(super_block: SuperBlock) -> bytes:
 
 
 def _summary(meta: Device, data: Device, super_block: SuperBlock) -> str:
-    meta_blocks, data_blocks = super_block.total_meta_blocks, super_block.total_data_blocks
+    meta_blocks = super_block.total_meta_blocks
+    data_blocks = super_block.total_data_blocks
     return "\n".join(
         (
             "Successfully initialized empty data device for scoutfs filesystem:",

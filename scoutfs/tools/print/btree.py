@@ -1,4 +1,4 @@
-"""Text of B-trees, level by level: blocks and their items (spec 01 §7.6).
+"""Printing of B-tree blocks and their items, level by level (spec 01 §7.6).
 
 Damaged blocks are printed as far as they can be decoded.
 """
@@ -26,9 +26,9 @@ _HASH_INDENT = "\n   "
 
 
 class StoredItem(NamedTuple):
-    """Stored item; the fields of its key come first, in comparison order.
+    """A B-tree item as stored in a block.  The key fields come first, so these tuples sort in key order.
 
-    value: the part of the value that lies inside the block
+    value: the item's value, truncated if it extends past the end of the block
     offset, val_off: offsets from the start of the block
     """
 
@@ -51,17 +51,17 @@ class StoredItem(NamedTuple):
 
     @property
     def key(self) -> str:
-        """Text of the key (spec 01 §4.2)."""
+        """The item's key in dotted notation (spec 01 §4.2)."""
         return f"{self.zone}.{self.first}.{self.type}.{self.second}.{self.third}.{self.fourth}"
 
     @property
     def deleted(self) -> bool:
-        """True for a tombstone."""
+        """True if the item is a tombstone, which records a deletion."""
         return bool(self.flags & ItemFlag.DELETION)
 
 
 ItemText = Callable[[StoredItem, bool], str]
-"""Function that returns the text of an item of a leaf (True) or of a parent (False)."""
+"""A function that formats an item.  Its second argument is True for an item in a leaf, and False in a parent block."""
 
 
 class _Block(NamedTuple):
@@ -77,7 +77,7 @@ class _Block(NamedTuple):
         return cls(data, *_HEAD.unpack_from(data, NODE_BASE))
 
     def entries(self) -> list[StoredItem]:
-        """Return the items in key order, at most as many as fit into a block."""
+        """Return the block's items in key order.  A corrupt item count is capped at what a block can hold."""
         data = self.data
         end = ITEMS_OFFSET + ITEM_SIZE * min(self.nr_items, _ITEMS_MAX)
         entries = []
@@ -121,7 +121,7 @@ def _walk(
 ) -> Iterator[tuple[int, _Block]]:
     """Yield (blkno, block) for the blocks at level `wanted`, in key order.
 
-    Unreadable blocks of this level are reported to `output`; those above were reported with their own level.
+    Unreadable blocks at that level are reported to `output`.  Higher ones were reported when their level was printed.
     """
     seen = BlockSet()
     pending = [(root.ref.blkno, root.height - 1)] if root.height else []
@@ -148,7 +148,7 @@ def _walk(
 
 
 def _child(entry: StoredItem) -> tuple[int, int]:
-    """Return the blkno and seq of the child of an item, zeros if the item has no reference."""
+    """Return (blkno, seq) of the child block that a parent's item points to, or zeros if the value is too short."""
     if len(entry.value) < REF_SIZE:
         return 0, 0
     blkno, seq = _REF.unpack_from(entry.value)
@@ -178,10 +178,10 @@ def _block_text(name: str, blkno: int, block: _Block, item_text: ItemText) -> st
 
 
 def _hash_text(data: bytes) -> str:
-    """Return the lines about the item hash table of a leaf.
+    """Format the item hash table of a leaf block.
 
-    As in the original, the first pair of a line does not count for the width of the line, and there is no newline after
-    the last pair.
+    Line wrapping matches the kernel module's tool, which does not count the first pair on a continuation line towards
+    the width, and omits the final newline if that pair is also the last.
     """
     pieces = [_HASH_LABEL]
     column = len(_HASH_LABEL)

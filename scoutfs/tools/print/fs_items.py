@@ -1,6 +1,6 @@
-"""Text of the items of files, in `fs_root` and in log trees (spec 01 §7.6).
+"""Formatting of filesystem items, which are stored in `fs_root` and in log trees (spec 01 §7.6).
 
-A volume may have very many of these items, so this module uses `struct` for speed.
+A volume can have millions of these items, so this module parses them with `struct` for speed.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _MASK = 2**64 - 1
 
 
 def fs_item(entry: StoredItem, is_leaf: bool) -> str:
-    """Return the text of an item of `fs_root` or of a log tree."""
+    """Format an item of `fs_root` or of a log tree: its key, followed by the decoded value for a live leaf item."""
     if not is_leaf:
         return f"    {entry.key} 0 -\n"
     if entry.deleted:
@@ -67,7 +67,7 @@ def _totl(entry: StoredItem) -> str:
 
 def _indx(entry: StoredItem) -> str:
     found = indx_entry(Key(entry.zone, entry.first, entry.type, entry.second, entry.third, entry.fourth))
-    # The original prints no newline here.
+    # The kernel module's tool prints no newline here.
     return f"    xattr indx: major {found.major} minor {found.minor} ino {found.ino} xid {found.xid}"
 
 
@@ -94,7 +94,7 @@ def _inode(entry: StoredItem) -> str:
         flags,
         *times,
     ) = _INODE.unpack_from(value)
-    # For a value of 160 bytes, the original reads the project from the bytes after the value.
+    # A 160-byte inode has no project ID.  The kernel module's tool reads past the end of the value; we print 0.
     (proj,) = _PROJ.unpack_from(value, _INODE.size) if len(value) >= _INODE.size + _PROJ.size else (0,)
     atime, ctime, mtime = (text.time(sec, nsec) for sec, nsec in zip(times[::2], times[1::2], strict=True))
     return (

@@ -1,4 +1,4 @@
-"""Text of linked list blocks (spec 01 §7.7)."""
+"""Printing of the allocator's linked lists of block numbers (spec 01 §7.7)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _INDENT = "        "
 
 
 def print_list(blocks: UnverifiedBlocks, output: Output, name: str, head: Any) -> None:
-    """Print the blocks of the list of `head`, a parsed `AllocListHead`."""
+    """Print each block of the linked list that starts at `head`, a parsed `AllocListHead`."""
     seen = BlockSet()
     blkno = head.ref.blkno
     while blkno:
@@ -53,7 +53,7 @@ def _runs(blknos: tuple[int, ...]) -> Iterator[tuple[int, int]]:
 
 
 def _wrapped(pairs: Iterator[str]) -> str:
-    """Join pairs like the original, which counts one column too many on each line except the first."""
+    """Join and wrap `pairs` like the kernel module's tool, which counts one extra column on continuation lines."""
     pieces = []
     column = len(_INDENT)
     for pair in pairs:

@@ -1,4 +1,4 @@
-"""Output of the text with a count of problems, and access to unverified blocks."""
+"""The input and output of `scoutfs print`: raw block reads, loop detection, and a stream that counts problems."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from scoutfs.storage.device import Device, DeviceError
 
 
 class Output:
-    """Output stream with a count of problems.
+    """An output stream that also reports and counts problems.
 
-    write: receives pieces of text
-    report: receives each problem as a line without a newline
+    write: called with each piece of normal output
+    report: called with a one-line message, without a newline, for each problem
     """
 
     def __init__(self, write: Callable[[str], object], report: Callable[[str], object]) -> None:
@@ -21,27 +21,27 @@ class Output:
         self.problems = 0
 
     def problem(self, text: str) -> None:
-        """Report an unreadable part."""
+        """Report and count a part of the volume that cannot be printed."""
         self.problems += 1
         self._report(text)
 
 
 class UnverifiedBlocks:
-    """Unverified blocks of a metadata device."""
+    """A reader that returns raw blocks of a metadata device without verifying their headers or checksums."""
 
     def __init__(self, device: Device) -> None:
         self._device = device
 
     def small(self, blkno: int) -> bytes:
-        """Return a block of 4096 bytes; raises DeviceError."""
+        """Read a 4 KiB block.  Raises DeviceError."""
         return self._device.read(blkno * SMALL_BLOCK_SIZE, SMALL_BLOCK_SIZE)
 
     def large(self, blkno: int) -> bytes:
-        """Return a block of 65536 bytes; raises DeviceError."""
+        """Read a 64 KiB block.  Raises DeviceError."""
         return self._device.read(blkno * LARGE_BLOCK_SIZE, LARGE_BLOCK_SIZE)
 
     def large_or_none(self, blkno: int, what: str, output: Output) -> bytes | None:
-        """Return a block of 65536 bytes, or report a problem with `what` and return None if it is unreadable."""
+        """Read a 64 KiB block.  On failure, report a problem that calls the block `what`, and return None."""
         try:
             return self.large(blkno)
         except DeviceError as error:
@@ -50,9 +50,9 @@ class UnverifiedBlocks:
 
 
 class BlockSet:
-    """Visited blocks of a walk, to detect loops in damaged volumes.
+    """The set of blocks that a traversal has visited, used to detect loops in damaged volumes.
 
-    A sparse bitmap, because a set would need too much memory for the leaves of a large volume.
+    It is a sparse bitmap, because a Python set would need too much memory for the leaves of a large volume.
     """
 
     _BITS = 4096

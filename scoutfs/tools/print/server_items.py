@@ -1,4 +1,4 @@
-"""Text of the items in trees of the server: mounts, merges, free extents, search files, log trees (spec 01 §7.6)."""
+"""Formatting of the server's items: mounted nodes, merges, free extents, search files, log trees (spec 01 §7.6)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _MAX = 2**64 - 1
 
 
 def mounted_client(entry: StoredItem, is_leaf: bool) -> str:
-    """Return the text of an item of `mounted_clients`."""
+    """Format an item of the `mounted_clients` tree, which records one mounted node."""
     line = f"    rid {entry.first:016x}"
     if not is_leaf:
         return line + "\n"
@@ -38,7 +38,7 @@ def mounted_client(entry: StoredItem, is_leaf: bool) -> str:
 
 
 def log_merge(entry: StoredItem, is_leaf: bool) -> str:
-    """Return the text of an item of `log_merge`, empty for items of parents."""
+    """Format an item of the `log_merge` tree.  Items in parent blocks produce no output."""
     if not is_leaf:
         return ""
     if entry.zone not in _MERGE_ITEMS:
@@ -51,7 +51,7 @@ def log_merge(entry: StoredItem, is_leaf: bool) -> str:
 
 
 def free_extent(entry: StoredItem, is_leaf: bool) -> str:
-    """Return the text of an item of an allocator tree."""
+    """Format a free extent item of an allocator tree."""
     if entry.zone == Zone.FREE_EXTENT_BLKNO:
         last, length = entry.first, entry.second
         tail = f"end {last}"
@@ -62,7 +62,7 @@ def free_extent(entry: StoredItem, is_leaf: bool) -> str:
 
 
 def srch(entry: StoredItem, is_leaf: bool) -> str:
-    """Return the text of an item of `srch_root`."""
+    """Format an item of the `srch_root` tree, which describes a search file or a compaction."""
     line = f"    {entry.key}\n"
     if not is_leaf:
         return line
@@ -91,7 +91,7 @@ def srch_files(entry: StoredItem) -> list[Any]:
 
 
 def log_trees(entry: StoredItem, is_leaf: bool) -> str:
-    """Return the text of an item of `logs_root`."""
+    """Format an item of the `logs_root` tree, which holds the roots of one node's log tree and allocators."""
     line = f"    rid {entry.first} nr {entry.second}\n"
     if not is_leaf:
         return line
@@ -122,12 +122,12 @@ def log_trees(entry: StoredItem, is_leaf: bool) -> str:
 
 
 def parse_log_trees(entry: StoredItem) -> Any:
-    """Return the parsed `LogTrees` of a leaf item of `logs_root`, None if its value is too short."""
+    """Parse a leaf item of `logs_root` as `LogTrees`.  Return None if its value is too short."""
     return _parse(LogTrees, entry.value)
 
 
 def _parse(declaration: Any, value: bytes) -> Any:
-    """Parse the start of a value; return None if it is too short."""
+    """Parse the structure `declaration` from the start of `value`.  Return None if the value is too short."""
     return declaration.parse(value) if len(value) >= declaration.sizeof() else None
 
 
@@ -151,7 +151,7 @@ def _range(parsed: Any) -> str:
 
 
 def _request(parsed: Any) -> str:
-    # The original prints the name `logs_root` for both roots.
+    # The kernel module's tool labels both roots `logs_root`.
     return (
         f"request: logs_root {text.tree_root(parsed.logs_root)} logs_root {text.tree_root(parsed.root)}"
         f" start {text.key(parsed.start)} end {text.key(parsed.end)} input_seq {parsed.input_seq}"

@@ -1,4 +1,4 @@
-"""Text of search files: parents and blocks (spec 01 §7.8)."""
+"""Printing of search files, including their parent blocks (spec 01 §7.8)."""
 
 from __future__ import annotations
 

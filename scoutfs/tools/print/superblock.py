@@ -1,4 +1,4 @@
-"""Text of the super block and the quorum blocks (spec 01 §7.4, §7.5)."""
+"""Formatting of the superblock and the quorum blocks (spec 01 §7.4, §7.5)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _ZONE_BLOCKS_BIT = 1
 
 
 def super_text(data: bytes, parsed: Any) -> str:
-    """Return the text of a super block; `data` is the whole block, `parsed` its structure."""
+    """Format a superblock, given both its raw bytes (`data`) and its parsed structure."""
     lines = [f"super blkno {SUPER_BLKNO}\n", text.header_line(data), _fields(parsed)]
     for index, root in enumerate(parsed.meta_alloc):
         lines.append(f"  meta_alloc[{index}]: {text.alloc_root(root)}\n")
@@ -37,7 +37,7 @@ def super_text(data: bytes, parsed: Any) -> str:
 
 
 def quorum_text(data: bytes, slot: int) -> str:
-    """Return the text of the quorum block of `slot`, 4096 bytes."""
+    """Format the quorum block of `slot`, given its 4096 raw bytes."""
     parsed = QuorumBlockStruct.parse(data)
     lines = [f"quorum blkno {QUORUM_BLKNO + slot} (slot {slot})\n", text.header_line(data)]
     lines.append(f"  write_nr {parsed.write_nr}\n")

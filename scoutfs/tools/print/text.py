@@ -1,4 +1,4 @@
-"""Text of numbers, references, keys and names (spec 01 §7.2, §7.3)."""
+"""Formatting of the values that appear throughout `scoutfs print`: references, keys, names (spec 01 §7.2, §7.3)."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from scoutfs.format.block import BlockHeader
 from scoutfs.format.checksum import checksum
 
 NAME_MAX = 255
-"""Maximum number of bytes shown of a name or target."""
+"""Maximum number of bytes printed for a name or a symlink target."""
 
 _PRINTABLE = bytes(byte if 0x20 <= byte <= 0x7E else ord(".") for byte in range(256))
 
 
 def header_line(data: bytes) -> str:
-    """Return the line about the header of a block, which also shows a wrong checksum."""
+    """Format a block's header as one line.  If the checksum is wrong, show the calculated one next to it."""
     header = BlockHeader.parse(data[:32])
     calculated = checksum(memoryview(data)[4:])
     mismatch = "" if calculated == header.crc else f" (!= {calculated:08x})"
@@ -25,32 +25,32 @@ def header_line(data: bytes) -> str:
 
 
 def ref(parsed: Any) -> str:
-    """Return the text of a `BlockRef`."""
+    """Format a block reference (`BlockRef`)."""
     return f"blkno {parsed.blkno} seq {parsed.seq}"
 
 
 def tree_root(parsed: Any) -> str:
-    """Return the text of a `BtreeRoot`."""
+    """Format a B-tree root (`BtreeRoot`)."""
     return f"{ref(parsed.ref)} height {parsed.height}"
 
 
 def alloc_root(parsed: Any) -> str:
-    """Return the text of an `AllocRoot`."""
+    """Format the root of an allocator tree (`AllocRoot`)."""
     return f"{tree_root(parsed.root)} total_len {parsed.total_len} flags 0x{parsed.flags:x}"
 
 
 def list_head(parsed: Any) -> str:
-    """Return the text of an `AllocListHead`."""
+    """Format the head of an allocator list (`AllocListHead`)."""
     return f"{ref(parsed.ref)} total_nr {parsed.total_nr} first_nr {parsed.first_nr} flags 0x{parsed.flags:x}"
 
 
 def srch_entry(parsed: Any) -> str:
-    """Return the text of a `SrchEntry`, parsed or decoded."""
+    """Format a search entry (`SrchEntry`) as HASH.INO.ID."""
     return f"{parsed.hash:016x}.{parsed.ino}.{parsed.id}"
 
 
 def srch_file(parsed: Any) -> str:
-    """Return the text of a `SrchFile`; the seq of its reference is hexadecimal."""
+    """Format a search file descriptor (`SrchFile`).  Unlike in `ref`, the seq is printed in hexadecimal."""
     return (
         f"f {srch_entry(parsed.first)} l {srch_entry(parsed.last)} blks {parsed.blocks} ents {parsed.entries}"
         f" hei {parsed.height} blkno {parsed.ref.blkno} seq {parsed.ref.seq:016x}"
@@ -58,17 +58,17 @@ def srch_file(parsed: Any) -> str:
 
 
 def key(parsed: Any) -> str:
-    """Return the text of a `KeyStruct`."""
+    """Format a key (`KeyStruct`) as its six fields, separated by dots."""
     return f"{parsed.zone}.{parsed.first}.{parsed.type}.{parsed.second}.{parsed.third}.{parsed.fourth}"
 
 
 def time(sec: int, nsec: int) -> str:
-    """Return the text of a time; nanoseconds have at least 8 digits, as in the original."""
+    """Format a timestamp like the kernel module's tool, which pads the nanoseconds to 8 digits rather than 9."""
     return f"{sec}.{nsec:08d}"
 
 
 def name(raw: bytes) -> str:
-    """Return at most 255 bytes of a name; bytes that are not printable ASCII are dots."""
+    """Format the first 255 bytes of a name, replacing anything but printable ASCII with dots."""
     return raw[:NAME_MAX].translate(_PRINTABLE).decode("ascii")
 
 

@@ -1,4 +1,4 @@
-"""Text of a whole metadata device, in the order of the original (spec 01 §7.1)."""
+"""Printing of a whole metadata device, in the same order as the kernel module's tool (spec 01 §7.1)."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from scoutfs.tools.print.superblock import quorum_text, super_text
 def print_volume(device: Device, output: Output, *, skip_likely_huge: bool = False) -> None:
     """Print all structures of a metadata device; unreadable parts are reported to `output`.
 
-    skip_likely_huge: omit the trees of free extents and of files, and the search files
+    skip_likely_huge: omit the free extent trees, the main tree and the search files
 
-    Raises ScoutfsError if the device is not a metadata device; the super block of a data device is printed before.
+    Raises ScoutfsError if this is not a metadata device, but only after printing its superblock.
     """
     blocks = UnverifiedBlocks(device)
     raw, parsed = _read_super(blocks)
@@ -78,7 +78,7 @@ def _print_quorum_blocks(blocks: UnverifiedBlocks, output: Output) -> None:
 
 
 def _print_log_trees(blocks: UnverifiedBlocks, output: Output, trees: Any) -> None:
-    """Print all structures of the log tree of a mount, except its bloom block."""
+    """Print a node's log tree, allocators and search file.  The bloom block is not printed."""
     print_list(blocks, output, "lt_meta_avail", trees.meta_avail)
     print_list(blocks, output, "lt_meta_freed", trees.meta_freed)
     print_tree(blocks, output, "data_avail", trees.data_avail.root, server_items.free_extent)

@@ -1,4 +1,4 @@
-"""`scoutfs cat`: contents of files, read from the devices."""
+"""`scoutfs cat`: print the contents of files, reading them directly from the devices."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Text and JSON of inodes, for `ls -l` and `stat`."""
+"""Formatting of inodes as text and JSON, for `ls -l` and `stat`."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ def type_name(inode: Inode) -> str:
 
 
 def seconds(time_ns: int) -> str:
-    """Return a time as seconds since the epoch, a dot, and nine digits of nanoseconds, in the original's format."""
+    """Format nanoseconds since the epoch as SECONDS.NNNNNNNNN, like the kernel module's tool."""
     return f"{time_ns // _NANOSECONDS}.{time_ns % _NANOSECONDS:09}"
 
 
 def fields(inode: Inode) -> dict[str, Any]:
-    """Return all fields of an inode, with the names of the format, and fields derived from them."""
+    """Return all fields of an inode under their on-disk names, plus derived fields such as `type`."""
     found: dict[str, Any] = {"ino": inode.ino, "type": type_name(inode), "mode": f"{stat.S_IMODE(inode.mode):04o}"}
     found |= {name: getattr(inode, name) for name in ("nlink", "uid", "gid")}
     found |= {"size": inode.posix_size, "blocks": inode.blocks}
@@ -54,13 +54,13 @@ def fields(inode: Inode) -> dict[str, Any]:
 
 
 def more_fields(inode: Inode) -> dict[str, Any]:
-    """Return the fields that the original's `stat` prints, in its order."""
+    """Return the ScoutFS-specific fields that `stat` prints in the kernel module's tool, in the same order."""
     names = ("meta_seq", "data_seq", "data_version", "online_blocks", "offline_blocks")
     return {name: getattr(inode, name) for name in names} | {"crtime": seconds(inode.crtime)}
 
 
 def json_fields(inode: Inode) -> dict[str, Any]:
-    """Return the same fields as `fields`, with values for JSON."""
+    """Return the same fields as `fields`, with times and flags in their JSON representation."""
     return (
         fields(inode)
         | {name: json_time(getattr(inode, name)) for name in ("atime", "mtime", "ctime", "crtime")}
@@ -72,7 +72,7 @@ def json_fields(inode: Inode) -> dict[str, Any]:
 
 
 def json_object(files: Filesystem, path: bytes, inode: Inode, problems: Report) -> dict[str, Any]:
-    """Return the JSON object of a file: its path, all fields, and the `target` of a symbolic link."""
+    """Return the JSON object for a file: its path, its inode fields and, for a symbolic link, its `target`."""
     found = json_path(path) | json_fields(inode)
     if inode.is_symlink:
         try:
@@ -129,7 +129,7 @@ def size_text(inode: Inode, *, human: bool = False) -> str:
 
 
 def human_size(size: int) -> str:
-    """Return a size as `ls -h` prints it: rounded up, with one digit below 10."""
+    """Format a size like `ls -h`: rounded up, with one decimal place for values below 10."""
     if size < 1024:
         return str(size)
     for power, unit in enumerate("KMGTPE", 1):

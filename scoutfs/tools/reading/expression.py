@@ -1,4 +1,4 @@
-"""Parser and evaluation of find(1) expressions."""
+"""Parsing and evaluation of find(1) expressions, for `scoutfs find`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,8 @@ from scoutfs.tools.reading.problems import reason
 
 Test = Callable[[Visited], bool]
 
-_DAY, _MINUTE = 86_400_000_000_000, 60_000_000_000
+_DAY = 86_400_000_000_000  # in nanoseconds
+_MINUTE = 60_000_000_000
 _TYPES = MappingProxyType(
     {
         "f": stat.S_IFREG,
@@ -44,21 +45,21 @@ _EXPECTED = MappingProxyType(
         "-newermt": "a date such as 2026-01-31",
     }
 )
-"""Values of tests that users often write in another way."""
+"""Syntax hints for error messages, for the tests whose arguments users often get wrong."""
 _UNITS = MappingProxyType({"c": 1, "w": 2, "b": 512, "": 512, "k": 1 << 10, "M": 1 << 20, "G": 1 << 30, "T": 1 << 40})
 
 
 class BadExpression(ScoutfsError):
-    """Invalid expression; the message names the word."""
+    """Raised for an invalid find expression.  The message quotes the offending word."""
 
 
 @dataclass
 class Expression:
-    """Parsed expression.
+    """A parsed find expression.
 
-    test: evaluated for each file from `min_depth` to `max_depth`
-    has_action: True if actions select the files to print, False if the result of `test` does
-    printed, pruned: set by the actions in `test`
+    test: the predicate, which is evaluated for each file from `min_depth` to `max_depth`
+    has_action: True if explicit -print actions select the files to print, False if the result of `test` does
+    printed, pruned: flags that -print and -prune set while `test` runs
     """
 
     test: Test = field(default=lambda visited: True)
@@ -70,7 +71,7 @@ class Expression:
     pruned: bool = False
 
     def wants(self, visited: Visited) -> bool:
-        """Return True if the file is to be printed. Raises the errors of reading its attributes."""
+        """Evaluate the expression and return True if the file should be printed.  Read errors propagate."""
         if visited.depth < self.min_depth:
             return False
         self.printed = False
@@ -78,13 +79,14 @@ class Expression:
         return self.printed if self.has_action else is_true
 
     def descend(self, visited: Visited) -> bool:
-        """Return True if the walk is to enter a directory, after `wants` has tested it."""
-        pruned, self.pruned = self.pruned, False
+        """Return True if the walk should enter a directory.  Call this after `wants`, which evaluates -prune."""
+        pruned = self.pruned
+        self.pruned = False
         return not pruned and (self.max_depth is None or visited.depth < self.max_depth)
 
 
 def parse_expression(words: Sequence[str], files: Filesystem, now_ns: int) -> Expression:
-    """Parse the words of an expression. Raises BadExpression, and the errors of reading the file of -newer."""
+    """Parse a find expression.  Raises BadExpression, or ScoutfsError if the file given to -newer cannot be read."""
     return _Parser(words, files, now_ns).parse()
 
 
@@ -94,7 +96,8 @@ class _Parser:
     def __init__(self, words: Sequence[str], files: Filesystem, now_ns: int) -> None:
         self._words = list(words)
         self._at = 0
-        self._files, self._now = files, now_ns
+        self._files = files
+        self._now = now_ns
         self._found = Expression()
 
     def parse(self) -> Expression:
@@ -204,18 +207,19 @@ class _Parser:
         return lambda visited: compare((now - getattr(visited.inode, time)) // unit)
 
     def _xattr(self, value: str) -> Test:
-        matches, files = _glob(value), self._files
+        matches = _glob(value)
+        files = self._files
 
         def has_match(visited: Visited) -> bool:
             inode = visited.inode
-            # Ids are never reused: a next id of 0 means that the inode never had an attribute.
+            # Attribute IDs are never reused, so a next ID of 0 means that the inode has never had an attribute.
             return inode.next_xattr_id > 0 and any(matches(found.name) for found in files.xattr_names(inode.ino))
 
         return has_match
 
 
 def _advice(word: str) -> str:
-    """Return the end of the message about a word of find(1) that is unknown here."""
+    """Return a hint to append to the error message for an unsupported or misspelled find(1) keyword."""
     if word in ("-exec", "-execdir", "-ok", "-okdir"):
         return ": no programs are run, pipe the output of -print0 to xargs -0"
     if word in ("-ls", "-printf", "-fprint"):
@@ -233,7 +237,7 @@ def _natural(value: str) -> int:
 
 
 def _comparison(value: str) -> Callable[[int], bool]:
-    """Return the comparison for `N` (equal), `+N` (more) or `-N` (less)."""
+    """Return a predicate for a numeric argument of find: `N` (exactly), `+N` (more than) or `-N` (less than)."""
     number = _natural(value.removeprefix("+" if value.startswith("+") else "-"))
     if value.startswith("+"):
         return lambda found: found > number
@@ -264,11 +268,12 @@ def _type(_: _Parser, value: str) -> Test:
 
 
 def _size(_: _Parser, value: str) -> Test:
-    """Compare the size, rounded up to whole units."""
+    """Build the -size test, which compares the file size rounded up to whole units."""
     match = re.fullmatch(r"([+-]?[0-9]+)([cwbkMGT]?)", value)
     if match is None:
         raise ValueError(value)
-    compare, unit = _comparison(match[1]), _UNITS[match[2]]
+    compare = _comparison(match[1])
+    unit = _UNITS[match[2]]
     return lambda visited: compare(-(-visited.inode.posix_size // unit))
 
 
@@ -291,7 +296,7 @@ def _group(parser: _Parser, value: str) -> Test:
 
 
 def _perm(_: _Parser, value: str) -> Test:
-    """Compare the permissions: `MODE` exactly, `-MODE` all of its bits, `/MODE` any of its bits."""
+    """Build the -perm test: `MODE` must match exactly, `-MODE` needs all of its bits, `/MODE` any of them."""
     bits = int(value.lstrip("-/"), 8)
     if value.startswith("-"):
         return lambda visited: visited.inode.mode & bits == bits

@@ -1,4 +1,4 @@
-"""Output lines of `scoutfs ls`: sorting and aligned columns."""
+"""Sorting and column formatting for the output of `scoutfs ls`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _SUFFIXES = {stat.S_IFDIR: b"/", stat.S_IFLNK: b"@", stat.S_IFIFO: b"|", stat.S_
 
 
 class Row(NamedTuple):
-    """Listed file; `inode` is None if only the name is needed."""
+    """One file in a listing.  `inode` is None if the output needs only the name."""
 
     name: bytes
     path: bytes
@@ -28,11 +28,11 @@ class Row(NamedTuple):
 
 
 def sorted_rows(rows: Iterable[Row], order: str | None, *, reverse: bool = False) -> Iterator[Row]:
-    """Yield the rows in order.
+    """Sort the rows of a listing.
 
-    order: None by name, "size" largest first, "time" newest first, "none" unsorted
+    order: None to sort by name, "size" for largest first, "time" for newest first, "none" to keep the order
 
-    Large numbers of rows are sorted in temporary files.
+    Very large listings are sorted in temporary files.
     """
     if order == "none":
         return iter(rows)
@@ -44,8 +44,8 @@ def format_rows(
 ) -> Iterator[bytes]:
     """Yield a line for each row, with columns aligned across the rows.
 
-    args: options of ls
-    target: returns the target of a symbolic link
+    args: the parsed options of `scoutfs ls`
+    target: a function that returns the target of a symbolic link
     """
     columns = [list(_columns(row, args, now_ns)) for row in rows]
     widths = [max(len(cell) for cell, _ in column) for column in zip(*columns)]
@@ -73,7 +73,7 @@ def _key(row: Row, order: str | None, reverse: bool) -> bytes:
 
 
 def _columns(row: Row, args: argparse.Namespace, now_ns: int) -> Iterator[tuple[str, bool]]:
-    """Yield the cells before the name, with True for those aligned to the right."""
+    """Yield (text, is right-aligned) for each column that precedes the file name."""
     inode = row.inode
     if args.inode:
         yield str(row.ino), True

@@ -1,4 +1,4 @@
-"""`scoutfs ls`: list of directories, read from the devices, with the options and the format of ls(1)."""
+"""`scoutfs ls`: list directories directly from the devices, with the options and output format of ls(1)."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _EXAMPLES = """\
   scoutfs ls --json image / | jq -r .path"""
 _STYLES = ("full-iso", "long-iso", "iso", "locale")
 _GROUP = 5000
-"""Number of lines whose columns are aligned together."""
+"""Number of lines that are buffered and whose columns are aligned with each other."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -97,7 +97,7 @@ def _time_style(text: str) -> str:
 
 
 def _operand(files: Filesystem, path: bytes, *, follow: bool) -> Inode:
-    """Return the inode of a path; `follow` resolves a symbolic link unless it is dangling."""
+    """Return the inode at `path`.  With `follow`, a symbolic link is resolved unless it is dangling."""
     try:
         return files.resolve(path, follow=follow)
     except FileError:
@@ -106,7 +106,9 @@ def _operand(files: Filesystem, path: bytes, *, follow: bool) -> Inode:
 
 class _Lister:
     def __init__(self, files: Filesystem, args: argparse.Namespace, problems: Problems) -> None:
-        self._files, self._args, self._problems = files, args, problems
+        self._files = files
+        self._args = args
+        self._problems = problems
         self._out = sys.stdout.buffer
         self._end = b"\0" if args.zero else b"\n"
         if args.zero or args.literal:
@@ -130,9 +132,9 @@ class _Lister:
         return self._args.directory or not inode.is_directory
 
     def _directories(self, path: bytes, inode: Inode, titled: bool) -> None:
-        """List a directory, and with -R its subdirectories; the stack holds the remaining subdirectories of each."""
-        stack: list[Iterator[Row]] = [iter([Row(path, path, inode.ino, inode)])]
-        above: list[int] = []
+        """List a directory and, with -R, all directories below it."""
+        stack: list[Iterator[Row]] = [iter([Row(path, path, inode.ino, inode)])]  # unlisted directories at each level
+        above: list[int] = []  # inode numbers of the ancestors, to detect loops
         while stack:
             row = next(stack[-1], None)
             if row is None:

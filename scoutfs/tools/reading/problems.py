@@ -1,4 +1,4 @@
-"""Non-fatal errors of a command: printed on standard error and counted."""
+"""Reporting of a command's non-fatal errors, which are printed on standard error and counted."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from scoutfs.files.errors import FileError, OfflineError
 from scoutfs.host.quoting import shown
 
 MAY_BE_OLDER = "the file may be older than the last commit, incomplete, or previously deleted"
-"""Problem of a file for which `Filesystem.may_be_older` is True."""
+"""The warning for a file for which `Filesystem.may_be_older` is True."""
 OVERWRITTEN = "the data device may have lost contents of the file"
 UNPROVEN = "the identity of the data device is unproven: the file may have contents of another volume"
 
@@ -20,7 +20,7 @@ _T = TypeVar("_T")
 
 
 class Problems:
-    """Reporter of problems, in the form `scoutfs: COMMAND: PATH: REASON`."""
+    """A callable that prints problems in the form `scoutfs: COMMAND: PATH: REASON`, and counts them."""
 
     def __init__(self, command: str) -> None:
         self.count = 0
@@ -33,13 +33,13 @@ class Problems:
         print(f"scoutfs: {self._command}: {shown(path)}: {reason(error)}", file=sys.stderr)
 
     def damaged(self, text: str, lost: bool) -> None:
-        """Report a damaged block of the volume; it counts as a problem if items are `lost`."""
+        """Report a damaged block.  It affects the exit status only if `lost` says that items were lost with it."""
         self.count += lost
         sys.stdout.flush()
         print(f"scoutfs: {self._command}: {text}", file=sys.stderr)
 
     def each(self, paths: Iterable[bytes], read: Callable[[bytes], _T]) -> Iterator[tuple[bytes, _T]]:
-        """Yield each path with the result of `read`; report and skip the paths for which it raises ScoutfsError."""
+        """Yield (path, read(path)) for each path.  If `read` raises ScoutfsError, report it and skip the path."""
         for path in paths:
             try:
                 found = read(path)
@@ -55,7 +55,7 @@ class Problems:
 
 
 def reason(error: ScoutfsError | OSError | str) -> str:
-    """Return the message of an error without its path; for errors with an errno, that of strerror(3)."""
+    """Return an error's message without the path.  OS and file errors use the text of strerror(3)."""
     if isinstance(error, OSError):
         return error.strerror or str(error)
     if isinstance(error, FileError) and not isinstance(error, OfflineError):

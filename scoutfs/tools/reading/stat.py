@@ -1,4 +1,4 @@
-"""`scoutfs stat`: all fields of an inode, from a mount or from the devices."""
+"""`scoutfs stat`: print all fields of an inode, from a mount or directly from the devices."""
 
 from __future__ import annotations
 
@@ -72,12 +72,14 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _mounted_fields(args: argparse.Namespace, named: Mapping[bytes, Operand], word: bytes) -> dict[str, Any]:
-    """Return the fields of a file, or of an inode number, from a mount; they include uncommitted changes."""
+    """Ask a node for the fields of a file or inode number.  Unlike the devices, it also knows uncommitted changes."""
     if args.inode:
-        path, ino = args.device, _number(word)
+        path = args.device
+        ino = _number(word)
     else:
+        path = os.fsdecode(named[word].local)
         try:
-            status = os.stat(path := os.fsdecode(named[word].local), follow_symlinks=args.dereference)
+            status = os.stat(path, follow_symlinks=args.dereference)
         except OSError as error:
             raise ScoutfsError(error.strerror or str(error), error.errno or errno.EIO) from error
         ino = status.st_ino

@@ -1,4 +1,4 @@
-"""`scoutfs tree`: contents of directories as a tree, read from the devices."""
+"""`scoutfs tree`: print a directory hierarchy as a tree, reading it directly from the devices."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _EXAMPLES = """\
 
 
 class _Level(NamedTuple):
-    """Directory on the stack: `rest` are its remaining entries, `indent` is the prefix of their lines."""
+    """A directory that is being printed.  `rest` yields its remaining entries, whose lines start with `indent`."""
 
     ino: int
     path: bytes
@@ -65,10 +65,13 @@ def _level(text: str) -> int:
 
 class _Printer:
     def __init__(self, files: Filesystem, args: argparse.Namespace, problems: Problems) -> None:
-        self._files, self._args, self._problems = files, args, problems
+        self._files = files
+        self._args = args
+        self._problems = problems
         self._quote = literal if args.literal else quoting()
         self._out = sys.stdout.buffer
-        self._directories = self._others = 0
+        self._directories = 0
+        self._others = 0
 
     def show(self, path: bytes, ino: int) -> None:
         self._line(b"", path, path, ino, DirentType.DIR, 0)
@@ -118,7 +121,7 @@ class _Printer:
 
 
 def _with_last(listed: Iterator[Listed]) -> Iterator[tuple[Listed, bool]]:
-    """Yield each entry, with True for the last one."""
+    """Yield (entry, is_last) for each directory entry."""
     previous = next(listed, None)
     for entry in listed:
         assert previous is not None

@@ -1,4 +1,4 @@
-"""`scoutfs xattr`: extended attributes, read from the devices, in the format of getfattr(1)."""
+"""`scoutfs xattr`: print extended attributes like getfattr(1), reading them directly from the devices."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def _print(files: Filesystem, path: bytes, inode: Inode, args: argparse.Namespac
 
 
 def _wanted(files: Filesystem, ino: int, args: argparse.Namespace, *, with_values: bool) -> Iterator[Xattr]:
-    """Yield the selected attributes; their values are empty unless `with_values`."""
+    """Yield the attributes that the options select.  Their values may be left empty unless `with_values` is set."""
     if args.name is not None:
         yield Xattr(args.name, files.getxattr(ino, args.name))
         return
@@ -106,7 +106,7 @@ def _json(path: bytes, inode: Inode, xattr: Xattr, *, with_values: bool) -> str:
 
 
 def _encoded(value: bytes, encoding: str | None) -> bytes:
-    """Encode a value like getfattr; without an `encoding`, mostly printable values are text, others base64."""
+    """Encode a value like getfattr.  By default, a mostly printable value becomes text and any other base64."""
     if encoding is None:
         encoding = "text" if _is_text(value) else "base64"
     if encoding == "hex":
@@ -124,5 +124,5 @@ def _is_text(value: bytes) -> bool:
 
 
 def _octal(text: bytes, special: bytes) -> bytes:
-    """Return `text` with the `special` bytes as octal escapes."""
+    """Replace each of the `special` bytes in `text` with an octal escape."""
     return b"".join(b"\\%03o" % byte if byte in special else bytes((byte,)) for byte in text)

@@ -1,4 +1,4 @@
-"""Attributes of a copied file: owner, mode, times and extended attributes."""
+"""Copying of a file's attributes: owner, mode, timestamps and extended attributes."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ _USED = stat.S_IRUSR | stat.S_IWUSR
 def apply(
     files: Filesystem, inode: Inode, source: bytes, target: bytes, report: CopyReport, *, with_owner: bool = True
 ) -> None:
-    """Set all attributes of a copy except its times; attributes that are already right are not touched.
+    """Copy all of a file's attributes except the timestamps, skipping any that already match.
 
-    inode, source: original file and its path on the volume
+    inode, source: the source file and its path on the volume
     target: path of the copy
     report: receives attributes that cannot be set
     with_owner: False to leave owner and group unchanged
@@ -33,13 +33,14 @@ def apply(
             os.lchown(target, inode.uid, inode.gid)
         except OSError as error:
             report.add(source, "owner", error, value=f"{inode.uid}:{inode.gid}".encode())
-            # The file has another owner now, which must not get the setuid or setgid privilege.
+            # The copy has a different owner, so setuid or setgid would grant the wrong user's privileges.
             mode &= ~_PRIVILEGES
-    if not inode.is_symlink and found.st_uid == os.geteuid() != 0 and ~found.st_mode & _USED:
+    is_unprivileged_owner = found.st_uid == os.geteuid() != 0
+    if not inode.is_symlink and is_unprivileged_owner and ~found.st_mode & _USED:
         os.chmod(target, stat.S_IMODE(found.st_mode) | _USED)
     _apply_xattrs(files, inode, source, target, report)
     if not inode.is_symlink:
-        # After the extended attributes: the final mode may forbid the owner to set them, unless that is root.
+        # Set the mode after the extended attributes: it may deny the owner the write permission that they require.
         try:
             _chmod(target, mode)
         except OSError as error:
@@ -94,9 +95,9 @@ def _apply_xattrs(files: Filesystem, inode: Inode, source: bytes, target: bytes,
 
 
 def _is_archive_state(name: bytes) -> bool:
-    """Return True for an attribute that ties a volume or an inode to its archive.
+    """Return True if `name` is an extended attribute that links a volume or an inode to its archive.
 
-    With these, a new volume would own the archive, and delete the copies of all files that it lacks.
+    If these were copied, the new volume would take over the archive and delete from it any files that it lacks.
     """
     return marks.is_own(name) and name not in (marks.RULE, marks.REQUEST)
 

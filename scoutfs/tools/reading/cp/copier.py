@@ -1,4 +1,4 @@
-"""Copy of directory trees; each file has a temporary name until it is complete."""
+"""Copying of directory trees out of a volume.  Each file keeps a temporary name until its copy is complete."""
 
 from __future__ import annotations
 
@@ -27,22 +27,22 @@ from scoutfs.tools.reading.describe import type_name
 from scoutfs.tools.reading.problems import MAY_BE_OLDER, OVERWRITTEN, UNPROVEN
 
 PARTIAL = b".partial"
-"""Suffix of incomplete copies."""
+"""The suffix that is appended to the name of an incomplete copy."""
 
 _TEMPORARY = b".scoutfs-cp.%d"
 _LOCK_FILES = ROOT_INO, 1, FOLDER.encode()
-"""Start of the walk, depth and name of the archiver's directory, which each volume makes for itself."""
+"""The archiver's lock directory as (starting inode, depth, name).  It is not copied: each volume creates its own."""
 _LINKS_REMEMBERED = 50_000
 _FULL = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EROFS})
 
 
 class DestinationError(ScoutfsError):
-    """Raised if the target is full or read-only."""
+    """Raised if the destination filesystem is full or read-only, which stops the whole copy."""
 
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """Options of a copy."""
+    """The options of `scoutfs cp` that control how each file is copied."""
 
     with_owner: bool = True
     partial: bool = False
@@ -50,13 +50,13 @@ class Settings:
 
     @classmethod
     def of(cls, args: argparse.Namespace) -> Self:
-        """Return the settings of a command line."""
+        """Build the settings from parsed command-line arguments."""
         return cls(with_owner=not args.no_owner, partial=args.partial, fsync=args.fsync)
 
 
 @dataclass(frozen=True, slots=True)
 class _Directory:
-    """Open directory of the target; `path` is its real path, `base` a short path through its file descriptor."""
+    """An open destination directory.  `path` is its real path; `base` is a short path to it through /proc/self/fd."""
 
     fd: int
     path: bytes
@@ -74,26 +74,31 @@ class _Directory:
 
 
 class Copier:
-    """Copier of files and trees from `files`; it reports problems to `report` and continues."""
+    """A copier of files and trees out of the volume `files`.  It records errors in `report` and carries on."""
 
     def __init__(self, files: Filesystem, settings: Settings, report: CopyReport, advance: Advance) -> None:
-        self._files, self._settings, self._report, self._advance = files, settings, report, advance
+        self._files = files
+        self._settings = settings
+        self._report = report
+        self._advance = advance
         self._links: OrderedDict[int, bytes] = OrderedDict()
-        """Paths of the copies of files with several links, by inode number."""
-        self._source = self._target = b""
+        """The path of the first copy of each recently seen file that has several hard links, by inode number."""
+        self._source = b""
+        self._target = b""
         self.found_lost = False
-        """True if the directory of files without a known name was copied."""
+        """True once the virtual lost+found directory, which holds files without a known name, has been copied."""
 
     def copy(self, inode: Inode, source: bytes, directory: bytes, name: bytes) -> None:
-        """Copy a file or tree into a directory of this host.
+        """Copy a file or tree from the volume into a local directory.
 
-        inode, source: original file and its path on the volume
-        directory: target directory, created if it does not exist
-        name: name of the copy, empty to copy the contents of `source` into `directory` itself
+        inode, source: the source file and its path on the volume
+        directory: the destination directory, which is created if it does not exist
+        name: the name of the copy; if empty, the contents of `source` are copied into `directory` itself
 
-        Raises DestinationError, and ScoutfsError if the directory cannot be created or opened.
+        Raises DestinationError, or ScoutfsError if the directory cannot be created or opened.
         """
-        self._source, self._target = source.strip(b"/"), join(directory, name) if name else directory
+        self._source = source.strip(b"/")
+        self._target = join(directory, name) if name else directory
         try:
             os.makedirs(directory, exist_ok=True)
             top = _Directory.open(directory.rstrip(b"/") + b"/.", directory)
@@ -125,7 +130,7 @@ class Copier:
                 if (start.ino, visited.depth, visited.name) == _LOCK_FILES and visited.inode.is_directory:
                     open_directories.append(None)
                 elif visited.depth and not is_possible_name(target_name):
-                    # Names such as ".." or "a/b" in a damaged volume could lead out of the target.
+                    # In a damaged volume, a name such as ".." or "a/b" could escape from the destination.
                     self._report.add(visited.path, "create", "the name is not valid")
                     if visited.inode.is_directory:
                         open_directories.append(None)
@@ -139,8 +144,9 @@ class Copier:
                     directory.close()
 
     def _enter(self, parent: _Directory, name: bytes, visited: Visited) -> _Directory | None:
-        """Create a directory with private permissions, or reuse it; return None if that fails."""
-        self.found_lost = self.found_lost or visited.inode.ino == LOST_FOUND_INO
+        """Create and open a directory with private permissions, or reuse an existing one.  Return None on failure."""
+        if visited.inode.ino == LOST_FOUND_INO:
+            self.found_lost = True
         path = join(parent.base, name or b".")
         try:
             try:
@@ -161,10 +167,11 @@ class Copier:
             self._apply(visited, directory.base + b"/")
         finally:
             directory.close()
-        self._report_doubt(visited)
+        self._report_if_suspect(visited)
         self._advance(1, 0)
 
-    def _report_doubt(self, visited: Visited) -> None:
+    def _report_if_suspect(self, visited: Visited) -> None:
+        """Report a file that was copied but may be stale or have the wrong contents, because the volume is damaged."""
         if visited.inode.ino != LOST_FOUND_INO and self._files.may_be_older(visited.inode.ino):
             self._report.add(visited.path, "older", MAY_BE_OLDER)
         volume = self._files.volume
@@ -177,7 +184,8 @@ class Copier:
                 self._report.add(visited.path, "unproven", UNPROVEN)
 
     def _apply(self, visited: Visited, path: bytes) -> None:
-        settings, report = self._settings, self._report
+        settings = self._settings
+        report = self._report
         try:
             attributes.apply(self._files, visited.inode, visited.path, path, report, with_owner=settings.with_owner)
             attributes.apply_times(visited.inode, visited.path, path, report)
@@ -192,8 +200,10 @@ class Copier:
         try:
             exists = self._exists(path, inode)
             if inode.nlink > 1 and self._linked(parent, name, visited, exists=exists):
-                self._report.copied += not exists
-                self._report.kept += exists
+                if exists:
+                    self._report.kept += 1
+                else:
+                    self._report.copied += 1
             elif exists:
                 self._apply(visited, path)
                 self._report.kept += 1
@@ -202,7 +212,7 @@ class Copier:
                 size = inode.online_blocks * BLOCK_SIZE
             else:
                 return
-            self._report_doubt(visited)
+            self._report_if_suspect(visited)
             if inode.nlink > 1:
                 self._remember(inode.ino, join(parent.path, name))
         except OSError as error:
@@ -211,13 +221,16 @@ class Copier:
         except ScoutfsError as error:
             self._report.add(visited.path, "read", error)
         except ValueError as error:
-            # System calls refuse a zero byte, for instance in the target of a symbolic link.
+            # Python rejects a zero byte in a system call's argument, such as the target of a symbolic link.
             self._report.add(visited.path, "create", str(error))
         finally:
             self._advance(1, size)
 
     def _exists(self, path: bytes, inode: Inode) -> bool:
-        """Return True if `path` is a complete copy: the same type, and the same size and mtime, device or target."""
+        """Return True if `path` is already a complete copy of the inode.
+
+        The file type must match, and so must the size and mtime, the link target or the device number.
+        """
         try:
             found = os.lstat(path)
         except FileNotFoundError:
@@ -234,8 +247,8 @@ class Copier:
         """Create the copy as a hard link to an earlier copy of the same inode; return False if there is none."""
         known = self._links.get(visited.inode.ino)
         path = join(parent.base, name)
-        if known is None:
-            known = None if exists else self._earlier_copy(visited)
+        if known is None and not exists:
+            known = self._earlier_copy(visited)
         if known is None:
             return False
         if exists and os.path.samestat(os.lstat(known), os.lstat(path)):
@@ -252,8 +265,8 @@ class Copier:
         return True
 
     def _earlier_copy(self, visited: Visited) -> bytes | None:
-        """Return the path of an earlier copy of the inode, by a previous run or dropped from `_links`."""
-        # Ignore damage in other paths of the inode.
+        """Find a copy of the inode that `_links` does not list, because it was evicted or made by a previous run."""
+        # Damage that affects the inode's other paths is not an error for this one.
         with contextlib.suppress(ScoutfsError):
             for path, _ in self._files.paths(visited.inode.ino):
                 if self._source and not path.startswith(self._source + b"/"):
@@ -273,7 +286,7 @@ class Copier:
             self._links.popitem(last=False)
 
     def _created(self, parent: _Directory, name: bytes, visited: Visited) -> bool:
-        """Create the copy under a temporary name, and rename it; return False if it is incomplete (reported)."""
+        """Copy a file under a temporary name and rename it.  Return False, after reporting it, if it is incomplete."""
         inode = visited.inode
         temporary = join(parent.base, _TEMPORARY % inode.ino)
         _remove(temporary)
@@ -290,7 +303,7 @@ class Copier:
         return complete
 
     def _make(self, temporary: bytes, visited: Visited) -> bool:
-        """Create the file with its contents; return False if contents are missing (reported)."""
+        """Create a file, symbolic link or special file.  Return False, after reporting it, if data is missing."""
         inode = visited.inode
         if inode.is_regular:
             return self._contents(temporary, visited)
@@ -303,7 +316,7 @@ class Copier:
         return True
 
     def _contents(self, temporary: bytes, visited: Visited) -> bool:
-        """Write the contents; return False if some are missing (reported)."""
+        """Copy a regular file's data, preserving holes.  Return False, after reporting it, if some is unreadable."""
         inode = visited.inode
         if inode.size > SIZE_MAX:
             raise ScoutfsError(f"its size {inode.size} is not valid", errno.EFBIG)
@@ -324,7 +337,10 @@ class Copier:
         return complete
 
     def _piece(self, fd: int, visited: Visited, offset: int, size: int) -> bool:
-        """Copy a piece of a file; return False if a part is unreadable (reported once for each piece)."""
+        """Copy one chunk of a file.  If any of it is unreadable, report one error and return False.
+
+        With --partial, the chunk's readable blocks are still copied.
+        """
         try:
             _write(fd, self._files.read(visited.inode.ino, offset, size), offset)
             return True
@@ -340,7 +356,7 @@ class Copier:
         return False
 
     def _check(self, error: OSError) -> None:
-        """Raise DestinationError if the target is full or read-only."""
+        """Raise DestinationError if `error` means that the destination is full or read-only."""
         if error.errno in _FULL:
             raise DestinationError(f"{shown(self._target)}: {error.strerror}", error.errno) from error
 
@@ -349,7 +365,8 @@ def _write(fd: int, data: bytes, offset: int) -> None:
     view = memoryview(data)
     while view:
         written = os.pwrite(fd, view, offset)
-        view, offset = view[written:], offset + written
+        view = view[written:]
+        offset += written
 
 
 def _remove(path: bytes) -> None:
@@ -358,7 +375,7 @@ def _remove(path: bytes) -> None:
 
 
 def _make_writable(directory: bytes) -> None:
-    """Make a directory of an earlier run writable; it may already have its final mode."""
+    """Make a directory left by an earlier run writable, since that run may already have set its final mode."""
     found = os.lstat(directory)
     if stat.S_ISDIR(found.st_mode) and found.st_uid == os.geteuid() and found.st_mode & 0o700 != 0o700:
         os.chmod(directory, stat.S_IMODE(found.st_mode) | 0o700)

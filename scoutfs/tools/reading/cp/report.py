@@ -1,4 +1,4 @@
-"""Errors of a copy: a JSON list for programs, and a summary for users."""
+"""The error report of `scoutfs cp`: JSON lines for programs, and a summary for users."""
 
 from __future__ import annotations
 
@@ -24,11 +24,12 @@ _OFFLINE_ADVICE = (
 
 
 class CopyReport:
-    """Errors of a copy; each is written to `stream` as one line of JSON."""
+    """The errors and file counts of one run of `scoutfs cp`.  Each error is written to `stream` as a line of JSON."""
 
     def __init__(self, stream: TextIO | None) -> None:
         self.count = 0
-        self.copied = self.kept = 0
+        self.copied = 0
+        self.kept = 0  # files that already existed in the destination
         self._stream = stream
         self._kinds: Counter[tuple[str, str]] = Counter()
         self._first: list[str] = []
@@ -45,10 +46,10 @@ class CopyReport:
     ) -> None:
         """Record an error.
 
-        path: path on the volume
-        what: part of the file that was not copied
+        path: the file's path on the volume
+        what: the part of the file that was not copied, such as "owner" or "xattr"
         error: the reason
-        name, value: attribute that is lost
+        name, value: the attribute that was lost, if any
         """
         self.count += 1
         text = str(error) if isinstance(error, OverflowError) else reason(error)
@@ -65,7 +66,7 @@ class CopyReport:
             self._stream.write(json_line(found))
 
     def damaged(self, hole: Hole) -> None:
-        """Record a range of items that cannot be read."""
+        """Record a range of metadata items that is unreadable because the volume is damaged."""
         self.count += 1
         self._kinds["damage", str(hole)] += 1
         if self._stream is not None:
@@ -96,7 +97,7 @@ class CopyReport:
             print(f"scoutfs: cp: {_OFFLINE_ADVICE}", file=sys.stderr)
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the summary for JSON: the numbers of files `copied` and `kept`, and the errors by kind (`not_copied`).
+        """Return the summary as a JSON object: the counts `copied` and `kept`, and the errors by kind in `not_copied`.
 
         `error` is the reason why the copy stopped early, or None.
         """
