@@ -1,8 +1,7 @@
-"""Options, numbers and errors with the messages and exit statuses of the kernel module's tool (spec 01 §6.1, §6.2).
+"""Command-line parsing that reproduces the messages and exit statuses of the kernel module's tool (spec 01 §6.1, §6.2).
 
-`scan` serves the commands whose messages argparse cannot reproduce, such as mkfs; the others use
-`scoutfs.tools.parser`.  Options and operands can be mixed, and long options abbreviated.  A wrong command line raises
-`UsageError`.
+`scan` is for commands such as mkfs, whose messages argparse cannot reproduce; the others use `scoutfs.tools.parser`.
+Options and operands can be mixed, and long options can be abbreviated.  An invalid command line raises `UsageError`.
 """
 
 from __future__ import annotations
@@ -32,20 +31,20 @@ _USAGE_WIDTH = 79
 
 
 class BadValue(UsageError):
-    """Invalid value of an option."""
+    """Raised if an option has an invalid value."""
 
 
 class Information(Exception):
-    """Signal raised at an option like --help; its text is printed, and the command does not run."""
+    """Raised by an option such as --help, to print the exception's text instead of running the command."""
 
 
 class Refusal(ScoutfsError):
-    """Error whose text goes to standard output, as in the kernel module's tool."""
+    """An error whose message goes to standard output instead of standard error, as in the kernel module's tool."""
 
 
 @dataclass(frozen=True, slots=True)
 class Option:
-    """Option of a command; `letter` is empty if it has only a long name."""
+    """The definition of a command-line option.  `letter` is empty if it has only a long name."""
 
     name: str
     letter: str = ""
@@ -53,9 +52,9 @@ class Option:
 
 
 def scan(argv: Sequence[str], options: Sequence[Option]) -> Iterator[tuple[Option | None, str]]:
-    """Yield each option of `argv` with its value, in order, then each operand with None as its option.
+    """Yield (option, value) for each option in `argv`, in order, and then (None, operand) for each operand.
 
-    Raises UsageError at an option that is unknown or lacks its value.
+    Raises UsageError on reaching an unknown option, or one whose value is missing.
     """
     operands: list[str] = []
     words = list(argv)
@@ -75,9 +74,9 @@ def scan(argv: Sequence[str], options: Sequence[Option]) -> Iterator[tuple[Optio
 
 
 def scan_names(argv: Sequence[str], options: Sequence[Option], usage: str, help: str) -> Iterator[tuple[str, str]]:
-    """Yield the long name of each option with its value, then each operand with "" as its name.
+    """Yield (long name, value) for each option in `argv`, and then ("", operand) for each operand.
 
-    Raises Information at the options --usage and --help, which every command has, and UsageError.
+    Raises Information for --usage and --help, which every command accepts, and UsageError for an invalid option.
     """
     for option, value in scan(argv, (*options, Option("usage"), Option("help", "h"))):
         name = option.name if option else ""
@@ -87,10 +86,10 @@ def scan_names(argv: Sequence[str], options: Sequence[Option], usage: str, help:
 
 
 def expand_devices(argv: Sequence[str], form: str = "META DATA", *, ambiguous: bool = False) -> list[str]:
-    """Return `argv` with the first occurrence of the words `-m META DATA` replaced by `form`.
+    """Rewrite the first `-m META DATA` in `argv` into the form in which a command's own parser takes its devices.
 
-    form: words with which the command's parser takes its devices; DATA is optional in `argv` if `form` does not use it
-    ambiguous: the words can have another meaning, such as `-m SIZE DEVICE`; replace them only if they are paths
+    form: the replacement, such as "-m META -p DATA"; if it does not contain DATA, that device is optional in `argv`
+    ambiguous: True if -m has another meaning too, as in `-m SIZE DEVICE`; then only words that are paths are replaced
     """
     words = list(argv)
     end = words.index("--") if "--" in words else len(words)
@@ -113,7 +112,7 @@ def expand_devices(argv: Sequence[str], form: str = "META DATA", *, ambiguous: b
 
 
 def _is_path(word: str) -> bool:
-    """Return True if `word` names a device.  A size or a number never does, even if a file has that name."""
+    """Return True if `word` looks like a device path.  A size or number never does, even if a file has that name."""
     if re.fullmatch(r"[0-9]\w*", word):
         return False
     return "/" in word or (os.path.exists(word) and not os.path.isdir(word))
@@ -143,12 +142,13 @@ def parse_number(text: str) -> int:
 
 
 def run_command(command: str, program: str, body: Callable[[], int]) -> int:
-    """Run the body of `command`, invoked as `program`, and return its exit status.
+    """Call `body`, print any error in the style of the kernel module's tool, and return the exit status.
 
-    Errors are printed:
-    UsageError: `PROGRAM: MESSAGE` and a hint, status 64
-    ScoutfsError: its message and `scoutfs: COMMAND failed: STRERROR (ERRNO)`, status 1
-    OSError: see `output_lost`, status 1
+    command: the name of the subcommand, for failure messages
+    program: the name under which it was invoked, for usage messages
+
+    UsageError prints `PROGRAM: MESSAGE` and a hint, and gives status 64.  ScoutfsError prints its message and
+    `scoutfs: COMMAND failed: STRERROR (ERRNO)`, and gives status 1.  So does OSError; see `output_lost`.
     """
     try:
         try:
@@ -178,18 +178,18 @@ def run_command(command: str, program: str, body: Callable[[], int]) -> int:
 def output_lost(program: str, error: OSError) -> None:
     """Report that a write to standard output failed, unless the reader closed the pipe.
 
-    Raises the error again if it belongs to a named file.
+    An error that names a file is not about standard output, and is re-raised.
     """
     if error.filename is not None:
         raise error
-    # Otherwise the interpreter reports another error when it flushes the buffer at exit.
+    # Redirect the stream, or the interpreter would report a second error when it flushes the buffer at exit.
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     if not isinstance(error, BrokenPipeError):
         print(f"{program}: standard output: {error.strerror}", file=sys.stderr)
 
 
 def _long(word: str, words: list[str], options: Sequence[Option]) -> tuple[Option, str]:
-    """Return the long option that `word` names or abbreviates, and its value, which may be popped from `words`."""
+    """Parse a long option, which may be abbreviated, into (option, value).  The value may be popped from `words`."""
     name, equals, value = word.partition("=")
     found = [option for option in options if option.name.startswith(name)]
     exact = [option for option in found if option.name == name]
@@ -209,7 +209,7 @@ def _long(word: str, words: list[str], options: Sequence[Option]) -> tuple[Optio
 
 
 def _short(cluster: str, words: list[str], options: Sequence[Option]) -> Iterator[tuple[Option, str]]:
-    """Yield the options of a word of letters with their values; the last value may be popped from `words`."""
+    """Yield (option, value) for each letter of a group such as `-fAV2`.  The last value may be popped from `words`."""
     while cluster:
         letter = cluster[0]
         cluster = cluster[1:]
@@ -228,7 +228,7 @@ def _short(cluster: str, words: list[str], options: Sequence[Option]) -> Iterato
 
 
 def _number(text: str) -> int:
-    """Convert text that matches `_NUMBER`."""
+    """Convert a hexadecimal, octal or decimal literal that matches `_NUMBER` to an integer."""
     if text[:2] in ("0x", "0X"):
         return int(text, 16)
     if text.startswith("0"):

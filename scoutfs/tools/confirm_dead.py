@@ -1,4 +1,4 @@
-"""`scoutfs confirm-dead`: confirmation that lost mounts cannot write, in place of a fence (spec 07 §2.4)."""
+"""`scoutfs confirm-dead`: record on disk that failed nodes can no longer write, in place of a fence (spec 07 §2.4)."""
 
 from __future__ import annotations
 
@@ -46,7 +46,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     args = _parser().parse(argv)
     here = list(live_mounts(mounts_directory(), HostIdentity.current().boot_id))
     paths = _metadata_devices(args, here)
-    found = [(volume, _in_removed_slots(volume, args.mounts) | _mounts(volume)) for volume in map(read_volume, paths)]
+    volumes = map(read_volume, paths)
+    found = [(volume, _in_removed_slots(volume, args.mounts) | _recorded_nodes(volume)) for volume in volumes]
     if args.force:
         given = dict.fromkeys((name for name in args.mounts if isinstance(name, int)), "an unknown address")
         found = [(volume, given | mounts) for volume, mounts in found]
@@ -61,7 +62,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         shown = name if isinstance(name, str) else json_id(name)
         if not named:
             raise ScoutfsError(f"no node {shown} is recorded: omit it, or name no node to list them", errno.ENOENT)
-        if running := named & alive:
+        running = named & alive
+        if running:
             text = f"node {json_id(min(running))} is running on this host: specify only the rids of failed nodes"
             raise ScoutfsError(f"{shown}: {text}", errno.EBUSY)
     for volume, mounts in found:
@@ -73,7 +75,12 @@ def main(argv: Sequence[str] | None = None) -> int:
                 fields = {"rid": json_id(rid), "address": address, "confirmed": rid in chosen}
                 sys.stdout.write(json_line(json_name("meta_device", volume.path) | fields))
             else:
-                state = " is confirmed dead" if rid in chosen else " is running on this host" if rid in alive else ""
+                if rid in chosen:
+                    state = " is confirmed dead"
+                elif rid in alive:
+                    state = " is running on this host"
+                else:
+                    state = ""
                 print(f"{volume.path}: node {json_id(rid)} at {address}{state}")
     return 0
 
@@ -105,12 +112,13 @@ def _confirm(path: str, rids: Collection[int], sharing: Sharing = Sharing.NONE) 
     except DeviceError as error:
         if error.errno != errno.EBADE or sharing is Sharing.EXCLUSIVE:
             raise
-        # This host needs a key.  The claim proves that the key admits no write of a fenced mount here.
+        # The device is reserved, so this host must register a key to write to it.  Claiming the device exclusively
+        # first proves that no fenced node on this host still has it open and could write under that key.
         _confirm(path, rids, Sharing.EXCLUSIVE)
 
 
-def _mounts(volume: VolumeState) -> dict[int, str]:
-    """Return the addresses of the mounts that a server may have to fence, and of all members, by rid."""
+def _recorded_nodes(volume: VolumeState) -> dict[int, str]:
+    """Return {rid: address} for all members, and for all other nodes that a server might have to fence."""
     quorum = volume.quorum
     leaders = (*quorum.to_fence, *filter(None, [quorum.server]))
     recorded = {} if volume.trees is None else volume.trees.clients
@@ -123,7 +131,7 @@ def _mounts(volume: VolumeState) -> dict[int, str]:
 
 
 def _in_removed_slots(volume: VolumeState, named: Collection[int | str]) -> dict[int, str]:
-    """Return the mounts among `named` that keep a removed slot from being used again."""
+    """Return {rid: description} for the nodes in `named` that prevent a removed slot from being reused."""
     return {rid: f"the removed slot {slot}" for slot, rid in volume.quorum.unfinished.items() if rid in named}
 
 
@@ -136,11 +144,11 @@ def _parser() -> CommandParser:
     parser.add_argument("--json", action="store_true", help="print one JSON object for each node")
     where = "mount point of the volume; as an operand it needs a slash"
     parser.add_mount("path", "DIR", where, omitted=Omitted.ALL, accepts_device=True, recognize=lambda word: "/" in word)
-    parser.add_argument("mounts", metavar="NODE", nargs="*", default=[], type=_mount, help="rid of a node, or a host")
+    parser.add_argument("mounts", metavar="NODE", nargs="*", default=[], type=_node, help="rid of a node, or a host")
     return parser
 
 
-def _mount(text: str) -> int | str:
+def _node(text: str) -> int | str:
     if re.fullmatch("[0-9a-fA-F]{16}", text):
         return int(text, 16)
     if not is_name(text) and not literal_address(text):

@@ -1,4 +1,4 @@
-"""`scoutfs counters`: statistics counters of a mount (spec 02 §10.2)."""
+"""`scoutfs counters`: print a node's statistics counters (spec 02 §10.2)."""
 
 from __future__ import annotations
 
@@ -51,11 +51,12 @@ def _run(args: argparse.Namespace) -> int:
 
 
 def columns(found: Mapping[str, int], width: int) -> list[str]:
-    """Return lines of at most `width` characters, if possible, sorted by name from top to bottom."""
+    """Lay out counters in as many columns as fit in `width` characters, but at least one, sorted down each column."""
     if not found:
         return []
-    names, values = max(map(len, found)), max(len(str(value)) for value in found.values())
-    cells = [f"{name:{names}} {value:>{values}}" for name, value in sorted(found.items())]
+    name_width = max(map(len, found))
+    value_width = max(len(str(value)) for value in found.values())
+    cells = [f"{name:{name_width}} {value:>{value_width}}" for name, value in sorted(found.items())]
     across = max(1, (width + _GAP) // (len(cells[0]) + _GAP))
     rows = -(-len(cells) // across)
     return [(" " * _GAP).join(cells[row::rows]) for row in range(rows)]

@@ -1,7 +1,7 @@
-"""`scoutfs-fenced`: daemon that runs the administrator's command for fence requests of local mounts (spec 02 §6.5).
+"""`scoutfs-fenced`: the daemon that runs the administrator's fence command for servers on this host (spec 02 §6.5).
 
-The configuration file and the interface of the command are the original's. Only the watched directory differs: mounts
-in user space publish their requests in `/run/scoutfs/*/fence/*`.
+The configuration file and the command's interface are the same as for the kernel module's daemon.  Only the watched
+directory differs: user-space nodes publish their requests in `/run/scoutfs/*/fence/*`.
 """
 
 from __future__ import annotations
@@ -43,10 +43,11 @@ DELAY = 2.0
 """Default polling interval in seconds."""
 
 ANSWER_TIME = 5.0
-"""Timeout in seconds for reading and writing the files of a mount, so that a hung mount does not block the others."""
+"""Timeout in seconds for accessing a node's control files, so that one hung node does not block the others."""
 
 _PREFIX = "SCOUTFS_FENCED_"
-_STDOUT, _STDERR = 1, 2
+_STDOUT = 1
+_STDERR = 2
 _CONFIG_TIME = 30.0
 _RID = re.compile(r"[0-9a-f]{16}")
 _Result = TypeVar("_Result")
@@ -80,9 +81,9 @@ class Config:
     """Settings from the configuration file.
 
     delay: polling interval in seconds
-    command, arguments: fence command
-    variables: all variables with the daemon's prefix
-    environment: exported variables, which the command inherits
+    command, arguments: the fence command and its arguments
+    variables: all SCOUTFS_FENCED_* variables
+    environment: the exported variables, which the command inherits
     """
 
     delay: float
@@ -94,7 +95,7 @@ class Config:
 
 @dataclass(frozen=True, slots=True)
 class PendingFence:
-    """Pending fence request; `server` is the name of the mount that made the request."""
+    """A fence request that has not been answered yet.  `server` is the name of the node that made it."""
 
     directory: Path
     server: str
@@ -123,7 +124,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         return _test(config, rid, address)
     signal.signal(signal.SIGHUP, lambda *_: _log("SIGHUP ignored: restart the daemon to reload its configuration"))
     signal.signal(signal.SIGTERM, _exit_quietly)
-    # a background job of a script starts with SIGINT ignored
+    # A script starts its background jobs with SIGINT ignored; respect that.
     if signal.getsignal(signal.SIGINT) is not signal.SIG_IGN:
         signal.signal(signal.SIGINT, _exit_quietly)
     daemon = Daemon(config, run_directory())
@@ -136,7 +137,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             f"cannot lock a file in {run_directory()}: {error.strerror}: nodes will warn that no daemon is running"
         )
     try:
-        # a stalled reader of the log must not prevent fencing
+        # Fencing must go on even if the reader of the log stalls.
         with never_blocking(_STDOUT), never_blocking(_STDERR):
             notify_ready()
             while True:
@@ -169,25 +170,27 @@ def load_config(path: str) -> Config:
 
 
 class Daemon:
-    """Daemon that handles the fence requests below `directory`, one after the other."""
+    """The fence daemon, which handles the requests published below `directory` one at a time."""
 
     def __init__(self, config: Config, directory: Path) -> None:
-        self._config, self._directory = config, directory
+        self._config = config
+        self._directory = directory
         self._unresponsive: dict[str, threading.Thread] = {}
+        """The thread that timed out on each unresponsive node's control files, by node name."""
 
     def service_all(self) -> bool:
-        """Handle all pending requests; return True if all mounts were fenced."""
+        """Handle all pending requests; return True if every fence succeeded."""
         fenced = True
-        for name in self._mounts():
+        for name in self._nodes():
             for directory in self._with_timeout(name, partial(self._directories, name)) or ():
-                # Read each request late: the requests before it may have taken a long time.
+                # Read each request just before handling it: it may have gone away while earlier ones were handled.
                 request = self._with_timeout(name, partial(read_request, directory, name))
                 if request is not None:
                     fenced = self.service(request) and fenced
         return fenced
 
     def service(self, request: PendingFence) -> bool:
-        """Run the command for a request and write the result; return True if the mount is fenced."""
+        """Run the fence command for a request and report the result to the server; return True on success."""
         _log(f"server {request.server} fencing rid {request.rid} at IP {request.address} for {request.reason}")
         started = time.monotonic()
         status = run_command(self._config, request.rid, request.address)
@@ -200,11 +203,11 @@ class Daemon:
         self._with_timeout(request.server, partial(_write_result, result))
         return status == 0
 
-    def _mounts(self) -> list[str]:
+    def _nodes(self) -> list[str]:
         try:
             return sorted(os.listdir(self._directory))
         except OSError:
-            return []  # No mount was ever made on this host.
+            return []  # Nothing has been mounted on this host yet.
 
     def _directories(self, name: str) -> list[Path]:
         try:
@@ -213,7 +216,10 @@ class Daemon:
             return []  # Not a quorum member, already unmounted, or a stale link.
 
     def _with_timeout(self, name: str, access: Callable[[], _Result]) -> _Result | None:
-        """Access files of a mount with a timeout: a stopped mount must not block the requests of the others."""
+        """Call `access`, which uses the control files of node `name`, in a thread.  Return None if it times out.
+
+        The timeout keeps a hung node from blocking the requests of other nodes.
+        """
         blocked = self._unresponsive.get(name)
         if blocked is not None and blocked.is_alive():
             return None
@@ -235,7 +241,7 @@ class Daemon:
 
 
 def read_request(directory: Path, server: str) -> PendingFence | None:
-    """Return the request in `directory`, None if it is gone, already handled, or invalid."""
+    """Read the fence request in `directory`.  Return None if it is gone, already answered, or invalid."""
     try:
         with walked_once(directory) as opened:
             texts = {name: _read(opened / name) for name in ("fenced", "error", "rid", "reason")}
@@ -249,7 +255,7 @@ def read_request(directory: Path, server: str) -> PendingFence | None:
 
 
 def run_command(config: Config, rid: str, address: str) -> int:
-    """Run the fence command and return its exit status, negative for a signal."""
+    """Run the fence command and return its exit status, which is negative if a signal killed it."""
     environment = {**config.environment, _PREFIX + "REQ_RID": rid, _PREFIX + "REQ_IP": address}
     command = ["bash", "-c", _RUN, "scoutfs-fenced", config.command, config.arguments]
     try:
@@ -305,14 +311,14 @@ def _test(config: Config, rid: str, host: str) -> int:
 
 
 def _source(path: str) -> tuple[dict[str, str], dict[str, str]]:
-    """Source the file; return the variables with the daemon's prefix, and the exported variables."""
+    """Source the configuration file with bash; return (SCOUTFS_FENCED_* variables, exported variables)."""
     try:
         checked = subprocess.run(
             ["bash", "-n", path], capture_output=True, text=True, timeout=_CONFIG_TIME, check=False
         )
         if checked.returncode:
             raise ScoutfsError(f"{path} is not valid bash: {' '.join(checked.stderr.split())}")
-        # A file, because a background process of the configuration file would keep a pipe open.
+        # Use a file rather than a pipe, which a background process started by the configuration would keep open.
         with tempfile.TemporaryFile() as output:
             command = ["bash", "-c", _SOURCE, "scoutfs-fenced", os.path.abspath(path), str(output.fileno())]
             subprocess.run(
@@ -347,13 +353,16 @@ def _write_result(path: Path) -> None:
         finally:
             os.close(fd)
     except OSError as error:
-        # After other errors the request is gone: the mount was reclaimed, or the server has stopped.
+        # Any other error means that the request is gone: the node has been reclaimed, or the server has stopped.
         if error.errno == errno.EROFS and path.name == "fenced":
             _confirm(path.parent)
 
 
 def _confirm(request: Path) -> None:
-    """Report a fence on the metadata device: the kernel refuses all writes to a leader that is mounted with `ro`."""
+    """Record a successful fence on the metadata device.
+
+    This is for a leader that is mounted with `ro`, where Linux rejects all writes, even to the control files.
+    """
     try:
         meta = (request.parent.parent / "mount_options" / "metadev_path").read_bytes().removesuffix(b"\n")
         with Device.open(os.fsdecode(meta), writable=True) as device:
@@ -366,7 +375,7 @@ def _confirm(request: Path) -> None:
 def _is_valid(request: PendingFence) -> bool:
     with contextlib.suppress(ValueError):
         ipaddress.ip_address(request.address)
-        # the scope of an IPv6 address can be any text
+        # Reject IPv6 scopes, which can contain arbitrary text.
         return "%" not in request.address and _RID.fullmatch(request.rid) is not None
     return False
 
@@ -380,7 +389,7 @@ def _exit_quietly(number: int, frame: object) -> NoReturn:
 
 
 def _log(text: str) -> None:
-    # A full disk with the log must not prevent fencing.
+    # Fencing must go on even if the log's disk is full.
     with contextlib.suppress(OSError):
         print(f"[{_now()}] {text}", flush=True)
 

@@ -1,4 +1,4 @@
-"""`scoutfs key`: the file with the shared key of a cluster."""
+"""`scoutfs key`: create and rotate the file that holds a cluster's shared key."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`scoutfs locks`: holders and waiters of the file locks of a volume, on all hosts."""
+"""`scoutfs locks`: list the holders of a volume's file locks, and the processes waiting for them, on all hosts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`scoutfs member`: the members of a mounted volume, and their live changes (spec 07 §4)."""
+"""`scoutfs member`: list the members of a volume, and change them while it is mounted (spec 07 §4)."""
 
 from __future__ import annotations
 
@@ -79,13 +79,16 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def change_slots(target: str, slots: Mapping[int, SlotAddress], *, force: bool) -> None:
-    """Replace the slots of the volume of a mount or a metadata device, and print them.  Raises ScoutfsError."""
+    """Replace the quorum slots of a mounted volume, and print the result.  Raises ScoutfsError.
+
+    target: a mount point or the metadata device of the volume
+    """
     _change(_report(target), slots, force=force, timeout=TIMEOUT_DEFAULT)
     _print(_report_after_change(target), None, as_json=False)
 
 
 def _wanted(report: StatusReport, args: argparse.Namespace) -> tuple[dict[int, SlotAddress], int | None]:
-    """Return the slots after an action, and the one that gets an address."""
+    """Return (slots after an add, remove or replace action, number of the slot that gets a new address or None)."""
     quorum = _quorum(report)
     slots = dict(quorum.config.slots)
     if args.action == "remove":
@@ -96,7 +99,7 @@ def _wanted(report: StatusReport, args: argparse.Namespace) -> tuple[dict[int, S
     address = parse_address(args.address, slots)
     if args.action == "replace":
         slot = _slot_number(args.slot)
-        if slot not in slots:  # a replacement removes the slot first, and may have been interrupted
+        if slot not in slots:  # An earlier `replace` may have been interrupted after it removed the slot.
             print(f"scoutfs member: slot {slot} is not in use, so it is added", file=sys.stderr)
     elif address in slots.values():
         slot = next(slot for slot in slots if slots[slot] == address)
@@ -114,8 +117,11 @@ def _change(report: StatusReport, slots: Mapping[int, SlotAddress], *, force: bo
     mount = _mount(report)
     _send(mount, Order(Verb.SLOTS, config=config, force=force, timeout=timeout))
     after = _quorum(_report_after_change(mount.directory))
-    # such a member would have prevented the change, so it has begun since, and may have read the slots before
-    for slot in after.slots if after.config.version != config.version else ():
+    if after.config.version == config.version:
+        return
+    # A member that does not support live changes would have blocked this one.  If there is such a member now, it
+    # mounted during the change, and may have read the old slots.
+    for slot in after.slots:
         if slot.block and slot.rid in after.roster.rids and not slot.block.has(MemberFeature.CHANGES):
             text = f"the member in slot {slot.slot} at {slot.address} was mounted during the change"
             raise ScoutfsError(f"the slots were changed, but {text}, and may use the old ones: unmount it", errno.EBUSY)
@@ -131,7 +137,8 @@ def _take_over(report: StatusReport, args: argparse.Namespace) -> None:
 
 
 def _send(mount: LocalNodeState, order: Order) -> None:
-    if not (control := Path(mount.directory, NAME)).is_dir():
+    control = Path(mount.directory, NAME)
+    if not control.is_dir():
         text = "this mount uses the kernel module: run the command on a host with a user-space mount"
         raise ScoutfsError(f"{mount.directory}: {text}", errno.EOPNOTSUPP)
     send_order(control, order, lambda text: print(f"scoutfs member: {text}", file=sys.stderr))
@@ -160,7 +167,7 @@ def _quorum(report: StatusReport) -> Overview:
 
 
 def _mount(report: StatusReport) -> LocalNodeState:
-    """Return the mount of this host that gets the order: a member that has a server, if there is one."""
+    """Choose the local node to send an order to, preferring a member that is connected to a server."""
     mounts = [mount for mount in report.mounts if mount.view and not mount.is_offline]
     if not mounts:
         remedy = (
@@ -172,7 +179,8 @@ def _mount(report: StatusReport) -> LocalNodeState:
 
 
 def _used_slot(report: StatusReport, word: str) -> int:
-    config, slot = _quorum(report).config, _slot_number(word)
+    config = _quorum(report).config
+    slot = _slot_number(word)
     if slot not in config.slots:
         raise ScoutfsError(f"the volume has no slot {slot}, only {usable_slots(config)}", errno.ENOENT)
     return slot
@@ -185,8 +193,14 @@ def _slot_number(word: str) -> int:
 
 
 def _print(report: StatusReport, added: int | None, *, as_json: bool) -> None:
-    quorum, leader = _quorum(report), report.leader and report.leader.slot
-    roles = {slot.slot: "" if slot.missing else "leader" if slot.slot == leader else "member" for slot in report.slots}
+    quorum = _quorum(report)
+    leader = report.leader and report.leader.slot
+    roles = {}
+    for slot in report.slots:
+        if slot.missing:
+            roles[slot.slot] = ""
+        else:
+            roles[slot.slot] = "leader" if slot.slot == leader else "member"
     if as_json:
         slots = [
             {

@@ -21,18 +21,18 @@ from scoutfs.tools.wrong_paths import refuse_device
 _NEGATIVE_NUMBER = re.compile(r"-[0-9]")
 
 _NO_OPTION = "\0"
-"""Prefix that makes argparse take a word for a value even if it begins with a dash.  No real argument contains it."""
+"""A prefix that makes argparse treat a word as a value even if it begins with a dash.  No real argument contains it."""
 
 
 class Omitted(Enum):
-    """Meaning of a command line that names no mount."""
+    """The behavior of a command when its command line names no mount."""
 
     ERROR = auto()
-    """A usage error."""
+    """Report a usage error."""
     CURRENT = auto()
-    """The mount at $SCOUTFS_MOUNT_PATH, or else that of the current directory (spec 06 §7)."""
+    """Use the mount at $SCOUTFS_MOUNT_PATH, or else that of the current directory (spec 06 §7)."""
     ALL = auto()
-    """All mounts of this host; the parsed value is None."""
+    """Use all mounts on this host.  The parsed value is None."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +93,7 @@ class CommandParser(argparse.ArgumentParser):
 
     @property
     def takes_mount(self) -> bool:
-        """True if `add_mount` was called."""
+        """True if the command has a mount argument, added with `add_mount`."""
         return self._mount is not None
 
     def parse(self, argv: Sequence[str] | None) -> argparse.Namespace:

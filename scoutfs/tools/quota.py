@@ -1,4 +1,4 @@
-"""`scoutfs quota`: limits for users, groups, projects and directory trees, and their use."""
+"""`scoutfs quota`: set limits for users, groups, projects and directory trees, and report their usage."""
 
 from __future__ import annotations
 
@@ -57,13 +57,17 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _set(args: argparse.Namespace) -> int:
-    mount, size = args.mount, args.size
+    mount = args.mount
+    size = args.size
     if args.directory is not None and size is None and mount is not None and mount[:1].isdecimal():
-        mount, size = None, mount
+        # With --directory the mount is optional, so a lone operand that starts with a digit is the size.
+        size = mount
+        mount = None
     if mount is not None:
         refuse_device(mount)
     given = {QuotaOp.DATA: size, QuotaOp.INODE: args.inodes}
-    if not (limits := {op: parse_amount(text, SIZE) for op, text in given.items() if text is not None}):
+    limits = {op: parse_amount(text, SIZE) for op, text in given.items() if text is not None}
+    if not limits:
         raise UsageError("give a SIZE, --inodes, or both")
     if args.directory is not None:
         root = _set_directory(args.directory, mount, limits)
@@ -75,7 +79,8 @@ def _set(args: argparse.Namespace) -> int:
         with opened(mount, needs_archive=False) as volume:
             _set_limits(volume, quotas.KINDS[kind], id, limits)
         root = volume.name
-    if (found := read_status(root)) and not found.worker:
+    status = read_status(root)
+    if status and not status.worker:
         print("No host is tracking usage, so each node counts only what it has written since it was mounted.")
         print(f"Limits need the service on at least one host.  Unless it is running, {START}")
     return 0
@@ -100,7 +105,8 @@ def _set_directory(path: str, mount: str | None, limits: Mapping[QuotaOp, int]) 
         except NotADirectoryError as error:
             raise ScoutfsError(f"{path}: not a directory, or reached by a symbolic link", errno.ENOTDIR) from error
         directory = projects.described(volume, ino)
-        project, is_mixed = projects.own_project(directory), projects.MIXED in directory.xattrs
+        project = projects.own_project(directory)
+        is_mixed = projects.MIXED in directory.xattrs
         if not project and not any(limits.values()):
             print(f"{path} has no limit of its own.")
             return root
@@ -110,13 +116,13 @@ def _set_directory(path: str, mount: str | None, limits: Mapping[QuotaOp, int]) 
         if project not in projects.limited_projects(volume):
             is_mixed = is_mixed or directory.inode.proj == project
             volume.set_hidden(ino, {projects.TOP: b"%d" % project, projects.MIXED: b""})
-        # The limit comes first: the walk relies on it.
+        # Set the limit first, because the walk relies on it.
         _set_limits(volume, QuotaSource.PROJ, project, limits)
         if project in projects.limited_projects(volume):
             _assign(volume, path, ino, project, None, is_mixed=is_mixed)
             volume.set_hidden(ino, {projects.MIXED: None})
         else:
-            # MIXED stays, since nothing keeps other inodes out of what is left of the project
+            # Keep MIXED set: without a limit, nothing keeps other projects' inodes out of what remains of this one.
             volume.set_hidden(ino, {projects.MIXED: b""})
             _assign(volume, path, ino, projects.described(volume, parent).inode.proj, project, is_mixed=is_mixed)
             volume.set_hidden(ino, {projects.TOP: None})
@@ -144,7 +150,8 @@ def _assign(volume: ArchivedVolume, path: str, ino: int, project: int, replaced:
 
 def _report(args: argparse.Namespace) -> int:
     as_root()
-    with MountedVolume(root := mount_point(args.mount)) as volume:
+    root = mount_point(args.mount)
+    with MountedVolume(root) as volume:
         found = {usage: _directory(volume, root, usage) for usage in quotas.report(volume)}
     if args.json:
         print("".join(json_line(usage._asdict() | {"directory": path}) for usage, path in found.items()), end="")
@@ -154,7 +161,8 @@ def _report(args: argparse.Namespace) -> int:
         print(*plain_lines(Table("", heads, tuple(rows))), sep="\n")
     else:
         print("Usage is not tracked until a limit is set: see scoutfs quota set --help")
-    if found and (status := read_status(root)) and (not status.worker or status.count_age is None):
+    status = read_status(root) if found else None
+    if status and (not status.worker or status.count_age is None):
         text = "the first scan has not finished" if status.worker else f"no host is tracking usage: {START}"
         print(f"scoutfs: quota: the numbers are out of date, because {text}", file=sys.stderr)
         return 1
@@ -173,20 +181,18 @@ def _printable(path: str) -> str:
 def _row(usage: quotas.QuotaUsage) -> tuple[str, ...]:
     name = str(usage.id)
     with suppress(KeyError):
-        name = (
-            name if usage.kind == "project" else (pwd.getpwuid if usage.kind == "user" else grp.getgrgid)(usage.id)[0]
-        )
+        if usage.kind == "user":
+            name = pwd.getpwuid(usage.id).pw_name
+        elif usage.kind != "project":
+            name = grp.getgrgid(usage.id).gr_name
     is_over = 0 < usage.bytes_limit <= usage.bytes or 0 < usage.inodes_limit <= usage.inodes
     space = size_text(usage.bytes), size_text(usage.bytes_limit) if usage.bytes_limit else "-"
     return usage.kind, name, *space, str(usage.inodes), str(usage.inodes_limit or "-"), "reached" * is_over
 
 
 def _id_of(kind: str, text: str) -> int:
-    if (
-        text.isdecimal()
-        and len(text) <= 20
-        and int(text) in (range(1, 1 << 64) if kind == "project" else range(1 << 32))
-    ):
+    valid_ids = range(1, 1 << 64) if kind == "project" else range(1 << 32)
+    if text.isdecimal() and len(text) <= 20 and int(text) in valid_ids:
         return int(text)
     with suppress(KeyError):
         if kind != "project":

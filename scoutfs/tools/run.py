@@ -1,4 +1,4 @@
-"""`scoutfs run`: a program in a mount namespace in which /sys/fs/scoutfs shows the mounts (spec 02 §9.1)."""
+"""`scoutfs run`: run a program in a mount namespace where /sys/fs/scoutfs lists our nodes (spec 02 §9.1)."""
 
 from __future__ import annotations
 
@@ -17,8 +17,10 @@ from scoutfs.host.mount_table import mount_of, mount_table
 from scoutfs.host.paths import KERNEL_DIRECTORY, sysfs_directory, walked_once
 from scoutfs.tools.parser import CommandParser
 
-FAILED, NOT_EXECUTABLE, NOT_FOUND = 125, 126, 127
-"""Exit statuses of env(1)."""
+# The same exit statuses as env(1).
+FAILED = 125
+NOT_EXECUTABLE = 126
+NOT_FOUND = 127
 
 _DESCRIPTION = """\
 Run a program that expects the kernel module's /sys/fs/scoutfs.  It sees a directory there for each mount on this host,
@@ -31,16 +33,19 @@ exit status: that of the program; 125 if /sys/fs/scoutfs cannot be provided, 126
 examples:
   scoutfs run -- ls /sys/fs/scoutfs
   scoutfs run -- runuser -u archive -- archiver /mnt/scoutfs"""
-_MS_NOSUID_NODEV_NOEXEC, _MS_BIND, _MS_REC, _MS_SLAVE = 14, 1 << 12, 1 << 14, 1 << 19
+_MS_NOSUID_NODEV_NOEXEC = 14
+_MS_BIND = 1 << 12
+_MS_REC = 1 << 14
+_MS_SLAVE = 1 << 19
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Replace this process by the program; return an exit status only if that fails."""
+    """Replace this process with the given program.  Return an exit status only if that fails."""
     usage = "%(prog)s [-h] [--if-possible] [--] PROGRAM [ARGUMENT...]"
     parser = CommandParser("scoutfs run", usage=usage, description=_DESCRIPTION, epilog=_EPILOG)
     parser.add_argument("--if-possible", action="store_true", help="run the program even without /sys/fs/scoutfs")
     parser.add_argument("words", nargs=argparse.REMAINDER, help=argparse.SUPPRESS)
-    # Not `parse`, which would take the options of the program for our own.
+    # Do not use `parse`: it would mistake the program's options for our own.
     args = parser.parse_args(argv)
     words = args.words[1:] if args.words[:1] == ["--"] else args.words
     if not words or not words[0]:
@@ -61,7 +66,10 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _show_mounts() -> None:
-    """Enter a new mount namespace, and bind the links of the mounts to /sys/fs/scoutfs.  Raises ScoutfsError."""
+    """Enter a new mount namespace and bind our links to control directories at /sys/fs/scoutfs.
+
+    Raises ScoutfsError.
+    """
     parent = KERNEL_DIRECTORY.parent
     if not parent.is_dir():
         raise ScoutfsError(f"there is no {parent}: mount sysfs on /sys first", errno.ENOENT)
@@ -71,7 +79,7 @@ def _show_mounts() -> None:
     try:
         unshare_mounts()
         sysfs = mount_of(str(parent), mount_table())
-        # only these mounts are detached from the host: what the program mounts elsewhere propagates as before
+        # Stop propagation to the host only for sysfs, so that anything the program mounts elsewhere still propagates.
         mount("", "/" if sysfs is None else sysfs.target, "", _MS_SLAVE | _MS_REC, "")
         for directory in (sysfs_directory().parent, sysfs_directory()):
             directory.mkdir(mode=0o755, parents=True, exist_ok=True)
@@ -87,7 +95,7 @@ def _show_mounts() -> None:
 
 
 def _make_writable(directory: Path) -> None:
-    """Cover a directory of sysfs with a tmpfs that has the same subdirectories, with all mounts below them."""
+    """Cover a sysfs directory with a writable tmpfs, and bind-mount each of its subdirectories back into place."""
     with walked_once(directory) as covered:
         mount("scoutfs-run", str(directory), "tmpfs", _MS_NOSUID_NODEV_NOEXEC, "mode=755")
         for path in covered.iterdir():
@@ -96,7 +104,7 @@ def _make_writable(directory: Path) -> None:
 
 
 def _first_environment() -> dict[bytes, bytes]:
-    """Return the environment with which this process has started: Python adds LC_CTYPE in the C locale."""
+    """Return the environment that this process was started with, since Python adds LC_CTYPE in the C locale."""
     with contextlib.suppress(OSError):
         variables = (each.partition(b"=") for each in Path("/proc/self/environ").read_bytes().split(b"\0"))
         return {name: value for name, _, value in variables if name}

@@ -1,4 +1,4 @@
-"""`scoutfs simulate`: run of a simulated cluster from a seed or a transcript."""
+"""`scoutfs simulate`: run a simulated cluster from a seed or a transcript."""
 
 from __future__ import annotations
 

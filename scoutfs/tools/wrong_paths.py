@@ -1,7 +1,7 @@
-"""Refusals of a directory where a command needs a device, and of a device where it needs a mount.
+"""Helpful errors for a directory given where a command needs a device, and a device given where it needs a mount.
 
-Each message names the right path if the mount table has it.  Paths on a ScoutFS mount are recognized by the table
-alone, because access to a hung mount would block.
+Each message suggests the right path if the mount table has it.  Paths on a ScoutFS mount are recognized from the table
+alone, because accessing a hung mount would block.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`scoutfs archive`: setup, state and service of the archiver, and its work on chosen files."""
+"""`scoutfs archive`: set up, inspect and run the archiver, or apply it to particular files."""
 
 from __future__ import annotations
 
@@ -126,7 +126,8 @@ def _set(args: argparse.Namespace) -> int:
 
 def _status(args: argparse.Namespace) -> int:
     as_root()
-    if (found := read_status(mount_point(args.mount))) is None or found.policy is None:
+    found = read_status(mount_point(args.mount))
+    if found is None or found.policy is None:
         raise no_archive(args.mount)
     problems = [f"  {text}" for text in found.problems()]
     if args.json:

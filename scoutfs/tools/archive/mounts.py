@@ -1,4 +1,4 @@
-"""Common parts of `scoutfs archive` and `scoutfs quota`: their actions, and the lookup of the volume of a path."""
+"""Code shared by `scoutfs archive` and `scoutfs quota`: dispatching actions, and finding the volume of a path."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Actions:
         example: arguments for the example in the help
         run: function that takes the parsed arguments and returns the exit status
         more: further paragraphs of help
-        has_mount: the action requires a mount point, `args.mount`
+        has_mount: True if the action requires a mount point, which is stored in `args.mount`
         """
         example = f"\n  {self._parser.prog} {name} {example}".rstrip()
         self._parser.epilog = f"{self._parser.epilog}{example}"
@@ -56,7 +56,7 @@ class Actions:
         return parser
 
     def run(self, argv: Sequence[str] | None) -> int:
-        """Run an action and return its exit status.  Raises ScoutfsError."""
+        """Parse `argv`, run the selected action and return its exit status.  Raises ScoutfsError."""
         args = self._parser.parse(argv)
         try:
             return args.run(args)
@@ -85,7 +85,7 @@ def mount_point(path: str) -> str:
 
 
 def split_at_mount(path: str) -> tuple[str, tuple[bytes, ...]]:
-    """Return the `mount_point` of a path and the names below it; symbolic links on the volume are not followed."""
+    """Split a path into its mount point and the components below it.  Symbolic links on the volume are not followed."""
     whole = Path(os.path.abspath(path))
     for start in [*reversed(whole.parents), whole]:
         with suppress(ScoutfsError):
@@ -96,9 +96,10 @@ def split_at_mount(path: str) -> tuple[str, tuple[bytes, ...]]:
 
 
 def opened(path: str, *, needs_archive: bool = True) -> ArchivedVolume:
-    """Open the volume that contains `path`, after committing the changes of its node.
+    """Commit the node's pending changes, and open the volume that contains `path`.
 
-    Raises OSError, and ScoutfsError: without root, for a read-only mount, or if a needed archive is missing.
+    Raises ScoutfsError if the caller is not root, the mount is read-only, or `needs_archive` is set and the volume has
+    no archive.  May also raise OSError.
     """
 
     def on_wait() -> None:
@@ -112,6 +113,6 @@ def opened(path: str, *, needs_archive: bool = True) -> ArchivedVolume:
     with MountedVolume(root) as volume:
         if needs_archive and read_policy(volume, read_fsid(root)) is None:
             raise no_archive(root)
-        volume.quota_rules()  # fails for format version 1, which has no indexes of attributes either
+        volume.quota_rules()  # Rejects format version 1, which has neither quotas nor attribute indexes.
         volume.commit()
     return ArchivedVolume(root, on_wait=cache(on_wait))

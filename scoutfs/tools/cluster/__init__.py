@@ -1,4 +1,4 @@
-"""`scoutfs cluster`: throw-away cluster on this machine, and faults in it, for developers and CI."""
+"""`scoutfs cluster`: create a throwaway cluster on this machine and inject faults, for developers and CI."""
 
 from __future__ import annotations
 
@@ -72,12 +72,14 @@ examples:
   scoutfs cluster status --json /tmp/c | jq -r '.members[] | select(.role == "leader").directory'
   scoutfs cluster down /tmp/c
 """
-_LEADER, _ALL, _WORKS = "leader", "all", "works"
+_LEADER = "leader"
+_ALL = "all"
+_WORKS = "works"
 
 
 def main(argv: Sequence[str]) -> int:
     """Run the command; return the exit status.  Raises ScoutfsError."""
-    # Not `parse`, which would take the options of the program of `cluster run` for our own.
+    # Do not use `parse`: it would mistake the options of the program that `cluster run` starts for our own.
     args = _parser().parse_args(argv)
     if os.geteuid() != 0:
         raise ScoutfsError("clusters need root: use sudo", errno.EPERM)
@@ -144,7 +146,7 @@ def _clean_up(cluster: LocalCluster) -> None:
     try:
         cluster.remove()
     except ScoutfsError as error:
-        # printed here, so that the reason for the clean-up is reported too
+        # Print instead of raising, so as not to hide the error that caused the cleanup.
         print(f"scoutfs: {error}; `scoutfs cluster down {cluster.directory}` tries again", file=sys.stderr)
 
 
@@ -155,7 +157,7 @@ def _show(cluster: LocalCluster, *, as_json: bool) -> None:
 
 
 def _members(cluster: LocalCluster, words: Sequence[str]) -> list[int]:
-    """Return the numbers of the members that the command line names; raises ScoutfsError."""
+    """Convert operands (numbers, `leader` or `all`) to a list of node numbers.  Raises ScoutfsError."""
     if _ALL in words:
         return list(cluster.numbers)
     members = []
@@ -218,7 +220,7 @@ _TERMINATING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 @contextlib.contextmanager
 def _terminated_by_exception() -> Iterator[None]:
-    """Let SIGTERM and SIGHUP raise SystemExit, so that a canceled CI job cleans up too."""
+    """Make SIGTERM and SIGHUP raise SystemExit, so that a canceled CI job still cleans up."""
 
     def end(number: int, frame: FrameType | None) -> NoReturn:
         sys.exit(128 + number)
@@ -288,7 +290,8 @@ def _count(text: str) -> int:
 
 
 def _data_size(text: str) -> int:
-    if not 1 << 20 <= (found := size(text)) <= IMAGE_SIZE:
+    found = size(text)
+    if not 1 << 20 <= found <= IMAGE_SIZE:
         raise argparse.ArgumentTypeError(f"'{text}' is not between 1M and {IMAGE_SIZE >> 30}G")
     return found
 

@@ -1,4 +1,4 @@
-"""`fsck.scoutfs` and `scoutfs fsck`: check and repair of a volume."""
+"""`fsck.scoutfs` and `scoutfs fsck`: check a volume and repair it."""
 
 from __future__ import annotations
 
@@ -26,8 +26,13 @@ from scoutfs.tools.fsck.devices import open_devices, reason_not_to_accept, reaso
 from scoutfs.tools.fsck.output import ProgressBar, json_text, repair_lines, text
 from scoutfs.tools.wrong_paths import mount_points
 
-CLEAN, CORRECTED, UNCORRECTED, OPERATIONAL, USAGE, CANCELLED = 0, 1, 4, 8, 16, 32
-"""Exit statuses of fsck(8); CORRECTED and UNCORRECTED may be added."""
+# The exit statuses of fsck(8).  CORRECTED and UNCORRECTED can be combined.
+CLEAN = 0
+CORRECTED = 1
+UNCORRECTED = 4
+OPERATIONAL = 8
+USAGE = 16
+CANCELLED = 32
 
 _OPTIONS = (
     Option("no-change", "n"),
@@ -98,7 +103,7 @@ class _Request:
 def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None) -> int:
     """Run the program and return its exit status.
 
-    argv: arguments of `scoutfs fsck`; None runs `fsck.scoutfs` with the arguments of the process
+    argv: the arguments of `scoutfs fsck`, or None to run as `fsck.scoutfs` with the process's arguments
     """
     open_missing_streams()
     program = "fsck.scoutfs" if argv is None else "scoutfs fsck"
@@ -112,7 +117,7 @@ def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None) -> in
         except DataDeviceOnly as error:
             if request.mode != "automatic":
                 raise
-            # At boot, fsck(8) gives only the device of fstab. A failure would prevent the mount.
+            # At boot, fsck(8) passes only the data device from fstab.  Failing here would prevent the mount.
             print(f"{program}: nothing was checked: {error}", file=sys.stderr)
             return CLEAN
         sys.stdout.flush()
@@ -177,7 +182,8 @@ def _check(request: _Request, program: str, io: SystemIO | None) -> int:
     if mode == "ask" and (request.json or not (sys.stdin and sys.stdin.isatty() and sys.stdout.isatty())):
         mode = "no-change"
     with open_devices(request.paths, io) as found, _progress(request, found.meta.path) as progress:
-        meta, data = found.meta, found.data
+        meta = found.meta
+        data = found.data
         points = [] if request.force else mount_points(request.paths)
         for point in points:
             warning = f"the volume is mounted on {point}: only committed changes are checked"
@@ -206,7 +212,7 @@ def _is_wanted() -> bool:
 
 
 def _repair(request: _Request, outcome: Outcome, automatic: bool, io: SystemIO | None) -> Repaired:
-    """Repair the volume unless a mount may use it."""
+    """Repair the volume, unless it may be mounted or its data device is in doubt; the result then gives the reason."""
     reason = "" if request.offline else reason_not_to_repair(outcome)
     if reason:
         return Repaired(outcome, outcome, reason=reason)
@@ -214,11 +220,14 @@ def _repair(request: _Request, outcome: Outcome, automatic: bool, io: SystemIO |
         open_devices(request.paths, io, writable=True, accept_outdated=request.accept_data_device) as found,
         _progress(request, found.meta.path) as progress,
     ):
-        meta, data = found.meta, found.data
+        meta = found.meta
+        data = found.data
         if data is None:
             return Repaired(outcome, outcome, reason="give the data device as well: a repair needs both")
-        if not request.accept_data_device and (reason := reason_not_to_accept(found, automatic=automatic)):
-            return Repaired(outcome, outcome, reason=reason)
+        if not request.accept_data_device:
+            reason = reason_not_to_accept(found, automatic=automatic)
+            if reason:
+                return Repaired(outcome, outcome, reason=reason)
         if outcome.super_block is not None and read_super_block(meta).raw.hdr.seq != outcome.super_block.raw.hdr.seq:
             raise ScoutfsError(f"{meta.path}: the volume has changed since the check: it is in use", errno.EBUSY)
         fence_all_nodes(meta, data, found.fsid)

@@ -1,4 +1,7 @@
-"""`scoutfs read-xattr-index`: inodes by attributes with the tag indx, in the original's format (spec 06 §7, §8.5)."""
+"""`scoutfs read-xattr-index`: list inodes sorted by their extended attributes tagged `indx` (spec 06 §7, §8.5).
+
+The output has the same format as that of the kernel module's tool.
+"""
 
 from __future__ import annotations
 

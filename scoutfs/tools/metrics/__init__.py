@@ -1,4 +1,4 @@
-"""`scoutfs metrics`: numbers about volumes and mounts for Prometheus."""
+"""`scoutfs metrics`: export statistics about volumes and nodes to Prometheus."""
 
 from __future__ import annotations
 
@@ -39,23 +39,24 @@ examples:
 """
 
 REQUEST_TIMEOUT = 5.0
-"""Seconds after which a silent client is disconnected: there is one connection at a time."""
+"""Seconds after which an idle HTTP client is disconnected, since only one connection is served at a time."""
 
 
 FRESH = 1.0
-"""Seconds for which metrics are reused: frequent requests cost little, and a slow one does not delay all later ones."""
+"""Seconds for which metrics are cached.  This makes frequent scrapes cheap, and lets a backlog of them drain."""
 
 
 class Collector:
-    """Collector of `prometheus_client` that reads the state of the mounts."""
+    """A `prometheus_client` collector that reads the state of the nodes on this host."""
 
     def __init__(self, target: str | None, timeout: float) -> None:
-        self._target, self._timeout = target, timeout
+        self._target = target
+        self._timeout = timeout
         self._known: tuple[Metric, ...] = ()
         self._known_at = float("-inf")
 
     def collect(self) -> Iterable[Metric]:
-        """Return all metrics; a host without mounts has only their number, 0."""
+        """Return all metrics.  If nothing is mounted on this host, the only one is a node count of 0."""
         if time.monotonic() - self._known_at > FRESH:
             self._known = tuple(self._read())
             self._known_at = time.monotonic()
@@ -77,11 +78,11 @@ class _Handler(WSGIRequestHandler):
     timeout = REQUEST_TIMEOUT
 
     def log_message(self, format: str, *args: object) -> None:
-        """Log nothing: scrapes are frequent."""
+        """Suppress the request log, because scrapes are frequent."""
 
 
 class _Server(WSGIServer):
-    """Server with one thread: the state is read in forks of this process."""
+    """The HTTP server.  It is single-threaded because reading the nodes' state forks this process."""
 
 
 class _Server6(_Server):

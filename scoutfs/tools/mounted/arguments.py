@@ -51,12 +51,12 @@ def add_range(parser: argparse.ArgumentParser, *, length: str) -> None:
 
 
 def number(text: str) -> int:
-    """Return a number in C notation, for argparse."""
+    """Parse a number in C notation, as an argparse type."""
     return _for_argparse(parse_number, text)
 
 
 def size(text: str) -> int:
-    """Return a size in bytes, for argparse; the suffixes K M G T P are powers of 1024."""
+    """Parse a size in bytes, as an argparse type.  The suffixes K, M, G, T and P are powers of 1024."""
     return _for_argparse(parse_size, text)
 
 

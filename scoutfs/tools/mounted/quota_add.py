@@ -1,4 +1,4 @@
-"""`scoutfs quota-add`: addition of one quota rule (spec 06 §7, §9)."""
+"""`scoutfs quota-add`: add one quota rule (spec 06 §7, §9)."""
 
 from __future__ import annotations
 

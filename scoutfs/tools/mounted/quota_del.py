@@ -1,4 +1,4 @@
-"""`scoutfs quota-del`: deletion of one quota rule (spec 06 §7, §9)."""
+"""`scoutfs quota-del`: delete one quota rule (spec 06 §7, §9)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`scoutfs quota-list`: all quota rules, in the format of the kernel module's tool (spec 06 §7, §9)."""
+"""`scoutfs quota-list`: print all quota rules, in the format of the kernel module's tool (spec 06 §7, §9)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`scoutfs quota-restore`: addition of the quota rules that `quota-list` printed (spec 06 §7, §9)."""
+"""`scoutfs quota-restore`: add the quota rules from a saved `quota-list` output (spec 06 §7, §9)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`scoutfs quota-wipe`: deletion of all quota rules (spec 06 §7, §9)."""
+"""`scoutfs quota-wipe`: delete all quota rules (spec 06 §7, §9)."""
 
 from __future__ import annotations
 

@@ -53,7 +53,8 @@ def _run(args: argparse.Namespace) -> int:
         ("metadata", "total_meta_blocks", LARGE_BLOCK_SIZE),
         ("data", "total_data_blocks", SMALL_BLOCK_SIZE),
     ):
-        old, new = size_text(before[name] * block_size), size_text(after[name] * block_size)
+        old = size_text(before[name] * block_size)
+        new = size_text(after[name] * block_size)
         print(f"{what}: {new}, " + (f"was {old}" if new != old else "already uses the whole device"))
     return 0
 

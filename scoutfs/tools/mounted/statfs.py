@@ -1,4 +1,4 @@
-"""`scoutfs statfs`: statistics of a mounted volume, in the original's format (spec 06 §7)."""
+"""`scoutfs statfs`: print the IDs and sizes of a mounted volume, like the kernel module's tool (spec 06 §7)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from scoutfs.tools.mounted.arguments import add_mount, mount_parser
 from scoutfs.tools.reading.arguments import add_json
 
 FIELDS = ("fsid", "rid", "committed_seq", "total_meta_blocks", "total_data_blocks")
-"""Printed fields; fsid and rid have 16 hexadecimal digits."""
+"""The fields to print, in order.  The fsid and the rid are shown as 16 hexadecimal digits."""
 
 _DESCRIPTION = f"""\
 Print one line for each of {", ".join(FIELDS)}.

@@ -1,4 +1,4 @@
-"""`scoutfs sync`: commit of a mount, also where sync(2) and syncfs(2) do not reach it (spec 06 §11.1)."""
+"""`scoutfs sync`: commit a node's changes, even on mounts that sync(2) and syncfs(2) do not reach (spec 06 §11.1)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`scoutfs change-fencing`: switch of an unmounted volume between persistent reservations and the fence daemon."""
+"""`scoutfs change-fencing`: switch an unmounted volume between persistent reservations and the fence daemon."""
 
 from __future__ import annotations
 
@@ -30,10 +30,11 @@ def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None) -> in
     args = _parser().parse(argv)
     paths = [args.device] if args.other is None else [args.device, args.other]
     with open_devices(paths, io, writable=True, accept_outdated=args.force) as found:
-        meta, data = found.meta, found.data
+        meta = found.meta
+        data = found.data
         if data is None:
             raise ScoutfsError(f"{meta.path}: this is a metadata device: give its data device as well", errno.EINVAL)
-        if found.outdated:  # more than a crash explains
+        if found.outdated:  # The two devices are further apart than a crash could explain.
             raise ScoutfsError(found.outdated)
         meta_super = read_super(meta, "meta")
         data_super = read_super(data, "data", fsid=meta_super.fsid)
@@ -45,10 +46,12 @@ def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None) -> in
         if not args.force:
             check_unused(meta, meta_super, "change its fencing (on a copy of the volume, use --force)", is_dead_here)
         fence_all_nodes(meta, data, meta_super.fsid, release=args.method == DAEMON)
-        if args.method == RESERVATIONS and (obstacle := try_reservations(distinct(meta, data))):
-            raise no_reservations(obstacle)
+        if args.method == RESERVATIONS:
+            obstacle = try_reservations(distinct(meta, data))
+            if obstacle:
+                raise no_reservations(obstacle)
         flag = int(SuperFlag.RESERVATIONS)
-        # the metadata device decides, so it is written last
+        # The metadata device's flag is the one that counts, so write it last.
         for device, old in ((data, data_super), (meta, meta_super)):
             flags = old.raw.flags & ~flag | (flag if args.method == RESERVATIONS else 0)
             device.write(SUPER_OFFSET, changed_super(old, {"flags": flags}), durable=True)

@@ -1,4 +1,7 @@
-"""`scoutfs change-kernel-hosts`: KERNEL_HOSTS and EXCLUDES_MODULE of an unmounted volume (spec 07 §9)."""
+"""`scoutfs change-kernel-hosts`: record whether the kernel module shares an unmounted volume (spec 07 §9).
+
+The answer is stored in the superblock, as the flag KERNEL_HOSTS and the format version bit EXCLUDES_MODULE.
+"""
 
 from __future__ import annotations
 
@@ -83,7 +86,7 @@ def _parser() -> CommandParser:
 
 
 def module_obstacle(slots: Mapping[int, SlotAddress], *, uses_reservations: bool) -> str:
-    """Return why the kernel module cannot mount a volume, empty if it can."""
+    """Return why the kernel module could not mount a volume with these settings, or "" if it could."""
     if uses_reservations:
         return "the kernel module cannot use persistent reservations: choose the fencing method daemon"
     if any(":" in slot.address for slot in slots.values()):
@@ -92,7 +95,7 @@ def module_obstacle(slots: Mapping[int, SlotAddress], *, uses_reservations: bool
 
 
 def _forget_members(meta: Device, super_block: SuperBlock) -> None:
-    """Give the blocks of the module a mark: otherwise the next server would set the flag again."""
+    """Add our mark to the quorum blocks that the kernel module wrote, or the next server would set the flag again."""
     end_mounts(meta, super_block)
     for slot in super_block.quorum_config.slots:
         block = read_quorum_block(meta, super_block.fsid, slot)

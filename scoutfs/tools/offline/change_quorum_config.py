@@ -1,4 +1,4 @@
-"""`scoutfs change-quorum-config`: replacement of the quorum slots of a volume (spec 01 §8.1, §8.2; spec 07 §4)."""
+"""`scoutfs change-quorum-config`: replace all quorum slots of a volume (spec 01 §8.1, §8.2; spec 07 §4)."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ def _parse(arguments: Sequence[str]) -> _Request:
 
 
 def _change(request: _Request, io: SystemIO, is_dead: IsDead) -> None:
-    """Check everything, write the super block, print the result; raises ScoutfsError."""
+    """Change the slots online or, with --offline, check the volume and rewrite its superblock.  Raises ScoutfsError."""
     path = request.paths[0]
     if not request.offline:
         from scoutfs.tools.member import change_slots
@@ -112,17 +112,18 @@ def _change(request: _Request, io: SystemIO, is_dead: IsDead) -> None:
     with open_device(path, "meta", io, read_only=request.dry_run) as device:
         old = read_meta_super(device)
         identify_for_writing([device])
-        if old.has_kernel_hosts and (obstacle := module_obstacle(request.slots, uses_reservations=False)):
-            raise ScoutfsError(
-                f"{path}: {obstacle}, or first run 'scoutfs change-kernel-hosts no META-DEVICE'", errno.EINVAL
-            )
+        if old.has_kernel_hosts:
+            obstacle = module_obstacle(request.slots, uses_reservations=False)
+            if obstacle:
+                remedy = "or first run 'scoutfs change-kernel-hosts no META-DEVICE'"
+                raise ScoutfsError(f"{path}: {obstacle}, {remedy}", errno.EINVAL)
         damaged = check_unused(device, old, "change the quorum config", is_dead)
         config = QuorumConfig(old.raw.qconf.version + 1, request.slots)
         block = changed_super(old, {"qconf": config_to_struct(config)})
         new = SuperBlock.parse(block)
         if not request.dry_run:
             end_mounts(device, old)
-            end_mounts(device, new)  # a slot that another tool has removed may still name a leader
+            end_mounts(device, new)  # The block of a slot that another tool removed may still name a leader.
             device.write(SUPER_OFFSET, block, durable=True)
         for line in (*map(_replaced, damaged.values()), *slot_warnings(request.slots)):
             print(line, file=sys.stderr)

@@ -1,4 +1,4 @@
-"""`scoutfs check-fencing`: trial of the persistent reservations of devices, from two hosts."""
+"""`scoutfs check-fencing`: test from two hosts whether devices can fence by persistent reservations."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from scoutfs.tools.wrong_paths import refuse_directory
 _POLL = 0.1
 
 _STEP_TIMEOUT = 60.0
-"""Seconds for a step of the other host once it has arrived, and for storage that was restarted."""
+"""Seconds to wait for each step of the other host once it has joined the test, and for storage to come back up."""
 
 _DESCRIPTION = """\
 Test whether devices can fence a host by persistent reservations.  Run the command on two hosts at the same time.
@@ -97,9 +97,11 @@ def main(
             verdict, text = _check_persistence(trial, units, wait, is_restarted=args.restart)
         except (NoReservations, ReservationError) as error:
             remedy = "fix that, or create the volume with --fencing daemon and use scoutfs-fenced(8)"
-            verdict, text = _Verdict.FAILS, f"Fencing by reservations does NOT work: {error}: {remedy}."
+            verdict = _Verdict.FAILS
+            text = f"Fencing by reservations does NOT work: {error}: {remedy}."
         except Undecided as error:
-            verdict, text = _Verdict.UNDECIDED, f"No result: {error}."
+            verdict = _Verdict.UNDECIDED
+            text = f"No result: {error}."
             deadline = 0.0
     if args.json:
         print(json_line({"verdict": verdict.name.lower(), "text": text, "passed": steps}), end="")
@@ -144,7 +146,8 @@ def _check_persistence(
     trial: Trial, units: Sequence[TrialUnit], sleep: Callable[[float], None], *, is_restarted: bool
 ) -> tuple[_Verdict, str]:
     if is_restarted:
-        keeps, how = _is_reserved_again(trial, sleep), "The keys have survived a restart of the storage"
+        keeps = _is_reserved_again(trial, sleep)
+        how = "The keys have survived a restart of the storage"
     else:
         keeps = all(unit.promises_to_keep_keys() for unit in units)
         how = "The storage reports that it keeps the keys across a restart; --restart tests that"
@@ -167,9 +170,9 @@ def _is_reserved_again(trial: Trial, sleep: Callable[[float], None]) -> bool:
 
 
 class _Interruptions:
-    """Ctrl-C, SIGTERM and SIGHUP, which raise KeyboardInterrupt only while the check waits, or when it has ended.
+    """A handler for Ctrl-C, SIGTERM and SIGHUP that defers KeyboardInterrupt until the check is waiting or done.
 
-    At any other moment, they could cut the removal of a key short.
+    At any other moment, the exception could interrupt the removal of a key, and leave it on the device.
     """
 
     def __init__(self) -> None:
@@ -178,7 +181,7 @@ class _Interruptions:
 
     @contextlib.contextmanager
     def deferred(self) -> Iterator[None]:
-        """Handle the signals."""
+        """Defer the signals for the duration of the block, and raise KeyboardInterrupt afterwards if one arrived."""
         with contextlib.ExitStack() as stack:
             with contextlib.suppress(ValueError):  # not the main thread
                 for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
@@ -188,7 +191,7 @@ class _Interruptions:
 
     @contextlib.contextmanager
     def allowed(self) -> Iterator[None]:
-        """Let a signal interrupt a wait, also one that has arrived before."""
+        """Allow signals to interrupt the block, including a signal that was deferred earlier."""
         self._is_allowed = True
         try:
             self._raise_pending()
@@ -203,5 +206,6 @@ class _Interruptions:
 
     def _raise_pending(self) -> None:
         if self._is_pending:
-            self._is_pending = self._is_allowed = False
+            self._is_pending = False
+            self._is_allowed = False
             raise KeyboardInterrupt

@@ -1,4 +1,4 @@
-"""`mkfs.scoutfs` and `scoutfs mkfs`: creation of a volume on one or two devices (spec 01 §6)."""
+"""`mkfs.scoutfs` and `scoutfs mkfs`: create a volume on one or two devices (spec 01 §6)."""
 
 from __future__ import annotations
 
@@ -47,16 +47,16 @@ SIZE_MIN = 64 << 30
 """Minimum size of each device in bytes, unless -A is given."""
 
 SERVER_META_SIZE_MIN = 256 << 20
-"""Minimum size of the metadata in bytes for servers of mount.scoutfs, see docs/design.md#free-space."""
+"""Minimum metadata size in bytes that a user-space server needs; see docs/design.md#free-space."""
 
 KERNEL_META_SIZE_MIN = (1031 + 2 * (34681 + 2 * 8185)) * LARGE_BLOCK_SIZE
-"""Minimum size of the metadata in bytes for servers of the kernel module, about 6.3 GiB.
+"""Minimum metadata size in bytes that the kernel module's server needs, about 6.3 GiB.
 
-Each half of the free blocks must hold the reserve of a server with one client, and two full lists (spec 04).
+Each half of the free blocks must hold the server's reserve for one client, plus two full allocator lists (spec 04).
 """
 
 KERNEL_META_SIZE_PER_MOUNT = 2 * 18311 * LARGE_BLOCK_SIZE
-"""Bytes of metadata that such a server keeps in reserve for each mount after the first, about 2.24 GiB (spec 03 §7)."""
+"""Bytes of metadata that the kernel module's server reserves for each additional node, about 2.24 GiB (spec 03 §7)."""
 
 _ZONE_BLOCKS_MIN = 1 << 20
 _ZONES_MAX = 1024
@@ -125,7 +125,7 @@ examples:
 
 @dataclass
 class _Request:
-    """Parsed command line; sizes are in bytes, 0 if not given."""
+    """The parsed command line of mkfs.  Sizes are in bytes, and 0 if they were not given."""
 
     slots: dict[int, SlotAddress] = field(default_factory=dict)
     paths: list[str] = field(default_factory=list)
@@ -143,7 +143,7 @@ class _Request:
     json: bool = False
 
     def note(self, text: str) -> None:
-        """Print an informational message."""
+        """Print an informational message, unless --quiet was given.  With --json it goes to standard error."""
         if not self.quiet:
             print(text, file=sys.stderr if self.json else sys.stdout)
 
@@ -151,11 +151,11 @@ class _Request:
 def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None) -> int:
     """Run the program and return its exit status.
 
-    argv: arguments of `scoutfs mkfs`; None runs `mkfs.scoutfs` with the arguments of the process
+    argv: the arguments of `scoutfs mkfs`, or None to run as `mkfs.scoutfs` with the process's arguments
     """
     open_missing_streams()
     program = "mkfs" if argv is not None else os.path.basename(sys.argv[0])
-    # For examples: errors use the original's name `mkfs`, but that command alone belongs to util-linux.
+    # Errors say `mkfs`, like the kernel module's tool.  Examples cannot, because that command belongs to util-linux.
     command_name = program if argv is None else "scoutfs mkfs"
     arguments = list(sys.argv[1:] if argv is None else argv)
 
@@ -179,7 +179,8 @@ def _parse(arguments: Sequence[str], program: str) -> _Request:
     if request.metadata_size and len(request.paths) == 2:
         raise UsageError("--metadata-size is only valid for a volume on one device")
     if request.kernel_hosts:
-        if obstacle := module_obstacle(request.slots, uses_reservations=request.fencing == RESERVATIONS):
+        obstacle = module_obstacle(request.slots, uses_reservations=request.fencing == RESERVATIONS)
+        if obstacle:
             raise UsageError(obstacle)
         request.fencing = DAEMON
     return request
@@ -247,8 +248,9 @@ def _rounded(value: str, what: str, unit: int) -> int:
 
 
 def _size_warnings(meta_size: int, members: int) -> list[str]:
-    """Return a warning if the metadata is too small for a server of some kind while all `members` are mounted."""
-    prefix, kernel_min = f"warning: {size_text(meta_size)} of metadata is", size_text(KERNEL_META_SIZE_MIN)
+    """Return a warning if the metadata is too small for our server, or for the kernel module's with `members` nodes."""
+    prefix = f"warning: {size_text(meta_size)} of metadata is"
+    kernel_min = size_text(KERNEL_META_SIZE_MIN)
     if meta_size < SERVER_META_SIZE_MIN:
         needed = f"{size_text(SERVER_META_SIZE_MIN)}, the kernel module about {kernel_min}"
         return [f"{prefix} too small: user-space servers need {needed}"]
@@ -260,7 +262,7 @@ def _size_warnings(meta_size: int, members: int) -> list[str]:
 
 
 def _make(request: _Request, io: SystemIO, environment: Mapping[str, str]) -> None:
-    """Check everything, write the volume, print the result; raises ScoutfsError. All checks come before the writes."""
+    """Create the volume and print a summary.  All checks precede the first write.  Raises ScoutfsError."""
     fsid, uuid_, created = _identity(environment)
     with _devices(request, io) as (meta, data):
         warnings: list[str] = []
@@ -310,8 +312,10 @@ def _make(request: _Request, io: SystemIO, environment: Mapping[str, str]) -> No
 
 
 def _identity(environment: Mapping[str, str]) -> tuple[int, uuid.UUID, int]:
-    """Return a random fsid and uuid, and the time in nanoseconds, rounded to microseconds; tests can override them."""
-    fsid, uuid_, created = secrets.randbits(64) or 1, uuid.uuid4(), time.time_ns() // 1000 * 1000
+    """Return (fsid, UUID, creation time in nanoseconds) for a new volume.  Tests override them with SCOUTFS_MKFS_*."""
+    fsid = secrets.randbits(64) or 1
+    uuid_ = uuid.uuid4()
+    created = time.time_ns() // 1000 * 1000  # whole microseconds
     try:
         if text := environment.get("SCOUTFS_MKFS_FSID"):
             fsid = int(text, 16)
@@ -327,7 +331,7 @@ def _identity(environment: Mapping[str, str]) -> tuple[int, uuid.UUID, int]:
 
 @contextmanager
 def _devices(request: _Request, io: SystemIO) -> Iterator[tuple[Device, Device]]:
-    """Open the devices and check their contents; yields the same device twice if only one was given."""
+    """Open the devices, check their contents and yield (metadata, data).  A single device is yielded in both roles."""
     names = ("meta dev", "data dev") if len(request.paths) == 2 else ("device",)
     opened: list[Device] = []
     try:
@@ -345,7 +349,7 @@ def _devices(request: _Request, io: SystemIO) -> Iterator[tuple[Device, Device]]
 
 
 def _is_same(path: str, other: str) -> bool:
-    """Return True if both paths refer to the same device or file, which cannot be opened exclusively twice."""
+    """Return True if both paths name the same device or file, which could not be opened exclusively twice."""
     try:
         one, two = os.stat(path), os.stat(other)
     except OSError:
@@ -378,7 +382,7 @@ def _split(device: Device, request: _Request) -> tuple[Device, Device]:
 
 
 def _usable_size(kind: str, size: int, limit: int, least: int, request: _Request) -> int:
-    """Return the size of a device after the limit of the command line; raises ScoutfsError if it is too small."""
+    """Return how many bytes of a device to use, given the user's `limit`.  Raises ScoutfsError if that is too few."""
     if limit > size:
         request.note(
             f"Device size limit of {size_text(limit)} for {kind} device is greater than {size_text(size)} available,"
@@ -400,7 +404,7 @@ def _usable_size(kind: str, size: int, limit: int, least: int, request: _Request
 
 
 def _check_zone(zone_blocks: int, data_blocks: int) -> None:
-    """Check the option data_alloc_zone_blocks (spec 01 §3.3)."""
+    """Raise ScoutfsError if --data-alloc-zone-blocks is out of range for the data device (spec 01 §3.3)."""
     if not zone_blocks:
         return
     if zone_blocks < _ZONE_BLOCKS_MIN:
@@ -415,13 +419,13 @@ def _check_zone(zone_blocks: int, data_blocks: int) -> None:
 
 
 def _remaining_signatures(meta: Device, data: Device) -> list[str]:
-    """Return a line for each foreign signature that `wipe_signatures` could not erase."""
+    """Return a warning for each signature of another format that `wipe_signatures` could not erase."""
     lines = []
     for device in (meta,) if data.path == meta.path else (meta, data):
         try:
             found = probe(device)
         except ScoutfsError:
-            # The volume is complete: a failed probe is not an error.
+            # The volume has already been created, so a failed probe is not an error.
             continue
         if kind := found.get("TYPE"):
             text = f"there is still a signature of {kind}; `wipefs -a -t {kind} {device.path}` removes it"

@@ -1,4 +1,4 @@
-"""Shared parts of the commands that change the super blocks of an unmounted volume (spec 01 §8.1)."""
+"""Code shared by the commands that modify the superblocks of an unmounted volume (spec 01 §8.1)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from scoutfs.tools.offline.contents import has_super_block
 from scoutfs.tools.wrong_paths import refuse_directory
 
 IsDead = Callable[[int, int], bool]
-"""Function that returns True if the mount with an fsid and a rid is known to be dead."""
+"""A function of (fsid, rid) that returns True if that node is known to be dead."""
 
 _Request = TypeVar("_Request")
 
@@ -36,7 +36,7 @@ def run_offline_command(
 ) -> int:
     """Run a command that changes an unmounted volume, and return its exit status.
 
-    argv: arguments, None for those of the process
+    argv: the command's arguments, or None to use the process's
     parse: parses the arguments; raises UsageError
     perform: does the work; raises ScoutfsError
     io, is_dead: replacements for tests
@@ -51,7 +51,7 @@ def run_offline_command(
 
 
 def parse_format_version(text: str) -> int:
-    """Return the format version that a command line names; raises UsageError."""
+    """Parse a format version from the command line.  Raises UsageError if it is not supported."""
     version = parse_number(text)
     if not FORMAT_VERSION_MIN <= version <= FORMAT_VERSION_MAX:
         versions = f"{FORMAT_VERSION_MIN}-{FORMAT_VERSION_MAX}"
@@ -60,7 +60,7 @@ def parse_format_version(text: str) -> int:
 
 
 def open_device(path: str, role: str, io: SystemIO, *, read_only: bool = False) -> Device:
-    """Open a device of an unmounted volume.  Raises ScoutfsError, EBUSY if it is in use on this host.
+    """Open a device of an unmounted volume.  Raises ScoutfsError, with EBUSY if it is in use on this host.
 
     role: "meta" or "data", for messages
     read_only: do not claim the device, because nothing will be written
@@ -77,9 +77,10 @@ def open_device(path: str, role: str, io: SystemIO, *, read_only: bool = False) 
 
 
 def read_super(device: Device, role: str, *, fsid: int | None = None) -> SuperBlock:
-    """Read the super block of a device; raises ScoutfsError, EIO if it cannot be read or is damaged.
+    """Read a device's superblock.  Raises ScoutfsError if it is unreadable, corrupt or of an unsupported version.
 
-    fsid: ID that the block must have
+    role: "meta" or "data", for messages
+    fsid: the volume ID that the superblock must have, or None for any
     """
     try:
         super_block = SuperBlock.parse(device.read(SUPER_OFFSET, SMALL_BLOCK_SIZE))
@@ -96,7 +97,7 @@ def read_super(device: Device, role: str, *, fsid: int | None = None) -> SuperBl
 
 
 def data_part(device: Device, super_block: SuperBlock) -> Device | None:
-    """Return the data part of a volume on one device, None for the metadata device of two.  Raises DeviceError."""
+    """Return the data part of a single-device volume, or None if `device` holds only metadata.  Raises DeviceError."""
     start = super_block.total_meta_blocks * LARGE_BLOCK_SIZE
     if not super_block.is_meta or not device.reaches(start + SUPER_OFFSET + SMALL_BLOCK_SIZE):
         return None
@@ -105,7 +106,7 @@ def data_part(device: Device, super_block: SuperBlock) -> Device | None:
 
 
 def read_meta_super(device: Device) -> SuperBlock:
-    """Read the super block of a metadata device; raises as `read_super`, and ScoutfsError for a data device."""
+    """Read a metadata device's superblock like `read_super`, but also raise ScoutfsError for a data device."""
     super_block = read_super(device, "meta")
     if not super_block.is_meta:
         text = "this is the data device of the volume: give its metadata device"
@@ -114,7 +115,7 @@ def read_meta_super(device: Device) -> SuperBlock:
 
 
 def changed_super(super_block: SuperBlock, fields: Mapping[str, Any]) -> bytes:
-    """Return the super block with the given fields, and with its write counter reset."""
+    """Serialize a copy of the superblock with `fields` replaced and its write counter reset to 1."""
     raw = super_block.raw
     return seal(
         build(SuperBlockStruct, {**raw, "hdr": {**raw.hdr, "seq": 1}, **fields}, "superblock"), SMALL_BLOCK_SIZE
@@ -122,11 +123,12 @@ def changed_super(super_block: SuperBlock, fields: Mapping[str, Any]) -> bytes:
 
 
 def check_unused(device: Device, super_block: SuperBlock, purpose: str, is_dead: IsDead) -> dict[int, BlockError]:
-    """Return the slots with damaged blocks.  Raises ScoutfsError with EBUSY if the volume may be mounted on any host.
+    """Raise ScoutfsError (EBUSY) if the volume may be mounted on any host.
 
-    A damaged block cannot show that.  But servers record every mount, also their own, until it has left.
+    Return {slot: error} for the corrupt quorum blocks.  They do not fail the check: such a block cannot show whether
+    its member is running, but the server also records every node, including its own, until that node has left.
 
-    purpose: ends the sentence "The filesystem must be ... unmounted to"
+    purpose: the end of the sentence "The filesystem must be ... unmounted to"
     """
     how_to_recover = (
         f"The filesystem must be fully recovered and cleanly unmounted to {purpose}\nwarning: if no host has it"
@@ -157,9 +159,10 @@ def check_unused(device: Device, super_block: SuperBlock, purpose: str, is_dead:
 
 
 def end_mounts(device: Device, super_block: SuperBlock) -> None:
-    """Record that the mounts of all slots have ended, after `check_unused`; replace damaged blocks.
+    """Mark the nodes of all slots as stopped, and replace corrupt quorum blocks.  Call `check_unused` first.
 
-    The record that a leader was fenced is in the block of another slot: it does not count once that slot is removed.
+    Otherwise a fenced leader could appear to be running again: its fence is recorded in another slot's block, which is
+    ignored once that slot is removed.
     """
     for slot, block in _read_blocks(device, super_block).items():
         new = with_nodes_ended(block) if isinstance(block, QuorumBlock) else QuorumBlock(super_block.fsid, slot)
@@ -170,13 +173,13 @@ def end_mounts(device: Device, super_block: SuperBlock) -> None:
 def first_running_member(
     blocks: Mapping[int, QuorumBlock], is_dead: Callable[[int], bool]
 ) -> tuple[int, EventRecord, EventRecord] | None:
-    """Return (slot, BEGIN, END) of the first slot whose mount may still be running, None if there is none.
+    """Return (slot, BEGIN event, END event) for the first slot whose node may still be running, or None.
 
-    blocks: quorum blocks of all present slots
-    is_dead: returns True if the mount with a rid is known to be dead
+    blocks: the quorum blocks of all configured slots
+    is_dead: returns True if the node with the given rid is known to be dead
 
-    A mount is also dead if it led in a term below the greatest FENCE and did not stop: the leader that wrote this FENCE
-    has fenced it.
+    A leader that never stopped also counts as dead if a FENCE event has a higher term, because the later leader that
+    wrote the event fenced it.
     """
     fenced_below = greatest_fence(blocks)
     for slot, block in sorted(blocks.items()):
@@ -189,12 +192,12 @@ def first_running_member(
 
 
 def is_dead_here(fsid: int, rid: int) -> bool:
-    """Check this host's registry of mounts; kill nothing."""
+    """Return True if this host's registry of nodes proves that the node is dead.  This never kills a process."""
     return LocalFencer(fsid=fsid, own_rid=0).fence(rid, given_up=lambda: True).dead
 
 
 def _read_blocks(device: Device, super_block: SuperBlock) -> dict[int, QuorumBlock | BlockError]:
-    """Return the blocks of all slots, or their damage.  Raises ScoutfsError if one cannot be read."""
+    """Return {slot: quorum block, or its BlockError if it is corrupt}.  Raises ScoutfsError on an I/O error."""
     found: dict[int, QuorumBlock | BlockError] = {}
     for slot in sorted(super_block.quorum_config.slots):
         try:
@@ -208,9 +211,10 @@ def _read_blocks(device: Device, super_block: SuperBlock) -> dict[int, QuorumBlo
 
 
 def _damage(error: BlockError) -> str:
-    """Return the problem with the super block in the wording of the original."""
+    """Describe a corrupt superblock in the same words as the kernel module's tool."""
     block = f"read blkno {SUPER_BLKNO}"
-    stored, expected = error.stored or 0, error.expected or 0
+    stored = error.stored or 0
+    expected = error.expected or 0
     match error.field:
         case "crc":
             return f"crc of {block} failed, stored {stored:08x} != calculated {expected:08x}"

@@ -1,4 +1,4 @@
-"""`scoutfs trim`: discard of the free blocks of an unmounted volume."""
+"""`scoutfs trim`: discard the free blocks of an unmounted volume."""
 
 from __future__ import annotations
 
@@ -45,15 +45,15 @@ examples:
   scoutfs trim --minimum 1M /dev/meta /dev/data"""
 
 _STEP = 1 << 30
-"""Maximum number of bytes of one discard, on devices of up to `_STEPS` times as many."""
+"""Maximum size in bytes of one discard request.  It is scaled up for devices larger than `_STEPS` times this size."""
 _STEPS = 1024
 _STATE_BYTES = (QUORUM_BLKNO + QUORUM_MAX_SLOTS) * SMALL_BLOCK_SIZE - SUPER_OFFSET
-"""Size of the super block and the quorum blocks behind it."""
+"""Combined size in bytes of the superblock and the quorum blocks that follow it."""
 
 
 @dataclass
 class _Part:
-    """Metadata or data of a volume with its free extents, and what has been discarded of them."""
+    """The metadata or the data side of a volume: its free extents, and counts of what has been discarded so far."""
 
     role: str
     device: Device
@@ -65,20 +65,23 @@ class _Part:
 
 
 class _Unmounted:
-    """Metadata device that no mount has written to since this object was made.
+    """A guard that detects whether any node has written to the metadata device since the guard was created.
 
-    Claims keep only the mounts of this host away.  A mount of another host writes its quorum block before any other.
+    Claiming a device only keeps out nodes on this host.  A node on another host can be detected because it writes its
+    quorum block before anything else.
     """
 
     def __init__(self, found: Identity) -> None:
-        self._meta, self._data = found.meta, found.data
+        self._meta = found.meta
+        self._data = found.data
         self._state = found.meta.read(SUPER_OFFSET, _STATE_BYTES)
         self._is_marked = False
 
     def before_discard(self) -> None:
-        """Raise ScoutfsError (EBUSY) if the volume has been mounted since.
+        """Raise ScoutfsError (EBUSY) if a node has mounted the volume in the meantime.
 
-        The first call counts a write in both super blocks: `scoutfs undo` must not go back to what is in free blocks.
+        The first call also increments the write counter in both superblocks.  This disables `scoutfs undo`, which would
+        otherwise return to a state that refers to discarded blocks.
         """
         if self._meta.read(SUPER_OFFSET, _STATE_BYTES) != self._state:
             text = "another host has begun to use the volume: no further blocks were discarded"
@@ -87,7 +90,8 @@ class _Unmounted:
             assert self._data is not None
             count_write(self._data, read_super_block(self._data))
             block = count_write(self._meta, SuperBlock.parse(self._state[:SMALL_BLOCK_SIZE])).build()
-            self._state, self._is_marked = block + self._state[SMALL_BLOCK_SIZE:], True
+            self._state = block + self._state[SMALL_BLOCK_SIZE:]
+            self._is_marked = True
 
 
 def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None) -> int:
@@ -142,8 +146,9 @@ def _size(text: str) -> int:
 
 
 def _free_space(found: Identity, progress: Callable[[Progress], None]) -> list[_Part]:
-    """Return the free blocks of both devices.  Raises ScoutfsError unless a check proves that nothing uses them."""
-    meta, data = found.meta, found.data
+    """Run fsck's check and return the free extents of both devices.  Raises ScoutfsError if damaged or in use."""
+    meta = found.meta
+    data = found.data
     if data is None:
         raise ScoutfsError(f"{meta.path}: this is a metadata device: give its data device as well", errno.EINVAL)
     if found.meta_super is not None:
@@ -170,7 +175,7 @@ def _free_metadata(evidence: Evidence) -> Iterator[Extent]:
 
 
 def _free_data(meta: Device, super_block: SuperBlock) -> Iterator[Extent]:
-    """Yield the free extents of the data device in ascending order; without mounts, one tree has all of them."""
+    """Yield the data device's free extents in ascending order.  With no node mounted, they are all in one tree."""
     tree = Btree(BlockReader(meta, super_block.fsid), Root.of(super_block.raw.data_alloc.root))
     for item in tree.items(*(Key(Zone.FREE_EXTENT_BLKNO, block).sort_bytes for block in (0, Key.ONES.first))):
         yield free_extent(Key.from_sort_bytes(item.key))
@@ -178,7 +183,8 @@ def _free_data(meta: Device, super_block: SuperBlock) -> Iterator[Extent]:
 
 def _trim(part: _Part, args: argparse.Namespace, unmounted: _Unmounted, progress: Callable[[Progress], None]) -> None:
     """Discard the free blocks that the options select, and count them."""
-    device, size = part.device, part.device.size
+    device = part.device
+    size = device.size
     step = _STEP * -(-size // (_STEP * _STEPS))
     for start, end in _ranges(part, args):
         for offset in () if args.dry_run else range(start, end, step):
@@ -200,11 +206,13 @@ def _trim(part: _Part, args: argparse.Namespace, unmounted: _Unmounted, progress
 
 
 def _ranges(part: _Part, args: argparse.Namespace) -> Iterator[tuple[int, int]]:
-    """Yield start and end of the selected free ranges, as bytes of `part.device`; only whole blocks are selected."""
+    """Yield (start, end) in bytes of `part.device` for each free range that the options select, in whole blocks."""
     offset = args.offset - part.device.start
-    first, stop = -(-offset // part.block_size), (offset + args.length) // part.block_size
+    first = -(-offset // part.block_size)  # rounded up
+    stop = (offset + args.length) // part.block_size
     for extent in part.extents:
-        start, end = max(extent.start, first) * part.block_size, min(extent.last + 1, stop) * part.block_size
+        start = max(extent.start, first) * part.block_size
+        end = min(extent.last + 1, stop) * part.block_size
         if end - start >= max(args.minimum, 1):
             yield start, end
 

@@ -1,4 +1,4 @@
-"""`scoutfs undo`: take back a repair of fsck.scoutfs."""
+"""`scoutfs undo`: revert a repair made by fsck.scoutfs."""
 
 from __future__ import annotations
 
@@ -27,9 +27,10 @@ def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None) -> in
     writes = read_undo(args.file)
     if len(args.devices) > 2:
         raise ScoutfsError("a volume has at most two devices")
-    # The file is better proof than the generations, which differ after an interrupted repair or undo.
+    # The generations differ after an interrupted repair or undo, so rely on the undo file to identify the devices.
     with open_devices(args.devices, io, writable=True, accept_outdated=True) as found:
-        meta, data = found.meta, found.data
+        meta = found.meta
+        data = found.data
         if data is None:
             raise ScoutfsError(f"{meta.path}: this is a metadata device: give its data device as well")
         take_back({"meta": meta, "data": data}, writes)

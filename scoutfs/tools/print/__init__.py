@@ -1,4 +1,4 @@
-"""`scoutfs print`: all structures of a metadata device, in the original's format (spec 01 §7)."""
+"""`scoutfs print`: dump all structures on a metadata device, in the format of the kernel module's tool (spec 01 §7)."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ examples:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run the command; return 1 if parts are missing in the output. Raises ScoutfsError."""
+    """Run the command; return 1 if any part of the device could not be printed, else 0.  Raises ScoutfsError."""
     args = _parser().parse(argv)
     refuse_directory(args.device)
     output = Output(sys.stdout.write, lambda text: print(f"scoutfs: print: {text}", file=sys.stderr))

@@ -1,4 +1,4 @@
-"""`scoutfs quorum DIR|DEV` and `scoutfs quorum watch DIR|DEV`: recorded and live state of the quorum of a volume."""
+"""`scoutfs quorum` and `scoutfs quorum watch`: show the recorded and the live state of a volume's quorum."""
 
 from __future__ import annotations
 

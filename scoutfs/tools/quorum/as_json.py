@@ -17,7 +17,7 @@ _DECIMALS = 9
 
 
 def overview_fields(device: str, view: Overview) -> dict[str, Any]:
-    """Return the state recorded on the metadata device."""
+    """Return the quorum state recorded on the metadata device as a JSON object."""
     return json_name("meta_device", device) | {
         "fsid": json_id(view.fsid),
         "uuid": str(uuid.UUID(bytes=view.uuid)),
@@ -35,7 +35,7 @@ def overview_fields(device: str, view: Overview) -> dict[str, Any]:
 
 
 def snapshot_fields(snapshot: LiveCluster) -> dict[str, Any]:
-    """Return one snapshot; `volume` is the state on the metadata device, None if it is not watched."""
+    """Return a cluster snapshot as a JSON object.  Its `volume` is None unless the metadata device was read."""
     return {
         "time": json_time(snapshot.time),
         "volume": overview_fields(snapshot.device or snapshot.target, snapshot.volume) if snapshot.volume else None,
@@ -45,7 +45,7 @@ def snapshot_fields(snapshot: LiveCluster) -> dict[str, Any]:
 
 
 def mount_fields(mount: LiveNode) -> dict[str, Any]:
-    """Return the state that a mount publishes."""
+    """Return the state that a node publishes in its control directory as a JSON object."""
     return json_name("directory", mount.path) | {
         "fsid": json_id(mount.fsid),
         "rid": json_id(mount.rid),
@@ -92,6 +92,7 @@ def _event(record: EventRecord) -> dict[str, Any]:
 
 
 def fence_fields(fence: FenceRequest) -> dict[str, Any]:
+    """Return a fence request as a JSON object."""
     return {
         "rid": json_id(fence.rid),
         "address": fence.address,

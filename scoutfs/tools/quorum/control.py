@@ -1,4 +1,4 @@
-"""Reader for the control directories of mounts: `.scoutfs` of mount.scoutfs, sysfs of the kernel (spec 02 §9.1)."""
+"""Reading of a node's control directory: `.scoutfs` in user space, or sysfs for the kernel module (spec 02 §9.1)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _NOT_A_MEMBER = -1
 
 
 class ControlError(ScoutfsError):
-    """Missing, unresponsive or invalid control directory."""
+    """Raised if a control directory is missing, unresponsive or invalid."""
 
 
 def control_directory(directory: Path) -> Path:
@@ -42,18 +42,18 @@ def control_directory(directory: Path) -> Path:
 
 
 def kernel_controls(directory: Path) -> dict[str, Path]:
-    """Return the control directories in `directory` by "MAJOR:MINOR" of the data devices of their mounts."""
+    """Return {"MAJOR:MINOR" of the data device: control directory} for the kernel module's mounts in `directory`."""
     found = {}
     with contextlib.suppress(OSError):
         for control in directory.iterdir():
             with contextlib.suppress(OSError):
-                if not control.is_symlink():  # links are those of `scoutfs run`, and their mounts may hang
+                if not control.is_symlink():  # Links come from `scoutfs run`, and may lead to a hung mount.
                     found[optional_text(control / "data_device_maj_min").strip()] = control
     return found
 
 
 def control_above(directory: Path) -> Path:
-    """Return the control directory of the mount of a directory.  Raises ControlError."""
+    """Return the control directory of the mount that contains `directory`.  Raises ControlError."""
     above = Path(absolute(str(directory)))
     point = next(path for path in (above, *above.parents) if path.is_mount() or path == path.parent)
     return control_directory(point if (point / NAME).is_dir() else directory)
@@ -61,7 +61,10 @@ def control_above(directory: Path) -> Path:
 
 @contextlib.contextmanager
 def reading(control: Path) -> Iterator[Path]:
-    """Yield a fast path of a control directory, and raise ControlError for errors in reading it.  May block."""
+    """Open a control directory and yield a path that skips repeated lookups.  May block.
+
+    Errors from reading or parsing its files are converted to ControlError.
+    """
     try:
         with walked_once(control) as opened:
             yield opened
@@ -72,7 +75,7 @@ def reading(control: Path) -> Iterator[Path]:
 
 
 def read_mount(control: Path, shown_as: str) -> LiveNode:
-    """Read the state that a mount publishes; `shown_as` is its name in the output. Raises ControlError. May block."""
+    """Read the state that a node publishes, labeled `shown_as` in the output.  Raises ControlError.  May block."""
     with reading(control) as opened:
         status = optional_text(opened / "quorum" / "status")
         return LiveNode(
@@ -88,7 +91,7 @@ def read_mount(control: Path, shown_as: str) -> LiveNode:
 
 
 def optional_text(path: Path) -> str:
-    """Return the text of a file, empty if it does not exist."""
+    """Return the contents of a text file, or "" if it does not exist."""
     try:
         return _read(path)
     except FileNotFoundError:
@@ -96,15 +99,16 @@ def optional_text(path: Path) -> str:
 
 
 def read_counters(control: Path) -> dict[str, int]:
-    """Return the statistics counters of a mount by name.  Raises ControlError.  May block."""
+    """Return a node's statistics counters by name.  Raises ControlError.  May block."""
     with reading(control) as opened:
         return {name: int(_read(opened / "counters" / name)) for name in os.listdir(opened / "counters")}
 
 
 def mounts_of(fsid: int, directories: Iterable[Path]) -> list[Path]:
-    """Return the control directories, or links to them, of mounts on this host that may belong to the volume `fsid`.
+    """Return the control directories (or links to them) of the nodes on this host that may belong to volume `fsid`.
 
-    The names contain only a part of the fsid. Links are not followed, because access to a hung mount blocks.
+    The match is inexact because their names contain only part of the fsid.  Links are not followed, because accessing a
+    hung mount would block.
     """
     prefix = mount_name(fsid, 0).rpartition(".")[0]
     found: dict[str, Path] = {}
@@ -112,17 +116,17 @@ def mounts_of(fsid: int, directories: Iterable[Path]) -> list[Path]:
         try:
             entries = list(os.scandir(directory))
         except OSError:
-            # No mount was ever made on this host, or the kernel module is not loaded.
+            # Nothing has been mounted on this host yet, or the kernel module is not loaded.
             continue
         for entry in entries:
             if entry.name.startswith(f"{prefix}.") and (entry.is_symlink() or entry.is_dir(follow_symlinks=False)):
-                # under `scoutfs run` a mount is in both directories
+                # Under `scoutfs run`, the same node appears in both directories.
                 found.setdefault(entry.name, Path(entry.path))
     return sorted(found.values())
 
 
 def control_path(control: Path) -> str:
-    """Return the absolute path of a control directory or of the one to which a link leads, without access to it."""
+    """Return the absolute path of a control directory, given it or a link to it, without accessing the mount."""
     try:
         return str(control.readlink())
     except OSError:
@@ -157,7 +161,7 @@ def _fences(directory: Path) -> Iterator[FenceRequest]:
 
 
 def _notes(control: Path) -> Iterator[str]:
-    """Yield the status lines of the client, which only mounts of mount.scoutfs have."""
+    """Yield the messages about a node's connection and blocked operations.  The kernel module publishes none."""
     for name in ("connection", "waiting"):
         text = "; ".join(optional_text(control / name).split("\n")).removesuffix("; ")
         if text:
@@ -165,7 +169,7 @@ def _notes(control: Path) -> Iterator[str]:
 
 
 def _slot(control: Path, status: str) -> int:
-    """Return the quorum slot; use the status if the mount options are gone, as they are early during unmount."""
+    """Return a node's quorum slot, or -1.  Fall back on `status`, since mount options vanish early in an unmount."""
     text = optional_text(control / "mount_options" / "quorum_slot_nr")
     if text:
         return int(text)

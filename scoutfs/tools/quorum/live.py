@@ -1,4 +1,4 @@
-"""Snapshot of a cluster for `scoutfs quorum watch`. Pure."""
+"""The data types of the cluster snapshots that `scoutfs quorum watch` displays. Pure."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from scoutfs.quorum.status import Exchange, QuorumStatus
 
 @dataclass(frozen=True, slots=True)
 class FenceRequest:
-    """Fence request of the server on this member; `elapsed` is its age in whole seconds."""
+    """A fence request made by this node's server.  `elapsed` is its age in whole seconds."""
 
     rid: int
     address: str
@@ -31,12 +31,12 @@ class FenceRequest:
 
 @dataclass(frozen=True, slots=True)
 class LiveNode:
-    """State of a mount from its control directory.
+    """The live state of a node, read from its control directory.
 
-    slot: quorum slot, -1 for a mount that is not a member
-    status: status of the member, None if it has not published one; its times are in seconds relative to the moment of
-        reading, so mostly negative
-    notes: lines about the connection and pending operations, empty for kernel mounts
+    slot: its quorum slot, or -1 if it is not a member
+    status: the member's election status, or None if it has not published one; times are in seconds relative to the
+        moment of reading, so past events are negative
+    notes: messages about its connection and blocked operations; empty for the kernel module
     """
 
     path: str
@@ -51,12 +51,12 @@ class LiveNode:
 
 @dataclass(frozen=True, slots=True)
 class LiveCluster:
-    """State of a cluster at one moment.
+    """A snapshot of a cluster's state, as seen from this host.
 
-    target: directory or device that is watched
-    time: nanoseconds since the epoch
-    volume: state on the metadata device, None if it is not watched
-    mounts: mounts of the volume on this host
+    target: the directory or device being watched
+    time: when the snapshot was taken, in nanoseconds since the epoch
+    volume: the state recorded on the metadata device, or None if that was not read
+    mounts: the volume's nodes on this host
     device: path of the metadata device
     """
 
@@ -77,6 +77,6 @@ def type_name(number: int) -> str:
 
 
 def heard_from(slot: int, mounts: Iterable[LiveNode]) -> Exchange | None:
-    """Return the latest message from `slot` that any of the mounts has received."""
+    """Return the latest election message that any of the given nodes received from `slot`, or None."""
     heard = [mount.status.last_recv[slot] for mount in mounts if mount.status and slot in mount.status.last_recv]
     return max(heard, key=lambda exchange: exchange.time, default=None)

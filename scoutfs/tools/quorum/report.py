@@ -1,4 +1,4 @@
-"""Text output of `scoutfs quorum DEV`, and aligned tables. Pure."""
+"""The text output of `scoutfs quorum DEV`, and a formatter for aligned tables. Pure."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from scoutfs.quorum.overview import Overview, SlotState, SlotView
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """Table with a title.
+    """A table of text cells, with an optional title.
 
-    header: names of the columns; a leading `>`, which is not shown, aligns a column to the right
-    styles: name of the style of each row, empty for none
+    header: the column names; a leading `>` right-aligns the column and is not shown
+    styles: the name of each row's style, or "" for none
     """
 
     title: str
@@ -26,16 +26,16 @@ class Table:
 
     @property
     def columns(self) -> list[tuple[str, bool]]:
-        """Name of each column, with True if it is aligned to the right."""
+        """The columns as (name, is right-aligned) pairs."""
         return [(header.removeprefix(">"), header.startswith(">")) for header in self.header]
 
     def style(self, row: int) -> str:
-        """Return the style of a row."""
+        """Return the name of a row's style, or "" if it has none."""
         return self.styles[row] if row < len(self.styles) else ""
 
 
 def plain_lines(table: Table) -> list[str]:
-    """Return the lines of a table, with title and header, without trailing spaces."""
+    """Render a table as lines of aligned plain text, including its title and header."""
     columns = table.columns
     cells = [tuple(header for header, _ in columns), *table.rows]
     widths = [max(len(row[index]) for row in cells) for index in range(len(columns))]
@@ -52,7 +52,7 @@ def _aligned(row: Sequence[str], widths: Sequence[int], columns: Sequence[tuple[
 
 
 def report(view: Overview, path: str) -> str:
-    """Return the output for the volume with the metadata device `path`; it ends with a newline."""
+    """Return the complete text of `scoutfs quorum` for the metadata device `path`, ending with a newline."""
     sections = [_volume_lines(view, path)]
     if view.slots:
         sections += [plain_lines(slot_table(view)), plain_lines(event_table(view))]
@@ -65,7 +65,7 @@ def report(view: Overview, path: str) -> str:
 
 
 def slot_table(view: Overview) -> Table:
-    """Return a table with the address, the mount and the recorded state of each slot."""
+    """Return a table of each slot's address, node and recorded state."""
     rows = tuple(
         (str(slot.slot), str(slot.address), f"{slot.rid:016x}" if slot.rid else "-", slot.text) for slot in view.slots
     )
@@ -74,14 +74,14 @@ def slot_table(view: Overview) -> Table:
 
 
 def event_table(view: Overview) -> Table:
-    """Return a table with the term of each event of each slot, and in brackets the number of the write."""
+    """Return a table of the events in each slot's quorum block, showing each one's term and write number."""
     header = (">slot", *(f">{event.name.lower()}" for event in Event))
     rows = tuple((str(slot.slot), *_event_cells(slot)) for slot in view.slots)
     return Table("Terms of the events in each slot's block [write number]:", header, rows)
 
 
 def leader_lines(view: Overview) -> list[str]:
-    """Return the lines about the server, the members, and earlier leaders that must be fenced."""
+    """Return summary lines about the server, the members, and any former leaders that still have to be fenced."""
     lines = [f"Server:   {_server(view)}", f"Members:  {_members(view)}"]
     terms = f"the highest is {view.greatest_term}"
     if view.fenced_below > 1:
@@ -89,7 +89,7 @@ def leader_lines(view: Overview) -> list[str]:
     lines.append(f"Terms:    {terms}")
     for index, leader in enumerate(view.to_fence):
         label = "To fence:" if index == 0 else " " * 9
-        lines.append(f"{label} {_mount(leader)}, which led term {leader.term} and did not stop")
+        lines.append(f"{label} {_node(leader)}, which led term {leader.term} and did not stop")
     if view.mounts_recorded and view.server is None:
         lines.append("Nodes:    recorded; they are waiting for a leader, or were not unmounted cleanly")
     return lines
@@ -116,11 +116,12 @@ def _server(view: Overview) -> str:
     server = view.server
     if server is None:
         return "none recorded" + (" in the slots that can be read" if view.unreadable else "")
-    return f"{_mount(server)} at {view.config.slots[server.slot]}, elected in term {server.term}"
+    return f"{_node(server)} at {view.config.slots[server.slot]}, elected in term {server.term}"
 
 
 def _members(view: Overview) -> str:
-    members, needed = view.members, view.config.votes_needed
+    members = view.members
+    needed = view.config.votes_needed
     unreadable = [slot.slot for slot in view.slots if slot.state is SlotState.UNREADABLE]
     text = _slots(members) if members else "none recorded"
     if unreadable:
@@ -133,7 +134,7 @@ def _slots(slots: Sequence[int]) -> str:
     return f"slot{'s' if len(slots) > 1 else ''} {', '.join(map(str, slots))}"
 
 
-def _mount(leader: Leader) -> str:
+def _node(leader: Leader) -> str:
     return f"node {leader.rid:016x} of slot {leader.slot}"
 
 

@@ -1,4 +1,4 @@
-"""Layout of `scoutfs quorum watch`: tables and lines for a snapshot. Pure."""
+"""The screen layout of `scoutfs quorum watch`, which turns a snapshot into tables and lines of text. Pure."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ _NANOSECONDS = 1_000_000_000
 
 
 def title(snapshot: LiveCluster) -> str:
-    """Return the first line."""
+    """Return the screen's title line, which names the target and the time of the snapshot."""
     now = datetime.fromtimestamp(snapshot.time // _NANOSECONDS).astimezone().isoformat(sep=" ")
     return _printable(f"ScoutFS quorum of {snapshot.target} at {now}")
 
 
 def parts(snapshot: LiveCluster) -> list[Table | list[str]]:
-    """Return the tables and groups of lines that are not empty, with the most urgent first.
+    """Return the non-empty sections of the screen, each a table or a list of lines.
 
-    A small terminal shows only the first ones.  The styles of the tables are roles and states.
+    The most urgent come first, because a small terminal cuts off the rest.  Rows are styled by role or state.
     """
     found = (
         [f"Problem:  {problem}" for problem in _problems(snapshot)],
@@ -56,7 +56,7 @@ def _problems(snapshot: LiveCluster) -> list[str]:
 
 
 def _leader_lines(snapshot: LiveCluster) -> list[str]:
-    """Return the lines about the leader according to the device."""
+    """Return summary lines about the leader as recorded on the device, or a hint if there is no quorum to show."""
     if snapshot.volume:
         return leader_lines(snapshot.volume)
     if snapshot.mounts and all(mount.slot < 0 for mount in snapshot.mounts):
@@ -78,17 +78,25 @@ def _slot_table(snapshot: LiveCluster) -> Table:
     rows: list[tuple[str, ...]] = []
     styles = []
     for slot in sorted(slots):
-        member, view = members.get(slot), recorded.get(slot)
+        member = members.get(slot)
+        view = recorded.get(slot)
         cells = _member_cells(member) if member else _peer_cells(heard_from(slot, snapshot.mounts))
-        rid = f"{member.rid:016x}" if member else f"{view.rid:016x}" if view and view.rid else _NONE
-        address = (str(view.address) if view else _NONE,) if volume else ()
+        if member:
+            rid = f"{member.rid:016x}"
+        elif view and view.rid:
+            rid = f"{view.rid:016x}"
+        else:
+            rid = _NONE
+        address: tuple[str, ...] = ()
+        if volume:
+            address = (str(view.address) if view else _NONE,)
         rows.append((str(slot), *address, rid, *cells))
         styles.append(cells[0])
     return Table("", header, tuple(rows), tuple(styles))
 
 
 def _member_cells(mount: LiveNode) -> tuple[str, str, str, str, str]:
-    """Return role, term, vote, votes and timeout from the status of a local member."""
+    """Return the table cells (role, term, vote, votes, timeout) for a member on this host."""
     status = mount.status
     if status is None:
         return "starting", _NONE, _NONE, _NONE, _NONE
@@ -98,7 +106,7 @@ def _member_cells(mount: LiveNode) -> tuple[str, str, str, str, str]:
 
 
 def _peer_cells(heard: Exchange | None) -> tuple[str, str, str, str, str]:
-    """Return the same cells for a remote member, from its last message."""
+    """Return the table cells (role, term, vote, votes, timeout) for a remote member, inferred from its last message."""
     if heard is None:
         return _NONE, _NONE, _NONE, _NONE, _NONE
     role = "leader" if heard.type == MessageType.HEARTBEAT else f"sent {type_name(heard.type)}"
@@ -118,7 +126,8 @@ def _message_table(snapshot: LiveCluster) -> Table:
         if status is None:
             continue
         for peer in sorted(set(status.last_send) | set(status.last_recv)):
-            sent, received = status.last_send.get(peer), status.last_recv.get(peer)
+            sent = status.last_send.get(peer)
+            received = status.last_recv.get(peer)
             rows.append((str(status.slot), str(peer), *_message_cells(sent), *_message_cells(received)))
     header = (">slot", ">peer", "last sent", ">term", ">ago", "last received", ">term", ">ago")
     return Table("Messages", header, tuple(rows))

@@ -1,4 +1,4 @@
-"""Live display of snapshots: with `rich` if it is installed, otherwise as plain text."""
+"""The displays of `scoutfs quorum watch`: full-screen if `rich` is installed, plain text, or JSON."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ _STYLES: Mapping[str, str] = MappingProxyType(
 _CLEAR = "\x1b[H\x1b[2J"
 _KEYS_MAX = 100
 _SIGNALLED = 128
-"""Offset of a signal number in the exit status, as in shells."""
+"""The number that is added to a signal number to form an exit status, as shells do."""
 
 
 @contextmanager
@@ -51,7 +51,7 @@ def json_lines() -> Iterator[Show]:
 
 @contextmanager
 def plain(*, clear: bool = False) -> Iterator[Show]:
-    """Print each snapshot as plain text; `clear` clears the terminal before."""
+    """Print each snapshot as plain text, clearing the terminal first if `clear` is set."""
 
     def show(snapshot: LiveCluster) -> None:
         sys.stdout.write((_CLEAR if clear else "") + plain_text(snapshot))
@@ -62,7 +62,7 @@ def plain(*, clear: bool = False) -> Iterator[Show]:
 
 @contextmanager
 def full_screen() -> Iterator[Show]:
-    """Use the alternate screen and restore the terminal at the end; without `rich`, print plain text and clear."""
+    """Show snapshots on the terminal's alternate screen.  Without `rich`, clear the screen and print plain text."""
     try:
         import rich.live
     except ImportError:
@@ -75,10 +75,10 @@ def full_screen() -> Iterator[Show]:
 
 @contextmanager
 def keyboard() -> Iterator[Callable[[float], bool]]:
-    """Read keys without echo; yield a function that waits for some seconds and returns True if `q` was pressed.
+    """Read keys without echo, and yield a function that waits up to N seconds and returns True if `q` was pressed.
 
-    In the background, and without a terminal as standard input, the function only waits.  The terminal is restored at
-    the end, also after SIGTERM.
+    If the process is in the background or standard input is not a terminal, the function just sleeps.  The terminal
+    settings are restored on exit, even after SIGTERM.
     """
     fd = 0
     if not _may_read_keys(fd):
@@ -104,7 +104,7 @@ def keyboard() -> Iterator[Callable[[float], bool]]:
 
 
 def _may_read_keys(fd: int) -> bool:
-    """Return True if `fd` is the terminal of this process, and the process is in its foreground."""
+    """Return True if `fd` is this process's controlling terminal and the process is in the foreground."""
     try:
         return os.tcgetpgrp(fd) == os.getpgrp()
     except OSError:
@@ -112,7 +112,7 @@ def _may_read_keys(fd: int) -> bool:
 
 
 def waits_only(seconds: float) -> bool:
-    """Sleep, and return False."""
+    """Sleep for `seconds` and return False.  This replaces the wait for the `q` key when there is no keyboard."""
     time.sleep(seconds)
     return False
 
@@ -132,7 +132,7 @@ def _exit_on_sigterm() -> Iterator[None]:
 
 
 def rich_text(snapshot: LiveCluster) -> rich.console.Group:
-    """Return the content of `plain_text` with colours, for a console of `rich`."""
+    """Render a snapshot like `plain_text`, but in color for a `rich` console."""
     import rich.console
     import rich.table
     import rich.text
@@ -152,11 +152,11 @@ def rich_text(snapshot: LiveCluster) -> rich.console.Group:
             padding=(0, 1),
         )
         for index, (header, right) in enumerate(table.columns):
-            # Only the last column has long text: only it wraps on a narrow terminal.
+            # Only the last column holds long text, so it is the only one to wrap on a narrow terminal.
             is_text = index == len(table.columns) - 1
             shown.add_column(header, justify="right" if right else "left", no_wrap=not is_text, header_style="dim")
         for index, row in enumerate(table.rows):
-            # Text objects, because data from a mount or a device must not be parsed as markup.
+            # Use Text objects so that data from a node or a device is not parsed as markup.
             shown.add_row(*map(rich.text.Text, row), style=_STYLES.get(table.style(index)))
         shown_parts.append(shown)
     return rich.console.Group(*shown_parts)

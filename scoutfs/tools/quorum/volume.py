@@ -1,4 +1,4 @@
-"""Reader for the quorum state on a metadata device; the volume may be mounted."""
+"""Reading of the quorum state from a metadata device, which is safe while the volume is mounted."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from scoutfs.storage.device import Device, DeviceError
 from scoutfs.storage.volume import read_quorum_block, read_super_block
 
 _READS = 3
-"""Maximum number of reads of a block: a concurrent write may be seen half old and half new."""
+"""Maximum number of attempts to read a block.  A concurrent write can tear a read and make the checksum fail."""
 
 
 def read_overview(device: Device) -> Overview:
-    """Read the super block and all quorum blocks. Blocks; raises ScoutfsError if this is not a metadata device."""
+    """Read the superblock and all quorum blocks.  May block.  Raises ScoutfsError if this is not a metadata device."""
     super_block = read_super_block(device)
     if not super_block.is_meta:
         text = "this is the data device of a volume: give its metadata device"
@@ -24,7 +24,7 @@ def read_overview(device: Device) -> Overview:
 
 
 def _read_block(device: Device, fsid: int, slot: int) -> QuorumBlock | str:
-    """Return the block, or the reason why it is unreadable."""
+    """Return a slot's quorum block, or an error message if it cannot be read."""
     problem = ""
     for _ in range(_READS):
         try:

@@ -1,4 +1,4 @@
-"""`scoutfs quorum watch DIR|DEV`: live view of a cluster in the terminal."""
+"""`scoutfs quorum watch DIR|DEV`: show a live view of a cluster in the terminal."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def _parser() -> CommandParser:
 
 
 def _display(args: argparse.Namespace) -> tuple[AbstractContextManager[terminal.Show], bool]:
-    """Return the display, and True if it uses the whole terminal."""
+    """Choose the display for the options and the terminal.  Return (display, is full-screen)."""
     if args.json:
         return terminal.json_lines(), False
     plain = args.no_color or os.environ.get("NO_COLOR") or os.environ.get("TERM", "dumb") in _WITHOUT_SCREEN

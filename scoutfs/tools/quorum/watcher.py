@@ -35,7 +35,7 @@ class Watcher:
     def __init__(self, target: str) -> None:
         self._target = target
         self._pollers: dict[Hashable, Poller[Any]] = {}
-        """Reads by function and arguments.  Those that timed out stay here, and the next snapshot waits for them."""
+        """The reads, keyed by function and arguments.  One that timed out stays here for the next snapshot to await."""
         self._collector = StateCollector(self._start_read, quorum_only=True)
         self._latest: CollectedVolume | None = None
 
@@ -82,7 +82,7 @@ class Poller(Generic[_Result]):
         self._read = read
         self._outcomes: queue.SimpleQueue[_Result | ScoutfsError] = queue.SimpleQueue()
         self._started: float | None = None
-        """`time.monotonic` at the start of the read in flight, None without one."""
+        """The `time.monotonic` value at which the read in flight started, or None if there is none."""
 
     @property
     def is_in_flight(self) -> bool:
@@ -115,7 +115,7 @@ class Poller(Generic[_Result]):
         return outcome
 
     def _run(self) -> None:
-        # This outcome remains after an unexpected exception, so that `result` does not wait in vain.
+        # This default is delivered if the read raises an unexpected exception, so that `result` does not wait forever.
         outcome: _Result | ScoutfsError = ScoutfsError(f"{self._name}: the read failed", errno.EIO)
         try:
             outcome = self._read()

@@ -1,8 +1,8 @@
 """Command-line options of the commands that read a volume from its devices: the volume, and paths in it.
 
-The volume can be given in three ways: its only device; its data device, and its metadata device with `-m`; or any path
-on a mount of it on this host, in user space or by the kernel module. In the last case the node commits its changes,
-and then the command reads the devices of the mount.
+There are three ways to name the volume: by its only device; by its data device, with the metadata device after `-m`;
+or by any path on a local mount of it, in user space or by the kernel module.  In the last case, the node first commits
+its changes, and the command then reads the mount's devices.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from scoutfs.tools.parser import CommandParser, Omitted
 from scoutfs.tools.reading.mounts import Mounted, commit, on_mount
 
 CACHE_BYTES = 32 << 20
-"""Size of the block cache of a command."""
+"""Size in bytes of a command's metadata block cache."""
 
 VOLUME_HELP = """\
 The command only reads the volume, which may be mounted on any host; it sees committed changes.  DEVICE is the device or
@@ -66,7 +66,7 @@ class Parser(CommandParser):
 
 
 def add_metadata_device(parser: argparse.ArgumentParser) -> None:
-    """Add the option `-m`."""
+    """Add the option `-m`, which names the metadata device of a two-device volume."""
     parser.add_argument("-m", "--metadev", metavar="DEVICE", help="metadata device of a volume on two devices")
 
 
@@ -109,10 +109,10 @@ class Location(NamedTuple):
 def open_location(args: argparse.Namespace, report: Report | None = None, *, default: bytes = b"/") -> Location:
     """Open the volume that `args` names.  Damaged blocks are skipped and reported.
 
-    If it is named by a mount, that node commits first, so that the command sees them.
+    If it is named by a mount, that node first commits its changes, so that the command sees them.
 
-    report: called for each damaged block; by default its text is printed on standard error
-    default: path if `args` has no paths and the operand is not on a mount
+    report: called for each damaged block; by default, a message is printed on standard error
+    default: the path to use if `args` has no paths and the operand is not on a mount
 
     Raises VolumeError, DeviceError, and ScoutfsError.
     """
@@ -129,18 +129,18 @@ def open_location(args: argparse.Namespace, report: Report | None = None, *, def
 
 
 def operands_on_mount(args: argparse.Namespace) -> Mounted | None:
-    """Return the mount that `args` names, with its files on it; None if `args` names devices."""
+    """Return the mount that `args` names and the files named on it, or None if `args` names devices."""
     return on_mount(args.device, getattr(args, "paths", None) or ())
 
 
 def mount_to_ask(args: argparse.Namespace) -> Mounted | None:
-    """Return the mount that `args` names if it can have uncommitted changes; None if the devices must be read."""
+    """Return the mount that `args` names if it may have uncommitted changes, or None if the devices are to be read."""
     mounted = operands_on_mount(args)
     return mounted if mounted is not None and mounted.has_changes and args.metadev is None else None
 
 
 def operand(text: str) -> bytes:
-    """Return a path or name as bytes."""
+    """Convert a path or name from the command line to bytes, as an argparse type."""
     return os.fsencode(text)
 
 

@@ -1,4 +1,4 @@
-"""`scoutfs df`: free space of a volume, in the original's format (spec 01 §8.6)."""
+"""`scoutfs df`: show a volume's free space, in the format of the kernel module's tool (spec 01 §8.6)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`scoutfs find`: search for files by their attributes, read from the devices, with the expressions of find(1)."""
+"""`scoutfs find`: search for files with find(1) expressions, reading directly from the devices."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _split(words: list[str]) -> tuple[list[str], list[str]]:
-    """Split the command line into options with operands, and the expression; `--json` may be in either part."""
+    """Split the command line into (options and operands, find expression).  `--json` may appear in either part."""
     given: list[str] = []
     at = 0
     while at < len(words):
@@ -104,7 +104,9 @@ def _find(
 
 class _Printer:
     def __init__(self, files: Filesystem, wanted: Expression, problems: Problems, args: argparse.Namespace) -> None:
-        self._files, self._problems, self._as_json = files, problems, args.json
+        self._files = files
+        self._problems = problems
+        self._as_json = args.json
         self._end = b"\0" if wanted.ends_with_zero else b"\n"
         self._quote = literal if args.literal or wanted.ends_with_zero else quoting()
         self._pending: list[bytes] = []

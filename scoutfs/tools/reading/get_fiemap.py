@@ -1,4 +1,4 @@
-"""`scoutfs get-fiemap`: extent map of a file, in the original's format (spec 06 §5.9, §7)."""
+"""`scoutfs get-fiemap`: print a file's extent map, in the format of the kernel module's tool (spec 06 §5.9, §7)."""
 
 from __future__ import annotations
 
@@ -59,11 +59,13 @@ def _run(args: argparse.Namespace) -> int:
 
 
 def _mappings(args: argparse.Namespace) -> Generator[Mapping, None, None]:
-    if (mounted := mount_to_ask(args)) is not None:
+    mounted = mount_to_ask(args)
+    if mounted is not None:
         if len(mounted.operands) > 1:
             raise ScoutfsError("more than one file given")
         with MountedPath(os.fsdecode(mounted.operands[0].local)) as file:
-            block, room = 0, ROOM // abi.ExtentEntry.sizeof()
+            block = 0
+            room = ROOM // abi.ExtentEntry.sizeof()
             while found := file.call(abi.GET_EXTENTS, block=block, room=room).entries(abi.ExtentEntry):
                 yield from (Mapping(**extent) for extent in found)
                 block = (found[-1]["logical"] + found[-1]["length"]) // BLOCK_SIZE

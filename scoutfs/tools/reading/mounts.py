@@ -1,4 +1,4 @@
-"""Volumes that a command line names by paths on a mount of this host."""
+"""Mapping of paths on a local mount to the volume's devices, for the commands that read the devices directly."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from scoutfs.host.paths import absolute
 from scoutfs.ioctl.client import MountedPath
 
 COMMIT_TIMEOUT = 5.0
-"""Seconds that a command waits for a mount to commit its changes, before it shows an older state."""
+"""Seconds that a command waits for a node to commit before it falls back to showing an older state."""
 
 
 class Operand(NamedTuple):
-    """Word of a command line that names a file on a mount.
+    """A command-line operand that names a file on a mount.
 
-    given: the word
-    local: path on this host
-    path: path from the root of the volume
+    given: the operand as it was typed
+    local: the file's path on this host
+    path: the file's path relative to the root of the volume
     """
 
     given: bytes
@@ -33,11 +33,12 @@ class Operand(NamedTuple):
 
 
 class Mounted(NamedTuple):
-    """Mount with the files that a command line names.
+    """A local mount, together with the files on it that the command line names.
 
-    point: mount point of the root of the volume, if it is visible
-    metadata: metadata device, None for a volume on one device
-    has_changes: it is a writable mount of this project, which is asked because its devices lack the latest changes
+    point: the mount point of the volume's root, if that is visible
+    data: the data device
+    metadata: the metadata device, or None for a single-device volume
+    has_changes: True for a writable user-space mount, which may have changes that are not on the devices yet
     """
 
     point: str
@@ -53,10 +54,10 @@ class _Place(NamedTuple):
 
 
 def on_mount(first: str, others: Sequence[bytes] = ()) -> Mounted | None:
-    """Return the mount of the path `first`, and the files that it and the other words name; None if it has no mount.
+    """Return the mount that contains the path `first`, with the files named on it, or None if it is not on ScoutFS.
 
-    If all other words are paths on the same mount, each word is a file, as for the commands of the system.  Otherwise
-    the other words are paths below `first`.
+    If all of `others` are paths on the same mount, `first` and each of them name a file, as for ls(1).  Otherwise
+    `first` is a base directory for those that are not.
     """
     try:
         mounts = mount_table()
@@ -82,9 +83,9 @@ def on_mount(first: str, others: Sequence[bytes] = ()) -> Mounted | None:
 
 
 def commit(mounted: Mounted) -> None:
-    """Commit what this mount has changed, and what other mounts have changed in the named files.
+    """Commit this node's changes, and other nodes' changes to the named files, so that they are on the devices.
 
-    Reports on standard error if that takes too long.  Mounts that write nothing are left out.
+    If that takes too long, print a warning and return.  A mount that cannot commit is silently skipped.
     """
     thread = threading.Thread(target=_commit, args=(mounted,), daemon=True)
     thread.start()
@@ -100,14 +101,14 @@ def commit(mounted: Mounted) -> None:
 def _commit(mounted: Mounted) -> None:
     with contextlib.suppress(ScoutfsError), MountedPath(mounted.point) as volume:
         for operand in mounted.operands:
-            # This takes a lock, for which other mounts commit.
+            # lstat takes a cluster lock, which makes any other node that has changed the file commit.
             with contextlib.suppress(OSError):
                 os.lstat(operand.local)
         volume.commit()
 
 
 def _place(mounts: list[MountEntry], word: str) -> _Place | None:
-    # Do not follow a symbolic link that is itself on a mount, which may block; follow one that leads to a mount.
+    # Try the path as written first: following a link on the mount could block.  Then follow links that lead to a mount.
     for resolve in (absolute, os.path.realpath):
         local = resolve(word)
         mount = mount_of(local, mounts)
@@ -124,7 +125,7 @@ def _below(directory: Operand, word: bytes) -> Operand:
 
 
 def _metadata_of(point: str, options: str) -> str | None:
-    """Return the metadata device of a mount: from the options of a kernel mount, or from a control file."""
+    """Return a mount's metadata device, from the kernel module's mount options or from a control file, or None."""
     if path := metadata_path(options):
         return path
     try:

@@ -1,4 +1,4 @@
-"""`scoutfs status [DIR|DEV]`: state of volumes on one screen, for people, programs and monitoring systems."""
+"""`scoutfs status [DIR|DEV]`: summarize the health of volumes for administrators, scripts and monitoring systems."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ examples:
 
 
 class _Parser(CommandParser):
-    """Parser whose exit status for a wrong command line is that of plugins, if the command runs as one."""
+    """A parser that reports a usage error as UNKNOWN when the command runs as a monitoring plugin."""
 
     is_plugin = False
 

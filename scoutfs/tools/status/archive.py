@@ -1,4 +1,4 @@
-"""Lines of `scoutfs status` and `scoutfs archive status` about an archive.  Pure."""
+"""The archive section in the output of `scoutfs status` and `scoutfs archive status`.  Pure."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from scoutfs.tools.sizes import size_text
 
 
 def archive_rows(found: ArchiveStatus) -> list[tuple[str, str]]:
-    """Return labels with their texts; none for a volume that has only quotas."""
+    """Return (label, text) rows that describe an archive.  A volume with quotas but no archive has none."""
 
     def amount(*states: str) -> str:
         count = sum(found.files[state] for state in states)

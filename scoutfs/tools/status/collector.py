@@ -24,7 +24,7 @@ from scoutfs.tools.status.mounts import LocalNodeState, Place, places, read_quor
 from scoutfs.tools.status.volume import VolumeState, identify, read_quorum, read_volume
 
 _FIRST_SHARE = 0.6
-"""Share of the timeout for the first read: of the mounts to find their device, or the other way round."""
+"""Fraction of the timeout for the first phase, which reads the mounts to find their device, or vice versa."""
 
 
 class Read(Protocol):
@@ -39,7 +39,7 @@ StartRead = Callable[..., Read]
 
 
 class NotMounted(ScoutfsError):
-    """Error for a directory that is not on a mounted volume."""
+    """Raised for a directory that is not on a mounted volume."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +101,7 @@ class StateCollector:
         return [CollectedVolume(fsid, target, volume, None, found, states)]
 
     def collect_device(self, target: str, timeout: float) -> VolumeState:
-        """Return only the state on the metadata device, which `target` is, or which the mount at `target` uses.
+        """Read only the metadata device.  `target` is that device, or a mount that uses it.
 
         Raises the errors of `collect`, and ScoutfsError if the device of a mount is unknown or unreadable.
         """
@@ -118,7 +118,7 @@ class StateCollector:
         return volume
 
     def refresh(self, earlier: CollectedVolume, timeout: float) -> CollectedVolume:
-        """Read a volume again, with the mounts that it has by now.  Failed reads are part of the result."""
+        """Read a volume again, including any new mounts of it.  Read failures are recorded in the result."""
         deadline = time.monotonic() + timeout
         device_read = self._start_device_read(earlier.device) if earlier.device else None
         mounted = _mounts_of_this_host()
@@ -128,7 +128,7 @@ class StateCollector:
         return CollectedVolume(earlier.fsid, earlier.device, volume, error, found, states)
 
     def _locate(self, target: str, mounted: list[Place], deadline: float) -> Place | None:
-        """Return the mount that `target` names, or None if it must be a device.  Raises NotMounted and NoAnswer."""
+        """Return the mount that `target` names, or None to treat it as a device.  Raises NotMounted and NoAnswer."""
         path = absolute(target)
         place = _containing(mounted, path)
         # For the quorum commands a regular file is an image, even if it is stored on another ScoutFS volume.
@@ -189,7 +189,7 @@ class StateCollector:
                 fsid, is_metadata = read.result(halfway)
                 known[source] = fsid, source if is_metadata else ""
             except ScoutfsError:
-                # Take it for the metadata device, so that the next read fails too and reports the reason.
+                # Assume that it is the metadata device, so that the next read fails too and reports the reason.
                 known[source] = None, source
         for index, place in enumerate(identified):
             if place.fsid is None and place.source:
@@ -200,7 +200,7 @@ class StateCollector:
     def _read_mounts_of(
         self, fsid: int | None, candidates: list[Place], deadline: float
     ) -> tuple[tuple[Place, ...], tuple[LocalNodeState, ...]]:
-        """Read mounts, and return them and their states without those that turn out to be of another volume."""
+        """Read candidate mounts and return (places, states), dropping any that belong to a different volume."""
         pairs = [
             (place, state)
             for place, state in zip(candidates, self._read_mounts(candidates, deadline), strict=True)
@@ -275,7 +275,7 @@ def _resolve(path: str) -> _Resolved:
 
 
 def _device_result(read: Read | None, deadline: float) -> tuple[VolumeState | None, ScoutfsError | None]:
-    """Return the result of reading a device, or its error; neither if there is no read."""
+    """Wait for a device read and return (state, None) or (None, error).  Both are None if no read was started."""
     if read is None:
         return None, None
     try:

@@ -1,4 +1,4 @@
-"""Faults of nodes, as the leader has told the mounts of this host, and their description.  Pure."""
+"""The I/O stalls and fences that the leader has reported to this host's nodes, and their descriptions.  Pure."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ _CAUSES = MappingProxyType(
 
 
 def told_stalls(mounts: Sequence[LocalNodeState]) -> list[NodeFault]:
-    """Return the stalls of all nodes, the longest first."""
-    return [fault for fault in _told(mounts) if fault.kind in _STALLS]
+    """Return the I/O stalls that the leader has reported for nodes on any host, longest first."""
+    return [fault for fault in _reported(mounts) if fault.kind in _STALLS]
 
 
 def told_fences(mounts: Sequence[LocalNodeState]) -> list[NodeFault]:
-    """Return the last fences of the present leader, the latest first."""
-    return [fault for fault in _told(mounts) if fault.kind in _CAUSES]
+    """Return the current leader's recent fences, newest first."""
+    return [fault for fault in _reported(mounts) if fault.kind in _CAUSES]
 
 
 def stalls_by_place(mounts: Sequence[LocalNodeState]) -> Iterator[tuple[float, str]]:
-    """Yield the duration and the description of each stall.  Mounts of this host know theirs without a leader."""
+    """Yield (seconds, description) for each I/O stall.  Local nodes report their own, even without a leader."""
     own = {mount.view.rid for mount in mounts if mount.view}
     found = [
         (mount.directory, kind, mount.number("stall", f"{kind.name.lower()}_secs") or 0.0)
@@ -45,15 +45,14 @@ def stalls_by_place(mounts: Sequence[LocalNodeState]) -> Iterator[tuple[float, s
 
 
 def fence_text(fence: NodeFault) -> str:
-    """Return the node, the time and the cause of a fence."""
+    """Describe a fence in one line: which node was fenced, how long ago, and why."""
     seconds = fence.seconds
-    age = (
-        f"{seconds:.0f} s"
-        if seconds < 120
-        else f"{seconds / 60:.0f} min"
-        if seconds < 7200
-        else f"{seconds / 3600:.0f} h"
-    )
+    if seconds < 120:
+        age = f"{seconds:.0f} s"
+    elif seconds < 7200:
+        age = f"{seconds / 60:.0f} min"
+    else:
+        age = f"{seconds / 3600:.0f} h"
     return f"{_node(fence)}, {age} ago: {_CAUSES[fence.kind]}"
 
 
@@ -61,7 +60,8 @@ def _node(fault: NodeFault) -> str:
     return f"node {fault.rid:016x} at {fault.address}"
 
 
-def _told(mounts: Sequence[LocalNodeState]) -> list[NodeFault]:
+def _reported(mounts: Sequence[LocalNodeState]) -> list[NodeFault]:
+    """Return the leader's list of faults, from the first local node that has one.  Unknown kinds are skipped."""
     lists = (mount.cluster.get("faults") for mount in mounts if mount.is_served)
     return [
         NodeFault(kind, int(each["rid"], 16), each["address"], each["secs"], each["is_member"], each["is_back"])

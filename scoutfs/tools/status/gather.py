@@ -14,7 +14,7 @@ from scoutfs.tools.status.collector import CollectedVolume, NotMounted, StateCol
 from scoutfs.tools.status.report import Problem, ProblemSeverity, StatusReport, Thresholds, judge, unreachable
 
 _ARCHIVE_TIMEOUT = 3.0
-"""Seconds for reading the state of the archive.  It needs the server, whose failure the node may not have noticed."""
+"""Timeout in seconds for reading the archive's state.  That needs the server, which may have failed unnoticed."""
 _ON_THE_DEVICE = "members, log trees, and leaders of other hosts"
 """Parts of a report that come only from the metadata device."""
 
@@ -40,7 +40,7 @@ def read_reports(target: str | None, thresholds: Thresholds, timeout: float) -> 
 
 
 def _report(collected: CollectedVolume, thresholds: Thresholds) -> StatusReport:
-    """Judge a volume.  An unreadable device is a problem, unless the user simply lacks the permission."""
+    """Assess a volume's collected state.  An unreadable device is a problem unless the user merely lacks permission."""
     error = collected.device_error
     failure: Problem | None = None
     notes: tuple[str, ...] = ()

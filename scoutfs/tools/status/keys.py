@@ -1,4 +1,4 @@
-"""Shared keys in the output of `scoutfs status`: those of the members, and of the mounts of this host.  Pure."""
+"""The shared keys in the output of `scoutfs status`: which members and local nodes hold each key.  Pure."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from scoutfs.tools.status.report import StatusReport
 
 
 def key_fields(report: StatusReport) -> list[dict[str, Any]]:
-    """Return each key in use with the slots and the mounts of this host that have it, for `--json`."""
+    """Return a JSON object for each key in use, which lists the slots and the local mounts that hold it."""
     return [
         {"id": id, "slots": slots, "mounts": [json_name("directory", directory) for directory in directories]}
         for id, (slots, directories) in _holders(report).items()
@@ -17,7 +17,7 @@ def key_fields(report: StatusReport) -> list[dict[str, Any]]:
 
 
 def keys_text(report: StatusReport) -> str:
-    """Return the same for people; empty for a volume without keys."""
+    """Return one line that lists each key with the slots and local mounts that hold it, or "" if there are no keys."""
     return "; ".join(
         f"{id}: {', '.join([*(f'slot {slot}' for slot in slots), *directories])}"
         for id, (slots, directories) in _holders(report).items()
@@ -26,7 +26,8 @@ def keys_text(report: StatusReport) -> str:
 
 def _holders(report: StatusReport) -> dict[str, tuple[list[int], list[str]]]:
     found: dict[str, tuple[list[int], list[str]]] = {}
-    if (volume := report.volume) is not None:
+    volume = report.volume
+    if volume is not None:
         for view in volume.quorum.slots:
             if view.block and view.may_be_running and view.rid in volume.quorum.roster.rids - volume.dead:
                 for number in view.block.key_ids:

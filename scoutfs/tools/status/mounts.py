@@ -1,4 +1,4 @@
-"""State of the mounts of this host, from their control directories."""
+"""Discovery of the nodes on this host, and reading of their state from their control directories."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from scoutfs.tools.quorum.live import LiveNode
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """A mount, as far as it is known without a request to it.
+    """A local mount, described only by facts that are available without sending it a request, which might hang.
 
     control: its control directory
-    fsid: volume, None if it is unknown
-    source: device that was mounted, empty if it is unknown: the data device of a volume on two devices
-    metadata: path of the metadata device, empty if it is unknown
-    is_offline: True for a mount that is known to read the devices without a cluster
-    is_named: True for a mount that is not in the mount table, and is known only because the command line names it
+    fsid: the ID of its volume, or None if unknown
+    source: the device that was mounted (the data device of a two-device volume), or "" if unknown
+    metadata: the path of the metadata device, or "" if unknown
+    is_offline: True if the mount is known to read the devices without joining a cluster
+    is_named: True if the mount is not in the mount table, and is known only because the command line names it
     """
 
     directory: str
@@ -39,7 +39,7 @@ class Place:
     is_named: bool = False
 
     def shares_volume(self, other: Place) -> bool:
-        """Return True if both mounts are known to be of the same volume."""
+        """Return True if both mounts are known to belong to the same volume."""
         if self.fsid is not None and other.fsid is not None:
             return self.fsid == other.fsid
         return self.source == other.source != ""
@@ -47,19 +47,19 @@ class Place:
 
 @dataclass(frozen=True, slots=True)
 class LocalNodeState:
-    """State of a mount; only `directory`, `error`, `is_offline` and `is_late` are set if it does not answer.
+    """The state of a local node.  If it does not respond, only `directory`, `error`, `is_offline`, `is_late` are set.
 
-    is_connected: False without a server; True for kernel mounts, which do not publish this
-    server: address and port of the server, empty if it is unknown
-    term: term of that server
-    waiting: what the mount waits for
-    is_offline: True for a mount that reads the devices without a cluster
-    metadata: path of the metadata device
-    requests: lines about blocked requests, empty if this user may not read them
-    metrics: contents of `.scoutfs/metrics`, empty for mounts that have none
-    key_ids: shared keys of the mount
-    read_at: time at which they were read, in seconds since 1970
-    is_late: True if the only error is a timeout, which a busy host causes too
+    is_connected: False if it has no server; always True for the kernel module, which does not publish this
+    server: the server's address and port, or "" if unknown
+    term: the term of that server
+    waiting: a description of what the node is waiting for, or ""
+    is_offline: True if it reads the devices without joining a cluster
+    metadata: the path of the metadata device
+    requests: one line per blocked request; empty if this user may not read them
+    metrics: the contents of `.scoutfs/metrics`, or empty if the node has none
+    key_ids: the IDs of the node's shared keys
+    read_at: when the state was read, in seconds since the epoch
+    is_late: True if the only error is a timeout, which can also be caused by a busy host
     """
 
     directory: str
@@ -79,27 +79,27 @@ class LocalNodeState:
 
     @property
     def is_usable(self) -> bool:
-        """True if the mount has a server, and its commits succeed."""
+        """True if the node has a server and its commits are succeeding."""
         return self.is_connected and not self.waiting
 
     @property
     def lacks_server(self) -> bool:
-        """True if the mount waits for a server: it has none, or one that does not renew its lease."""
+        """True if the node is waiting for a server, because it has none or the server is not renewing its lease."""
         return self.waiting.startswith("waiting for a server")
 
     @property
     def is_served(self) -> bool:
-        """True if the mount has a server that answers."""
+        """True if the node is connected to a responsive server."""
         return self.is_connected and not self.is_offline and not self.lacks_server
 
     @property
     def cluster(self) -> dict[str, Any]:
-        """Group `cluster` of the metrics, empty if the mount does not have it."""
+        """The `cluster` section of the node's metrics, or an empty dict if it has none."""
         return self.metrics.get("cluster") or {}
 
     @property
     def last_fence(self) -> dict[str, Any]:
-        """Time, reason and losses of the last fence of the mount itself, empty if there was none."""
+        """The time, reason and losses from when this node was last fenced, or an empty dict if it never was."""
         return (self.metrics.get("fenced") or {}).get("last") or {}
 
     @property
@@ -108,7 +108,7 @@ class LocalNodeState:
         return (self.metrics.get("fenced") or {}).get("lock_holders") or []
 
     def number(self, group: str, name: str) -> float | None:
-        """Return a number of the metrics, None if the mount does not have it."""
+        """Return the numeric metric `name` from the section `group`, or None if the node does not publish it."""
         found = (self.metrics.get(group) or {}).get(name)
         return found if isinstance(found, int | float) else None
 
@@ -119,10 +119,11 @@ def places(
     kernel_controls: Mapping[str, Path],
     options: Mapping[str, str],
 ) -> list[Place]:
-    """Return the mounts in a mount table, sorted by directory; bind mounts of directories are left out.
+    """Return the ScoutFS mounts in a mount table, sorted by directory, omitting bind mounts of subdirectories.
 
-    kernel_controls: control directories of mounts of the kernel module, by the numbers of their data devices
-    options: recorded mount options by directory; they also name the devices of mounts that are not registered here
+    records: this host's registrations of its nodes
+    kernel_controls: the kernel module's control directories, by the "MAJOR:MINOR" of their data devices
+    options: recorded mount options by directory, which supply the devices of mounts that are not registered here
     """
     known = {record.mount_point: record for record in records}
     found = {}
@@ -136,10 +137,12 @@ def places(
             record = known.get(entry.target)
             recorded = options.get(entry.target, "")
             if record is None or entry.source not in record.devices:
-                # not registered here, or the record is that of an earlier mount of another volume
-                fsid, metadata = None, metadata_path(recorded)
+                # The mount is not registered here, or the record is left over from an earlier mount of another volume.
+                fsid = None
+                metadata = metadata_path(recorded)
             else:
-                fsid, metadata = record.fsid, record.devices[0]
+                fsid = record.fsid
+                metadata = record.devices[0]
             found[entry.target] = Place(
                 entry.target,
                 Path(entry.target, NAME),
@@ -152,7 +155,7 @@ def places(
 
 
 def registered() -> list[NodeRecord]:
-    """Return the registrations of this host since its boot, the oldest first, as far as this user may read them."""
+    """Return the nodes registered on this host since it booted, oldest first, skipping unreadable records."""
     boot_id = HostIdentity.current().boot_id
     found = []
     with contextlib.suppress(OSError):
@@ -165,14 +168,14 @@ def registered() -> list[NodeRecord]:
 
 
 def read_state(control: Path, directory: str) -> LocalNodeState:
-    """Read the state that a mount publishes.  Blocks; raises ControlError."""
+    """Read the full state that a node publishes in its control directory.  May block.  Raises ControlError."""
     view = read_mount(control, directory)
     with reading(control) as opened:
         return _state(opened, directory, view)
 
 
 def read_quorum_state(control: Path, directory: str) -> LocalNodeState:
-    """Read only the election state of a mount and the path of its metadata device.  Blocks; raises ControlError."""
+    """Read only a node's election state and the path of its metadata device.  May block.  Raises ControlError."""
     view = read_mount(control, directory)
     with reading(control) as opened:
         return LocalNodeState(directory, view=view, metadata=_metadata_device(opened))

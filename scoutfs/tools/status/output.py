@@ -25,11 +25,11 @@ from scoutfs.tools.status.report import (
 )
 
 _REQUESTS_SHOWN = 5
-"""Maximum number of blocked requests of a mount that the text lists: it should fit on a screen."""
+"""Maximum number of blocked requests listed for each node, so that the text fits on one screen."""
 
 
 def text(report: StatusReport) -> str:
-    """Return the state of a volume for people; it ends with a newline."""
+    """Format a volume's status as human-readable text, ending with a newline."""
     if report.fsid is None and not report.mounts:
         return "".join(f"{problem.text}\n" for problem in report.problems)
     sections = [[f"{_title(report)}: {_verdict(report)}"], _volume_lines(report)]
@@ -42,8 +42,9 @@ def text(report: StatusReport) -> str:
 
 
 def fields(report: StatusReport) -> dict[str, Any]:
-    """Return the state of a volume for `--json`."""
-    volume, leader = report.volume, report.leader
+    """Return a volume's status as a JSON object, for `--json`."""
+    volume = report.volume
+    leader = report.leader
     found: dict[str, Any] = {
         "state": report.severity.name.lower(),
         "fsid": None if report.fsid is None else json_id(report.fsid),
@@ -82,9 +83,9 @@ _PLUGIN_STATES = ("OK", "WARNING", "CRITICAL", "UNKNOWN")
 
 
 def plugin_line(reports: Sequence[StatusReport], thresholds: Thresholds, failures: Sequence[str] = ()) -> str:
-    """Return one line with performance data, as the guidelines for monitoring plugins define it.
+    """Format the status as the one-line output of a monitoring plugin, including performance data.
 
-    failures: reasons why volumes are not in `reports`
+    failures: error messages for volumes that are missing from `reports`
     """
     severity = worst(report.severity for report in reports)
     if failures or not reports:
@@ -96,13 +97,13 @@ def plugin_line(reports: Sequence[StatusReport], thresholds: Thresholds, failure
         texts += [name + problem.text for problem in report.problems] or [name + _summary(report)]
         prefix = "" if len(reports) == 1 or report.fsid is None else f"{json_id(report.fsid)}_"
         numbers += [f"'{prefix}{label}'={value}" for label, value in _performance(report, thresholds)]
-    # a vertical bar begins the performance data
+    # A vertical bar would start the performance data, so remove any from the text.
     line = " ".join("; ".join(texts).replace("|", "/").split())
     return f"SCOUTFS {_PLUGIN_STATES[severity]} - {line}" + (f" | {' '.join(numbers)}" if numbers else "") + "\n"
 
 
 def _performance(report: StatusReport, thresholds: Thresholds) -> list[tuple[str, str]]:
-    """Return labels and values: `VALUE[UNIT];WARNING;CRITICAL;MINIMUM;MAXIMUM`."""
+    """Return a plugin's performance data as (label, `VALUE[UNIT];WARNING;CRITICAL;MINIMUM;MAXIMUM`) pairs."""
     found = [(f"{part.title}_used", _limited(part, thresholds)) for part in report.space]
     if report.slots:
         present = sum(not slot.missing for slot in report.slots)
@@ -130,7 +131,7 @@ def _title(report: StatusReport) -> str:
 def _verdict(report: StatusReport) -> str:
     if report.severity is not ProblemSeverity.DOWN:
         return report.severity.name.lower()
-    # A recorded leader may serve other hosts, or be as lost to them as to this one.
+    # A leader that is only recorded on the device may be serving other hosts, or be just as unreachable for them.
     others_may_write = report.volume is None or (report.leader is not None and not report.volume.quorum.to_fence)
     only_here = others_may_write and any(not mount.is_usable for mount in report.mounts)
     return "this host cannot write, and cannot tell if others can" if only_here else "nobody can write"
@@ -157,7 +158,8 @@ def _volume_lines(report: StatusReport) -> list[str]:
         if present and not any(mount.is_served for mount in report.mounts):
             there += ", as recorded on the device"
         rows.append(("Members", f"{there}; {needed} needed to elect a leader"))
-        if (quorum := report.volume.quorum).config.version > 1 or quorum.change:
+        quorum = report.volume.quorum
+        if quorum.config.version > 1 or quorum.change:
             change = quorum.change and f"; change in progress: {quorum.change}"
             rows.append(("Slots", f"version {quorum.config.version}{change}"))
     if keys := keys_text(report):
@@ -171,7 +173,7 @@ def _volume_lines(report: StatusReport) -> list[str]:
         merging = "; a merge is running" if trees.merging else ""
         rows.append(("Log trees", f"{trees.log_trees}, {trees.finalized} of them waiting for a merge{merging}"))
     if any(mount.view and mount.view.is_leader for mount in report.mounts):
-        # only the leader has them
+        # Only the leader knows about pending fence requests.
         fences = [f"node {fence.rid:016x} at {fence.address}: {fence.state}" for fence in report.fences]
         rows.append(("Fencing", "; ".join(fences) or "no requests"))
     rows += [("" if nr else "Fenced", fence_text(fence)) for nr, fence in enumerate(told_fences(report.mounts))]
@@ -182,7 +184,8 @@ def _volume_lines(report: StatusReport) -> list[str]:
 def _mount_lines(mounts: Sequence[LocalNodeState]) -> list[str]:
     rows = []
     for mount in mounts:
-        age, blocked = mount.number("commits", "age_secs"), mount.number("blocked_requests", "count")
+        age = mount.number("commits", "age_secs")
+        blocked = mount.number("blocked_requests", "count")
         commit = "-" if age is None else f"{age:.0f} s ago"
         rows.append((mount.directory, _role(mount), commit, "-" if blocked is None else f"{blocked:.0f}"))
     lines = plain_lines(Table("", ("mount", "role", "last commit", ">blocked requests"), tuple(rows)))

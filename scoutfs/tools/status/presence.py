@@ -1,4 +1,4 @@
-"""Evidence of the mounts of this host that members are gone, although their quorum blocks show them running.  Pure."""
+"""Detection of members that look alive in their quorum blocks, but that this host's nodes know to be gone.  Pure."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from scoutfs.quorum.timeouts import REPEAT_DELAY_MAX
 from scoutfs.tools.status.mounts import LocalNodeState
 
 HEARTBEAT_SILENCE = 2.0
-"""Seconds without a heartbeat after which a leader counts as silent; it sends ten a second."""
+"""Seconds without a heartbeat after which a leader counts as silent.  It normally sends ten per second."""
 
 ELECTION_SILENCE = 2 * REPEAT_DELAY_MAX
-"""Seconds without a message after which a member does not take part in an election."""
+"""Seconds without a message after which a member is considered absent from an election."""
 
 
 def absent_mounts(mounts: Sequence[LocalNodeState]) -> set[int]:
-    """Return the rids of the mounts that have no contact with the server, as it has told the mounts of this host."""
+    """Return the rids of the nodes that the server has reported as out of contact."""
     return {int(rid, 16) for mount in mounts if mount.is_served for rid in mount.cluster.get("absent") or ()}
 
 
 def silent_slots(quorum: Overview, mounts: Sequence[LocalNodeState]) -> dict[int, str]:
-    """Return the reasons, by slot, why members do not count."""
+    """Return {slot: reason} for the members that should not be counted as present, judging by the local nodes."""
     found = {} if any(mount.is_served for mount in mounts) else _unheard(quorum, mounts)
     absent = absent_mounts(mounts)
     ended = {mount.view.rid for mount in mounts if mount.view and mount.cluster.get("member_runs") is False}
@@ -36,7 +36,7 @@ def silent_slots(quorum: Overview, mounts: Sequence[LocalNodeState]) -> dict[int
 
 
 def _unheard(quorum: Overview, mounts: Sequence[LocalNodeState]) -> dict[int, str]:
-    """Return the slots that do not answer while this host has no server."""
+    """Return {slot: reason} for the members that are not responding while this host has no server."""
     waiting = [mount for mount in mounts if mount.lacks_server]
     members = [mount.view.status for mount in waiting if mount.view and mount.view.status]
     found = {}
@@ -45,7 +45,8 @@ def _unheard(quorum: Overview, mounts: Sequence[LocalNodeState]) -> dict[int, st
         heard |= {slot for own in members for slot, last in own.last_recv.items() if last.time > -ELECTION_SILENCE}
         found = dict.fromkeys(set(quorum.config.slots) - heard, "it is not responding to this host in the election")
     leader = quorum.server
-    # a mount without a slot hears no heartbeats, and a server that fences does not listen yet
+    # Silence is inconclusive for a node without a slot while a fence is pending: such a node receives no heartbeats,
+    # and a server does not accept connections until it has fenced the previous leader.
     can_tell = members or (waiting and not quorum.to_fence)
     if leader is not None and can_tell and not any(_has_heartbeat(own, leader.slot) for own in members):
         found[leader.slot] = "it is recorded as the leader, but is not responding to this host"
@@ -59,7 +60,7 @@ def _is_in_election(status: QuorumStatus) -> bool:
 
 
 def _has_heartbeat(status: QuorumStatus, leader: int) -> bool:
-    """Return True if a member has just received a message of the slot `leader`, or is that slot and runs."""
+    """Return True if a member has recently received a message from slot `leader`, or is that slot and is not stuck."""
     if status.slot == leader:
         return status.role is not Role.LEADER or status.timeout > -HEARTBEAT_SILENCE
     return leader in status.last_recv and status.last_recv[leader].time > -HEARTBEAT_SILENCE

@@ -1,4 +1,4 @@
-"""Judgement of the state of a volume: who leads, who is missing, and all problems with their severity.  Pure."""
+"""The assessment of a volume's health: its leader, its missing members, and each problem with its severity.  Pure."""
 
 from __future__ import annotations
 
@@ -21,36 +21,36 @@ from scoutfs.tools.status.redundancy import indispensable_hosts
 from scoutfs.tools.status.volume import VolumeState
 
 LATE_COMMIT = 60.0
-"""Seconds without a commit that are a problem: a healthy mount commits every 10 s."""
+"""Seconds without a commit after which a problem is reported.  A healthy node commits every 10 s."""
 
 LONG_STALL = 5.0
-"""Seconds of hanging or failing I/O that are a problem."""
+"""Seconds of hung or failing I/O after which a problem is reported."""
 
 LONG_WAIT = 10.0
-"""Seconds of waiting for a cluster lock or a step of a commit that are a problem."""
+"""Seconds of waiting for a cluster lock or a commit step after which a problem is reported."""
 
 RECENT_FENCE = 3600.0
-"""Seconds for which a fenced client that has not returned is a problem; no slot says if it is meant to return."""
+"""Seconds for which a fenced client that has not rejoined is reported.  Without a slot, it may be gone on purpose."""
 
 
 class ProblemSeverity(IntEnum):
-    """Severity of a problem; the `worst` is the exit status."""
+    """The severity of a problem.  The worst one becomes the exit status of `scoutfs status`."""
 
     FINE = 0
     DEGRADED = 1
     DOWN = 2
-    """Nobody can write."""
+    """No node can write."""
     UNKNOWN = 3
-    """A mount or a device has not answered in time."""
+    """A node or a device did not respond in time."""
 
     @property
     def rank(self) -> float:
-        """Order of severities: a known outage counts more than a missing answer."""
+        """The sort key for severities, which ranks a known outage above a missing response."""
         return ProblemSeverity.DOWN - 0.5 if self is ProblemSeverity.UNKNOWN else self
 
 
 def worst(severities: Iterable[ProblemSeverity]) -> ProblemSeverity:
-    """Return the severity of the greatest rank, FINE for none."""
+    """Return the worst of the given severities, or FINE if there are none."""
     return max(severities, key=lambda severity: severity.rank, default=ProblemSeverity.FINE)
 
 
@@ -64,7 +64,7 @@ class Problem:
 
 @dataclass(frozen=True, slots=True)
 class SpaceUsage:
-    """Space for metadata or for data, in blocks of `block_size` bytes; `name` is `meta` or `data`."""
+    """The usage of a volume's metadata or data space, in blocks of `block_size` bytes.  `name` is "meta" or "data"."""
 
     name: str
     block_size: int
@@ -73,33 +73,33 @@ class SpaceUsage:
 
     @property
     def title(self) -> str:
-        """Name for people."""
+        """The name to show to users: "metadata" or "data"."""
         return "metadata" if self.name == "meta" else self.name
 
     @property
     def blocks(self) -> dict[str, int]:
-        """Numbers of total and free blocks."""
+        """The block counts, under the keys "total" and "free"."""
         return {"total": self.total_blocks, "free": self.free_blocks}
 
     @property
     def used(self) -> int:
-        """Used bytes."""
+        """The used space in bytes."""
         return (self.total_blocks - self.free_blocks) * self.block_size
 
     @property
     def total(self) -> int:
-        """Size in bytes."""
+        """The total size in bytes."""
         return self.total_blocks * self.block_size
 
     @property
     def percent(self) -> float:
-        """Used part in percent."""
+        """The used space as a percentage of the total."""
         return 100 * self.used / self.total if self.total else 0.0
 
 
 @dataclass(frozen=True, slots=True)
 class Thresholds:
-    """Used space in percent from which on a volume is degraded, and from which on it counts as full."""
+    """The percentages of used space at which a volume counts as degraded (`warning`) and as full (`critical`)."""
 
     warning: float = 90.0
     critical: float = 100.0
@@ -107,9 +107,9 @@ class Thresholds:
 
 @dataclass(frozen=True, slots=True)
 class Leading:
-    """Leader of a volume; `address` and `slot` are None if they are unknown.
+    """The current leader of a volume.  `address`, `slot` and `rid` are None if they are unknown.
 
-    is_confirmed: its server answers a mount of this host
+    is_confirmed: True if its server is responding to a node on this host
     """
 
     term: int
@@ -121,7 +121,7 @@ class Leading:
 
 @dataclass(frozen=True, slots=True)
 class SlotReport:
-    """A quorum slot; `missing` is the reason for the missing member, empty if there is one."""
+    """The status of a quorum slot.  `missing` explains why it has no member, and is empty if it has one."""
 
     slot: int
     address: SlotAddress
@@ -131,14 +131,15 @@ class SlotReport:
 
 @dataclass(frozen=True, slots=True)
 class StatusReport:
-    """State of a volume.
+    """The complete status of one volume, as `scoutfs status` reports it.
 
     fsid: None if nothing is known about the volume
-    volume: None if the metadata device was not read
-    leader: None if no mount leads
+    volume: the state on the metadata device, or None if that was not read
+    mounts: the volume's nodes on this host
+    leader: None if there is no leader
     slots: empty if the metadata device was not read
-    notes: parts of the state that this user cannot see
-    archive: None without an archive or quotas, or if they were not read
+    notes: descriptions of the parts of the state that could not be shown
+    archive: None if the volume has neither an archive nor quotas, or if they were not read
     """
 
     fsid: int | None
@@ -154,28 +155,28 @@ class StatusReport:
 
     @property
     def severity(self) -> ProblemSeverity:
-        """The worst severity of a problem."""
+        """The severity of the worst problem, or FINE if there is none."""
         return worst(problem.severity for problem in self.problems)
 
     def sum_of(self, group: str, name: str) -> int:
-        """Return the sum of a number in the metrics of all mounts."""
+        """Return the sum of the metric `name` in section `group` over all local nodes."""
         return int(sum(mount.number(group, name) or 0 for mount in self.mounts))
 
     @property
     def commit_age(self) -> float | None:
-        """Greatest age of the last commit of a writable mount, in seconds."""
+        """The longest time in seconds since any writable local node last committed, or None if there is none."""
         ages = [mount.number("commits", "age_secs") for mount in self.mounts]
         return max((age for age in ages if age is not None), default=None)
 
 
 def votes_needed(volume: VolumeState, leader: Leading | None) -> int:
-    """Return the number of members that can elect a leader: a running cluster does not count those that have left."""
+    """Return the number of votes needed to elect a leader.  A running cluster does not count members that left."""
     quorum = volume.quorum
     return quorum.config.votes_needed if leader is None else quorum.roster.votes_needed
 
 
 def unreachable(text: str, severity: ProblemSeverity) -> StatusReport:
-    """Return the report about a volume of which only is known that it cannot be reached, for the reason in `text`."""
+    """Return the report for a volume that cannot be reached at all, with `text` as its only problem."""
     return StatusReport(None, None, (), None, (), (), (), (Problem(severity, text),))
 
 
@@ -188,10 +189,10 @@ def judge(
     failure: Problem | None = None,
     notes: tuple[str, ...] = (),
 ) -> StatusReport:
-    """Return the report about a volume.
+    """Assess a volume's state and return a report that lists its problems, worst first.
 
-    mounts: its mounts on this host
-    failure: the reason why the metadata device cannot be read, if that is a problem
+    mounts: the volume's nodes on this host
+    failure: the problem to report if the metadata device could not be read
     """
     leader = _leader(volume, mounts)
     slots = () if volume is None else _slots(volume, mounts)
@@ -241,7 +242,10 @@ def _slots(volume: VolumeState, mounts: tuple[LocalNodeState, ...]) -> tuple[Slo
 
 
 def _missing(volume: VolumeState, view: SlotView, silent: Collection[int]) -> str:
-    """Return the reason on the device why a slot has no member, empty if none; `silent` slots do not answer."""
+    """Return why the metadata device shows a slot to have no member, or "" if it has one.
+
+    silent: the slots that are not responding to this host
+    """
     if view.state is SlotState.UNREADABLE:
         return f"its quorum block is unreadable: {view.error}"
     if view.state is SlotState.UNUSED:
@@ -263,7 +267,7 @@ def _missing(volume: VolumeState, view: SlotView, silent: Collection[int]) -> st
 
 
 def _is_fenced(volume: VolumeState, view: SlotView) -> bool:
-    """Return True if a later leader has recorded the fence of the mount of a slot."""
+    """Return True if a later leader has recorded that it fenced the node in this slot."""
     return view.state is SlotState.FENCED or (view.may_be_running and view.rid not in volume.quorum.roster.rids)
 
 
@@ -275,7 +279,8 @@ def _problems_of_the_quorum(
 ) -> Iterator[Problem]:
     if volume is None:
         return
-    needed, present = votes_needed(volume, leader), sum(not slot.missing for slot in slots)
+    needed = votes_needed(volume, leader)
+    present = sum(not slot.missing for slot in slots)
     if not volume.quorum.members and leader is None:
         yield Problem(ProblemSeverity.DOWN, "the volume is not mounted: no quorum slot has a member")
         return
@@ -284,7 +289,8 @@ def _problems_of_the_quorum(
         for view in volume.quorum.slots
     )
     remedy = "check their hosts, the network and the storage" if are_mounted else "mount more slots"
-    if waiting := [mount.directory for mount in mounts if mount.lacks_server and mount.view and mount.view.status]:
+    waiting = [mount.directory for mount in mounts if mount.lacks_server and mount.view and mount.view.status]
+    if waiting:
         remedy += (
             "; only if this host's network works and the missing hosts are powered off, not merely unreachable,"
             f" continue without them with scoutfs member take-over --keep-slots {shlex.quote(waiting[0])}"
@@ -298,7 +304,7 @@ def _problems_of_the_quorum(
         text = f"{present} of {len(slots)} slots have members, too few to elect another leader: {remedy}"
         yield Problem(ProblemSeverity.DEGRADED, text)
     for slot, view in zip(slots, volume.quorum.slots, strict=True):
-        # the problems of the quorum name unreadable blocks, with the consequences
+        # Unreadable blocks are covered by `volume.quorum.problems` below, which also explains the consequences.
         if slot.missing and view.state is not SlotState.UNREADABLE:
             yield Problem(ProblemSeverity.DEGRADED, f"slot {slot.slot} at {slot.address} has no member: {slot.missing}")
     for text in volume.quorum.problems:
@@ -306,10 +312,11 @@ def _problems_of_the_quorum(
 
 
 def _problems_of_redundancy(volume: VolumeState | None) -> Iterator[Problem]:
-    """Yield the hosts whose loss would stop all others."""
+    """Yield a problem for each host whose loss would stop all the others."""
     if volume is None:
         return
-    config, members = volume.quorum.config, {view.rid for view in volume.quorum.slots}
+    config = volume.quorum.config
+    members = {view.rid for view in volume.quorum.slots}
     recorded = {} if volume.trees is None else volume.trees.clients
     clients = [address for rid, address in recorded.items() if rid not in members]
     for host, held in indispensable_hosts(config, clients).items():
@@ -320,7 +327,7 @@ def _problems_of_redundancy(volume: VolumeState | None) -> Iterator[Problem]:
 
 def _problems_of_mounts(mounts: tuple[LocalNodeState, ...]) -> Iterator[Problem]:
     online = [mount for mount in mounts if not mount.is_offline]
-    # one mount that fails is a problem of that mount; if all fail, nobody can write on this host
+    # One failing node only degrades the volume.  If all of them fail, nothing on this host can write.
     may_write = any(mount.is_usable or mount.is_late for mount in online)
     may_read = any(mount.is_late or not mount.error for mount in mounts)
     severity = ProblemSeverity.DEGRADED if may_write else ProblemSeverity.DOWN
@@ -337,7 +344,8 @@ def _problems_of_mounts(mounts: tuple[LocalNodeState, ...]) -> Iterator[Problem]
         if age is not None and age > LATE_COMMIT:
             yield Problem(ProblemSeverity.DEGRADED, f"{mount.directory}: the last commit was {age:.0f} s ago")
         for name, what in (("lock_secs", "a cluster lock"), ("transaction_secs", "a step of its transaction")):
-            if mount.is_usable and (waited := mount.number("waits", name) or 0) >= LONG_WAIT:
+            waited = mount.number("waits", name) or 0
+            if mount.is_usable and waited >= LONG_WAIT:
                 yield Problem(ProblemSeverity.DEGRADED, f"{mount.directory}: waiting for {what} for {waited:.0f} s")
         if damage := mount.number("errors", "damage"):
             text = (
@@ -351,7 +359,7 @@ def _problems_of_mounts(mounts: tuple[LocalNodeState, ...]) -> Iterator[Problem]
 
 
 def _problems_of_nodes(mounts: tuple[LocalNodeState, ...]) -> Iterator[Problem]:
-    """Yield the stalls of the nodes of all hosts, and the fenced clients; a fenced member is a problem of its slot."""
+    """Yield problems for I/O stalls on any host, and for fenced clients.  Fenced members are reported by slot."""
     for seconds, text in stalls_by_place(mounts):
         if seconds >= LONG_STALL:
             yield Problem(ProblemSeverity.DEGRADED, f"{text}: check the storage and the log of its host")
@@ -366,7 +374,7 @@ def _problems_of_nodes(mounts: tuple[LocalNodeState, ...]) -> Iterator[Problem]:
 
 
 def _space(volume: VolumeState | None, mounts: tuple[LocalNodeState, ...]) -> tuple[SpaceUsage, ...]:
-    """Return the used space: as the server of a mount counts it, or as it is on the device."""
+    """Return the metadata and data usage, as the server reports it to a local node or else as read from the device."""
     for mount in mounts:
         if mount.metrics.get("space"):
             numbers = [mount.number("space", name) or 0 for name in _SPACE_FIELDS]
@@ -408,7 +416,7 @@ def _problems_of_fencing(fences: tuple[FenceRequest, ...]) -> Iterator[Problem]:
 
 
 def _problems_of_the_cluster(volume: VolumeState | None, mounts: tuple[LocalNodeState, ...]) -> Iterator[Problem]:
-    """Yield missing means of fencing, absent mounts that no slot shows, and leaders that hold up a server."""
+    """Yield problems for missing fencing, for unreachable clients, and for unfenced leaders that block a new server."""
     lacking = [name for name in ("member", "leader") if any(m.cluster.get(f"{name}_lacks_fencing") for m in mounts)]
     if lacking:
         where = "this host" if lacking[0] == "member" else "the leader's host"

@@ -1,4 +1,4 @@
-"""State of a volume from its metadata device: quorum, recorded mounts, free space, log trees.  Needs no mount."""
+"""Reading of a volume's quorum, nodes, free space and log trees from its metadata device, without a mount."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ from scoutfs.tools.quorum.volume import read_overview
 
 _NO_RID = 0
 _ATTEMPTS = 20
-"""Number of super blocks that are tried: mounts may reuse the blocks of one while its trees are read."""
+"""Maximum attempts to read the trees.  On a mounted volume, their blocks can be reused while they are being read."""
 
 
 @dataclass(frozen=True, slots=True)
 class Trees:
-    """Contents of the trees of a volume.
+    """A summary of a volume's metadata trees.
 
-    clients: addresses of the mounts that the server has recorded, by rid
-    log_trees: number of log trees
-    finalized: number of those that wait for a merge
-    merging: True while a merge runs
+    clients: {rid: address} for the nodes that the server has recorded
+    log_trees: the number of log trees
+    finalized: the number of log trees that are waiting to be merged
+    merging: True if a merge is in progress
     """
 
     space: Statfs
@@ -41,10 +41,10 @@ class Trees:
 
 @dataclass(frozen=True, slots=True)
 class VolumeState:
-    """State of a volume.
+    """The state of a volume as read from its metadata device, `path`.
 
-    dead: rids of recorded members of this host whose processes have certainly ended
-    trees: None if they cannot be read, for the reason in `damage`
+    dead: the rids of recorded members on this host whose processes are known to have exited
+    trees: None if they were not read; if that is because of an error, `damage` describes it
     """
 
     path: str
@@ -55,9 +55,9 @@ class VolumeState:
 
 
 def identify(path: str) -> tuple[int, bool]:
-    """Return the fsid of the volume on a device, and True for a metadata device.
+    """Read a device's superblock and return (fsid, is a metadata device).
 
-    Blocks; raises ScoutfsError or FormatError.
+    May block.  Raises ScoutfsError or FormatError.
     """
     with Device.open(path) as device:
         super_block = read_super_block(device)
@@ -67,17 +67,21 @@ def identify(path: str) -> tuple[int, bool]:
 def read_quorum(path: str) -> VolumeState:
     """Read only the superblock and the quorum blocks of a metadata device; `trees` is None and `dead` is empty.
 
-    Blocks; raises ScoutfsError or FormatError.
+    May block.  Raises ScoutfsError or FormatError.
     """
     with Device.open(path) as device:
         return VolumeState(path, read_overview(device), frozenset(), None)
 
 
 def read_volume(path: str) -> VolumeState:
-    """Read a metadata device.  Blocks; raises ScoutfsError or FormatError."""
+    """Read the quorum state and summarize the trees of a metadata device.
+
+    May block.  Raises ScoutfsError or FormatError.
+    """
     with Device.open(path) as device:
         quorum = read_overview(device)
-        trees, damage = None, ""
+        trees = None
+        damage = ""
         try:
             trees = _read_trees(device)
         except ScoutfsError as error:

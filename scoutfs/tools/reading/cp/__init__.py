@@ -1,4 +1,4 @@
-"""`scoutfs cp`: copy of files and trees out of a volume, with all attributes that the target supports."""
+"""`scoutfs cp`: copy files and trees out of a volume, with all attributes that the destination supports."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def _copy_all(files: Filesystem, sources: Sequence[bytes], args: argparse.Namesp
 
 
 def _expected(files: Filesystem, sources: Sequence[bytes]) -> int | None:
-    """Return the number of files on the volume if all are copied, else None."""
+    """Return the total for the progress bar: the volume's inode count if all of it is being copied, otherwise None."""
     if any(source.strip(b"/.") for source in sources):
         return None
     try:
@@ -153,7 +153,7 @@ def _copy(files: Filesystem, source: bytes, args: argparse.Namespace, copier: Co
 
 
 def _copy_lost_found(files: Filesystem, target: bytes, copier: Copier) -> None:
-    """Copy the files without a known name, unless that is done: the damage may have been found after the root."""
+    """Copy lost+found unless the walk already did.  It is missed if damage turns up only after the root was listed."""
     if copier.found_lost or files.damage is None or not files.damage.holes:
         return
     try:
@@ -164,7 +164,7 @@ def _copy_lost_found(files: Filesystem, target: bytes, copier: Copier) -> None:
 
 
 def _target(source: bytes, inode: Inode, args: argparse.Namespace) -> tuple[bytes, bytes]:
-    """Return the target directory and the name of the copy in it; the name is empty for the directory itself."""
+    """Return (destination directory, name of the copy).  An empty name means the directory itself is the copy."""
     target: bytes = args.target
     name = source.rstrip(b"/").rpartition(b"/")[2]
     if name in (b"", b".", b".."):
