@@ -42,7 +42,7 @@ def control_directory(directory: Path) -> Path:
 
 
 def kernel_controls(directory: Path) -> dict[str, Path]:
-    """Return {"MAJOR:MINOR" of the data device: control directory} for the kernel module's mounts in `directory`."""
+    """Return the kernel module's control directories in `directory`, keyed by their data device's "MAJOR:MINOR"."""
     found = {}
     with contextlib.suppress(OSError):
         for control in directory.iterdir():

@@ -26,7 +26,7 @@ class Table:
 
     @property
     def columns(self) -> list[tuple[str, bool]]:
-        """The columns as (name, is right-aligned) pairs."""
+        """The columns as (name, right_aligned) pairs."""
         return [(header.removeprefix(">"), header.startswith(">")) for header in self.header]
 
     def style(self, row: int) -> str:

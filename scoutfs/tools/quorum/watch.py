@@ -76,7 +76,7 @@ def _parser() -> CommandParser:
 
 
 def _display(args: argparse.Namespace) -> tuple[AbstractContextManager[terminal.Show], bool]:
-    """Choose the display for the options and the terminal.  Return (display, is full-screen)."""
+    """Choose the display for the options and the terminal.  Return (display, is_full_screen)."""
     if args.json:
         return terminal.json_lines(), False
     plain = args.no_color or os.environ.get("NO_COLOR") or os.environ.get("TERM", "dumb") in _WITHOUT_SCREEN

@@ -73,7 +73,7 @@ def _key(row: Row, order: str | None, reverse: bool) -> bytes:
 
 
 def _columns(row: Row, args: argparse.Namespace, now_ns: int) -> Iterator[tuple[str, bool]]:
-    """Yield (text, is right-aligned) for each column that precedes the file name."""
+    """Yield (text, right_aligned) for each column that precedes the file name."""
     inode = row.inode
     if args.inode:
         yield str(row.ino), True

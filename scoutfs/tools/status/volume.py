@@ -55,7 +55,7 @@ class VolumeState:
 
 
 def identify(path: str) -> tuple[int, bool]:
-    """Read a device's superblock and return (fsid, is a metadata device).
+    """Read a device's superblock and return (fsid, is_metadata_device).
 
     May block.  Raises ScoutfsError or FormatError.
     """
