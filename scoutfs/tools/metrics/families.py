@@ -21,7 +21,7 @@ from prometheus_client.core import (
 from scoutfs.archive.status import ArchiveStatus
 from scoutfs.format.faults import NodeFaultKind
 from scoutfs.tools.json_output import json_id
-from scoutfs.tools.status.faults import told_fences, told_stalls
+from scoutfs.tools.status.faults import reported_fences, reported_stalls
 from scoutfs.tools.status.mounts import LocalNodeState
 from scoutfs.tools.status.report import ProblemSeverity, StatusReport, votes_needed, worst
 
@@ -131,11 +131,11 @@ def _add_volume(found: Families, report: StatusReport) -> None:
 
 def _add_faults(found: Families, report: StatusReport) -> None:
     """Add the I/O stalls and fences that the leader has recorded for nodes on any host."""
-    for stall in told_stalls(report.mounts):
+    for stall in reported_stalls(report.mounts):
         labels = {"fsid": _fsid(report), "address": stall.address, "rid": json_id(stall.rid)}
         text = "Time for which a node's I/O has been hanging or failing, as known to the leader; reported from 1 s."
         found.gauge("scoutfs_node_stall_seconds", text, labels | {"state": stall.kind.name.lower()}, stall.seconds)
-    fences = [fence for fence in reversed(told_fences(report.mounts)) if fence.kind is not NodeFaultKind.DEAD]
+    fences = [fence for fence in reversed(reported_fences(report.mounts)) if fence.kind is not NodeFaultKind.DEAD]
     for address, age in {fence.address: fence.seconds for fence in fences}.items():
         text = "Time since the current leader last fenced a node on the host."
         found.gauge("scoutfs_last_fence_age_seconds", text, {"fsid": _fsid(report), "address": address}, age)

@@ -21,8 +21,8 @@ from scoutfs.tools.offline.contents import identify_for_writing
 from scoutfs.tools.offline.super_blocks import (
     changed_super,
     check_unused,
-    end_mounts,
     is_dead_here,
+    mark_members_stopped,
     open_device,
     read_meta_super,
 )
@@ -96,7 +96,7 @@ def module_obstacle(slots: Mapping[int, SlotAddress], *, uses_reservations: bool
 
 def _forget_members(meta: Device, super_block: SuperBlock) -> None:
     """Add our mark to the quorum blocks that the kernel module wrote, or the next server would set the flag again."""
-    end_mounts(meta, super_block)
+    mark_members_stopped(meta, super_block)
     for slot in super_block.quorum_config.slots:
         block = read_quorum_block(meta, super_block.fsid, slot)
         if block.is_of_module:

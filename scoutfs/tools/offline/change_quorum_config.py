@@ -21,7 +21,7 @@ from scoutfs.tools.offline.super_blocks import (
     IsDead,
     changed_super,
     check_unused,
-    end_mounts,
+    mark_members_stopped,
     open_device,
     read_meta_super,
     run_offline_command,
@@ -122,8 +122,8 @@ def _change(request: _Request, io: SystemIO, is_dead: IsDead) -> None:
         block = changed_super(old, {"qconf": config_to_struct(config)})
         new = SuperBlock.parse(block)
         if not request.dry_run:
-            end_mounts(device, old)
-            end_mounts(device, new)  # The block of a slot that another tool removed may still name a leader.
+            mark_members_stopped(device, old)
+            mark_members_stopped(device, new)  # The block of a slot that another tool removed may still name a leader.
             device.write(SUPER_OFFSET, block, durable=True)
         for line in (*map(_replaced, damaged.values()), *slot_warnings(request.slots)):
             print(line, file=sys.stderr)

@@ -158,7 +158,7 @@ def check_unused(device: Device, super_block: SuperBlock, purpose: str, is_dead:
     return {slot: block for slot, block in found.items() if isinstance(block, BlockError)}
 
 
-def end_mounts(device: Device, super_block: SuperBlock) -> None:
+def mark_members_stopped(device: Device, super_block: SuperBlock) -> None:
     """Mark the nodes of all slots as stopped, and replace corrupt quorum blocks.  Call `check_unused` first.
 
     Otherwise a fenced leader could appear to be running again: its fence is recorded in another slot's block, which is

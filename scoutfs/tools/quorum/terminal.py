@@ -83,7 +83,7 @@ def keyboard() -> Iterator[Callable[[float], bool]]:
     fd = 0
     if not _may_read_keys(fd):
         with _exit_on_sigterm():
-            yield waits_only
+            yield sleep_only
         return
     before = termios.tcgetattr(fd)
 
@@ -111,7 +111,7 @@ def _may_read_keys(fd: int) -> bool:
         return False
 
 
-def waits_only(seconds: float) -> bool:
+def sleep_only(seconds: float) -> bool:
     """Sleep for `seconds` and return False.  This replaces the wait for the `q` key when there is no keyboard."""
     time.sleep(seconds)
     return False

@@ -48,7 +48,7 @@ def main(argv: Sequence[str]) -> int:
         begun = time.monotonic()
         snapshot = watcher.first()
         with (
-            terminal.keyboard() if is_full_screen else nullcontext(terminal.waits_only) as ends_within,
+            terminal.keyboard() if is_full_screen else nullcontext(terminal.sleep_only) as ends_within,
             display as show,
         ):
             show(snapshot)

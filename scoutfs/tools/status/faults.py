@@ -21,17 +21,17 @@ _CAUSES = MappingProxyType(
 )
 
 
-def told_stalls(mounts: Sequence[LocalNodeState]) -> list[NodeFault]:
+def reported_stalls(mounts: Sequence[LocalNodeState]) -> list[NodeFault]:
     """Return the I/O stalls that the leader has reported for nodes on any host, longest first."""
     return [fault for fault in _reported(mounts) if fault.kind in _STALLS]
 
 
-def told_fences(mounts: Sequence[LocalNodeState]) -> list[NodeFault]:
+def reported_fences(mounts: Sequence[LocalNodeState]) -> list[NodeFault]:
     """Return the current leader's recent fences, newest first."""
     return [fault for fault in _reported(mounts) if fault.kind in _CAUSES]
 
 
-def stalls_by_place(mounts: Sequence[LocalNodeState]) -> Iterator[tuple[float, str]]:
+def stall_descriptions(mounts: Sequence[LocalNodeState]) -> Iterator[tuple[float, str]]:
     """Yield (seconds, description) for each I/O stall.  Local nodes report their own, even without a leader."""
     own = {mount.view.rid for mount in mounts if mount.view}
     found = [
@@ -39,7 +39,7 @@ def stalls_by_place(mounts: Sequence[LocalNodeState]) -> Iterator[tuple[float, s
         for mount in mounts
         for kind in _STALLS
     ]
-    found += [(_node(fault), fault.kind, fault.seconds) for fault in told_stalls(mounts) if fault.rid not in own]
+    found += [(_node(fault), fault.kind, fault.seconds) for fault in reported_stalls(mounts) if fault.rid not in own]
     for place, kind, seconds in found:
         yield seconds, f"{place}: {_STALLS[kind]} {seconds:.0f} s"
 

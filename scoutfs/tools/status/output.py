@@ -11,11 +11,11 @@ from scoutfs.tools.quorum.as_json import fence_fields
 from scoutfs.tools.quorum.report import Table, plain_lines
 from scoutfs.tools.sizes import size_text
 from scoutfs.tools.status.archive import archive_rows
-from scoutfs.tools.status.faults import fence_text, told_fences, told_stalls
+from scoutfs.tools.status.faults import fence_text, reported_fences, reported_stalls
 from scoutfs.tools.status.keys import key_fields, keys_text
 from scoutfs.tools.status.mounts import LocalNodeState
 from scoutfs.tools.status.report import (
-    Leading,
+    LeaderStatus,
     ProblemSeverity,
     SpaceUsage,
     StatusReport,
@@ -71,8 +71,8 @@ def fields(report: StatusReport) -> dict[str, Any]:
         "archive": report.archive and report.archive.fields(),
         "keys": key_fields(report),
         "fence": [fence_fields(fence) for fence in report.fences],
-        "last_fences": [fence.fields() for fence in told_fences(report.mounts)],
-        "stalls": [stall.fields() for stall in told_stalls(report.mounts)],
+        "last_fences": [fence.fields() for fence in reported_fences(report.mounts)],
+        "stalls": [stall.fields() for stall in reported_stalls(report.mounts)],
         "mounts": [_mount_fields(mount) for mount in report.mounts],
         "problems": [{"state": each.severity.name.lower(), "text": each.text} for each in report.problems],
         "notes": list(report.notes),
@@ -176,7 +176,7 @@ def _volume_lines(report: StatusReport) -> list[str]:
         # Only the leader knows about pending fence requests.
         fences = [f"node {fence.rid:016x} at {fence.address}: {fence.state}" for fence in report.fences]
         rows.append(("Fencing", "; ".join(fences) or "no requests"))
-    rows += [("" if nr else "Fenced", fence_text(fence)) for nr, fence in enumerate(told_fences(report.mounts))]
+    rows += [("" if nr else "Fenced", fence_text(fence)) for nr, fence in enumerate(reported_fences(report.mounts))]
     rows += archive_rows(report.archive) if report.archive else []
     return [f"{label:<10} {value}" for label, value in rows]
 
@@ -211,11 +211,11 @@ def _role(mount: LocalNodeState) -> str:
     return f"{'leader' if mount.view.is_leader else 'member'}, slot {mount.view.slot}"
 
 
-def _leader(leader: Leading) -> str:
+def _leader(leader: LeaderStatus) -> str:
     return f"{leader.address}" if leader.slot is None else f"slot {leader.slot} at {leader.address}"
 
 
-def _leader_fields(leader: Leading) -> dict[str, Any]:
+def _leader_fields(leader: LeaderStatus) -> dict[str, Any]:
     address, _, port = (leader.address or "").rpartition(":")
     return {
         "slot": leader.slot,

@@ -17,7 +17,7 @@ ELECTION_SILENCE = 2 * REPEAT_DELAY_MAX
 """Seconds without a message after which a member is considered absent from an election."""
 
 
-def absent_mounts(mounts: Sequence[LocalNodeState]) -> set[int]:
+def absent_rids(mounts: Sequence[LocalNodeState]) -> set[int]:
     """Return the rids of the nodes that the server has reported as out of contact."""
     return {int(rid, 16) for mount in mounts if mount.is_served for rid in mount.cluster.get("absent") or ()}
 
@@ -25,7 +25,7 @@ def absent_mounts(mounts: Sequence[LocalNodeState]) -> set[int]:
 def silent_slots(quorum: Overview, mounts: Sequence[LocalNodeState]) -> dict[int, str]:
     """Return {slot: reason} for the members that should not be counted as present, judging by the local nodes."""
     found = {} if any(mount.is_served for mount in mounts) else _unheard(quorum, mounts)
-    absent = absent_mounts(mounts)
+    absent = absent_rids(mounts)
     ended = {mount.view.rid for mount in mounts if mount.view and mount.cluster.get("member_runs") is False}
     for slot in quorum.slots:
         if slot.rid in absent:

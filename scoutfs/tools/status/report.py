@@ -14,9 +14,9 @@ from scoutfs.format.faults import NodeFaultKind
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.quorum.overview import SlotState, SlotView
 from scoutfs.tools.quorum.live import FenceRequest
-from scoutfs.tools.status.faults import stalls_by_place, told_fences
+from scoutfs.tools.status.faults import reported_fences, stall_descriptions
 from scoutfs.tools.status.mounts import LocalNodeState
-from scoutfs.tools.status.presence import absent_mounts, silent_slots
+from scoutfs.tools.status.presence import absent_rids, silent_slots
 from scoutfs.tools.status.redundancy import indispensable_hosts
 from scoutfs.tools.status.volume import VolumeState
 
@@ -106,7 +106,7 @@ class Thresholds:
 
 
 @dataclass(frozen=True, slots=True)
-class Leading:
+class LeaderStatus:
     """The current leader of a volume.  `address`, `slot` and `rid` are None if they are unknown.
 
     is_confirmed: True if its server is responding to a node on this host
@@ -145,7 +145,7 @@ class StatusReport:
     fsid: int | None
     volume: VolumeState | None
     mounts: tuple[LocalNodeState, ...]
-    leader: Leading | None
+    leader: LeaderStatus | None
     slots: tuple[SlotReport, ...]
     space: tuple[SpaceUsage, ...]
     fences: tuple[FenceRequest, ...]
@@ -169,7 +169,7 @@ class StatusReport:
         return max((age for age in ages if age is not None), default=None)
 
 
-def votes_needed(volume: VolumeState, leader: Leading | None) -> int:
+def votes_needed(volume: VolumeState, leader: LeaderStatus | None) -> int:
     """Return the number of votes needed to elect a leader.  A running cluster does not count members that left."""
     quorum = volume.quorum
     return quorum.config.votes_needed if leader is None else quorum.roster.votes_needed
@@ -220,17 +220,17 @@ def judge(
     return StatusReport(fsid, volume, mounts, leader, slots, space, fences, tuple(problems), notes)
 
 
-def _leader(volume: VolumeState | None, mounts: tuple[LocalNodeState, ...]) -> Leading | None:
+def _leader(volume: VolumeState | None, mounts: tuple[LocalNodeState, ...]) -> LeaderStatus | None:
     connected = max((mount for mount in mounts if mount.server), key=lambda mount: mount.term, default=None)
     recorded = volume.quorum.server if volume is not None else None
     if recorded is not None and volume is not None and recorded.rid not in volume.dead:
         confirmed = connected is not None and connected.term >= recorded.term and connected.is_served
         if connected is None or connected.term <= recorded.term:
             address = str(volume.quorum.config.slots[recorded.slot])
-            return Leading(recorded.term, address, recorded.slot, recorded.rid, confirmed)
+            return LeaderStatus(recorded.term, address, recorded.slot, recorded.rid, confirmed)
     if connected is None:
         return None
-    return Leading(connected.term, connected.server, None, None, connected.is_served)
+    return LeaderStatus(connected.term, connected.server, None, None, connected.is_served)
 
 
 def _slots(volume: VolumeState, mounts: tuple[LocalNodeState, ...]) -> tuple[SlotReport, ...]:
@@ -273,7 +273,7 @@ def _is_fenced(volume: VolumeState, view: SlotView) -> bool:
 
 def _problems_of_the_quorum(
     volume: VolumeState | None,
-    leader: Leading | None,
+    leader: LeaderStatus | None,
     slots: tuple[SlotReport, ...],
     mounts: tuple[LocalNodeState, ...],
 ) -> Iterator[Problem]:
@@ -360,10 +360,10 @@ def _problems_of_mounts(mounts: tuple[LocalNodeState, ...]) -> Iterator[Problem]
 
 def _problems_of_nodes(mounts: tuple[LocalNodeState, ...]) -> Iterator[Problem]:
     """Yield problems for I/O stalls on any host, and for fenced clients.  Fenced members are reported by slot."""
-    for seconds, text in stalls_by_place(mounts):
+    for seconds, text in stall_descriptions(mounts):
         if seconds >= LONG_STALL:
             yield Problem(ProblemSeverity.DEGRADED, f"{text}: check the storage and the log of its host")
-    for fence in told_fences(mounts):
+    for fence in reported_fences(mounts):
         if (
             fence.kind is not NodeFaultKind.DEAD
             and not (fence.is_member or fence.is_back)
@@ -424,7 +424,7 @@ def _problems_of_the_cluster(volume: VolumeState | None, mounts: tuple[LocalNode
         yield Problem(ProblemSeverity.DEGRADED, f"{text}: the volume blocks if another host fails")
     in_slots = set() if volume is None else {slot.rid for slot in volume.quorum.slots}
     addresses = volume.trees.clients if volume is not None and volume.trees is not None else {}
-    for rid in sorted(absent_mounts(mounts) - in_slots):
+    for rid in sorted(absent_rids(mounts) - in_slots):
         at = f" at {addresses[rid]}" if rid in addresses else ""
         text = f"node {rid:016x}{at} has no contact with the leader: other nodes may wait for its locks"
         yield Problem(ProblemSeverity.DEGRADED, text)
