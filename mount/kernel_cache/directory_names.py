@@ -3,7 +3,7 @@
 If the LOOKUP that revalidates a cached name fails, most versions of Linux drop the dentry and detach all mounts below
 it, in every container.  But a fenced node fails all requests until it has rejoined.  So it makes an exception: it
 answers the LOOKUP of a cached directory with the inode that Linux already has, without valid attributes.  The system
-call then fails at its next step, the GETATTR of that directory.
+call then fails at its next step, the GETATTR of that directory.  The same applies while a device returns errors.
 """
 
 from __future__ import annotations

@@ -39,6 +39,7 @@ from scoutfs.mount.kernel_cache.file_size import existing
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.readwrite.directory import Lister, OpenDirectory
 from scoutfs.mount.readwrite.staging import StagingWaits
+from scoutfs.storage.device import DeviceError
 
 _XATTR_PREFIXES = (b"user.", b"trusted.", b"security.", b"scoutfs.")
 _READ = LockMode.READ
@@ -97,7 +98,7 @@ class FileLookup:
                 if ino in self._staging.watched:
                     await self._staging.looked_up(ino, request.pid)
                 inode = await client.ask(read_lock(ino), read_inode_item, ino, client.fmt_vers)
-            except NodeEnded:
+            except (NodeEnded, DeviceError):
                 # Failing the lookup of a cached directory would detach the mounts below it.
                 unverified = self._unverified_entry(parent_ino, name, request.pid)
                 if unverified is None:
