@@ -98,10 +98,11 @@ class VolumeAccess(Protocol):
     async def refusal(self) -> str:
         """Return the reason if the connected server has no room for this node, otherwise an empty string."""
 
-    async def leave(self, report_delay: Callable[[str], None], /) -> None:
-        """Commit the last changes and send the farewell, after the last request of the kernel.
+    async def leave(self, report_delay: Callable[[str], None], /, *, is_in_use: bool) -> None:
+        """Commit the last changes and send the farewell, after the directory is detached.
 
         report_delay: receives the reason for each delay
+        is_in_use: programs still have files open, so Linux still has caches and sends requests
         """
 
     def record_losses(self, lost: LostChanges, /) -> int:

@@ -64,6 +64,8 @@ class Leaving:
         self._log = log
         self._detaching = trio.Event()
         """Set when the step DETACH begins."""
+        self._was_busy = False
+        """True if the directory had to be detached lazily, because files were open."""
         force = partial(steps.request_end, Departure.FORCED)
         self.commands = ControlListener(participation.obey, steps.ending, force, self._report_use)
         """Listener on the control socket."""
@@ -135,6 +137,7 @@ class Leaving:
                 await offload(self._kernel.detach, tier=Tier.REQUEST)
             except AttachError as error:
                 self._log(logging.WARNING, f"{error}: detaching it lazily, open files return errors from now on")
+                self._was_busy = True
                 await self._detach_lazily()
         self._release_directory()
 
@@ -145,8 +148,9 @@ class Leaving:
             self._log(logging.WARNING, f"cannot detach {error}")
 
     async def _say_farewell(self) -> bool:
+        is_in_use = self._was_busy and not self._session_over.is_set()
         try:
-            await self._access.leave(self.report_delay)
+            await self._access.leave(self.report_delay, is_in_use=is_in_use)
         except* ScoutfsError:
             if not self._client.ended.is_set():
                 raise

@@ -99,7 +99,7 @@ class ReadOnlyAccess:
     async def refusal(self) -> str:
         return ""
 
-    async def leave(self, report_delay: Callable[[str], None]) -> None:
+    async def leave(self, report_delay: Callable[[str], None], *, is_in_use: bool) -> None:
         await self._farewell(report_delay)
 
     def record_losses(self, lost: LostChanges) -> int:

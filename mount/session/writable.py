@@ -11,6 +11,7 @@ import trio
 from scoutfs.advice import forced_unmount_advice
 from scoutfs.client.background.worker import Background
 from scoutfs.client.connection.client import Client
+from scoutfs.client.volume.held_locks import NoKernel
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.data.allocation import Preallocation
@@ -143,10 +144,12 @@ class ReadWriteAccess:
                 return str(error)
         return ""
 
-    async def leave(self, report_delay: Callable[[str], None]) -> None:
+    async def leave(self, report_delay: Callable[[str], None], *, is_in_use: bool) -> None:
         with trio.move_on_after(LOANS_TIMEOUT):
             await self.runner.backed.leave()
-        self.cache.forget_all()
+        if not is_in_use:
+            self.cache.forget_all()
+            self._client.serve_kernel(NoKernel())
         # Without a server this would block silently.  The commit below waits too, but reports why.
         with trio.move_on_after(growth.INTERVAL):
             await self.cache.growth.flush()

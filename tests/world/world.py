@@ -197,7 +197,8 @@ class Run:
 
     def report(self, lines: int = HISTORY_LINES) -> str:
         """Return the end of the history, and the failure."""
-        return "\n".join([f"seed {self.seed}:", *self.history[-lines:], self.failure])
+        history = [line for line in self.history if "server accepted" not in line and "server closing" not in line]
+        return "\n".join([f"seed {self.seed}:", *history[-lines:], self.failure])
 
 
 def simulate(scenario: Callable[[World], Any], seed: int = 1) -> Run:

@@ -542,8 +542,6 @@ class VolumeClient:
         if self.worker is not None:
             await self.worker.stop()
         self._attempts.is_leaving = True
-        # The FUSE connection is closed by now, so the kernel has no caches left to invalidate.
-        self._locking.kernel = NoKernel()
         if self.client.server is not None or self.transactions.current is not None:
             await commit_for_the_last_time(self.transactions, self.client, report_delay)
         else:

@@ -1,0 +1,51 @@
+"""Open files and nested mounts while their node leaves, or cannot read its devices."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+
+import pytest
+
+from tests.mount.requests import Failed
+from tests.world.system_calls import SystemCalls
+from tests.world.world import World, simulated
+
+
+@simulated
+def test_file_that_is_open_during_an_unmount_is_never_read_stale(world: World) -> None:
+    """SIGTERM detaches a busy mount lazily.  Here the node cannot commit, so it stays for a while."""
+    leader, client = world.start(1, 1)
+    leader.run(SystemCalls.mkdir, "directory")
+    leader.run(SystemCalls.mkdir, "other")
+    leader.run(SystemCalls.write_file, "directory/file", b"old", syncs=True)
+    reader = client.shell()
+    file, other = (reader.call("open", "directory/file") for _ in range(2))
+    assert reader.call("read", file) == b"old"
+    client.run(SystemCalls.write_file, "other/unsynced", b"data")
+    client.adapter.delay_next("write", "/dev/meta", 3.0, "mount.scoutfs")
+    client.start_unmount()
+    world.await_log(client, "detaching it lazily")
+    leader.run(SystemCalls.write_file, "directory/file", b"new")
+    assert client.has_mount
+    with contextlib.suppress(Failed):
+        assert reader.call("read", file) == b"new"
+    reader.call("close", other)
+    world.wait_until(lambda: not client.has_mount, "the unmount")
+    assert not [line for line in client.log if "internal error" in line]
+
+
+@simulated
+def test_read_error_does_not_detach_a_mount_below_the_volume(world: World) -> None:
+    """The model of Linux fails the test if it has to drop the dentry of the mount point."""
+    leader, client = world.start(1, 1)
+    leader.run(SystemCalls.mkdir, "top")
+    leader.run(SystemCalls.mkdir, "top/secrets")
+    client.run(SystemCalls.mount_on, "top/secrets")
+    leader.run(SystemCalls.write_file, "top/secrets/file", b"data", syncs=True)
+    world.sleep(3.0)
+    client.fail_storage()
+    with pytest.raises(Failed):
+        client.run(SystemCalls.open, "top/secrets/file", os.O_RDONLY)
+    client.heal()
+    assert client.run(SystemCalls.read_file, "top/secrets/file") == b"data"
