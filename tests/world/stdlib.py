@@ -32,6 +32,7 @@ import trio
 
 from scoutfs.host.workers import WorkerPool
 from scoutfs.mount.fuse import protocol
+from scoutfs.mount.host import credentials
 from scoutfs.storage import lease
 from tests.world.descriptors import FIRST_FD, Descriptors, Epoll, Poll, error
 from tests.world.linux import Connection
@@ -212,6 +213,9 @@ def _processes(scheduler: Scheduler) -> dict[Any, Any]:
         os._exit: exit_now,
         os.fork: refuse,
         os.posix_spawn: refuse,
+        # capget(2) knows no simulated thread, so the node would refuse all privileged ioctls.
+        credentials.has_capability: lambda request, capability: request.uid == 0,
+        credentials._is_in_our_user_namespace: lambda pid: True,
     }
 
 
