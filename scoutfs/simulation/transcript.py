@@ -1,7 +1,27 @@
 """Transcripts, which are text files of simulator commands, each group followed by its expected output.
 
-The format is described in CONTRIBUTING.md#transcripts, and the commands are in `scoutfs.simulation.commands`.
+Each group of commands ends with `----`, followed by the expected output up to the next blank line:
+
+    # The leader is killed, and another member takes its place.
+    cluster members=3 heartbeat_timeout=2s seed=3
+    mount all
+    run until served within 2s
+    ----
+
+    crash leader
+    run until served within 10s
+    status
+    ----
+
 Replaying a transcript produces the same text with the actual output filled in, so a diff shows which expectations fail.
+Put a new file into tests/simulation/transcripts/, and let `scoutfs simulate --transcript FILE --rewrite` fill in the
+output.  `pytest tests/simulation/test_transcripts.py --rewrite` updates all transcripts.  Check the new output against
+the specification before you commit it: an unread transcript proves nothing.
+
+The table at the end of `scoutfs.simulation.commands` has the syntax of all commands.  SLOTS stands for numbers, `all`,
+`leader` or `followers`.  A fault lasts until `heal`, unless you add a duration such as `for 250ms`.  In the `cluster`
+command, `without=RULE` switches off an election rule (spec 07 §10), `originals=SLOT` makes a member behave like the
+kernel module, and `spares=N` enables the `member` commands.
 """
 
 from __future__ import annotations
