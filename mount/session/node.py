@@ -79,6 +79,9 @@ class Node:
         mount = self.mount
         functions = {Step.SERVE: trio.sleep_forever, Step.STAY_FENCED: trio.sleep_forever}
         with mount.kernel.session(self.operations), mount.options.watched_by(self._option_changed):
+            if command is None:
+                # Not earlier: the binding refers to the handlers of the fenced node until the next session starts.
+                mount.host.free_memory()
             async with trio.open_nursery() as nursery:
                 await self._start_tasks(nursery)
                 failure = await self.startup.run(command)

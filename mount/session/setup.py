@@ -194,9 +194,7 @@ class _MountSession:
 
         async def main() -> MountOutcome | NodeResources:
             node = build_node(mount, self._resources, member)
-            if command is None:
-                self._host.free_memory()
-            else:
+            if command is not None:
                 self._log_mounted()
             return await node.run(command)
 
