@@ -22,7 +22,7 @@ If the slots can change, I9 and I10 apply within each configuration, and not to 
 * C6: a change is possible once all faults have ended.  `SimulatedCluster.shrink` checks this.
 * C7: a block is not cleared while the node that recorded BEGIN in it may still write to it.
 
-See `scoutfs.simulation.leases` for L1, and `scoutfs.simulation.rejoining` for J1 and J2.
+The modules next to this one define the others: `leases` E1, `departures` L1 to L3, and `rejoining` J1 and J2.
 """
 
 from __future__ import annotations
@@ -369,19 +369,19 @@ class Invariants:
         return rid in self._fenced
 
     def leased(self, member: MemberView, term: int, end: float) -> None:
-        """Check a lease that the server of `term` grants, and that expires at `end` (L1)."""
+        """Check a lease that the server of `term` grants, and that expires at `end` (E1)."""
         self.lease_ends[term] = max(end, self.lease_ends.get(term, end))
         for later, limit in self._lease_limits.items():
             if later > term and end > limit:
-                self._fail("L1", member, f"grants a lease in term {term} after a reclaim in term {later}")
+                self._fail("E1", member, f"grants a lease in term {term} after a reclaim in term {later}")
 
     def reclaiming(self, member: MemberView, term: int, grace: float) -> None:
-        """Check that all leases from earlier terms expired at least `grace` seconds before a server reclaims (L1)."""
+        """Check that all leases from earlier terms expired at least `grace` seconds before a server reclaims (E1)."""
         limit = self._schedule.now - grace
         self._lease_limits[term] = limit
         for earlier, end in self.lease_ends.items():
             if earlier < term and end > limit:
-                self._fail("L1", member, f"may reclaim a node {end - limit:.3f} s too early for term {earlier}")
+                self._fail("E1", member, f"may reclaim a node {end - limit:.3f} s too early for term {earlier}")
 
     def server_ended(self, member: MemberView) -> None:
         """Record that a member's server has stopped or its process has exited."""

@@ -1,6 +1,6 @@
 """Leases in a cluster with drifting clocks: they end in time, and each part of their rule is needed.
 
-The scenario "leases" of `test_random_runs.py` checks the invariant L1 under random faults.
+The scenario "leases" of `test_random_runs.py` checks the invariant E1 under random faults.
 """
 
 from __future__ import annotations
@@ -194,7 +194,7 @@ def violates(story: Callable[[Scene], None], members: int, seed: int) -> bool:
         story(scene)
         scene.run(20.0)
     except Violation as violation:
-        if violation.invariant != "L1":
+        if violation.invariant != "E1":
             raise
         return True
     return False
