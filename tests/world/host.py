@@ -49,7 +49,8 @@ class SimulatedHost(Host):
         process = mount.scheduler.current.process
         process.after_running = mount.connection.collect_replies
         process.at_exit["guardian"] = mount.connection.end
-        yield _Kernel(prepared.directory, mount, self._machine.node_started)
+        self._kernel = _Kernel(prepared.directory, mount, self._machine.node_started)
+        yield self._kernel
 
     def defer_signal(self, number: int) -> None:
         super().defer_signal(number)
@@ -62,7 +63,7 @@ class SimulatedHost(Host):
             handle(self._deferred_signals.pop(0))
 
     def free_memory(self) -> None:
-        pass
+        assert self._kernel.is_serving, "the binding would still refer to the fenced node"
 
 
 class _Supervisor(Supervisor, MemberLauncher):
@@ -159,12 +160,12 @@ class _Kernel(KernelConnection):
         self._mount = mount
         self._node_started = node_started
         self._dispatcher: Any = None
-        self._is_serving = False
+        self.is_serving = False
 
     @contextlib.contextmanager
     def session(self, operations: Any) -> Iterator[None]:
         self._dispatcher = operations.raw_handler
-        self._is_serving = True
+        self.is_serving = True
         self._node_started()
         yield
 
@@ -176,10 +177,10 @@ class _Kernel(KernelConnection):
         """Start requests until one suspends; then another task reads on."""
         connection = self._mount.connection
         with trio.CancelScope() as scope:
-            while self._is_serving and not connection.has_ended:
+            while self.is_serving and not connection.has_ended:
                 with contextlib.suppress(trio.ClosedResourceError):
                     await trio.lowlevel.wait_readable(self.fuse)
-                while self._is_serving and connection.queue:
+                while self.is_serving and connection.queue:
                     message = connection.queue.popleft()
                     memoryview(self._dispatcher.buffer)[: len(message)] = message
                     rest = self._dispatcher(len(message), scope)
@@ -189,7 +190,7 @@ class _Kernel(KernelConnection):
                         return
 
     def stop_serving(self) -> None:
-        self._is_serving = False
+        self.is_serving = False
         trio.lowlevel.notify_closing(self.fuse)
 
     def detach(self, *, lazy: bool = False) -> None:
