@@ -1,1 +1,1 @@
-"""Member process of a mount: election agent, server, and the link to the mount process."""
+"""Member process of a node: election agent, server, and the link to the mount process."""

@@ -1,4 +1,4 @@
-"""Handle of the member process in its mount: start, requests, state, and supervision."""
+"""The mount process's handle of its member process: startup, requests, reported state, and supervision."""
 
 from __future__ import annotations
 
@@ -52,12 +52,12 @@ def spawn_member(
     start_supervisor: StartSupervisor = fork_supervisor,
     timeout: float = START_TIMEOUT,
 ) -> MemberHandle:
-    """Start the member of `slot`; returns once its agent takes part in the quorum.  Raises ScoutfsError.
+    """Start the member of `slot`, and return once its agent is taking part in the quorum.  Raises ScoutfsError.
 
     Call this before the process has other threads or an event loop.
 
-    slot: None starts only the supervisor, for `MemberHandle.join`
-    registration: None for a mount that could not be registered; a fencer on this host will not find it
+    slot: None starts only the supervisor, for a later `MemberHandle.join`
+    registration: None for a node that could not be registered; a fencer on this host will not find it
     """
     if slot is not None:
         verify_slots(config, slot)
@@ -84,16 +84,16 @@ def spawn_member(
 
 
 class MemberHandle:
-    """Member of a mount, whose process the supervisor starts again after an unexpected end.
+    """Handle of a node's member.  The supervisor restarts the member process if it exits unexpectedly.
 
-    `status`, `counters`, `fences` and `server` hold the values that the member reported last.  `on_change` is called
+    `status`, `counters`, `fences` and `server` hold the values that the member last reported.  `on_change` is called
     after each change, in the event loop of `run`.
 
     sock: our end of the link
-    slot: None while the mount is only a client; a member that has failed keeps its slot
-    wanted: shared with the supervisor
-    record_end: records the end of the dead member of a slot, see `scoutfs.member.process.record_end`
-    registration: gets each new process
+    slot: None while the node is only a client; a member that has failed keeps its slot
+    wanted: memory through which the supervisor learns the slot
+    record_end: records that the dead member of a slot has ended, see `scoutfs.member.process.record_end`
+    registration: the node's record on this host, which is updated with the PID of each new process
     """
 
     def __init__(
@@ -109,39 +109,61 @@ class MemberHandle:
         """PID of the supervisor; 0 once it has exited."""
         self.pid = 0
         """PID of the last member process; 0 before the first one has started."""
-        self.slot, self._wanted = slot, wanted
+        self.slot = slot
         self.alive = False
+        """True while a member process is running and has reported `started`."""
         self.left: str | None = None
+        """Reason why the last member process ended; None while it runs, and after it has left cleanly."""
         self.found_fenced = trio.Event()
         """Set if the member has read in the quorum blocks that this node was fenced."""
         self.counters: dict[str, int] = {}
         self.fences: tuple[FenceView, ...] = ()
         self.server: dict[str, Any] = {}
         self.on_change: Callable[[], None] = lambda: None
-        self._sock, self._record_end, self._registration = sock, record_end, registration
+
         self._supervisor = supervisor
-        self._options: dict[str, int] = {}
-        self._may_serve = False
+        self._wanted = wanted
+        self._record_end = record_end
+        self._registration = registration
+        self._sock = sock
         self._decoder = LinkDecoder()
-        self._early_lines: list[tuple[int, str]] = []
         self._outbox = LinkOutbox()
-        self._status: QuorumStatus | None = None
-        self._leaving = self._is_resigning = False
-        self._has_left = self._is_idle = slot is None
-        self._changed = trio.Event()
-        self._is_killed = False
-        self._process_ended = trio.Event()
+        self._early_lines: list[tuple[int, str]] = []
+        """Log lines that arrive before `run` provides the log."""
         self._log: Log = lambda level, text: self._early_lines.append((level, text))
-        self._failure = ""
+
+        self._options: dict[str, int] = {}
+        """Options that were changed at run time.  Each new member process has to receive them again."""
+        self._may_serve = False
+        """True after `let_serve`."""
         self._key_requests: deque[trio.MemorySendChannel[str]] = deque()
+        """Channels of the `set_keys` calls that are waiting for an answer, oldest first."""
+        self._status: QuorumStatus | None = None
+
+        self._leaving = False
+        """True after `leave` or `kill`: the supervisor has to exit too."""
+        self._is_killed = False
+        """True after `kill`: nothing more may be written on the member's behalf."""
+        self._is_resigning = False
+        """True while `resign` is waiting for the member to leave."""
+        self._has_left = slot is None
+        """True if the member has reported `left`, or none was started."""
+        self._is_idle = slot is None
+        """True if no member process is running, and the supervisor will not start one unasked."""
+        self._failure = ""
+        """Text of the last `failed` message.  It explains the following `died` better than the exit status does."""
         self._start_failure: ScoutfsError | None = None
+        """Error of a member process that failed before any had started in this slot."""
+        self._changed = trio.Event()
+        self._process_ended = trio.Event()
+        """Set once the supervisor has exited, and `run` has finished cleaning up after it."""
         self._register_children()
 
     # -- state -------------------------------------------------------------------------------------------------------
 
     @property
     def status(self) -> QuorumStatus | None:
-        """Last snapshot with times of time.monotonic(), None before the first; shows a dead member as a follower."""
+        """Latest status, with times from time.monotonic(); None before the first.  A dead member is a follower."""
         if self.alive or self._status is None:
             return self._status
         return replace(self._status, role=Role.FOLLOWER)
@@ -159,29 +181,30 @@ class MemberHandle:
         self._outbox.append("option", [name, value])
 
     async def set_keys(self, ring: KeyRing) -> None:
-        """Pass new keys to the member process.  Raises KeyRefused; waits for ever if the process does not answer."""
+        """Pass new keys to the member process.  Raises KeyRefused.  Waits forever if the process does not answer."""
         if not self._is_idle:
             send, answer = trio.open_memory_channel[str](1)
             self._key_requests.append(send)
             self._outbox.append("keys", ring.text)
-            if refusal := await answer.receive():
+            refusal = await answer.receive()
+            if refusal:
                 raise KeyRefused(refusal)
 
     def answer_fence(self, rid: int, answer: Answer) -> None:
-        """Send the text that was written into the directory of a fence request."""
+        """Forward the fence daemon's answer to the request for `rid`."""
         self._outbox.append("fence", [rid, answer])
 
     def report_unreachable_server(self) -> None:
-        """Report that this mount cannot connect to the server of the leader."""
+        """Report that this node cannot connect to the leader's server."""
         self._outbox.put("server unreachable", lambda: None)
 
     def let_serve(self) -> None:
-        """Let this and all later member processes start a server, see `MemberOptions.may_serve`."""
+        """Allow this and all later member processes to start a server, see `MemberOptions.may_serve`."""
         self._may_serve = True
         self._outbox.put("may serve", lambda: None)
 
     def take_over(self, is_wanted: bool) -> None:
-        """Let the own vote of the member elect it once, or withdraw that."""
+        """Allow the member to elect itself once with only its own vote, or withdraw that permission."""
         self._outbox.append("take over", is_wanted)
 
     async def changed(self) -> None:
@@ -189,11 +212,15 @@ class MemberHandle:
         await self._changed.wait()
 
     async def join(self, slot: int) -> None:
-        """Start the member of `slot` after `resign`; return once it takes part in the quorum.  Raises ScoutfsError."""
+        """Start a member in `slot` on a client; return once it is taking part in the quorum.  Raises ScoutfsError."""
         if self._leaving or not self.supervisor or not self._is_idle:
             raise ScoutfsError("the supervisor of this node has exited: mount the volume again", errno.ESRCH)
-        self.slot, self.pid, self.left, self._start_failure = slot, 0, None, None
-        self._has_left = self._is_idle = False
+        self.slot = slot
+        self.pid = 0
+        self.left = None
+        self._start_failure = None
+        self._has_left = False
+        self._is_idle = False
         self._wanted.set(slot)
         self._supervisor.start_member()
         while not (self.alive or self._is_idle):
@@ -203,7 +230,7 @@ class MemberHandle:
             raise self._start_failure or ScoutfsError(f"the member process failed: {reason}", errno.EIO)
 
     async def resign(self) -> None:
-        """Ask the member to leave as `leave` does, but keep the supervisor: the mount goes on as a client."""
+        """Make the member leave as `leave` does, but keep the supervisor.  The node continues as a client."""
         self._is_resigning = True
         self._outbox.append("leave")
         while not self._is_idle:
@@ -212,10 +239,10 @@ class MemberHandle:
         self._become_client()
 
     async def leave(self) -> None:
-        """Ask the member to leave, and wait for its end: server stopped, STOP and END recorded.
+        """Ask the member to leave, and wait until it has stopped its server, recorded STOP and END, and exited.
 
-        Afterwards `left` has the reason if the leave was not clean.  Returns immediately if the member has already
-        ended.
+        If it did not leave cleanly, `left` has the reason afterwards.  Returns immediately if the supervisor has
+        already exited.
         """
         if not self._leaving:
             self._leaving = True
@@ -225,17 +252,20 @@ class MemberHandle:
         await self._process_ended.wait()
 
     def kill(self) -> None:
-        """Kill the member for a forced unmount: it sends no further datagram, and writes nothing."""
-        self._leaving = self._is_killed = True
+        """Kill the member after a forced unmount or a fence, so that it sends and writes nothing more."""
+        self._leaving = True
+        self._is_killed = True
         self._end_processes()
 
     # -- the link ----------------------------------------------------------------------------------------------------
 
     def wait_for_start(self, timeout: float) -> None:
-        """Block until the member takes part in the quorum; raises ScoutfsError on failure or after `timeout` s."""
+        """Block until the member is taking part in the quorum.  Raises ScoutfsError on failure or on timeout."""
         deadline = time.monotonic() + timeout
         while not self.alive:
-            self._sock.settimeout(max(0.0, deadline - time.monotonic()) or 1e-6)
+            remaining = deadline - time.monotonic()
+            # A timeout of 0 would make the socket non-blocking, and `recv` would raise a different error.
+            self._sock.settimeout(remaining if remaining > 0 else 1e-6)
             try:
                 data = self._sock.recv(65536)
             except TimeoutError as error:
@@ -255,7 +285,7 @@ class MemberHandle:
                 raise ScoutfsError(f"the member process failed: {self.left}", errno.EIO)
 
     async def run(self, log: Log, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Exchange messages with the member until it ends.  Runs as a task for the whole life of the mount."""
+        """Exchange messages with the member until the supervisor exits.  Run this as a task of the node."""
         self._log = log
         for level, text in self._early_lines:
             log(level, text)
@@ -277,14 +307,14 @@ class MemberHandle:
             stream.socket.close()
 
     def reap(self) -> None:
-        """Kill the process and wait for its end; for a member that `run` does not supervise."""
+        """Kill the processes and wait for them to exit.  Use this only if `run` was never started."""
         self.kill()
         self._supervisor.reap()
         self.alive = False
         self._sock.close()
 
     async def _send(self, stream: trio.SocketStream) -> None:
-        # `_listen` handles a broken link
+        # `_listen` handles a broken link.
         with contextlib.suppress(LinkError):
             await self._outbox.send_all(stream)
 
@@ -300,7 +330,7 @@ class MemberHandle:
             except LinkError as error:
                 self._log(logging.ERROR, f"member process {self.pid}: {error}")
                 break
-        # the mount cannot supervise a member without a link
+        # Without a link, the node can no longer control its member.
         self._end_processes()
 
     def _end_processes(self) -> None:
@@ -336,11 +366,14 @@ class MemberHandle:
                 self._failure = text
                 self._died(text)
             case LinkMessage("left", None | str() as reason):
-                self._has_left, self.left = True, reason
+                self._has_left = True
+                self.left = reason
                 if reason == FOUND_FENCED:
                     self.found_fenced.set()
             case LinkMessage("idle", None):
-                self._is_idle, self.alive, self.fences = True, False, ()
+                self._is_idle = True
+                self.alive = False
+                self.fences = ()
                 if self._leaving:
                     self._end_processes()
                 elif self.left is None or not self.pid:
@@ -357,14 +390,21 @@ class MemberHandle:
         self.on_change()
 
     def _become_client(self) -> None:
-        self.slot, self._status, self.server, self.counters = None, None, {}, {}
-        self.left = None if self.pid else self.left
+        self.slot = None
+        self._status = None
+        self.server = {}
+        self.counters = {}
+        # If no process has started, `join` still needs the reason for its error.
+        if self.pid:
+            self.left = None
         self._notify()
 
     def _started(self, pid: int) -> None:
         if self.pid:
             self._log(logging.INFO, f"the member has restarted with PID {pid}")
-        self.pid, self.alive, self.left = pid, True, None
+        self.pid = pid
+        self.alive = True
+        self.left = None
         for name, value in self._options.items():
             self.set_option(name, value)
         if self._may_serve:
@@ -379,18 +419,25 @@ class MemberHandle:
                 self._registration.set_children(*filter(None, (self.pid, self.supervisor)))
 
     def _died(self, reason: str) -> None:
-        """Note the end of a member process, or the failure of its start; each reason is logged once."""
+        """Record that a member process has exited or failed to start.  A repeated reason is not logged again."""
         if self._leaving:
             self._end_processes()
         elif self.pid and reason != self.left:
             self._log(logging.ERROR, f"member process {self.pid} exited unexpectedly ({reason}): restarting it")
-        self.alive, self.left, self.fences, self.server = False, reason, (), {}
-        self._status, self.counters = self.status, {}
+        self.alive = False
+        self.left = reason
+        self.fences = ()
+        self.server = {}
+        self.counters = {}
+        self._status = self.status  # now a follower, so that the next process does not appear to start as the leader
 
     def _ended(self) -> None:
-        """Reap the supervisor, and log its end if that was not requested."""
+        """Reap the supervisor, and log its exit if that was not requested."""
         self._supervisor.reap()
-        self.alive, self.supervisor, self.fences, self._is_idle = False, 0, (), True
+        self.alive = False
+        self.supervisor = 0
+        self.fences = ()
+        self._is_idle = True
         if not self._has_left:
             self.left = self.left or "killed with its supervisor"
             if not self._leaving:
@@ -399,8 +446,8 @@ class MemberHandle:
         self._notify()
 
     async def _end_for_member(self, stream: trio.SocketStream) -> None:
-        """Record the end of a member that no process will start again; other hosts count on it until then."""
-        # the link ends with the last thread of the member process, so after the last write of its server
+        """Record END for a member that will not be restarted.  Until then, other hosts count it as running."""
+        # Wait for EOF on the link.  It comes when the member's last thread exits, so after its server's last write.
         with contextlib.suppress(trio.BrokenResourceError):
             while await stream.receive_some():
                 pass

@@ -1,4 +1,4 @@
-"""Protocol between a mount and its member process: entries of `scoutfs.host.lines` over a socketpair.
+"""Protocol between the mount process and its member process: messages of `scoutfs.host.lines` over a socket pair.
 
 | kind from the member | payload |
 |---|---|
@@ -12,18 +12,19 @@
 | `keys` | reason for refusing the last keys, empty if they are in use |
 | `left` | reason, null after a requested leave or the removal of the slot |
 | `died`, from the supervisor | reason; another member process follows |
-| `idle`, from the supervisor | none; the member process that has left has ended |
+| `idle`, from the supervisor | none; the member has left, and its process has exited |
 
-| kind from the mount | payload |
+| kind from the mount process | payload |
 |---|---|
 | `leave` | none |
 | `option` | name and value of a mount option |
 | `fence` | rid and answer |
 | `keys` | text of a key file |
 | `server unreachable` | none |
-| `take over` | true, or false to withdraw that |
+| `may serve` | none |
+| `take over` | true, or false to withdraw the request |
 
-No side ever blocks on the other: a new value of a kind replaces an older one that was not sent yet.
+Neither side ever blocks on the other.  For messages that carry state, a newer value replaces one that is still unsent.
 """
 
 from __future__ import annotations
@@ -45,10 +46,10 @@ QUEUE_MAX = 1000
 
 
 class LinkOutbox:
-    """Queue of entries to send.  All threads may add entries; one task sends them.
+    """Queue of outgoing messages.  Any thread may add messages, and one task sends them.
 
-    `put` keeps only the latest value of a kind, which is produced when it is sent.  `append` keeps all entries in
-    order, up to a limit for log lines.  Appended entries are sent before the values of `put`.
+    `put` keeps only the latest value of each kind, and computes it when it is sent.  `append` keeps all messages in
+    order, except that log lines are limited.  Appended messages are sent before the values of `put`.
     """
 
     def __init__(self) -> None:
@@ -76,7 +77,7 @@ class LinkOutbox:
         self._notify()
 
     def close(self) -> None:
-        """End `send_all` once everything is sent; the caller adds nothing more."""
+        """Make `send_all` return once everything is sent.  No message may be added afterwards."""
         self._closed = True
         self._notify()
 
@@ -88,7 +89,8 @@ class LinkOutbox:
             if self._dropped:
                 lines.append(encode("log", [logging.WARNING, f"{self._dropped} log lines of the member were dropped"]))
                 self._dropped = 0
-            latest, self._latest = self._latest, {}
+            latest = self._latest
+            self._latest = {}
         lines += [encode(kind, produce()) for kind, produce in latest.items()]
         return b"".join(lines)
 
@@ -119,12 +121,12 @@ class LinkOutbox:
 
 
 def encode_fences(views: tuple[FenceView, ...]) -> list[list[Any]]:
-    """Return the payload of a `fences` entry; `decode_fences` is the inverse."""
+    """Return the payload of a `fences` message; `decode_fences` is the inverse."""
     return [[view.rid, view.address, view.reason, view.started, view.fenced, view.error] for view in views]
 
 
 def decode_fences(payload: Any) -> tuple[FenceView, ...]:
-    """Return the fence requests of a `fences` entry; raises LinkError."""
+    """Return the fence requests in a `fences` message.  Raises LinkError."""
     try:
         return tuple(
             FenceView(int(rid), str(address), str(reason), float(started), bool(fenced), bool(error))
@@ -135,7 +137,7 @@ def decode_fences(payload: Any) -> tuple[FenceView, ...]:
 
 
 def decode_status(payload: Any) -> QuorumStatus:
-    """Return the snapshot of a `status` entry; raises LinkError."""
+    """Return the snapshot in a `status` message.  Raises LinkError."""
     try:
         return QuorumStatus.from_dict(payload)
     except (KeyError, TypeError, ValueError, OverflowError) as error:
@@ -143,7 +145,7 @@ def decode_status(payload: Any) -> QuorumStatus:
 
 
 def decode_counters(payload: Any) -> dict[str, int]:
-    """Return the values of a `counters` entry; raises LinkError."""
+    """Return the values in a `counters` message.  Raises LinkError."""
     if not isinstance(payload, dict) or not all(isinstance(value, int) for value in payload.values()):
         raise LinkError("bad counters")
     return payload

@@ -1,6 +1,6 @@
-"""Orders of commands to a mount of this host that change its keys, its role or the members, over its control socket.
+"""Orders: requests from a command to a node on the same host to change its keys, its role or the membership.
 
-`scoutfs.mount.control.listener` has the protocol.  A mount stops waiting when the command has gone.
+They are sent over the node's control socket, whose protocol is in `scoutfs.mount.control.listener`.
 """
 
 from __future__ import annotations
@@ -19,29 +19,36 @@ from scoutfs.host.lines import decode_pair, encode, entries_of
 from scoutfs.host.sockets import connected_socket
 
 TIMEOUT_DEFAULT = 90.0
-"""Seconds that a mount waits for a change to become possible: enough to notice and fence a lost host."""
+"""Seconds that a node waits for a change to become possible.  This is long enough to detect and fence a lost host."""
 
 _MARGIN = 10.0
+"""Seconds that a command waits beyond the timeout of its order, so that the node's own error message can arrive."""
 
 
 class Verb(StrEnum):
     """Kind of an order."""
 
     SLOTS = "slots"
+    """Change the volume's quorum slots."""
     LEAD = "lead"
+    """Hand the leadership over to a slot."""
     TAKE_OVER = "take-over"
+    """Become the leader without a majority."""
     BE = "be"
+    """Become the member of a slot, or a client."""
     AUTO = "auto"
+    """Take the slot with an address of this host, as with `quorum_slot_nr=auto`."""
     KEYS = "keys"
+    """Switch to the shared keys in a file."""
 
 
 @dataclass(frozen=True, slots=True)
 class Order:
-    """Order to a mount.
+    """Order to a node.
 
-    slot: for LEAD the next leader; for BE the slot of the mount, None for none
+    slot: for LEAD, the slot of the next leader; for BE, the node's new slot, or None to become a client
     config, force: for SLOTS, see `MembersRequest`
-    timeout: seconds
+    timeout: seconds after which the node gives up
     path: for KEYS, the key file
     """
 
@@ -53,7 +60,7 @@ class Order:
     path: str = ""
 
     def build(self) -> bytes:
-        """Encode the order to a line."""
+        """Encode the order as one line."""
         slots = [[nr, address.address, address.port] for nr, address in self.config.slots.items()]
         return encode("order", [self.verb, self.slot, self.config.version, slots, self.force, self.timeout, self.path])
 
@@ -71,13 +78,14 @@ class Order:
 
 
 Obey = Callable[[Order, Callable[[str], Awaitable[None]]], Awaitable[None]]
-"""Function that carries out an order, and passes the reasons for waiting to its second argument."""
+"""Function that carries out an order, and reports the reason for each delay to its second argument."""
 
 
 def send_order(control: Path, order: Order, say: Callable[[str], None]) -> None:
-    """Send an order to the mount with a control directory, and wait for its end.  Blocks; raises ScoutfsError.
+    """Send an order to a node, and block until it is carried out.  Raises ScoutfsError.
 
-    say: gets each new reason for waiting
+    control: the node's `.scoutfs` directory
+    say: receives each new reason for a delay
     """
     said = ""
     try:
@@ -91,12 +99,17 @@ def send_order(control: Path, order: Order, say: Callable[[str], None]) -> None:
                 if kind == "done":
                     return
                 if payload != said:
-                    say(said := str(payload))
-        text, number = "the node is leaving or has shut down: see 'scoutfs member list'", errno.ECONNRESET
+                    said = str(payload)
+                    say(said)
+        text = "the node is leaving or has shut down: see 'scoutfs member list'"
+        number = errno.ECONNRESET
     except FileNotFoundError:
-        text, number = "the mount has no control socket: see its log", errno.EOPNOTSUPP
+        text = "the mount has no control socket: see its log"
+        number = errno.EOPNOTSUPP
     except PermissionError:
-        text, number = "only root and the owner of the mount may change it", errno.EACCES
+        text = "only root and the owner of the mount may change it"
+        number = errno.EACCES
     except OSError as error:
-        text, number = f"the node is not responding: {error.strerror or error}", error.errno or errno.ETIMEDOUT
+        text = f"the node is not responding: {error.strerror or error}"
+        number = error.errno or errno.ETIMEDOUT
     raise ScoutfsError(f"{control.parent}: {text}", number)

@@ -1,7 +1,7 @@
-"""Member process: the agent in the main thread, the server in a thread of its own, the link to the mount.
+"""Member process: the election agent in the main thread, the server in its own thread, and the link to the node.
 
-The process is forked by the supervisor, and never outlives the mount.  When the link breaks or the parent dies, it ends
-immediately, without another datagram or write.
+The supervisor forks this process, and it never outlives the mount process.  If the link breaks or the parent dies, it
+exits immediately, without another datagram or write.
 """
 
 from __future__ import annotations
@@ -53,11 +53,14 @@ if TYPE_CHECKING:
     from scoutfs.server.lifecycle import ServerInfo
 
 RESERVE_THREADS = 4
-"""Worker threads that always exist: for the quorum blocks, a commit, and two that may wait for a fenced process."""
+"""Worker threads that always exist: one for quorum blocks, one for a commit, and two that may wait for a fence."""
 
 SERVER_INFO_INTERVAL = 1.0
+"""Minimum seconds between two periodic `server` messages."""
 _FLUSH_TIMEOUT = 5.0
+"""Seconds for which an exiting member tries to send its last messages."""
 _SWITCH_INTERVAL = 0.0001
+"""Seconds after which a thread yields the interpreter to the others."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +68,7 @@ class MemberOptions:
     """Mount options of the member.
 
     local_fencing: False leaves every fence request to the fence daemon
-    may_serve: False holds the start of a server back until `MemberHandle.let_serve`
+    may_serve: False delays the start of a server until `MemberHandle.let_serve`
     """
 
     heartbeat_timeout_ms: int = 10_000
@@ -78,7 +81,7 @@ class MemberOptions:
 
     @property
     def limits(self) -> Limits:
-        """Timeouts of the server for mounts that others wait for."""
+        """Timeouts after which the server evicts a node that is blocking others."""
         return Limits(self.evict_timeout_ms / 1000, self.heartbeat_timeout_ms / 1000)
 
 
@@ -106,8 +109,8 @@ class MemberServer(Protocol):
 class ServerSetup:
     """Dependencies of a server.
 
-    make_fences: called in the event loop of the server, with a nursery for each run
-    on_status: may be called from any thread
+    make_fences: called in the server's event loop with a nursery, each time that the server starts
+    on_status: receives each new status of the server; may be called from any thread
     """
 
     volume: Volume
@@ -126,7 +129,7 @@ ServerFactory = Callable[[ServerSetup], MemberServer]
 
 def server_thread(setup: ServerSetup) -> MemberServer:
     """Return the real server."""
-    # imported late: only the member process needs the server
+    # Imported here, because only the member process needs the server.
     from scoutfs.server.lifecycle import ServerThread
 
     return ServerThread(
@@ -146,7 +149,7 @@ def server_thread(setup: ServerSetup) -> MemberServer:
 
 
 class MonotonicClock(trio.abc.Clock):
-    """Clock for trio that shows CLOCK_MONOTONIC, so that times are comparable between processes of the host."""
+    """Trio clock that shows CLOCK_MONOTONIC, so that times are comparable between the processes of a host."""
 
     def start_clock(self) -> None:
         """Do nothing."""
@@ -171,12 +174,12 @@ def run_member(
     slot: int,
     is_restart: bool,
 ) -> bool:
-    """Run the member process until it should exit; return True if it has left for good, False if its start has failed.
+    """Run the member process.  Return True if the member has left the quorum, and False if it failed to start.
 
-    link: our end of the socketpair
-    config: configuration at the start of the mount
-    registrations: directory in which the mounts of this host are registered, None for the default
-    is_restart: True if an earlier member process of this mount has ended
+    link: our end of the socket pair
+    config: quorum configuration when the node started
+    registrations: directory in which the nodes of this host are registered; None for the default
+    is_restart: True if this process replaces one that exited unexpectedly
     """
     gc.enable()
     sys.setswitchinterval(_SWITCH_INTERVAL)
@@ -187,12 +190,14 @@ def run_member(
 
 
 def record_end(volume: Volume, config: QuorumConfig, slot: int, rid: int) -> bool:
-    """Record END for the dead member of the mount `rid`, after STOP if it has led.  Blocks; raises ScoutfsError.
+    """Record END for the dead member of node `rid`, preceded by STOP if it was the leader.  Blocks.
 
-    Returns False, and writes nothing, if the mount was fenced, has lost its slot, or has recorded END.
+    Returns False, and writes nothing, if the node was fenced, has lost its slot, or has already recorded END.  Raises
+    ScoutfsError.
     """
     blocks = read_all_blocks(volume, {*volume.read_later_config(config).slots, slot})
-    if (own := blocks[slot]) is None or not may_resume(blocks, slot, rid):
+    own = blocks[slot]
+    if own is None or not may_resume(blocks, slot, rid):
         return False
     if (leader := dead_leader(blocks, slot, {rid})) is not None:
         update_block(volume, slot, Event.STOP, rid, leader.term)
@@ -201,6 +206,8 @@ def record_end(volume: Volume, config: QuorumConfig, slot: int, rid: int) -> boo
 
 
 class _Member:
+    """State of one member process.  It connects the agent, the server and the link."""
+
     def __init__(
         self,
         volume: Volume,
@@ -211,21 +218,28 @@ class _Member:
         make_server: ServerFactory,
         registrations: Path | None,
     ) -> None:
-        self._volume, self._config, self._slot, self._rid = volume, volume.read_later_config(config), slot, rid
+        self._volume = volume
+        self._config = volume.read_later_config(config)
         self._slots_have_changed = self._config.version > config.version
-        self._options, self._make_server = options, make_server
+        self._slot = slot
+        self._rid = rid
+        self._options = options
+        self._make_server = make_server
         self._fencer: LocalFencer | None = None
         if options.local_fencing:
             self._fencer = LocalFencer(fsid=volume.fsid, own_rid=rid, directory=registrations)
         self._counters = Counters()
         self._counted: dict[str, int] = self._counters.snapshot()
+        """Counter values that were last sent to the mount process."""
         self._outbox = LinkOutbox()
         self._fences: FenceRequests | None = None
         self._server: MemberServer
         self._server_changed = trio.Event()
         self._info_sent = -float("inf")
+        """Time of the last periodic `server` message."""
         self._agent: Agent
         self.has_left = False
+        """True if the member has left the quorum, so the supervisor must not restart it."""
 
     async def main(self, link: socket.socket, is_restart: bool) -> None:
         link.setblocking(False)
@@ -245,16 +259,16 @@ class _Member:
             except ScoutfsError as error:
                 self._outbox.append("failed", [error.errno, str(error)])
             self._outbox.close()
-            # do not wait for a mount that reads nothing
+            # Do not wait forever for a mount process that has stopped reading.
             nursery.cancel_scope.deadline = trio.current_time() + _FLUSH_TIMEOUT
 
     def on_defect(self, defect: threading.ExceptHookArgs) -> None:
-        """Log the exception that ended the thread of the server."""
+        """Log the exception that ended the server's thread."""
         for line in traceback_lines(defect.exc_value):
             self._log(logging.ERROR, line)
 
     def _is_replaced(self) -> bool:
-        """Return True if the slot was removed and added again since the last member process has recorded END."""
+        """Return True if the slot was removed and added again, so that its block no longer lists this node."""
         if not self._slots_have_changed:
             return False
         return self._rid not in running_rids(read_all_blocks(self._volume, [self._slot]))
@@ -263,7 +277,7 @@ class _Member:
         return may_resume(read_all_blocks(self._volume, self._config.slots), self._slot, self._rid)
 
     def _set_up(self) -> None:
-        # a stalled standard error must not delay heartbeats
+        # A blocked write to standard error must not delay heartbeats.
         sys.stderr = LogStream(self._log)
         reserve_threads({Tier.STORAGE: RESERVE_THREADS}, self._log)
         self._options.keys.inherit()
@@ -296,7 +310,7 @@ class _Member:
             log=self._log,
             counters=self._counters,
             publish=self._publish,
-            # for the agent, a leader is dead when its server is: that of this mount has ended with its process
+            # To the agent, a leader is dead if its server is.  Any earlier server of this node died with its process.
             dead=dead | {self._rid},
             keys=self._options.keys,
         )
@@ -306,7 +320,7 @@ class _Member:
         self._server.on_hand_over = self._agent.hand_over
 
     async def _take_part(self, stream: trio.SocketStream) -> None:
-        """Run the agent until it has left or failed, then stop the server.  Raises ScoutfsError if it cannot begin."""
+        """Run the agent until it has left or failed, then stop the server.  Raises ScoutfsError if it cannot start."""
         results: list[str | None] = []
         has_begun = False
 
@@ -316,7 +330,8 @@ class _Member:
 
         async with trio.open_nursery() as nursery:
             await nursery.start(run_agent)
-            if has_begun := not results:
+            has_begun = not results
+            if has_begun:
                 self._outbox.append("started", os.getpid())
                 await self._receive_requests(stream)
         if not has_begun:
@@ -390,7 +405,8 @@ class _Member:
             self._outbox.put("server", self._server_info)
 
     def _changed_counters(self) -> dict[str, int]:
-        before, self._counted = self._counted, self._counters.snapshot()
+        before = self._counted
+        self._counted = self._counters.snapshot()
         return {name: value for name, value in self._counted.items() if value != before[name]}
 
     # -- the server --------------------------------------------------------------------------------------------------
@@ -410,13 +426,13 @@ class _Member:
         return self._fences
 
     def _fence_by_device(self, key: NodeKey, rid: int, address: str) -> None:
-        # from the disk: a new leader fences before its server has read the volume
-        mounts = node_addresses(tree_of(self._volume, self._volume.read_super().raw.mounted_clients))
-        for other in sorted(key.fence(self._slot, rid, of_other_hosts(mounts, rid, address))):
+        # Read the addresses from disk, because a new leader fences before its server has loaded the volume.
+        addresses = node_addresses(tree_of(self._volume, self._volume.read_super().raw.mounted_clients))
+        for other in sorted(key.fence(self._slot, rid, of_other_hosts(addresses, rid, address))):
             self._log(logging.INFO, f"also removed key {other:#x}: it may belong to the host of rid {rid:016x}")
 
     def _on_fences(self, views: tuple[FenceView, ...]) -> None:
-        # called in the event loop of the server, which has another clock
+        # This runs in the server's event loop, whose clock has an offset from the monotonic clock.
         shift = time.monotonic() - trio.current_time()
         shifted = tuple(replace(view, started=view.started + shift) for view in views)
         self._outbox.put("fences", lambda: encode_fences(shifted))
@@ -437,5 +453,5 @@ class _Member:
 
 
 def _end_now() -> None:
-    """Exit without sending or writing anything, in all threads: the mount is gone."""
+    """Exit all threads without sending or writing anything, because the mount process is gone."""
     os._exit(1)

@@ -1,7 +1,8 @@
-"""Supervisor: the parent of the member process, which starts it again (docs/design.md#elections).
+"""Supervisor: the parent of the member process, which restarts it after a crash (docs/design.md#elections).
 
-The mount process has busy threads by then, and cannot fork.  The supervisor has none.  It passes its end of the link to
-one member process after the other, and never outlives the mount.  A client has one too: it may become a member.
+The mount process cannot do that itself, because it has busy threads by then, which makes forking unsafe.  The
+supervisor has no threads.  It passes its end of the link to one member process after the other, and never outlives the
+mount process.  A client has a supervisor too, because it may become a member.
 """
 
 from __future__ import annotations
@@ -26,20 +27,24 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.host import linux
 from scoutfs.host.lines import encode
 
-NAME, MEMBER_NAME = "scoutfs-restart", "scoutfs-member"
-"""Process names in ps and top."""
+NAME = "scoutfs-restart"
+"""Name of the supervisor in ps and top."""
+MEMBER_NAME = "scoutfs-member"
+"""Name of the member process in ps and top."""
 
 NICE = -10
-"""A slow member gets its mount fenced, so the process has priority in scheduling."""
+"""Nice value of both processes.  They get priority because a slow member gets its node fenced."""
 
-PAUSE_MIN, PAUSE_MAX = 0.1, 5.0
-"""Seconds before a restart; doubled after each member process that has ended within `PAUSE_MAX`."""
+PAUSE_MIN = 0.1
+"""Seconds before the first restart.  The pause doubles after each process that exits within `PAUSE_MAX` seconds."""
+PAUSE_MAX = 5.0
+"""Maximum seconds before a restart."""
 
 END_SIGNAL = signal.SIGUSR1
-"""Signal that makes the supervisor kill the member process, and exit after it."""
+"""Signal that makes the supervisor kill the member process, wait for it, and exit."""
 
 START_SIGNAL = signal.SIGURG
-"""Signal that makes an idle supervisor look at its `WantedSlot`; harmless before the supervisor waits for it."""
+"""Signal that makes an idle supervisor check its `WantedSlot`.  It is ignored by default, so it may arrive early."""
 
 _NO_SLOT = 0xFF
 _TRACEBACK_LINES = 40
@@ -53,11 +58,11 @@ _IGNORED_SIGNALS = (
     signal.SIGTTIN,
     signal.SIGTTOU,
 )
-"""Signals that a terminal or service manager sends to the whole process group; only the mount handles them."""
+"""Signals that a terminal or service manager sends to the whole process group.  Only the mount process handles them."""
 
 
 class WantedSlot:
-    """Slot in which the supervisor has to run a member, None for none; shared with processes that are forked later."""
+    """Slot in which the supervisor should run a member, or None.  It is shared with processes that are forked later."""
 
     def __init__(self, slot: int | None) -> None:
         self._memory = mmap.mmap(-1, 1)
@@ -197,10 +202,16 @@ def _run_until_left(link: socket.socket, run_member: Callable[[bool], bool], lau
         except OSError as error:
             _send(link, encode("failed", [error.errno, f"cannot start the member process: {error.strerror}"]))
         else:
-            if not code:
-                return code is not None
-            _send(link, encode("died", f"killed by signal {-code}" if code < 0 else f"exited with status {code}"))
-        pause = PAUSE_MIN if time.monotonic() > began + PAUSE_MAX else min(max(2 * pause, PAUSE_MIN), PAUSE_MAX)
+            if code is None:
+                return False
+            if code == 0:
+                return True
+            reason = f"killed by signal {-code}" if code < 0 else f"exited with status {code}"
+            _send(link, encode("died", reason))
+        if time.monotonic() > began + PAUSE_MAX:
+            pause = PAUSE_MIN
+        else:
+            pause = min(max(2 * pause, PAUSE_MIN), PAUSE_MAX)
         is_restart = True
     return False
 
@@ -212,7 +223,8 @@ def traceback_lines(defect: BaseException | None) -> list[str]:
 
 def _fork(link: socket.socket, run_member: Callable[[], bool]) -> int:
     parent = os.getpid()
-    if pid := os.fork():
+    pid = os.fork()
+    if pid:
         return pid
     has_left = False
     try:
@@ -243,7 +255,7 @@ def _close_others(keep: set[int]) -> None:
 
 
 def _become(name: str, parent: int) -> None:
-    """Name this process, and let the kernel kill it with its parent; the end of the link is noticed only later."""
+    """Name this process, and make the kernel kill it when its parent dies.  A broken link would be noticed later."""
     with contextlib.suppress(OSError):
         linux.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:
@@ -253,7 +265,7 @@ def _become(name: str, parent: int) -> None:
 
 
 def _report_defect(link: socket.socket, defect: BaseException) -> None:
-    """Send the exception that ends the member over the link, if the link still works."""
+    """Report the exception that ended the member to the mount process, if the link still works."""
     cause = defect
     while isinstance(cause, BaseExceptionGroup):
         cause = cause.exceptions[0]
