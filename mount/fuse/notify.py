@@ -1,6 +1,7 @@
 """Notifications: messages that a FUSE server sends to the kernel without a request (spec 05 §10.1, §10.3).
 
-Those that never block may be sent from the event loop.
+A notification that is documented as non-blocking may be sent from the event loop.  The others can block on a lock that
+an unanswered request holds, so `BlockingNotifications` sends them from threads.
 """
 
 from __future__ import annotations
@@ -33,32 +34,41 @@ _INVAL_ENTRY = struct.Struct("<QII")
 _STORE = struct.Struct("<QQI4x")
 _RETRIEVE = struct.Struct("<QQ16x")
 _PRUNE = struct.Struct("<IIQ")
-_CODE_INVAL_INODE, _CODE_INVAL_ENTRY, _CODE_STORE, _CODE_RETRIEVE, _CODE_PRUNE = 2, 3, 4, 5, 9
+_CODE_INVAL_INODE = 2
+_CODE_INVAL_ENTRY = 3
+_CODE_STORE = 4
+_CODE_RETRIEVE = 5
+_CODE_PRUNE = 9
 _EXPIRE_ONLY = 1
-_PRUNED_AT_ONCE, _EXPIRED_AT_ONCE = 500, 1000
+_PRUNE_BATCH = 500
+"""Maximum number of inodes in one PRUNE message."""
+_EXPIRY_BATCH = 1000
+"""Maximum number of dentries whose messages are built before any of them is sent."""
 _NO_INO = 2**64 - 1
 _OFFSET_MAX = 2**63 - 1
 _UNREADABLE = memoryview(mmap.mmap(-1, 1, prot=0))
+"""One byte of memory that the kernel cannot read, see `Notifications.grow`."""
 _BLOCKED_POLL = 0.001
 _BLOCKED_TIMEOUT = 1.0
-"""Seconds after which an invalidation is taken to be blocked: /proc may belong to another PID namespace."""
+"""Seconds after which an invalidation is assumed to be blocked.  /proc cannot show that if it belongs to another PID
+namespace."""
 
 LISTING_SIZE = 1 << 40
 """Upper bound in bytes of a cached listing."""
 THREADS = 64
-"""Maximum number of notifications for dentries and inodes that block at the same time."""
+"""Maximum number of notifications for dentries and inodes that may be blocked at the same time."""
 
 Probed = tuple[int, int, int, int, int]
-"""Size, mode, owner, group and link count that the kernel has for a file."""
+"""Size, mode, owner, group and link count that the kernel has cached for a file."""
 _Ranges = Iterable[tuple[int, int]]
 _Arguments = TypeVarTuple("_Arguments")
 _Tag = TypeVar("_Tag")
 
 
 class Notifications:
-    """Notifications through `fd`, the descriptor of the FUSE connection.
+    """Sender of notifications over one FUSE connection.
 
-    fd: None sends nothing, as if the kernel had nothing cached
+    fd: descriptor of the connection; with None nothing is sent, as if the kernel had nothing cached
     drop_unused: makes the kernel drop all unused inodes of the mount
     probe_size: returns the size that the kernel uses for a file, see `scoutfs.mount.host.syscalls.probe_size`
     revalidate: makes the kernel look up the cached path of a node id again
@@ -75,20 +85,27 @@ class Notifications:
         walk: Callable[[list[bytes]], int] = lambda names: errno.ENOENT,
         start_write_back: Callable[[bytes, _Ranges, Callable[[], object]], None] = lambda name, ranges, end: None,
     ) -> None:
-        self._revalidate, self.walk, self.start_write_back = revalidate, walk, start_write_back
         self.has_kernel = fd is not None
-        self._fd, self._drop_unused, self.probe_size = fd, drop_unused, probe_size
+        self.probe_size = probe_size
+        self.walk = walk
+        self.start_write_back = start_write_back
         self.maps_direct_io = False
         """True if the kernel can map a file that is opened for direct I/O; set by FUSE_INIT."""
         self.supports_expiry = False
         """True if `expire_dentries` does not harm dentries that are in use; set by FUSE_INIT."""
         self.is_before_6_16 = True
-        """True if the kernel is older than Linux 6.16, going by its version of the protocol; set by FUSE_INIT."""
-        self._watches: dict[int, tuple[list[int], ...]] = {}
+        """True if the kernel is older than Linux 6.16, going by its protocol version; set by FUSE_INIT."""
         self.backlog: Backlog | None = None
-        """Continuation of the kernel's queue; set by the `Operations` that read it."""
+        """Requests that were read from the kernel's queue but have not started; set by `Operations`."""
+        self._fd = fd
+        self._drop_unused = drop_unused
+        self._revalidate = revalidate
+        self._watches: dict[int, tuple[list[int], ...]] = {}
+        """Lists that `watching` has handed out, by inode number."""
         self._markers: dict[int, trio.Event] = {}
-        self._uniques, self._unread = count(2, 2), select.poll()  # odd numbers stand for interrupts
+        """Events that `read_queue` is waiting for, by the unique ID of the expected NOTIFY_REPLY."""
+        self._uniques = count(2, 2)  # odd IDs denote interrupts
+        self._unread = select.poll()
         if fd is not None:
             self._unread.register(fd, select.POLLIN)
 
@@ -105,8 +122,8 @@ class Notifications:
         if self._fd is None:
             return
         messages = (_expiry(dir_ino, name) for dir_ino, name in names)
-        while some := b"".join(islice(messages, _EXPIRED_AT_ONCE)):
-            send_each(self._fd, some)
+        while batch := b"".join(islice(messages, _EXPIRY_BATCH)):
+            send_each(self._fd, batch)
 
     def invalidate_attributes(self, ino: int) -> bool:
         """Invalidate the attributes and ACLs of an inode.  Does not block.
@@ -118,7 +135,7 @@ class Notifications:
     def invalidate_pages(self, ino: int, start: int, length: int) -> None:
         """Invalidate pages of a file; dirty ones are written back first.  Blocks on pending requests."""
         if start + length > _OFFSET_MAX:
-            length = 0  # up to the end
+            length = 0  # means "to the end of the file"
         self._invalidate(ino, start, length)
 
     def _invalidate(self, ino: int, start: int, length: int) -> int:
@@ -128,12 +145,12 @@ class Notifications:
 
     @contextmanager
     def watching(self, ino: int) -> Iterator[list[int]]:
-        """Yield a list that receives the offset of each invalidation of an inode, -1 for its attributes only.
+        """Yield a list that receives the start offset of each invalidation of an inode, or -1 for attributes only.
 
-        After any of them, the kernel ignores the attributes in the replies to the requests that are pending.
+        After any invalidation, the kernel ignores the attributes in the replies to requests that were already pending.
         """
         starts: list[int] = []
-        # replaced, never changed: other threads read it
+        # The tuple is replaced rather than modified, because other threads iterate over it.
         self._watches[ino] = (*self._watches.get(ino, ()), starts)
         try:
             yield starts
@@ -143,42 +160,44 @@ class Notifications:
                 del self._watches[ino]
 
     def store(self, ino: int, offset: int, data: bytes) -> None:
-        """Put bytes into the pages of a file, which extends its size.  Blocks on pending requests."""
+        """Store data in the cached pages of a file, which may extend its cached size.  Blocks on pending requests."""
         self._send(_CODE_STORE, _STORE.pack(node_of(ino), offset, len(data)) + data)
 
     def grow(self, ino: int, size: int) -> None:
-        """Raise the size of a file, and change no page.  Blocks on the last page, but only after that.
+        """Raise the cached size of a file without changing any page.  May then block on the lock of the last page.
 
-        `fuse_notify_store` raises the size first; then it fails to read the byte that it is to store.
+        This sends a STORE for the last byte from unreadable memory.  `fuse_notify_store` raises the size first, and
+        only then fails to read the byte.
         """
         payload = _STORE.pack(node_of(ino), size - 1, 1)
         if self._fd is not None:
+            header = _HEADER.pack(_HEADER.size + len(payload) + 1, _CODE_STORE, 0)
             with suppress(OSError):
-                os.writev(
-                    self._fd, [_HEADER.pack(_HEADER.size + len(payload) + 1, _CODE_STORE, 0), payload, _UNREADABLE]
-                )
+                os.writev(self._fd, [header, payload, _UNREADABLE])
 
     async def read_queue(self, ino: int) -> None:
-        """Wait until the requests for a file that are in the kernel's queue now have been dispatched.
+        """Wait until all requests for a file that are now in the kernel's queue have been dispatched.
 
-        RETRIEVE makes the kernel append a NOTIFY_REPLY, which serves as a marker.  It fails for a file that the kernel
-        does not know, and so has no requests for.
+        RETRIEVE makes the kernel append a NOTIFY_REPLY to its queue, which serves as a marker.  It fails if the kernel
+        does not know the file, but then no request for the file can be queued either.
         """
         unique = next(self._uniques)
-        if self._unread.poll(0) and not self._send(_CODE_RETRIEVE, _RETRIEVE.pack(unique, node_of(ino))):
-            await self._markers.setdefault(unique, trio.Event()).wait()
+        if self._unread.poll(0):
+            error_number = self._send(_CODE_RETRIEVE, _RETRIEVE.pack(unique, node_of(ino)))
+            if not error_number:
+                await self._markers.setdefault(unique, trio.Event()).wait()
         if self.backlog is not None:
             await self.backlog.wait_started(ino)
 
     def marker_read(self, unique: int) -> None:
-        """Handle a NOTIFY_REPLY."""
+        """Handle a NOTIFY_REPLY, by waking the `read_queue` that is waiting for it."""
         if (marker := self._markers.pop(unique, None)) is not None:
             marker.set()
 
     def knows(self, ino: int) -> bool:
         """Return True if the kernel has an inode cached.  Does not block.
 
-        An invalidation would tell too, but it is not harmless: see `watching`.
+        An invalidation would give the same answer, but it has side effects: see `watching`.
         """
         return self._send(_CODE_RETRIEVE, _RETRIEVE.pack(next(self._uniques), node_of(ino))) != errno.ENOENT
 
@@ -194,14 +213,14 @@ class Notifications:
     def prune_inodes(self, inos: Iterable[int]) -> None:
         """Drop unused inodes.  Call this in a thread of its own."""
         numbers = list(map(node_of, inos))
-        for at in range(0, len(numbers), _PRUNED_AT_ONCE):
-            some = numbers[at : at + _PRUNED_AT_ONCE]
-            self._send(_CODE_PRUNE, _PRUNE.pack(len(some), 0, 0) + struct.pack(f"<{len(some)}Q", *some))
+        for at in range(0, len(numbers), _PRUNE_BATCH):
+            batch = numbers[at : at + _PRUNE_BATCH]
+            self._send(_CODE_PRUNE, _PRUNE.pack(len(batch), 0, 0) + struct.pack(f"<{len(batch)}Q", *batch))
 
     def _send(self, code: int, payload: bytes) -> int:
-        """Return 0 or the error number.
+        """Send one notification; return 0 or the error number.
 
-        Errors are harmless: the kernel does not know the object, or has disconnected.
+        Errors are harmless: they mean that the kernel does not know the object, or has disconnected.
         """
         if self._fd is None:
             return errno.ENOENT
@@ -219,31 +238,35 @@ def _expiry(dir_ino: int, name: bytes) -> bytes:
 
 
 class BlockingNotifications:
-    """Notifications that can block, sent from threads: a blocked one must not delay the others.
+    """Sender of the notifications that can block.  Each runs in a thread, so that it does not delay the others.
 
-    A notification that is cancelled continues in its thread.
+    If the caller is cancelled, the notification continues in its thread.
     """
 
     def __init__(self, notifications: Notifications) -> None:
+        self.has_kernel = notifications.has_kernel
+        self.invalidate_attributes = notifications.invalidate_attributes
         self._notifications = notifications
         self._threads = trio.CapacityLimiter(THREADS)
         self._beginning = trio.Semaphore(THREADS)
+        """Limit on concurrent calls of `begin_invalidation`."""
         self._turns = WeakValueDictionary[object, trio.CapacityLimiter]()
-        self._unlimited = trio.CapacityLimiter(math.inf)  # for calls that wait for later ones, or for a user
-        self.has_kernel, self.invalidate_attributes = notifications.has_kernel, notifications.invalidate_attributes
+        """Limiters that serialize the calls of `invalidate_pages` for the same ranges."""
+        self._unlimited = trio.CapacityLimiter(math.inf)
+        """Limiter for calls that may have to wait for a later call, or for a user's program."""
 
     async def grow(self, ino: int, size: int) -> None:
-        """Raise the size of a file; return when the kernel has it, even if the thread is still blocked."""
+        """Raise the cached size of a file.  Returns once the size is set, even if the thread is still blocked."""
         with trio.CancelScope() as scope:
             await self._watched(lambda thread: self._notifications.grow(ino, size), scope.cancel)
 
     async def probe(
         self, threads: dict[int, _Tag], tag: _Tag, locks_inode: bool, blocked: Callable[[], None]
     ) -> Probed | None:
-        """Return the result of `Notifications.probe_size`.
+        """Run `Notifications.probe_size` in a thread, and return its result.
 
-        threads: has `tag` under the ID of the thread for as long as its lookups are to be answered
-        blocked: called once if the thread sleeps on a lock of the kernel
+        threads: maps the ID of that thread to `tag` during the probe, so that handlers can recognize its lookups
+        blocked: called once if the thread blocks on a lock in the kernel
         """
 
         def probe(thread: int) -> Probed | None:
@@ -259,7 +282,8 @@ class BlockingNotifications:
         """Call `Notifications.start_write_back`; `threads` and `tag` are as for `probe`."""
 
         def start() -> None:
-            threads[thread := threading.get_native_id()] = tag
+            thread = threading.get_native_id()
+            threads[thread] = tag
             try:
                 self._notifications.start_write_back(b"pages-%d" % thread, ranges, partial(threads.pop, thread))
             finally:
@@ -268,17 +292,19 @@ class BlockingNotifications:
         await offload(start, limiter=self._unlimited, tier=Tier.BACKGROUND)
 
     async def begin_invalidation(self, ino: int, start: int, length: int) -> None:
-        """Invalidate pages of a file; return when that is done, or blocks on a page."""
+        """Start to invalidate pages of a file.  Returns when the invalidation has finished or is blocked on a page."""
         async with self._beginning:
             with trio.move_on_after(_BLOCKED_TIMEOUT) as scope:
                 await self._watched(lambda _: self._notifications.invalidate_pages(ino, start, length), scope.cancel)
 
     async def _watched(self, function: Callable[[int], Probed | None], blocked: Callable[[], None]) -> Probed | None:
+        """Run `function` in a thread, passing it the thread's ID.  Call `blocked` once if that thread blocks."""
         thread = 0
 
         def run() -> Probed | None:
             nonlocal thread
-            return function(thread := threading.get_native_id())
+            thread = threading.get_native_id()
+            return function(thread)
 
         async def watch() -> None:
             await trio.sleep(_BLOCKED_POLL)
@@ -304,22 +330,24 @@ class BlockingNotifications:
     async def invalidate_pages(self, pages: Iterable[tuple[int, int, int]]) -> None:
         """Invalidate pages, each range given by inode number, start and length; dirty ones are written back first.
 
-        These calls share no limit: a user can keep any number of pages locked, and the release of a cluster lock must
-        not queue behind them.  Calls for the same ranges take turns, or each retry of a write would leave a thread.
+        These calls share no thread limit: a user can keep any number of pages locked, and the release of a cluster lock
+        must not queue behind them.  But calls for the same ranges run one at a time.  Otherwise each retry of a write
+        would leave another blocked thread behind.
         """
 
         def forget(pages: Iterable[tuple[int, int, int]]) -> None:
             for ino, start, length in pages:
                 self._notifications.invalidate_pages(ino, start, length)
 
-        turn = self._turns.setdefault(ranges := tuple(pages), trio.CapacityLimiter(1))
+        ranges = tuple(pages)
+        turn = self._turns.setdefault(ranges, trio.CapacityLimiter(1))
         await offload(forget, ranges, limiter=turn, tier=Tier.INVALIDATION)
 
     async def invalidate_listings(self, dir_inos: Iterable[int], timeout: float) -> bool:
         """Invalidate the listings of directories, which the kernel stores as their pages.
 
-        Returns False if that is still blocked after `timeout` seconds.  The wait for a thread does not count: until
-        the invalidation has begun, the kernel serves the listings.
+        Returns False if the invalidation is still blocked after `timeout` seconds.  The time spent waiting for a thread
+        does not count, because the kernel keeps serving the cached listings until the invalidation has begun.
         """
         scope = trio.CancelScope()
 

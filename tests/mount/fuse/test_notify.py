@@ -25,7 +25,7 @@ DEADLINE = 20.0
 
 
 def test_each_dentry_is_expired_by_a_message_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(notify, "_EXPIRED_AT_ONCE", 3)
+    monkeypatch.setattr(notify, "_EXPIRY_BATCH", 3)
     names = [(1, b"a"), (2**63, b"x" * 255), *((ino, b"%d" % ino) for ino in range(20, 25))]
     kernel, mount = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with kernel, mount:
