@@ -1,1 +1,1 @@
-"""A mount as a node of its cluster: its slot and role, shared keys, its key on the devices, fences while it leaves."""
+"""A node's part in its cluster: its quorum slot and role, shared keys, reservation key, and fencing while it leaves."""

@@ -1,7 +1,8 @@
-"""Fence requests of a leader whose directory is detached: `.scoutfs` is gone, but its server may need fences to leave.
+"""Fence requests of a leader whose directory is already unmounted.
 
-The requests are plain files in the layout of spec 02 §6.3.  The daemon reaches them by a link in the run directory that
-leads through a descriptor of this process, so the requests of a killed mount do not outlive it.
+`.scoutfs` is gone by then, but the server may have to fence a node before it can stop.  So the requests are shown as
+plain files in the layout of spec 02 §6.3.  The fence daemon finds them through a link in the run directory.  That link
+goes through a descriptor of this process, so the requests disappear if the process is killed.
 """
 
 from __future__ import annotations
@@ -21,11 +22,14 @@ from scoutfs.log import Log
 from scoutfs.mount.control.tree import ShownMember
 
 POLL_INTERVAL = 0.25
-"""Seconds between two looks at the requests and at the answers of the daemon."""
+"""Seconds between two checks for new requests and for answers from the daemon."""
 
 
 async def serve_detached_fences(member: ShownMember, name: str, log: Log) -> None:
-    """Show the requests of the member of the mount `name` to the fence daemon, and pass answers on; until cancelled."""
+    """Publish the member's fence requests for the daemon, and forward its answers, until cancelled.
+
+    name: name of the node in the run directory
+    """
     while not any(True for _ in member.fences):
         await trio.sleep(POLL_INTERVAL)
     try:
@@ -41,7 +45,8 @@ async def serve_detached_fences(member: ShownMember, name: str, log: Log) -> Non
 def _published(name: str) -> Iterator[Path]:
     """Yield an empty directory, which the daemon finds as `name`/fence."""
     with contextlib.ExitStack() as stack:
-        top = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=".", dir=run_directory()))) / name
+        hidden = stack.enter_context(tempfile.TemporaryDirectory(prefix=".", dir=run_directory()))
+        top = Path(hidden) / name
         (top / "fence").mkdir(parents=True)
         fd = os.open(top, os.O_PATH | os.O_CLOEXEC)
         stack.callback(os.close, fd)
@@ -52,7 +57,7 @@ def _published(name: str) -> Iterator[Path]:
 
 
 def _exchange(member: ShownMember, directory: Path) -> None:
-    """Make `directory` show the open requests, and pass on the answers in it."""
+    """Update `directory` to show the unanswered requests, and forward the answers that the daemon wrote there."""
     requests = {f"{fence.rid:016x}": fence for fence in member.fences if not (fence.fenced or fence.error)}
     for path in directory.iterdir():
         if path.name not in requests:
@@ -62,7 +67,7 @@ def _exchange(member: ShownMember, directory: Path) -> None:
         if not path.exists():
             path.mkdir()
             addresses = {"inet_addr": fence.address, "ipv4_addr": fence.address}
-            # the daemon ignores a request until it has the last of these
+            # The order matters: the daemon ignores a request until the last of these files exists.
             files = {"rid": name, **addresses, "reason": fence.reason, "error": "0", "fenced": "0"}
             for file, text in files.items():
                 (path / file).write_text(text)

@@ -1,4 +1,4 @@
-"""Key of a mount on devices with persistent reservations: checks, registration, and the regular check."""
+"""A node's key on devices with persistent reservations: checks before mounting, registration, and periodic checks."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ CHECK_INTERVAL = 2.0
 """Seconds between two checks of the key and the reservation."""
 
 _CLOSING_TIMEOUT = 1.0
-"""Seconds for a mount that has no record any more to close its devices."""
+"""Seconds to wait for a node that has already removed its record to close its devices too."""
 
 _POLL = 0.02
 
@@ -36,7 +36,11 @@ _REMEDY = (
 
 
 def needs_key(volume: Volume, options: MountOptions) -> bool:
-    """Return True if the mount writes to a volume that uses reservations.  An image file is a copy, and has none."""
+    """Return True if the node writes to a volume that uses persistent reservations.
+
+    Image files count as a copy of such a volume, and need no key.  Raises ScoutfsError for other devices that do not
+    support reservations.
+    """
     if not volume.super.uses_reservations or (options.read_only and not options.is_member):
         return False
     try:
@@ -49,9 +53,11 @@ def needs_key(volume: Volume, options: MountOptions) -> bool:
 
 
 def check_key(volume: Volume, ending_timeout: float) -> None:
-    """Check that the devices answer, and that all earlier mounts that write are dead.  Raises ScoutfsError.
+    """Check that the devices answer reservation commands, and that no other node of this host has a key.
 
-    ending_timeout: seconds to wait for the last writes of a killed mount
+    Raises ScoutfsError: EIO for the devices, EBUSY for another node.
+
+    ending_timeout: seconds to wait for the last writes of a killed node
     """
     for unit in _units(volume):
         try:
@@ -66,7 +72,8 @@ def check_key(volume: Volume, ending_timeout: float) -> None:
         records = live_mounts(mounts_directory(), HostIdentity.current().boot_id)
         others = [record for record in records if record.fsid == volume.fsid]
         is_ending = any(process.is_ending for record in others for process in record.processes[:1])
-        if time.monotonic() - start > (ending_timeout if is_ending else _CLOSING_TIMEOUT):
+        timeout = ending_timeout if is_ending else _CLOSING_TIMEOUT
+        if time.monotonic() - start > timeout:
             where = " and ".join(record.mount_point for record in others) or "another directory"
             text = f"this host already has the volume mounted at {where}, and can register only one reservation key"
             remedy = "use 'mount --bind', or ro without a quorum slot"
@@ -77,25 +84,30 @@ def check_key(volume: Volume, ending_timeout: float) -> None:
 def register_key(volume: Volume, rid: int, address: str) -> None:
     """Register `rid` after `check_key`, and set `volume.key`.  Raises ScoutfsError and FormatError.
 
-    address: IP address that servers know the mount by, empty if it is unknown
+    address: IP address that servers know the node by; empty if it is unknown
     """
     volume.key = NodeKey(volume.meta, volume.data, _units(volume), fsid=volume.fsid, rid=rid, address=address)
-    # before any registration: on Linux's target, a key admits all sessions with the initiator name
+    # This check must precede any registration: Linux's target admits all sessions with the initiator name of a key.
     named = check_initiators(volume, volume.key)
     dead = LocalFencer(fsid=volume.fsid, own_rid=rid).dead_nodes()
     volume.key.join(dead, lambda keys: check_replaced_keys(volume, keys, named | dead))
 
 
 async def keep_key(key: NodeKey, log: Log, ended: trio.Event, end: Callable[[str], None]) -> None:
-    """Check and mend the key until the mount has ended for good, then remove it.  Call `end` if it was fenced."""
-    failure, was_mended = "", False
+    """Check the key periodically, and register it again where it is missing.  Remove it once `ended` is set.
+
+    end: called with the reason if the key was removed by a fence
+    """
+    failure = ""
+    was_mended = False
     while not ended.is_set():
         try:
             is_mended = await offload(key.keep)
-            # a path that refuses the key is tried at each check
+            # A path that refuses the key is retried at every check, so log only the first time.
             if is_mended and not was_mended:
                 log(logging.INFO, "registered the key again: a path was added, or a device lost the key")
-            failure, was_mended = "", is_mended
+            failure = ""
+            was_mended = is_mended
         except KeyRemoved as error:
             end(str(error))
         except ScoutfsError as error:

@@ -26,18 +26,18 @@ from scoutfs.storage.reservations import NodeKey
 from scoutfs.storage.volume import Volume
 
 ANSWER_INTERVAL = 1.0
-"""Seconds between two looks of a mount for the question whether it is alive."""
+"""Seconds between two checks by a node for the on-disk question whether it is alive."""
 
 ANSWER_TIMEOUT = 5.0
-"""Seconds for the answer.  A mount that gives none is treated as any lost one: it is fenced."""
+"""Seconds to wait for the answer.  A node that does not answer is fenced like any other lost node."""
 
 _POLL = 0.1
 
 
 def check_initiators(volume: Volume, key: NodeKey) -> set[int]:
-    """Return the mounts that have used the initiator names of this host last.  Writes nothing.
+    """Return the rids of the nodes that last used this host's initiator names.  Writes nothing.
 
-    Raises ScoutfsError (EBUSY) if one of them has another address, and may still write.
+    Raises ScoutfsError (EBUSY) if one of these nodes has another host's address and may still be writing.
     """
     uses = key.initiator_uses()
     for name, (rid, address) in uses.items():
@@ -49,32 +49,39 @@ def check_initiators(volume: Volume, key: NodeKey) -> set[int]:
 
 
 def check_replaced_keys(volume: Volume, on_own_paths: Collection[int], others: Collection[int]) -> None:
-    """Raise ScoutfsError (EBUSY) if a key that this host would remove is of a mount that may be alive.
+    """Raise ScoutfsError (EBUSY) if a key that this host is about to remove belongs to a node that may be alive.
 
-    on_own_paths: keys that the paths of this host have
-    others: further keys that seem to be of earlier mounts of this host
+    on_own_paths: keys that are registered on this host's paths to the devices
+    others: further keys that appear to belong to earlier nodes of this host
     """
     fencer = LocalFencer(fsid=volume.fsid, own_rid=0)
-    if unknown := [rid for rid in on_own_paths if not fencer.look(rid).dead]:
+    unknown = [rid for rid in on_own_paths if not fencer.look(rid).dead]
+    if unknown:
         addresses = _addresses(volume)
         for rid in unknown:
-            if _may_be_elsewhere(volume, rid, address := addresses.get(rid, "")):
+            address = addresses.get(rid, "")
+            if _may_be_elsewhere(volume, rid, address):
                 raise _shared_initiator(volume, rid, address, "the initiator or host ID", "give this host a unique one")
-    # a clone with the address of its original takes a copied record for the proof of a reboot
+    # A cloned host has copies of its source's records.  If it also has the same address, it would conclude that it has
+    # rebooted and that those nodes are dead.  So question every node whose death this boot has not witnessed.
     unproved = {rid for rid in {*on_own_paths, *others} if not fencer.look(rid).is_first_hand}
     members = _running_members(volume) if unproved else {}
-    _refuse_living(volume, [rid for rid in unproved if rid in members.values() or not has_left(volume, rid)])
+    suspects = [rid for rid in unproved if rid in members.values() or not has_left(volume, rid)]
+    _refuse_living(volume, suspects)
 
 
 def check_slot_is_free(volume: Volume, slot: int, own_rid: int) -> None:
-    """Raise ScoutfsError (EBUSY) if the member in a slot is alive on another host.  A key must be registered first."""
+    """Raise ScoutfsError (EBUSY) if the member in a slot is alive on another host.
+
+    The check writes to the metadata device, so register the reservation key first.
+    """
     rid = _running_members(volume).get(slot, own_rid)
     if rid != own_rid and not LocalFencer(fsid=volume.fsid, own_rid=0).look(rid).dead:
         _refuse_living(volume, [rid])
 
 
 async def answer_questions(volume: Volume, rid: int, ended: trio.Event) -> None:
-    """Tell new mounts that the mount `rid` is alive, until it has ended for good."""
+    """Answer the questions that new nodes write to disk to find out whether `rid` is alive, until `ended` is set."""
     while not ended.is_set():
         with contextlib.suppress(ScoutfsError):
             if await offload(_read_question, volume, rid) == build_question(rid) and not ended.is_set():
@@ -83,6 +90,7 @@ async def answer_questions(volume: Volume, rid: int, ended: trio.Event) -> None:
 
 
 def _refuse_living(volume: Volume, rids: Collection[int]) -> None:
+    """Ask the given nodes through the disk whether they are alive; raise ScoutfsError (EBUSY) if one answers."""
     asked: set[int] = set()
     deadline = time.monotonic() + ANSWER_TIMEOUT
     while rids and time.monotonic() < deadline:
@@ -92,9 +100,10 @@ def _refuse_living(volume: Volume, rids: Collection[int]) -> None:
                 text = f"node {rid:016x} is alive on another host with the same address as this one"
                 remedy = "give this host an address of its own, or unmount the volume on the other one"
                 raise ScoutfsError(f"{volume.data_path}: {text}: {remedy}", errno.EBUSY)
-            # again if another question has taken the block
+            # Write the question, and write it again if a question for another node has overwritten the block.
             if found != build_question(rid):
-                with contextlib.suppress(ScoutfsError):  # a refused path: `NodeKey.join` mends or reports that
+                # If the path refuses writes, `NodeKey.join` repairs or reports that.
+                with contextlib.suppress(ScoutfsError):
                     volume.meta.write(question_offset(rid), build_question(rid))
                     asked.add(rid)
         time.sleep(_POLL)
@@ -105,7 +114,7 @@ def _read_question(volume: Volume, rid: int) -> bytes:
 
 
 def _running_members(volume: Volume) -> dict[int, int]:
-    """Return the rids by slot of the members that have not ended, and would answer: those of the original do not."""
+    """Return {slot: rid} for the running members that can answer questions, which excludes the kernel module."""
     blocks = read_quorum(volume).blocks
     running = Roster.of(blocks).rids - fenced_rids(blocks)
     begun = {slot: block.event(Event.BEGIN).rid for slot, block in blocks.items() if block and block.own_mark.features}
@@ -113,13 +122,14 @@ def _running_members(volume: Volume) -> dict[int, int]:
 
 
 def _addresses(volume: Volume) -> dict[int, str]:
-    """Return the addresses of all mounts that the volume records, by rid."""
+    """Return {rid: IP address} for all nodes that are recorded on the volume."""
     members = {rid: volume.quorum_config.slots[slot].address for slot, rid in _running_members(volume).items()}
     clients = node_addresses(tree_of(volume, volume.read_super().raw.mounted_clients))
     return {rid: address for rid, address in clients.items() if address != NO_ADDRESS} | members
 
 
 def _may_be_elsewhere(volume: Volume, rid: int, address: str) -> bool:
+    """Return True if a node has another host's address, and is not known to be dead."""
     if not address or is_local(address) or LocalFencer(fsid=volume.fsid, own_rid=0).look(rid).dead:
         return False
     return not is_confirmed(volume.meta, volume.fsid, volume.quorum_config, rid)

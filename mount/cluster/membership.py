@@ -1,4 +1,4 @@
-"""Role of a running mount, and its part in live changes of the members (spec 07 §4)."""
+"""Role of a running node (member or client), and its part in online membership changes (spec 07 §4)."""
 
 from __future__ import annotations
 
@@ -35,27 +35,28 @@ from scoutfs.quorum.slots import verify_slots
 from scoutfs.storage.volume import Volume
 
 RETRY_INTERVAL = 0.1
-"""Seconds between two attempts of a change."""
+"""Seconds between two attempts at a change."""
 
 REPORT_TIMEOUT = 1.5
-"""Seconds after which a command is told what it waits for."""
+"""Seconds after which the reason for a delay is reported to the command."""
 
 SLOTS_INTERVAL = 1.0
-"""Seconds between two reads of the slots by a client with `quorum_slot_nr=auto`."""
+"""Seconds between two reads of the slots by a client that is waiting to take one."""
 
 HAND_OVERS_MAX = 2
-"""Number of hand-overs for one order: each pauses all mounts, and the successor may be unable to lead."""
+"""Maximum number of hand-overs for one order.  Each one pauses all nodes, and the new leader may fail too."""
 
 Wait = Callable[[str], Awaitable[None]]
-"""Function that pauses before the next attempt; it gets the reason."""
+"""Function that pauses before the next attempt.  Its argument is the reason for the delay."""
 
 
 @dataclass(slots=True)
 class WantedRole:
-    """Role that options and orders have given a mount; it outlasts a fence.
+    """Role that options and orders have assigned to a mount.  It still applies after a rejoin.
 
-    finds_slot: it takes the slot with an address of this host
-    slot, address: its last slot as a member; `address` is None for a client
+    finds_slot: take whichever slot has an address of this host (`quorum_slot_nr=auto`)
+    slot: the last slot that was held
+    address: address of that slot at the time; None if the node should be a client
     """
 
     finds_slot: bool
@@ -64,11 +65,11 @@ class WantedRole:
 
 
 class Membership:
-    """Orders that one mount carries out.
+    """Executor of the orders that commands send to one node.
 
-    check_keys: raises ScoutfsError if the mount has no key in common with a member
-    change_keys: makes the mount use the keys of a file; raises ScoutfsError
-    role: the role that the mount has or wants
+    check_keys: raises ScoutfsError if the node has no shared key in common with a member
+    change_keys: switches the node to the shared keys in a file; raises ScoutfsError
+    role: the role that the node has or should take; updated in place
     """
 
     def __init__(
@@ -82,19 +83,28 @@ class Membership:
         log: Log,
         role: WantedRole,
     ) -> None:
-        self._check_keys, self._change_keys = check_keys, change_keys
-        self._volume, self._client, self._member, self._options, self._log = volume, client, member, options, log
+        self._volume = volume
+        self._client = client
+        self._member = member
+        self._options = options
+        self._check_keys = check_keys
+        self._change_keys = change_keys
+        self._log = log
         self._role = role
         self._role_change = trio.Lock()
+        """Lock that serializes changes of the node's role and of its shared keys."""
         member.on_change = self._show_role
 
     @property
     def wants_slot(self) -> bool:
-        """True if the mount is a member, or is to be one again."""
+        """True if the node is a member, or should become one again."""
         return self._role.address is not None
 
     async def take_wanted_slot(self) -> None:
-        """Become a member again after a fence, or with `quorum_slot_nr=auto` when a slot is added; until cancelled."""
+        """Take the wanted slot whenever that is possible, until cancelled.
+
+        This makes the node a member again after a rejoin, and with `quorum_slot_nr=auto` once its slot is added.
+        """
         failure = ""
         while not self._client.abandoned:
             try:
@@ -119,8 +129,12 @@ class Membership:
     # -- orders ------------------------------------------------------------------------------------------------------
 
     async def obey(self, order: Order, say: Callable[[str], Awaitable[None]]) -> None:
-        """Carry out an order; `say` gets the reasons for waiting.  Raises ScoutfsError and FormatError."""
-        began, last = trio.current_time(), "no answer"
+        """Carry out an order.  Raises ScoutfsError and FormatError.
+
+        say: receives the reason for each delay
+        """
+        began = trio.current_time()
+        last = "no answer"
 
         async def wait(reason: str) -> None:
             nonlocal last
@@ -141,15 +155,19 @@ class Membership:
             elif order.verb is Verb.KEYS:
                 async with self._role_change:
                     await self._change_keys(order.path)
+            elif order.verb is Verb.TAKE_OVER:
+                async with self._role_change:
+                    await self._take_over(wait)
             else:
                 async with self._role_change:
-                    await (self._take_over(wait) if order.verb is Verb.TAKE_OVER else self._change_role(order, wait))
+                    await self._change_role(order, wait)
             return
         raise ScoutfsError(f"timed out after {order.timeout:g} s: {last}", errno.ETIMEDOUT)
 
     async def _ask_until_done(self, request: MembersRequest, wait: Wait) -> None:
-        """Repeat a request, to one server after the other.  Raises ScoutfsError."""
+        """Repeat a request until a server has carried it out, across changes of leader.  Raises ScoutfsError."""
         first = await self._read_config()
+        # A slot gets a new address in two commits: the first removes it, and the second adds it again.
         halfway = QuorumConfig(first.version + 1, without_moved(first.slots, request.config.slots))
         handed_over: set[object] = set()
         while True:
@@ -159,13 +177,12 @@ class Membership:
                 return
             if reply.outcome is MembersOutcome.HANDING_OVER:
                 handed_over.add(server)
-            # from the disk: the response to our own first commit may have been lost
+            # Check the disk for the first of these commits, because the response to it may have been lost.
             if request.config.version == first.version and await self._read_config() == halfway:
                 request = replace(request, config=replace(request.config, version=halfway.version), force=True)
             elif reply.outcome is MembersOutcome.REFUSED:
-                raise ScoutfsError(
-                    f"{'the leader has stepped down, but ' * bool(handed_over)}{reply.text}", errno.EBUSY
-                )
+                prefix = "the leader has stepped down, but " if handed_over else ""
+                raise ScoutfsError(f"{prefix}{reply.text}", errno.EBUSY)
             else:
                 await wait(reply.text)
 
@@ -195,27 +212,38 @@ class Membership:
             MembersOutcome.REFUSED, f"{text}, and no user-space member is running in slot {request.slot}"
         )
 
-    # -- the own role ------------------------------------------------------------------------------------------------
+    # -- the role of this node ---------------------------------------------------------------------------------------
 
     def _show_role(self) -> None:
+        """Pass the member's current slot on to the mount options and to the client."""
         member = self._member
         if member.slot is None or member.alive:
             self._options.set("quorum_slot_nr", NOT_A_MEMBER if member.slot is None else member.slot)
             self._client.set_member(member.slot is not None)
 
     async def _change_role(self, order: Order, wait: Wait) -> None:
-        member, finds_slot = self._member, order.verb is Verb.AUTO
-        slot = (member.slot if member.alive else await self._own_slot()) if finds_slot else order.slot
-        if slot != member.slot or (slot is not None and member.left is not None):
+        """Carry out the order BE or AUTO: give up the current slot, if any, and take the requested one."""
+        member = self._member
+        finds_slot = order.verb is Verb.AUTO
+        if not finds_slot:
+            slot = order.slot
+        elif member.alive:
+            slot = member.slot
+        else:
+            slot = await self._own_slot()
+        has_failed_in_slot = slot is not None and member.left is not None
+        if slot != member.slot or has_failed_in_slot:
             if slot is not None and slot != member.slot:
                 await self._check(slot)
             if member.alive:
                 await self._ask_until_done(MembersRequest(MembersAction.RESIGN), wait)
-            self._role.finds_slot, self._role.address, was_connected = False, None, self._client.connected
+            self._role.finds_slot = False
+            self._role.address = None
+            was_connected = self._client.connected
             await member.resign()
             if slot is not None:
                 await self._join(slot)
-            # the new role takes a new connection
+            # The client reconnects in its new role.  Wait briefly for that, so that the node is usable on return.
             with trio.move_on_after(REPORT_TIMEOUT if was_connected else 0):
                 await trio.sleep(RETRY_INTERVAL)
                 await self._client.wait_usable()
@@ -228,13 +256,13 @@ class Membership:
         return None if slot == NOT_A_MEMBER else slot
 
     async def _moves_here(self, wanted: QuorumConfig) -> bool:
-        """Return True if the only slot has to get an address of this host, and no other mount serves this one."""
+        """Return True if `wanted` moves the volume's only slot to this host, and no other node is serving this one."""
         is_here = all(is_local(address.address) for address in wanted.slots.values())
         is_alone = self._member.slot is not None or not self._client.connected
         return is_here and is_alone and moves_only_slot((await self._read_config()).slots, wanted.slots)
 
     async def _move(self, wanted: QuorumConfig, wait: Wait) -> None:
-        """Change the address of the only slot.  That needs no server: there may be none at the old address."""
+        """Change the address of the only slot without a server, since none may be able to run at the old address."""
         [slot] = wanted.slots
         takes_slot = self._member.slot is not None or self._role.finds_slot
         await self._check_host(slot, wanted)
@@ -247,7 +275,7 @@ class Membership:
             await self._ask_until_done(MembersRequest(MembersAction.LEAD, slot=slot), wait)
 
     async def _check_host(self, slot: int, config: QuorumConfig) -> SlotAddress:
-        """Return the address of a slot; raise ScoutfsError unless its member can run in this mount."""
+        """Return the address of a slot.  Raises ScoutfsError unless this node can run the member of that slot."""
         options = self._options.given.with_slot(slot)
         check_writable(self._volume, options)
         if needs_key(self._volume, options) and self._volume.key is None:
@@ -260,14 +288,14 @@ class Membership:
         return address
 
     async def _check(self, slot: int) -> None:
-        """Raise ScoutfsError unless this mount can be the member of a slot."""
+        """Raise ScoutfsError unless this node can run the member of a slot, and reach the server from its address."""
         address = await self._check_host(slot, await self._read_config())
-        # a member connects from the address of its slot, and would be fenced if that failed
+        # A member connects from the address of its slot.  If that did not work, it would be fenced.
         if (server := self._client.server) is not None:
             try:
                 connected = await connect(server[0], self._client.keepalive_ms, source=address.address)
             except ConnectionRefusedError:
-                return  # its server has just stopped
+                return  # the host is reachable; its server has just stopped
             except OSError as error:
                 text = f"the leader at {server[0]} cannot be reached from {address.address}, the address of slot {slot}"
                 remedy = f"check the network, or run 'scoutfs member replace {slot} ADDRESS'"
@@ -277,27 +305,29 @@ class Membership:
     async def _join(self, slot: int) -> None:
         await self._check(slot)
         await self._member.join(slot)
-        self._role.slot, self._role.address = slot, (await self._read_config()).slots.get(slot)
+        config = await self._read_config()
+        self._role.slot = slot
+        self._role.address = config.slots.get(slot)
 
     async def _take_over(self, wait: Wait) -> None:
-        """Make the member of this mount the leader, and wait until its server has recovered."""
-        member, began = self._member, time.monotonic()
+        """Make this node's member the leader without a majority, and wait until its server has finished recovery."""
+        member = self._member
+        began = time.monotonic()
         if member.slot is None or not member.alive:
             text = "this node is not a member: use a host with a quorum slot, and mount it with quorum_slot_nr"
             raise ScoutfsError(text, errno.EINVAL)
         if member.is_leader:
-            raise _leader_lives(member.slot, "it is this node")
+            raise _leader_is_alive(member.slot, "it is this node")
         member.take_over(True)
         try:
             while not member.is_leader:
                 if (status := member.status) is not None:
                     for slot, heard in status.last_recv.items():
                         if heard.type == MessageType.HEARTBEAT and heard.time > began:
-                            raise _leader_lives(slot, "its heartbeats are arriving")
+                            raise _leader_is_alive(slot, "its heartbeats are arriving")
                     if status.unheard_leader >= 0:
-                        raise _leader_lives(
-                            status.unheard_leader, "it is still writing its quorum block; check the network"
-                        )
+                        evidence = "it is still writing its quorum block; check the network"
+                        raise _leader_is_alive(status.unheard_leader, evidence)
                 await wait("checking that no leader is alive")
         finally:
             member.take_over(False)
@@ -307,7 +337,7 @@ class Membership:
         return await offload(self._volume.read_later_config, self._volume.quorum_config)
 
 
-def _leader_lives(slot: int, evidence: str) -> ScoutfsError:
+def _leader_is_alive(slot: int, evidence: str) -> ScoutfsError:
     return ScoutfsError(
         f"the leader in slot {slot} is alive, so there is nothing to take over: {evidence}", errno.EBUSY
     )

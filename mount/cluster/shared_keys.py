@@ -1,4 +1,4 @@
-"""Shared keys in the mount process: the check before a mount, connections, and the change of keys (spec 07 §7)."""
+"""Shared keys in the mount process: the check before mounting, authenticated connections, key changes (spec 07 §7)."""
 
 from __future__ import annotations
 
@@ -25,15 +25,17 @@ from scoutfs.quorum.key_rules import mismatch_text, refusal
 from scoutfs.storage.volume import Volume
 
 CHANGE_TIMEOUT = 10.0
-"""Seconds for which a change of keys waits for the member process, and then for the server and the quorum block."""
+"""Seconds that a key change waits for the member process, and again for the server and the quorum block."""
 
 _POLL = 0.02
 
 
 def checked_keys(volume: Volume, path: str | None) -> KeyRing:
-    """Return the keys in the file at `path`, none for None, if a mount can have them beside the others.  Blocks.
+    """Read a key file, and check that a node with these keys can join the running nodes.  Blocks.
 
     Raises KeyRefused, or another ScoutfsError if the volume cannot be read.
+
+    path: None for a node without keys
     """
     ring = KeyRing() if path is None else read_key_file(path)
     _check(volume, ring)
@@ -41,20 +43,26 @@ def checked_keys(volume: Volume, path: str | None) -> KeyRing:
 
 
 class NodeSharedKeys:
-    """Keys of the running mount `rid`.
+    """Shared keys of the running node `rid`.
 
-    connect: makes a TCP connection
+    connect: opens a plain TCP connection
     """
 
     def __init__(self, keys: CurrentKeys, volume: Volume, rid: int, connect: Dial, log: Log) -> None:
-        self._keys, self._volume, self._rid, self._connect, self._log = keys, volume, rid, connect, log
+        self._keys = keys
+        self._volume = volume
+        self._rid = rid
+        self._connect = connect
+        self._log = log
         self._stream: KeyedStream | None = None
+        """Latest connection to a server that uses a key."""
         self._changing = trio.Lock()
 
     async def dial(self, address: SlotAddress, keepalive_ms: int) -> Connected:
-        """Connect to a server, with the newest key that it has too.  Raises OSError, also if there is none.
+        """Connect to a server with the newest key that both sides have.  Raises OSError, for example if there is none.
 
-        The mark of the server only chooses among our keys: a mount with keys never uses plain text.
+        The key IDs in the server's quorum block only select one of our keys.  They cannot make a node that has keys
+        fall back to plaintext.
         """
         connected = await self._connect(address, keepalive_ms)
         try:
@@ -68,22 +76,24 @@ class NodeSharedKeys:
         if not ring.keys:
             return connected
         assert isinstance(connected.stream, trio.SocketStream)
-        self._stream = KeyedStream(connected.stream, self._keys, ring.first_of(theirs or ()) or ring.keys[0])
+        key = ring.first_of(theirs or ()) or ring.keys[0]
+        self._stream = KeyedStream(connected.stream, self._keys, key)
         return connected._replace(stream=self._stream)
 
     async def check(self) -> None:
-        """Raise ScoutfsError unless the present keys would admit a new mount."""
+        """Raise ScoutfsError unless a new node with the current keys could join the running nodes."""
         await offload(_check, self._volume, self._keys.ring)
 
     async def change(
         self, path: str, to_member: Callable[[KeyRing], Awaitable[None]] | None, is_connected: Callable[[], bool]
     ) -> None:
-        """Use the keys in the file at `path`.  Raises ScoutfsError, and changes nothing, if a mount would lose contact.
+        """Switch to the keys in the file at `path`.
 
-        Returns when the other hosts can know the new keys, or after `CHANGE_TIMEOUT`.
+        Returns when the server and the quorum block have the new key IDs, or after `CHANGE_TIMEOUT`.  Raises
+        ScoutfsError, without changing anything, if any node would lose contact.
 
-        to_member: passes keys to the member process, or raises ScoutfsError
-        is_connected: returns True while a server has accepted this mount
+        to_member: passes the keys to the member process, or raises ScoutfsError; None if no member is running
+        is_connected: returns True while the node is connected to a server
         """
         async with self._changing:
             ring = await offload(read_key_file, path)
@@ -100,8 +110,10 @@ class NodeSharedKeys:
                 return
             self._keys.share(ring)
             self._log(logging.INFO, f"the node has {ids_text(ring.ids)} now")
-            # a server learns the keys of a client when it connects
-            was_connected, old, self._stream = is_connected(), self._stream, None
+            # A server learns the keys of a client only when it connects, so force a reconnect.
+            was_connected = is_connected()
+            old = self._stream
+            self._stream = None
             if old is not None:
                 await old.aclose()
             with trio.move_on_after(CHANGE_TIMEOUT):
@@ -111,7 +123,7 @@ class NodeSharedKeys:
                     await trio.sleep(_POLL)
 
     def _ids_at(self, address: SlotAddress) -> tuple[int, ...] | None:
-        """Return the key IDs of the member with an address, None if they cannot be read."""
+        """Return the key IDs of the member at an address; None if they cannot be read."""
         with contextlib.suppress(ScoutfsError, FormatError):
             quorum = read_quorum(self._volume)
             for slot, block in quorum.blocks.items():
@@ -120,6 +132,7 @@ class NodeSharedKeys:
         return None
 
     def _is_recorded(self, ring: KeyRing) -> bool:
+        """Return True if this node's quorum block lists the key IDs of `ring`."""
         with contextlib.suppress(ScoutfsError, FormatError):
             marks = (block.mark for block in read_quorum(self._volume).blocks.values() if block is not None)
             return any(mark and (mark.rid, mark.key_ids) == (self._rid, ring.ids) for mark in marks)

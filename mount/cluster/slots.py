@@ -1,4 +1,4 @@
-"""Quorum slot of a mount: checks before the mount takes it, and the change of the address of the only one."""
+"""Checks before a node takes a quorum slot, and the change of address on a volume with a single slot."""
 
 from __future__ import annotations
 
@@ -30,12 +30,16 @@ def find_slot(config: QuorumConfig, say: Callable[[str], None]) -> int:
 
 
 def check_writable(volume: Volume, options: MountOptions) -> None:
-    """Check that the devices which the mount has to write are writable.  Raises ScoutfsError (EROFS).
+    """Raise ScoutfsError (EROFS) if a device that the node has to write is read-only.
 
     A member writes its quorum block even if it is mounted read-only.
     """
-    written = [volume.meta] if options.is_member or not options.read_only else []
-    written += [] if options.read_only else [volume.data]
+    if not options.read_only:
+        written = [volume.meta, volume.data]
+    elif options.is_member:
+        written = [volume.meta]
+    else:
+        written = []
     for device in written:
         if device.is_read_only:
             remedy = f"try 'blockdev --setrw {device.path}', or mount with ro,norecovery to read the volume as it is"
@@ -47,12 +51,15 @@ def check_writable(volume: Volume, options: MountOptions) -> None:
 
 
 def check_no_other_member(volume: Volume, slot: int, rid: int) -> QuorumBlock:
-    """Return the block of a slot if no mount but `rid` may run or lead in it.  Raises ScoutfsError or BlockError."""
+    """Check that no node other than `rid` may still be running or leading in a slot, and return its quorum block.
+
+    Raises ScoutfsError or BlockError.
+    """
     block = volume.read_quorum_block(slot)
-    named = running_rids({slot: block}) | {
-        each.rid for each in previous_leaders({slot: block}, rid, block.greatest_term)
-    }
-    for other in sorted(named - {rid, *confirmed(volume.meta, volume.fsid, volume.quorum_config)}):
+    running = running_rids({slot: block})
+    leaders = {leader.rid for leader in previous_leaders({slot: block}, rid, block.greatest_term)}
+    harmless = {rid, *confirmed(volume.meta, volume.fsid, volume.quorum_config)}
+    for other in sorted((running | leaders) - harmless):
         if not LocalFencer(fsid=volume.fsid, own_rid=rid).look(other).dead:
             text = f"node {other:016x} of slot {slot} at {volume.quorum_config.slots[slot]} may still be running"
             remedy = confirm_dead_advice([other], "its host")
@@ -61,16 +68,18 @@ def check_no_other_member(volume: Volume, slot: int, rid: int) -> QuorumBlock:
 
 
 def move_only_slot(volume: Volume, wanted: QuorumConfig, rid: int) -> None:
-    """Write the new address of the only slot, after the member of the mount `rid` has ended (spec 07 §4.4).
+    """Write the new address of the volume's only slot, after the member of node `rid` has stopped (spec 07 §4.4).
 
-    Only a server writes the super block, and none can run without a member.  Raises ScoutfsError or BlockError.
+    Writing the superblock here is safe: otherwise only a server writes it, and no server can run without a member.
+    Raises ScoutfsError or BlockError.
     """
     [slot] = wanted.slots
     raw = volume.read_super().raw.copy()
     if raw.qconf.version != wanted.version:
         raise ScoutfsError("the slots were changed concurrently: see 'scoutfs member list'", errno.EBUSY)
-    # a request to fence an earlier mount of the slot would name the new address
-    volume.write_quorum_block(with_nodes_ended(check_no_other_member(volume, slot, rid)))
+    # Record the slot's earlier nodes as ended.  A later request to fence one of them would target the new address.
+    block = check_no_other_member(volume, slot, rid)
+    volume.write_quorum_block(with_nodes_ended(block))
     raw.hdr = {**raw.hdr, "seq": raw.hdr.seq + 1}
     raw.qconf = config_to_struct(QuorumConfig(wanted.version + 1, wanted.slots))
     volume.meta.write(SUPER_OFFSET, SuperBlock(raw).build(), durable=True)
