@@ -1,1 +1,1 @@
-"""Control of a running mount: its state, options and counters as files in `.scoutfs`, and the socket for commands."""
+"""Control of a running node: its state, options and counters as files in `.scoutfs`, and the socket for commands."""

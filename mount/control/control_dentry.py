@@ -1,7 +1,7 @@
-"""Dentry of `.scoutfs`, which must stay in the kernel's cache so that the state of a mount can always be read.
+"""Dentry of `.scoutfs`, which must stay in the kernel's cache so that the state of a node can always be read.
 
-A request that creates a file in the root directory holds the inode lock of the directory.  Without a server it blocks,
-and a lookup that is not answered by the cache needs the same lock.
+A request that creates a file in the root directory holds that directory's inode lock, and without a server it blocks.
+An uncached lookup of `.scoutfs` needs the same lock, so it would block just when the administrator needs it.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.host.workers import Tier, offload, start_in_thread
 
 INTERVAL = 2.0
-"""Seconds between two lookups: the kernel may drop the dentry while it is not open."""
+"""Seconds between two lookups.  They are repeated because the kernel may drop the dentry while it is not open."""
 HELD_INTERVAL = 0.2
-"""Seconds between two checks if the mount of an open dentry still exists: the dentry delays its end after umount(2)."""
+"""Seconds between two checks for an unmount while the dentry is open, since it keeps the filesystem alive."""
 
 
 class ConnectionEvents(Protocol):
@@ -31,12 +31,12 @@ class ConnectionEvents(Protocol):
 
 
 class ControlDentry:
-    """Keeps the dentry cached.
+    """Task that keeps the dentry cached.
 
-    Without a server the dentry is open, so that the kernel does not drop it under memory pressure.  The descriptor
-    belongs to a detached clone of the mount: umount(2) does not fail with EBUSY.  But the kernel keeps the filesystem
-    until the descriptor is closed, and umount(2) returns before the changes are committed.  So the dentry is closed as
-    soon as there is a server: changes are not possible before.
+    While there is no server, the dentry is held open, so that the kernel cannot drop it under memory pressure.  The
+    descriptor belongs to a detached clone of the mount, so it does not make umount(2) fail with EBUSY.  It does keep
+    the filesystem alive, however, so umount(2) would return before changes are committed.  The dentry is therefore
+    closed as soon as there is a server, without which nothing can be changed.
 
     open_control: opens the dentry, or only looks it up and returns None; may block on the inode lock
     is_mounted: returns False after umount(2)
@@ -47,13 +47,17 @@ class ControlDentry:
     ) -> None:
         self.cached = trio.Event()
         """Set after the first lookup."""
-        self._open, self._is_mounted, self._connection = open_control, is_mounted, connection
+        self._open = open_control
+        self._is_mounted = is_mounted
+        self._connection = connection
         self._held: int | None = None
+        """Descriptor that holds the dentry open."""
         self._opening = trio.Lock()
+        """Lock that serializes opening and closing `_held`."""
         self._is_released = False
 
     async def run(self) -> None:
-        """Look the dentry up, again and again, until cancelled or released."""
+        """Look up the dentry periodically, until cancelled or released."""
         while not self._is_released:
             async with self._opening:
                 found = await offload(self._look_up, tier=Tier.BACKGROUND)
@@ -74,7 +78,7 @@ class ControlDentry:
                 await self._close()
 
     async def release(self) -> None:
-        """Close the dentry before the mount is detached: the kernel then writes back dirty pages."""
+        """Close the dentry permanently.  Call this before unmounting, so that the kernel writes back dirty pages."""
         self._is_released = True
         async with self._opening:
             await self._close()
@@ -83,7 +87,7 @@ class ControlDentry:
         return not (self._is_released or self._connection.connected) and self._is_mounted()
 
     def _look_up(self) -> int | None:
-        """Look the dentry up; return a descriptor only if it has to stay open."""
+        """Look up the dentry; return a descriptor only if it has to stay open."""
         found = self._open()
         if found is not None and not self._is_needed():
             os.close(found)
@@ -95,14 +99,15 @@ class ControlDentry:
             try:
                 await self._connection.wait_usable()
             except ScoutfsError:
-                await trio.sleep_forever()  # the mount is abandoned, and ends soon
+                await trio.sleep_forever()  # the node was fenced or abandoned, and will never connect
 
     async def _close(self) -> None:
-        held, self._held = self._held, None
+        held = self._held
         if held is None:
             return
-        # In a thread: this may be the last use of the filesystem, and then the kernel sends requests.  Unlike
-        # `offload`, this starts the thread even if the caller is cancelled.
+        self._held = None
+        # Close in a thread: if this is the last reference to the filesystem, the kernel sends requests and waits for
+        # them.  Unlike `offload`, `start_in_thread` starts the thread even if the caller is cancelled.
         closed = trio.Event()
         start_in_thread(partial(os.close, held), lambda outcome: closed.set(), [], Tier.BACKGROUND)
         await closed.wait()

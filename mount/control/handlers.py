@@ -17,6 +17,7 @@ _FOREVER = 10 * 365 * 86400.0
 """Timeout in seconds of a dentry that never changes."""
 
 Listed = list[tuple[bytes, int, Entry]]
+"""Name, inode number and attributes of each entry of a directory."""
 
 
 class ControlFile:
@@ -27,19 +28,21 @@ class ControlFile:
         self._contents: bytes | None = None
 
     async def read(self, offset: int, size: int, *, pages: bool = False, pid: int = 0, uid: int = 0) -> bytes:
-        """Return a part of the contents, which are generated when a read starts at offset 0 and constant until then.
+        """Return a part of the contents.  They are a snapshot, which is taken by each read at offset 0.
 
-        A read at the end returns the lines that were added since: `tail -f` reads so.
+        A read at EOF returns any lines that were appended since the snapshot, so that `tail -f` works.
         """
         contents = self._contents
         if offset == 0 or contents is None:
             if self._node.refresh is not None:
                 await self._node.refresh()
-            contents = self._contents = self._node.read()
+            contents = self._node.read()
+            self._contents = contents
         elif offset >= len(contents) and contents.endswith(b"\n"):
             newer = self._node.read()
             if newer.startswith(contents):
-                contents = self._contents = newer
+                contents = newer
+                self._contents = newer
         return contents[offset : offset + size]
 
     async def write(self, offset: int, data: Buffer, request: Request) -> int:
@@ -61,7 +64,8 @@ class ControlDirectory:
     """An open directory with the entries that it had when it was opened."""
 
     def __init__(self, tree: control.ControlTree, entries: Listed) -> None:
-        self._tree, self._entries = tree, entries
+        self._tree = tree
+        self._entries = entries
 
     async def readdir(self, start: int, reply: DirectoryReply) -> None:
         """Add the entries from `start` on to the reply, until it is full."""
@@ -73,11 +77,11 @@ class ControlDirectory:
 
 
 class ControlHandlers:
-    """Requests for inodes from `control.FIRST_INO` on.  They raise OSError (ENOENT) for a missing node.
+    """Handlers for inode numbers from `control.FIRST_INO` up.  They raise OSError (ENOENT) if the file is gone.
 
-    owner: (uid, gid) of all nodes
-    changed_at: mtime of the files, in ns
-    probed: returns the file whose size the caller of a lookup probes, if it does
+    owner: UID and GID of all control files
+    changed_at: mtime of the files, in nanoseconds since the epoch
+    probed: returns the reply if a lookup is one of this node's own probes, otherwise None
     """
 
     def __init__(
@@ -87,13 +91,16 @@ class ControlHandlers:
         changed_at: int,
         probed: Callable[[Request], Awaitable[Entry | None]],
     ) -> None:
-        self._tree, self._owner, self._changed_at, self._probed = tree, owner, changed_at, probed
+        self._tree = tree
+        self._owner = owner
+        self._changed_at = changed_at
+        self._probed = probed
 
     async def lookup(self, parent: int, name: bytes, request: Request) -> Entry:
         if parent == ROOT_INO:
             self._tree.remember(control.FIRST_INO)
             root = self.getattr(control.FIRST_INO)
-            # the kernel drops expired dentries, and another lookup blocks on creates in the root
+            # Never let this dentry expire: a new lookup would block behind any create in the root directory.
             root.entry_timeout = _FOREVER
             return root
         if (file := await self._probed(request)) is not None:
@@ -116,7 +123,7 @@ class ControlHandlers:
         node = self._tree.node(ino)
         if (new.mode, new.uid, new.gid) != (None, None, None):
             raise OSError(errno.EPERM, os.strerror(errno.EPERM))
-        # a shell truncates a file before it writes to it: that has no effect here
+        # Shells truncate a file before writing to it, so accept and ignore that for writable files.
         if size is not None and (isinstance(node, control.Directory) or node.write is None):
             raise OSError(errno.EACCES, os.strerror(errno.EACCES))
         return self.getattr(ino)
@@ -125,7 +132,7 @@ class ControlHandlers:
         node = self._tree.node(ino)
         if not isinstance(node, control.File):
             raise OSError(errno.EISDIR, os.strerror(errno.EISDIR))
-        # root ignores the mode, so the mode alone does not protect files without a writer
+        # The mode does not stop root from opening a read-only file for writing.
         if flags & os.O_ACCMODE != os.O_RDONLY and node.write is None:
             raise OSError(errno.EACCES, os.strerror(errno.EACCES))
         return ControlFile(node), OpenReply(direct_io=True, keep_cache=True, noflush=True)
@@ -137,19 +144,21 @@ class ControlHandlers:
         return ControlDirectory(self._tree, entries)
 
     def _entry(self, ino: int, node: control.TreeEntry) -> Entry:
-        """Return attributes that the kernel must not cache: they can change at any time."""
-        nlink, size, mtime = 1, 0, self._changed_at
+        """Return the attributes of a control file.  They can change at any time, so the kernel must not cache them."""
         if isinstance(node, control.Directory):
             nlink = 2 + sum(isinstance(child, control.Directory) for child in node.entries().values())
-            # the kernel caches a listing until the mtime changes
+            size = 0
+            # The kernel caches a listing until the mtime changes.
             mtime = time.time_ns()
         else:
+            nlink = 1
             size = _size(node)
+            mtime = self._changed_at
         return Entry(0, ino, node.mode, nlink, *self._owner, 0, size, 0, self._changed_at, mtime, self._changed_at)
 
 
 def _size(node: control.File) -> int:
-    """Return the size of the present contents: programs such as `tail` seek to the end.  0 if there are none."""
+    """Return the size of the current contents, or 0 if they are unreadable.  `tail` needs it to seek to the end."""
     try:
         return len(node.read())
     except OSError:

@@ -1,4 +1,4 @@
-"""Health of the cluster as a mount and its server see it: the groups `cluster` and `stall` of `.scoutfs/metrics`."""
+"""Health of the cluster as a node and its server see it: the groups `cluster` and `stall` of `.scoutfs/metrics`."""
 
 from __future__ import annotations
 
@@ -17,31 +17,38 @@ from scoutfs.format.net import Command, GreetingFlag
 from scoutfs.format.payloads import NetHealth
 
 FRESH = 0.5
-"""Seconds between two requests to the server at least: any user can read the metrics."""
+"""Minimum seconds between two queries to the server, because any user can read the metrics."""
 
 _QUESTIONS = (GreetingFlag.PROOFS, Command.GET_HEALTH), (GreetingFlag.FAULTS, Command.GET_FAULTS)
 
 
 class ClusterHealth:
-    """Last answer of the server about the other mounts, and the state of the own member.
+    """The server's latest report on the other nodes, and the state of this node's member.
 
-    member_runs: returns False if the member process has ended, None for a mount without a slot
-    lacks_fencing: returns True if the member could not fence other hosts as a leader
+    member_runs: returns False if the member process has exited, and None for a node without a slot
+    lacks_fencing: returns True if the member would be unable to fence other hosts as the leader
     """
 
     def __init__(
         self, client: Client, member_runs: Callable[[], bool | None], lacks_fencing: Callable[[], bool]
     ) -> None:
-        self._client, self._member_runs, self._lacks_fencing = client, member_runs, lacks_fencing
+        self._client = client
+        self._member_runs = member_runs
+        self._lacks_fencing = lacks_fencing
         self._answers: dict[Command, bytes | None] = {}
+        """Responses to the latest queries; None for a query that the server does not support."""
         self._asked_at = -math.inf
 
     async def refresh(self) -> None:
-        """Ask the server; blocks for as long as it is connected and does not answer.  No earlier answer is kept."""
+        """Query the server.  Blocks while a connected server does not answer.
+
+        If the query fails or is cancelled, the previous answers are discarded rather than shown as current.
+        """
         if self._client.lease_text:
             self._answers = {}
         elif trio.current_time() >= self._asked_at + FRESH:
-            self._asked_at, answers = trio.current_time(), {}
+            self._asked_at = trio.current_time()
+            answers: dict[Command, bytes | None] = {}
             try:
                 with contextlib.suppress(ScoutfsError):
                     for extension, command in _QUESTIONS:
@@ -50,13 +57,14 @@ class ClusterHealth:
                 self._answers = answers
 
     def groups(self) -> dict[str, Any]:
-        """Return the JSON groups; the fields from the server are None if it has not told them."""
-        answer, stall = self._answers.get(Command.GET_HEALTH), self._client.stall
-        told = NetHealth.parse(answer) if answer is not None and len(answer) == NetHealth.sizeof() else None
+        """Return the JSON groups.  Fields that come from the server are None if it has not reported them."""
+        answer = self._answers.get(Command.GET_HEALTH)
+        stall = self._client.stall
+        health = NetHealth.parse(answer) if answer is not None and len(answer) == NetHealth.sizeof() else None
         cluster = {
-            "absent": None if told is None else [f"{rid:016x}" for rid in told.absent if rid],
+            "absent": None if health is None else [f"{rid:016x}" for rid in health.absent if rid],
             "faults": self._faults(),
-            "leader_lacks_fencing": None if told is None else bool(told.lacks_fencing),
+            "leader_lacks_fencing": None if health is None else bool(health.lacks_fencing),
             "member_lacks_fencing": self._lacks_fencing(),
             "member_runs": self._member_runs(),
         }

@@ -1,12 +1,14 @@
-"""Control socket of a mount, for root and the owner.  Unlike an ioctl, it works after the directory is detached.
+"""Control socket of a node, for root and the mount's owner.  Unlike an ioctl, it still works after the unmount.
 
-A command sends one entry (`scoutfs.host.lines`):
+A command sends one message (`scoutfs.host.lines`):
 
-| kind | the mount answers |
+| kind | the node's answer |
 |---|---|
-| `order` | `say` with each reason for waiting, then `done`, or `refused` with an errno and a text |
-| `follow` | `say` with each reason why it cannot leave; `warn` at the end; the connection ends with the process |
-| `abandon` | nothing: it ends without further writes |
+| `order` | `say` with each reason for a delay, then `done`, or `refused` with an errno and a text |
+| `follow` | `say` with each reason why it cannot leave, and possibly a final `warn`; EOF when the process exits |
+| `abandon` | none; the node stops without further writes |
+
+A command that has sent `follow` is called a follower.
 """
 
 from __future__ import annotations
@@ -28,16 +30,16 @@ from scoutfs.host.lines import LinkDecoder, LinkError, encode, receive, send
 from scoutfs.member.orders import Obey, Order
 
 _PEER = struct.Struct("3i")
-"""Process, user and group in SO_PEERCRED."""
+"""PID, UID and GID, as returned by SO_PEERCRED."""
 
 
 class ControlListener:
     """Server for the connections of commands.
 
     obey: carries out an order
-    ending: set when the mount begins to leave, which ends all orders
-    abandon: called when a command requests it
-    followed: runs for each command that follows, until that has gone
+    ending: set when the node begins to leave, which cancels all orders
+    abandon: called when a command sends `abandon`
+    followed: runs as a task for each follower, and is cancelled when the follower disconnects
     """
 
     def __init__(
@@ -47,30 +49,34 @@ class ControlListener:
         abandon: Callable[[], None],
         followed: Callable[[], Awaitable[None]],
     ) -> None:
-        self._obey, self._ending, self._abandon, self._followed = obey, ending, abandon, followed
+        self._obey = obey
+        self._ending = ending
+        self._abandon = abandon
+        self._followed = followed
         self._followers: set[trio.MemorySendChannel[str]] = set()
         self._follower_pids: dict[trio.SocketStream, int] = {}
         self._last = ""
+        """Latest text of `say`, which new followers receive first."""
         self.has_followers = trio.Event()
-        """Set while a command follows; replaced when the last one has gone."""
+        """Set while a follower is connected.  A new event replaces it when the last follower disconnects."""
 
     def say(self, text: str) -> None:
-        """Send a text to all commands that follow, and to new ones until there is another text."""
+        """Send a text to all followers, including those that connect before the next call."""
         self._last = text
         for follower in self._followers:
-            # a peer that does not read misses lines, but blocks nothing
+            # A follower that does not read misses lines, rather than blocking the node.
             with contextlib.suppress(trio.WouldBlock):
                 follower.send_nowait(text)
 
     def warn(self, text: str, is_concerned: Callable[[int], bool]) -> None:
-        """Send a last text, without waiting, to each command that follows and whose PID it concerns."""
+        """Send a final warning to each follower for whose PID `is_concerned` returns True.  Does not block."""
         for stream, pid in self._follower_pids.items():
             if is_concerned(pid):
                 with contextlib.suppress(OSError):
                     os.write(stream.socket.fileno(), encode("warn", text))
 
     async def serve(self, sock: socket.socket) -> None:
-        """Accept on a listening socket until cancelled."""
+        """Accept connections on a listening socket until cancelled."""
         await trio.serve_listeners(self._accepted, [trio.SocketListener(trio.socket.from_stdlib_socket(sock))])
 
     async def _accepted(self, stream: trio.SocketStream) -> None:
@@ -84,15 +90,16 @@ class ControlListener:
                     self._abandon()
                 elif kind == "follow":
                     nursery.start_soon(self._followed)
-                    nursery.start_soon(self._tell, stream, pid)
-                    await receive(stream, LinkDecoder())
+                    nursery.start_soon(self._serve_follower, stream, pid)
+                    await receive(stream, LinkDecoder())  # raises LinkError when the command disconnects
                 elif kind == "order" and not self._ending.is_set():
                     nursery.start_soon(self._cancel_at_end, nursery.cancel_scope)
-                    await send(stream, await self._result(payload, partial(_say, stream)))
+                    result = await self._result(payload, partial(_say, stream))
+                    await send(stream, result)
             nursery.cancel_scope.cancel()
 
     async def _result(self, payload: Any, say: Callable[[str], Awaitable[None]]) -> bytes:
-        """Carry out an order; return the last line for the command."""
+        """Carry out an order; return the final message for the command."""
         try:
             await self._obey(Order.parse(payload), say)
         except (ScoutfsError, FormatError) as error:
@@ -103,7 +110,7 @@ class ControlListener:
         await self._ending.wait()
         scope.cancel()
 
-    async def _tell(self, stream: trio.SocketStream, pid: int) -> None:
+    async def _serve_follower(self, stream: trio.SocketStream, pid: int) -> None:
         follower, texts = trio.open_memory_channel[str](100)
         if self._last:
             follower.send_nowait(self._last)

@@ -1,4 +1,4 @@
-"""Numbers about a running mount for monitoring: the contents of `.scoutfs/metrics`, described in scoutfs(5)."""
+"""Metrics of a running node: the contents of `.scoutfs/metrics`, which scoutfs(5) describes."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ import trio
 from scoutfs.mount.fuse.free_space import SpaceNow
 
 ANSWER_TIMEOUT = 1.0
-"""Maximum seconds for which a reader waits for the free space; then the last known numbers are shown."""
+"""Maximum seconds that a reader waits for the server.  After that, the last known free space is shown."""
 
 
 class Errors(Protocol):
-    """Numbers of failed requests."""
+    """Counts of failed requests."""
 
     @property
     def unexpected_count(self) -> int: ...
@@ -25,7 +25,7 @@ class Errors(Protocol):
 
 
 class Inflight(Protocol):
-    """Blocked requests, the longest first."""
+    """Source of the durations of blocked requests, in seconds and longest first."""
 
     def blocked(self, now: float, /) -> list[float]: ...
 
@@ -42,10 +42,10 @@ class Requests(Protocol):
 
 
 class NodeMetrics:
-    """Numbers about a mount.
+    """Metrics of one node.
 
     statfs: returns the free space
-    counters: returns the counters of the original by name
+    counters: returns the counters that the kernel module also has, by name
     refresh_health: asks the server for the health of the cluster
     further_groups: returns the groups that depend on the kind of node
     """
@@ -68,16 +68,17 @@ class NodeMetrics:
 
     async def refresh(self) -> None:
         """Count the blocked requests, and refresh the free space and the health of the cluster."""
-        # first: the request of the reader is blocked itself until the free space is known
+        # Count first.  Otherwise the reader's own request, which waits below, would be counted as blocked.
         self._blocked = self._requests.inflight.blocked(trio.current_time())
         with trio.move_on_after(ANSWER_TIMEOUT):
-            # before the free space: a server whose storage hangs still answers this
+            # Health comes before free space, because a server with hung storage still answers the health query.
             await self._refresh_health()
             self._space = await self._statfs()
 
     def text(self) -> str:
         """Return one line of JSON."""
-        requests, blocked = self._requests, self._blocked
+        requests = self._requests
+        blocked = self._blocked
         found: dict[str, Any] = {
             "space": None if self._space is None else asdict(self._space),
             "blocked_requests": {"count": len(blocked), "longest_secs": round(max(blocked, default=0.0), 3)},

@@ -1,10 +1,10 @@
-"""Attributes of the root directory while they cannot be read, and the checks that keep them from admitting anybody.
+"""Stale attributes for the root directory while it cannot be read, and the checks that keep them from granting access.
 
 Before Linux looks up `.scoutfs`, it checks the permissions of the root directory, and `df` calls stat(2) on it.  Both
-have to work without a leader, so the node then answers with the last known attributes.  But the same reply lets the
-caller through to any other name, although another node may have changed the mode since.  So after such a reply the root
-is *in doubt*: the node checks the permissions of each request for it again, as soon as it can read the directory
-(docs/guarantees.md#visibility).
+have to work without a leader, so the node then answers with the last known attributes.  But the same reply also lets
+the caller through to any other name, although another node may have changed the mode in the meantime.  So after such a
+reply the root is *in doubt*: the node itself checks the permissions of each request for the root, as soon as it can
+read the directory (docs/guarantees.md#visibility).
 """
 
 from __future__ import annotations
@@ -33,9 +33,10 @@ from scoutfs.mount.host.credentials import known_caller
 FIRST_TIMEOUT = LENGTH
 """Seconds for which a request waits for the root directory.  If it takes longer than a lease, some node has failed."""
 NEXT_TIMEOUT = 0.2
-"""Seconds for which further requests wait, until one of them has read the directory."""
+"""Seconds for which requests wait after one has timed out, until a read of the directory succeeds again."""
 CHECKED_FOR = 10.0
-"""Seconds for which the doubt remains if the permissions have changed: admitted callers may still be on their way."""
+"""Seconds for which the doubt remains if the permissions have changed.  Requests of callers that Linux has already
+admitted may still arrive."""
 
 _CHANGE = Access.WRITE | Access.EXECUTE
 _NEEDED = {
@@ -44,9 +45,9 @@ _NEEDED = {
     "setattr": Access.WRITE,
     **dict.fromkeys(("create", "tmpfile", "mknod", "mkdir", "symlink", "link", "unlink", "rmdir", "rename"), _CHANGE),
 }
-"""Permissions that Linux has checked before it sends a request.  `df` opens the root, so OPENDIR is free."""
+"""Permissions that Linux checks before it sends each request.  OPENDIR is exempt, because `df` opens the root."""
 _NEEDED_FOR_XATTRS = {"getxattr": Access.READ, "setxattr": Access.WRITE, "removexattr": Access.WRITE}
-"""The same for extended attributes of users."""
+"""Permissions that Linux checks for extended attributes in the `user.` namespace."""
 
 _Permissions = tuple[int, int, int, bytes | None]
 """Mode, owner, group and access control list."""
@@ -55,8 +56,8 @@ _Permissions = tuple[int, int, int, bytes | None]
 class RootGuard:
     """Source of the root directory's attributes, and the checks while they are in doubt.  For one event loop.
 
-    root: the directory when the volume was mounted
-    read: returns the present directory; may block for as long as the cluster is not usable
+    root: the directory as it was when the volume was mounted
+    read: returns the current directory; may block for as long as the cluster is not usable
     has_leader: returns False if `read` can succeed only from this node's caches
     report: receives the errors of `read`
     acl: True if access control lists are in use
@@ -75,28 +76,35 @@ class RootGuard:
         may_lead_to_mounts: Callable[[bytes], bool] = lambda name: True,
         take_own_change: Callable[[], AnyInode | None] = lambda: None,
     ) -> None:
-        self._last_known, self._read, self._has_leader, self._report = root, read, has_leader, report
-        self._acl, self._may_lead_to_mounts, self._take_own_change = acl, may_lead_to_mounts, take_own_change
+        self._last_known = root
+        self._read = read
+        self._has_leader = has_leader
+        self._report = report
+        self._acl = acl
+        self._may_lead_to_mounts = may_lead_to_mounts
+        self._take_own_change = take_own_change
         self._timeout = FIRST_TIMEOUT
         self._shown: set[_Permissions | None] = set()
-        """Permissions that Linux has been given since the last read; None stands for unknown ones."""
+        """Permissions that Linux has been given since the last successful read; None stands for unknown values."""
         self._changed_at: float | None = None
-        """Time of the last read that has found other permissions than were shown."""
+        """Time of the last read that found permissions different from those in `_shown`."""
 
     def is_in_doubt(self) -> bool:
-        """Return True if Linux may have admitted a caller wrongly.  It must cache no dentry in the root then."""
+        """Return True if Linux may have admitted a caller wrongly.  If so, it must not cache dentries in the root."""
         if self._changed_at is not None and trio.current_time() - self._changed_at >= CHECKED_FOR:
             self._changed_at = None
         return bool(self._shown) or self._changed_at is not None
 
     def inherit_doubt(self) -> None:
-        """Record that an earlier life of the node has shown attributes."""
+        """Put the root in doubt after a rejoin, since the previous node may have given Linux stale attributes."""
         self._shown.add(None)
 
     async def for_reply(self, *, waits: bool = True) -> tuple[RootDirectory, bool]:
-        """Return the directory and True, or the last known one and False.  Await nothing before the reply.
+        """Return the current directory and True, or the last known one and False.
 
-        waits: False if the caller only passes through to `.scoutfs`, and a lock may be waiting for it
+        The caller must send its reply without another await.
+
+        waits: False for a probe, which only passes through to `.scoutfs` and may be holding up a cluster lock
         """
         timeout = self._timeout if waits and self._has_leader() else 0.0
         with trio.move_on_after(timeout) as waiting:
@@ -107,7 +115,7 @@ class RootGuard:
         if timeout and waiting.cancelled_caught:
             self._timeout = NEXT_TIMEOUT
         if (changed := self._take_own_change()) is not None:
-            # Linux has had it from the reply to the change
+            # Linux already has these attributes from the reply to that change.
             self._last_known = RootDirectory(changed, self._last_known.acl)
         self._shown.add(_permissions(self._last_known))
         return self._last_known, False
@@ -117,14 +125,15 @@ class RootGuard:
         return self.is_in_doubt() and _needed(request) != 0
 
     async def run_checked(self, request: Request, handler: Callable[[], Any]) -> Any:
-        """Return the result of a request's handler, if the present permissions of the root directory admit the caller.
+        """Run a request's handler and return its result, if the root's current permissions admit the caller.
 
-        Raises OSError (EACCES or EINTR), and as `read` and the handler do.
+        Raises OSError (EACCES or EINTR) if they do not, and passes on the errors of `read` and of the handler.
         """
         try:
             root = await self._confirmed()
         except (DamagedBlock, DamagedItem, NodeEnded):
-            pass  # no later permissions will come; the handler meets the same error if it concerns the request
+            # The current permissions will never be known.  The handler gets the same error if it affects the request.
+            pass
         else:
             if self.is_in_doubt() and not self._admits(root, request):
                 raise self._refusal(request)
@@ -132,8 +141,9 @@ class RootGuard:
         return await result if inspect.isawaitable(result) else result
 
     async def _confirmed(self) -> RootDirectory:
-        """Return the present directory, and compare it with what Linux has been shown."""
-        root = self._last_known = await self._read()
+        """Read and return the current directory, and compare it with what Linux has been shown."""
+        root = await self._read()
+        self._last_known = root
         self._take_own_change()
         self._timeout = FIRST_TIMEOUT
         if self._shown:
@@ -143,7 +153,8 @@ class RootGuard:
         return root
 
     def _admits(self, root: RootDirectory, request: Request) -> bool:
-        caller, needed = known_caller(request), _needed(request)
+        caller = known_caller(request)
+        needed = _needed(request)
         if overrides_permissions(caller, needed) or (request.name == "setattr" and caller.owns(root.inode.uid)):
             return True
         acl = parse_acl(root.acl, "root directory") if self._acl and root.acl is not None else None

@@ -1,4 +1,4 @@
-"""Model of the `.scoutfs` directory: the original's sysfs directory with additional files (spec 02 §9.1).
+"""Model of the `.scoutfs` directory: the kernel module's sysfs directory, plus our own files (spec 02 §9.1).
 
 It is independent of FUSE.  Contents are generated from memory when a file is read.  Only the volume options may block,
 for a few seconds at most: they are read from the device and changed by the server.
@@ -28,7 +28,7 @@ NAME = b".scoutfs"
 """Name of the directory in the root of the mount.  A lookup finds it, but listings omit it."""
 
 FIRST_INO = INO_MAX + 1
-"""First inode number of the control directory; those of a volume count up from 1 and never reach it."""
+"""First inode number of the control directory.  The volume's inode numbers count up from 1 and never reach it."""
 
 _ZONE_BLOCKS = NumberOption("data_alloc_zone_blocks", 1 << 20, 2**52 - 1, 0)
 """Volume option in 4 KiB blocks.  The server also checks it against the size of the volume."""
@@ -42,7 +42,7 @@ class File:
     """A file; all functions may raise OSError.
 
     read: returns the contents
-    write: takes the data of one write(2), None for a read-only file; its result is awaited if it has one
+    write: takes the data of one write(2), and may return an awaitable; None for a read-only file
     refresh: updates what `read` returns
     private: True if only the owner of the mount and root may read the file
     """
@@ -62,7 +62,7 @@ class File:
 
 @dataclass(frozen=True, slots=True)
 class Directory:
-    """A directory; `entries` returns its present contents."""
+    """A directory; `entries` returns its current contents."""
 
     entries: Callable[[], Mapping[str, TreeEntry]]
 
@@ -92,7 +92,7 @@ class Fence(Protocol):
 
 
 class ShownMember(Protocol):
-    """The quorum member of the mount, as far as the directory shows it and sends answers to it."""
+    """The node's quorum member, as far as the directory shows it and passes fence answers to it."""
 
     @property
     def status(self) -> QuorumStatus | None: ...
@@ -113,7 +113,7 @@ class LiveOptions(Protocol):
 
 
 class ShownNode(Protocol):
-    """The state of a mount that the directory shows.  Texts end with a newline or are empty."""
+    """The state of a node that the directory shows.  Texts end with a newline unless they are empty."""
 
     @property
     def device(self) -> tuple[int, int]: ...
@@ -150,7 +150,11 @@ class ShownNode(Protocol):
 
 
 class RunningOptions:
-    """Numeric options of a running mount.  A change of a writable option calls `on_change` immediately."""
+    """Options of a running mount.
+
+    given: the options at mount time; a remount may replace the key file
+    on_change: called immediately with the name and value of each numeric option that changes
+    """
 
     def __init__(self, given: MountOptions, log: Log, on_change: Callable[[str, int], None]) -> None:
         self.given = given
@@ -184,7 +188,7 @@ class RunningOptions:
     def write(self, option: NumberOption, data: bytes) -> None:
         """Set an option from the data written to its file; an invalid value is logged and raises OSError (EINVAL)."""
         try:
-            # one newline at the end is allowed, as in the original
+            # Like the kernel module, accept one trailing newline.
             value = option.parse(data.decode("ascii", "backslashreplace").removesuffix("\n"))
         except OptionError as error:
             self._log(logging.ERROR, f"{error}; keeping {self._values[option.name]}")
@@ -192,7 +196,10 @@ class RunningOptions:
         self.set(option.name, value)
 
     def set(self, name: str, value: int) -> None:
-        """Set an option to a valid value.  Each setting of `ino_alloc_per_lock` begins new lock groups."""
+        """Set an option to a valid value.
+
+        Setting `ino_alloc_per_lock` starts new inode groups, so it counts as a change even if the value is the same.
+        """
         if value != self._values[name] or name == "ino_alloc_per_lock":
             self._values[name] = value
             for on_change in self._watchers:
@@ -200,7 +207,7 @@ class RunningOptions:
 
 
 def control_directory(mount: ShownNode) -> Directory:
-    """Return the root of the tree for `mount`."""
+    """Return the root of the control tree for a node."""
     files = _identity_files(mount) | _own_files(mount)
     if mount.options.given.key_file is not None:
         files["key_ids"] = _text_file(mount.keys_text)
@@ -215,17 +222,17 @@ def control_directory(mount: ShownNode) -> Directory:
         found = files | directories
         if (member := mount.member) is not None:
             found |= {"quorum": _quorum(mount, member), "fence": _fences(mount, member)}
-        # the original removes the options first when it unmounts: they must not change in the meantime
+        # Like the kernel module, remove the options as the first step of an unmount, so that they can no longer change.
         return found if mount.leaving else found | {"mount_options": options}
 
     return Directory(entries)
 
 
 class ControlTree:
-    """Nodes below a directory, by inode number.
+    """Mapping between inode numbers and the files and directories below `root`.
 
-    A number belongs to a path until the kernel forgets it, even if `root` is replaced.  A node that no longer exists
-    raises OSError (ENOENT).
+    A number stays with its path at least until the kernel forgets it, even if `root` is replaced.  The methods raise
+    OSError (ENOENT) for a path that no longer exists.
     """
 
     def __init__(self, root: Directory) -> None:
@@ -236,14 +243,14 @@ class ControlTree:
         self._next = FIRST_INO + 1
 
     def node(self, ino: int) -> TreeEntry:
-        """Return the node with the inode number `ino`."""
+        """Return the file or directory with the inode number `ino`."""
         node: TreeEntry = self.root
         for name in self._path(ino):
             node = self._entries(node).get(name) or _absent()
         return node
 
     def lookup(self, parent: int, name: bytes) -> tuple[int, TreeEntry]:
-        """Return number and node of `name` in the directory `parent`, and increment its lookup count."""
+        """Return the inode number and entry of `name` in the directory `parent`, and increment its lookup count."""
         text = os.fsdecode(name)
         node = self._entries(self.node(parent)).get(text) or _absent()
         ino = self._number((*self._path(parent), text))
@@ -251,7 +258,7 @@ class ControlTree:
         return ino, node
 
     def entries(self, ino: int) -> list[tuple[bytes, int, TreeEntry]]:
-        """Return name, number and node of each entry of the directory `ino`, sorted by name."""
+        """Return (name, inode number, entry) for everything in the directory `ino`, sorted by name."""
         path = self._path(ino)
         entries = self._entries(self.node(ino))
         return [(os.fsencode(name), self._number((*path, name)), node) for name, node in sorted(entries.items())]
@@ -271,10 +278,11 @@ class ControlTree:
             self._lookups[ino] = left
             return
         self._lookups.pop(ino, None)
-        # permanent nodes keep their numbers: they are few, and programs may compare them
+        # Only fence requests come and go.  The other paths keep their numbers, which programs may compare.
         path = self._paths.get(ino, ())
         if path[:1] == ("fence",) and len(path) > 1:
-            del self._paths[ino], self._numbers[path]
+            del self._paths[ino]
+            del self._numbers[path]
 
     def _path(self, ino: int) -> tuple[str, ...]:
         return self._paths[ino] if ino in self._paths else _absent()
@@ -284,7 +292,8 @@ class ControlTree:
         if ino is None:
             ino = self._next
             self._next += 1
-            self._numbers[path], self._paths[ino] = ino, path
+            self._numbers[path] = ino
+            self._paths[ino] = path
         return ino
 
     @staticmethod
@@ -304,11 +313,11 @@ def _identity_files(mount: ShownNode) -> dict[str, TreeEntry]:
 
 
 def _own_files(mount: ShownNode) -> dict[str, TreeEntry]:
-    """Files that the original does not have."""
+    """Return the files that the kernel module does not have."""
     return {
         "connection": _text_file(mount.connection_text),
         "control": _text_file(mount.control_text),
-        # Requests are shown with names of files, which may be in private directories.
+        # Errors, the log and requests are private: they name files, which may be in private directories.
         "errors": _private_file(mount.errors_text),
         "locks": _locks_file(mount),
         "log": _private_file(mount.log_text),
@@ -321,13 +330,14 @@ def _own_files(mount: ShownNode) -> dict[str, TreeEntry]:
 
 
 def _locks_file(mount: ShownNode) -> File:
-    """File locks of all mounts as JSON; null if those of this mount are local."""
-    found: list[object] = [None]
+    """Return the file that lists the file locks of all nodes as JSON, or null if this node's locks are local."""
+    listing: dict[str, Any] | None = None
 
     async def refresh() -> None:
-        found[0] = await mount.list_locks()
+        nonlocal listing
+        listing = await mount.list_locks()
 
-    return File(lambda: f"{json.dumps(found[0])}\n".encode(), refresh=refresh, private=True)
+    return File(lambda: f"{json.dumps(listing)}\n".encode(), refresh=refresh, private=True)
 
 
 def _counters(mount: ShownNode) -> Directory:
@@ -361,7 +371,7 @@ def _fences(mount: ShownNode, member: ShownMember) -> Directory:
 
 def _fence(mount: ShownNode, member: ShownMember, fence: Fence) -> Directory:
     def answer(which: Literal["fenced", "error"]) -> Callable[[bytes], None]:
-        # any data counts, "0" too (spec 02 §6.2)
+        # Any write counts as the answer, even "0" (spec 02 §6.2).
         return lambda data: member.answer_fence(fence.rid, which)
 
     return _fixed(
@@ -384,7 +394,7 @@ def _zone_blocks_file(mount: ShownNode) -> File:
         return b"" if options.zone_blocks is None else b"%d" % options.zone_blocks
 
     async def write(data: bytes) -> None:
-        # an empty line clears the option, as in the original
+        # As in the kernel module, an empty line clears the option.
         try:
             text = data.decode("ascii", "backslashreplace").removesuffix("\n")
             await options.set_zone_blocks(None if data.startswith(b"\n") else _ZONE_BLOCKS.parse(text))

@@ -15,19 +15,19 @@ from scoutfs.host.workers import offload
 from scoutfs.storage.volume import Volume
 
 READ_TIMEOUT = 2.0
-"""Seconds after which a read of the super block is given up, and the last known value is shown."""
+"""Seconds after which a read of the superblock is abandoned, and the last known value is shown."""
 
 CHANGE_TIMEOUT = 5.0
 """Seconds in which a server has to respond to a change."""
 
 _ZONE_BLOCKS_BIT = 1
-"""`set_bits` of the volume options: `data_alloc_zone_blocks` is set."""
+"""Bit in `set_bits` of the volume options that marks `data_alloc_zone_blocks` as set."""
 
 
 class LiveVolumeOptions:
-    """Volume options of a mount.
+    """Volume options as a running node reads and changes them.
 
-    They are read from the super block, which has the same values as the response of a server, also without a server.
+    They are read from the superblock.  It has the same values that a server would return, and works without one.
 
     ask: sends a request to the server and returns the response; None for a mount without a cluster
     """
@@ -37,7 +37,8 @@ class LiveVolumeOptions:
         volume: Volume,
         ask: Callable[[Command, bytes], Awaitable[bytes]] | None,
     ) -> None:
-        self._volume, self._ask = volume, ask
+        self._volume = volume
+        self._ask = ask
         self._latest = volume.super.raw.volopt
 
     @property
