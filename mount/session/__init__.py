@@ -1,1 +1,1 @@
-"""Life cycle of a mount process: checks, start, dispatch of FUSE requests, shutdown."""
+"""Lifecycle of a mount process: checks, startup, dispatch of FUSE requests, rejoining and shutdown."""

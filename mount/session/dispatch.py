@@ -1,4 +1,4 @@
-"""Handlers for the dispatcher of FUSE requests: those of the session, of open files, and the counts of failures."""
+"""Handlers that the FUSE dispatcher calls: for the session and for open files.  Also the counts of failed requests."""
 
 from __future__ import annotations
 
@@ -37,20 +37,21 @@ from scoutfs.mount.session.syncing import commit_in_time
 from scoutfs.storage.device import DeviceError
 
 _CONTROL_ERRORS = {"readlink": errno.EINVAL, "fallocate": errno.EOPNOTSUPP, "getxattr": errno.ENODATA}
-"""Errors other than EPERM for requests that control files have no handler for."""
+"""Errors for requests that control files do not support.  The default is EPERM."""
 
 TEXTS_MAX = 200
-"""Number of different damage texts that are logged; further ones are only counted."""
+"""Maximum number of distinct error messages that are logged per category.  Further errors are only counted."""
 
 
 class RequestErrors:
-    """Counts of failed requests: damage of the volume, errors of its devices, and exceptions that no handler expects.
+    """Counts of failed requests in three categories: corruption, device errors, and unexpected exceptions.
 
-    has_ended: returns True once all requests fail because the mount has ended for good, which is no damage
+    has_ended: returns True once the node is fenced or abandoned; all requests fail then, which is not corruption
     """
 
     def __init__(self, log: Log, has_ended: Callable[[], bool] = lambda: False) -> None:
-        self._log, self.has_ended = log, has_ended
+        self.has_ended = has_ended
+        self._log = log
         self._unexpected: Counter[str] = Counter()
         self._damage: Counter[str] = Counter()
         self._device: Counter[str] = Counter()
@@ -64,14 +65,16 @@ class RequestErrors:
             self._log(logging.ERROR, f"{request} failed with an internal error: {error!r}{where}")
 
     def damaged(self, request: str, error: ScoutfsError) -> None:
-        """Count damage that a request has found; log the first of its kind with the request.
+        """Count corruption that a request has found; log the first of its kind with the request.
 
-        An error of a device is counted apart: it may pass, and fsck cannot mend it.
+        Device errors are counted separately, because they may be transient and fsck cannot repair them.
         """
         if self.has_ended():
             return
         counts = self._device if isinstance(error, DeviceError) else self._damage
-        text = str(error) if str(error) in counts or len(counts) < TEXTS_MAX else "more"
+        text = str(error)
+        if text not in counts and len(counts) >= TEXTS_MAX:
+            text = "more"
         counts[text] += 1
         if counts[text] == 1:
             self._log(logging.ERROR, f"{request} failed: {error}")
@@ -87,9 +90,10 @@ class RequestErrors:
         return self._damage.total()
 
     def text(self) -> str:
-        """Return the contents of the control file: a line for each kind of failure, with its count."""
-        lines = [*sorted(self._unexpected.items()), *((f"damage: {text}:", n) for text, n in self._damage.items())]
-        lines += [(f"device: {text}:", n) for text, n in self._device.items()]
+        """Return the contents of `.scoutfs/errors`: a line for each kind of failure, with its count."""
+        lines = sorted(self._unexpected.items())
+        lines += [(f"damage: {text}:", count) for text, count in self._damage.items()]
+        lines += [(f"device: {text}:", count) for text, count in self._device.items()]
         return "".join(f"{name} {count}\n" for name, count in lines)
 
 
@@ -131,7 +135,7 @@ async def _call(commit: Callable[[], Awaitable[None]]) -> None:
 
 
 class Operations:
-    """Object that the binding serves.  Requests without a method here go straight to `files` or to the control files.
+    """Operations object for pyfuse3.  Requests without a method here go straight to `files` or to the control files.
 
     fuse: descriptor of the connection
     files: handlers for files of the volume
@@ -140,12 +144,12 @@ class Operations:
     errors: counts of failed requests
     root_ctime: time of the control files, in nanoseconds since the epoch
     acl: access control lists are in use
-    keeps_pages: the kernel may cache pages until it is told to drop them
+    keeps_pages: the kernel may cache pages until the node invalidates them
     owner: user and group of the control files
     unanswered: table of the requests in flight
     before_unmount: called with a function that commits everything; umount(2) blocks until this returns
     file_locks: None if the kernel keeps file locks itself
-    notifications: those that `files` sends
+    notifications: the sender that `files` uses
     project_of: returns the limits that statfs(2) shows for an inode, if it has any
     backlog: None starts requests in the order of their arrival
     ioctls: handlers of ioctl(2) by request number
@@ -223,7 +227,7 @@ class Operations:
     def _handlers(self, name: str) -> tuple[Any, Any]:
         """Return the handlers of a request: for inodes of the volume, and for control files."""
         if name in ("getlk", "setlk", "setlkw", "flush"):
-            # after ENOSYS the kernel sends no further FLUSH
+            # Without cluster-wide locks, ENOSYS makes the kernel stop sending FLUSH.
             missing = partial(_refuse, errno.ENOSYS)
             handler = getattr(self._locks, "flush" if name == "flush" else "lock", missing)
             return handler, handler
@@ -262,27 +266,36 @@ class Operations:
 
     def forget(self, counts: list[tuple[int, int]], request: Request) -> None:
         for ino, count in counts:
-            # A retired inode shares its node id with a new one.  Charged first, it never ends that one too early.
+            # A retired inode shares its FUSE node ID with the inode that replaced it.  Credit the retired one first, so
+            # that the new one is never forgotten too early.
             owed = self.retired.pop(ino, 0)
             if owed > count:
                 self.retired[ino] = owed - count
             elif owed < count:
-                (self._control if ino >= control.FIRST_INO else self.files).forget(ino, count - owed)
+                handlers = self._control if ino >= control.FIRST_INO else self.files
+                handlers.forget(ino, count - owed)
 
     async def _probed(self, request: Request) -> Entry | None:
         return self._retiring(request) or await self.files.lookup_probed(request)
 
     def read(self, fh: int, offset: int, size: int, request: Request) -> Awaitable[Buffer]:
-        file: OpenedFile = self._open.get(fh) or _refuse(errno.EIO)  # a control file of an earlier life
+        file: OpenedFile | None = self._open.get(fh)
+        if file is None:
+            _refuse(errno.EIO)  # a control file that was opened before the rejoin
         return file.read(offset, size, pages=request.pages, pid=request.pid, uid=request.uid)
 
     def write(self, fh: int, offset: int, data: Buffer, request: Request) -> Awaitable[int]:
-        file: OpenedFile = self._open.get(fh) or _refuse(errno.EIO)
+        file: OpenedFile | None = self._open.get(fh)
+        if file is None:
+            _refuse(errno.EIO)
         written = file.write(offset, data, request)
         return self._write_back(written, request.ino) if request.pages else written
 
     async def _write_back(self, written: Awaitable[int], ino: int) -> int:
-        """Record the loss of mapped pages: the kernel reports it only through the inode that the fence retires."""
+        """Await the write-back of mapped pages, and record them as lost if it fails because of a fence.
+
+        The kernel records that error only in its inode, which is retired before the rejoin.
+        """
         try:
             return await written
         except (OSError, ScoutfsError):
@@ -300,10 +313,10 @@ class Operations:
 
     async def lseek(self, ino: int, offset: int, whence: int, request: Request) -> int:
         if ino >= control.FIRST_INO:
-            # after ENOSYS the kernel would send no LSEEK for other files either
+            # ENOSYS would make the kernel stop sending LSEEK for all files.
             _refuse(errno.EINVAL)
         find = self.files.find_data if whence == os.SEEK_DATA else self.files.find_hole
-        # the kernel passes negative offsets on
+        # The kernel does not reject negative offsets itself.
         found = await find(ino, offset, request) if offset >= 0 else None
         return _refuse(errno.ENXIO) if found is None else found
 
@@ -325,12 +338,15 @@ class Operations:
 
     async def opendir(self, ino: int, request: Request) -> tuple[OpenedDirectory, OpenReply]:
         if self.files.keeps_listings:
-            # after one ENOSYS the kernel opens directories without a request, and caches their listings
+            # After one ENOSYS, the kernel opens directories without a request, and caches their listings.
             _refuse(errno.ENOSYS)
         return await self._directory(ino, request), OpenReply()
 
     async def readdir(self, ino: int, fh: int, start: int, size: int, request: Request) -> Buffer:
-        directory, reply = self._open.get(fh) or await self._directory(ino, request), DirectoryReply(size)
+        directory = self._open.get(fh)
+        if directory is None:
+            directory = await self._directory(ino, request)
+        reply = DirectoryReply(size)
         await directory.readdir(start, reply)
         return reply.contents()
 
@@ -341,25 +357,26 @@ class Operations:
         names = [] if ino >= control.FIRST_INO else await self.files.listxattr(ino, request)
         hidden = [name for name in names if name.startswith(b"trusted.")]
         if hidden and not known_caller(request).capabilities & Capability.SYS_ADMIN:
-            # the kernel does not let them be read: `rsync -X` and `cp --preserve=xattr` would fail
+            # The kernel would not let this caller read them, so `rsync -X` and `cp --preserve=xattr` would fail.
             names = [name for name in names if name not in hidden]
         return b"".join(name + b"\0" for name in names)
 
     def open_files(self) -> list[int]:
-        """Return the inodes of the open files of the volume; last those that may have dirty pages."""
+        """Return the inode numbers of the volume's open files.  Those that may have dirty pages come last."""
         files = [file for file in self._open.values() if hasattr(file, "read") and not isinstance(file, ControlFile)]
         mapped = {file.ino for file in files if getattr(file, "may_be_mapped", False)}
         return [*({file.ino for file in files} - mapped), *mapped]
 
     def locked_pages(self) -> dict[int, tuple[tuple[int, int], ...]]:
-        """Return start and end in bytes of the pages that in-flight requests may keep locked, by inode."""
+        """Return {inode number: (start, end) byte ranges} of the pages that in-flight requests may keep locked."""
         locked: dict[int, list[tuple[int, int]]] = {}
         for request in self.inflight.pending():
             if request.name in ("read", "write") and request.ino < control.FIRST_INO:
-                _, start, what = request.arguments
-                end = start + (what if request.name == "read" else len(what))
-                pages = start // PAGESIZE * PAGESIZE, -(-end // PAGESIZE) * PAGESIZE
-                locked.setdefault(request.ino, []).append(pages)
+                _, start, size_or_data = request.arguments
+                length = size_or_data if request.name == "read" else len(size_or_data)
+                pages_start = start // PAGESIZE * PAGESIZE
+                pages_end = -(-(start + length) // PAGESIZE) * PAGESIZE
+                locked.setdefault(request.ino, []).append((pages_start, pages_end))
         return {ino: tuple(ranges) for ino, ranges in locked.items()}
 
     def is_blocked_in(self, dir_ino: int) -> bool:
@@ -378,7 +395,7 @@ def _refuse(number: int, *arguments: object) -> NoReturn:
 
 
 def _place(error: Exception) -> str:
-    """Return file and line at which an exception was raised."""
+    """Return " at FILE:LINE" for the place where an exception was raised; empty if it has no traceback."""
     frame = error.__traceback__
     while frame is not None and frame.tb_next is not None:
         frame = frame.tb_next

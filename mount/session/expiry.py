@@ -1,9 +1,11 @@
-"""Invalidation of the kernel's caches while a mount has no lease (docs/design.md#leases).
+"""Invalidation of the kernel's caches while a node has no lease (docs/design.md#leases).
 
-The mount keeps its locks: if the lease is renewed, nothing was stale.  So nothing waits for these notifications.  Every
-path walk checks the permissions of its directories, and open(2) is a request.  Therefore it is enough to invalidate all
-attributes, the listings, the pages of open files, and the dentries in the root directory, whose attributes are always
-answered for the sake of `.scoutfs`.
+The node keeps its cluster locks.  If the lease is renewed, nothing was stale, so nothing has to wait for these
+notifications.
+
+Most dentries can stay, because every path walk checks the permissions of its directories, and open(2) is a request.  It
+is enough to invalidate all attributes, the listings, the pages of open files, and the dentries in the root directory.
+The root is special because the node always answers for its attributes, to keep `.scoutfs` reachable.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ class KernelUse(Protocol):
 async def invalidate_without_lease(
     renewals: Renewals, use: KernelUse, notifications: BlockingNotifications, cache: KernelCaches
 ) -> None:
-    """Invalidate the caches each time that the lease runs out, until cancelled."""
+    """Invalidate the caches whenever the lease expires, until cancelled."""
     try:
         await renewals.wait_valid()
     except ScoutfsError:
@@ -52,30 +54,32 @@ async def invalidate_without_lease(
             try:
                 await renewals.wait_valid()
             except ScoutfsError:
-                return  # the tasks go on until the mount is unmounted
+                return  # the nursery keeps its tasks running until the node ends
             nursery.cancel_scope.cancel()
 
 
 async def _invalidate_pages(use: KernelUse, notifications: BlockingNotifications) -> None:
-    """Invalidate the pages of open files, and again whenever the pages that requests keep locked change.
+    """Invalidate the pages of open files, and repeat that for a file whenever its set of locked pages changes.
 
-    A notification stops at the first locked page, so these are left out.
+    An invalidation would block at the first page that a request keeps locked, so those pages are skipped.
     """
-    inos, locked = use.open_files(), use.locked_pages()
+    inos = use.open_files()
+    locked = use.locked_pages()
     async with trio.open_nursery() as nursery:
         while True:
             for ino in inos:
                 pieces = [(ino, *piece) for piece in outside(0, SIZE_MAX, locked.get(ino, ()))]
                 nursery.start_soon(notifications.invalidate_pages, pieces)
             await trio.sleep(INTERVAL)
-            before, locked = locked, use.locked_pages()
+            before = locked
+            locked = use.locked_pages()
             inos = [ino for ino in {*before, *locked} if before.get(ino) != locked.get(ino)]
 
 
 async def _expire_root(use: KernelUse, cache: KernelCaches) -> None:
     """Expire the dentries in the root directory, as soon as no request holds its inode lock.
 
-    Otherwise the notification would wait for that lock, and all later lookups behind it, where no signal reaches them.
+    Otherwise the notification would wait for that lock, and all later lookups would queue uninterruptibly behind it.
     """
     while use.is_blocked_in(ROOT_INO):
         await trio.sleep(INTERVAL)

@@ -1,10 +1,12 @@
-"""Guardian: a process that aborts the FUSE connection after the mount process was killed.
+"""Guardian: a process that aborts the FUSE connection if the mount process is killed.
 
-The kernel does so when the last thread has ended.  But a thread that invalidates pages may be blocked on requests that
-only the mount process could answer, and no signal ends that.  Then the mount would hang half dead: it would keep its
-locks and its connection to the server, and programs in its directory would block forever.
+The kernel aborts the connection itself only when the last thread has exited.  But a thread that is invalidating pages
+may be blocked on a request that only the mount process could answer, and no signal interrupts that wait.  The node
+would then hang half dead: it would keep its locks and its connection to the server, and programs that use the mount
+would block forever.
 
-It also holds the FUSE descriptor: the last close of that ends all requests, and may wait for pages of their callers.
+The guardian also keeps the FUSE descriptor open.  The last close of that descriptor ends all requests, and may have to
+wait for their callers' pages.  The exit of the mount process must not block on that.
 """
 
 from __future__ import annotations
@@ -26,9 +28,10 @@ from scoutfs.mount.host import syscalls
 _PR_SET_PDEATHSIG = 1
 _DEATH_SIGNAL = signal.SIGUSR1
 _POLL_INTERVAL = 1.0
-"""Seconds between two looks at the mount process: its exit waits for asynchronous I/O before it sends the signal."""
+"""Seconds between two checks of the mount process.  The death signal alone can be late, because an exiting process
+first waits for its asynchronous I/O."""
 _ABORT_TIMEOUT = 2.0
-"""Seconds for which the mount process waits for the abort, which may block on pages of callers."""
+"""Seconds for which the mount process waits for the abort, which may block on the pages of callers."""
 _NAME = "scoutfs-guard"
 """Process name in ps and top."""
 _MINOR_BITS = 20
@@ -36,18 +39,18 @@ _MINOR_BITS = 20
 
 
 class Guardian:
-    """Handle of the process: `guard` names the connection, `dismiss` ends the process."""
+    """Handle of the guardian process.  `guard` passes the connection to it, and `dismiss` ends it."""
 
     def __init__(self) -> None:
         """Fork the process.  Raises ScoutfsError.
 
-        Call this before the calling process has other threads, an event loop or a FUSE descriptor, and from the thread
-        that ends last.
+        Call this before the calling process has other threads, an event loop or a FUSE descriptor.  Call it from the
+        thread that exits last, because the exit of that thread triggers the guardian.
         """
         self._device = ""
         reading_end, self._writing_end = socket.socketpair()
         parent = os.getpid()
-        # the signal stays blocked in the child, so that it is not lost before the child waits for it
+        # Block the signal across the fork, so that the child cannot receive it before it starts waiting.
         before = signal.pthread_sigmask(signal.SIG_BLOCK, {_DEATH_SIGNAL})
         try:
             self._pid = os.fork()
@@ -66,12 +69,12 @@ class Guardian:
         reading_end.close()
 
     def guard(self, device: str, fuse: int) -> None:
-        """Name the connection by its device number in the mount table, and by its descriptor."""
+        """Pass the connection to the guardian: the mount's MAJOR:MINOR from the mount table, and the descriptor."""
         self._device = device
         socket.send_fds(self._writing_end, [device.encode()], [fuse])
 
     def dismiss(self) -> None:
-        """Have the connection aborted, which the kernel may keep for open files, and the process ended."""
+        """Make the guardian abort the connection and exit.  Open files could otherwise keep the connection alive."""
         deadline = time.monotonic() + _ABORT_TIMEOUT
         with contextlib.suppress(OSError):
             os.kill(self._pid, _DEATH_SIGNAL if self._device else signal.SIGKILL)
@@ -81,19 +84,21 @@ class Guardian:
 
 
 def _wait_for_death(parent: int, reading_end: socket.socket) -> None:
-    # files of the mount process must be closed when it ends
+    """Run the guardian: wait until the process `parent` dies or dismisses it, then abort the connection."""
+    # Inherited descriptors would keep the files of the mount process open after its exit.
     os.closerange(0, reading_end.fileno())
     os.closerange(reading_end.fileno() + 1, os.sysconf("SC_OPEN_MAX"))
     Path("/proc/self/comm").write_text(_NAME)
-    # sent when the forking thread ends, even if other threads are still blocked
+    # Linux sends this signal when the forking thread exits, even if other threads are still blocked.
     linux.prctl(_PR_SET_PDEATHSIG, _DEATH_SIGNAL)
     device = socket.recv_fds(reading_end, 100, 1)[0].decode()
     if not device:
         return
-    # Opened in advance: later, another mount may have the same device number, but not the same file.
+    # Open the file now.  Later, the same device number could belong to another mount.
     with open_abort(device) as abort:
-        # /proc may belong to another pid namespace
-        process = Process.of(int(Path("/proc/self/stat").read_text().rpartition(")")[2].split()[1]))
+        # /proc may belong to another PID namespace, so take the parent's PID from there too.
+        fields_after_name = Path("/proc/self/stat").read_text().rpartition(")")[2].split()
+        process = Process.of(int(fields_after_name[1]))
         while os.getppid() == parent and not (process and process.is_ending):
             if linux.await_signal(_DEATH_SIGNAL, _POLL_INTERVAL):
                 break
@@ -101,16 +106,16 @@ def _wait_for_death(parent: int, reading_end: socket.socket) -> None:
 
 
 def open_abort(device: str) -> BinaryIO:
-    """Open the file whose writing aborts the FUSE connection of the mount with this device number.
+    """Open the fusectl file `abort` of the mount with the device number MAJOR:MINOR.  Raises OSError.
 
-    Writing has no effect once that connection has ended.  Raises OSError.
+    Writing to it aborts the FUSE connection, and has no effect once that connection has ended.
     """
     major, minor = map(int, device.split(":"))
     name = f"{major << _MINOR_BITS | minor}/abort"
     try:
         return open(f"/sys/fs/fuse/connections/{name}", "wb", buffering=0)
     except FileNotFoundError:
-        # fusectl is not mounted, as in containers
+        # fusectl is not mounted, which is common in containers.
         directory = syscalls.detached_mount("fusectl")
         try:
             return open(os.open(name, os.O_WRONLY | os.O_CLOEXEC, dir_fd=directory), "wb", buffering=0)

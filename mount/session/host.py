@@ -1,6 +1,6 @@
 """Operations that tie a mount to a real Linux host, behind one object that a simulation can replace.
 
-Everything else that a node needs, it gets from the standard library: clocks, threads, sockets and files in /proc.
+A node gets everything else from the standard library: clocks, threads, sockets and files in /proc.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Requests that have suspended, and their cancellation when the caller is killed.
+"""Table of the requests whose handlers are suspended, and their cancellation when the caller is killed.
 
-A caller blocks uninterruptibly once the mount has read its request.  The kernel sends one FUSE_INTERRUPT, for the first
-signal of any kind.  From then on /proc tells if a fatal one is pending (docs/design.md#blocked-requests).
+Once the node has read a request, its caller waits uninterruptibly.  The kernel sends just one FUSE_INTERRUPT, for the
+first signal of any kind.  From then on, the node polls /proc for a pending fatal signal
+(docs/design.md#blocked-requests).
 """
 
 from __future__ import annotations
@@ -22,9 +23,9 @@ from scoutfs.mount.host.threads import has_ended
 POLL_INTERVAL = 0.05
 """Seconds between two polls of the blocked requests."""
 POLLED_PER_SECOND = 30_000
-"""Number of requests that the polls look at in a second, at most; with more in flight, the polls become rarer."""
+"""Maximum number of requests examined per second.  With more requests in flight, the polls become less frequent."""
 FATAL_AFTER = 0.05
-"""Seconds after which a request is cancelled if its caller has a fatal signal pending."""
+"""Minimum age in seconds of a request that is cancelled because its caller has a fatal signal pending."""
 CALLER_INTERVAL = 0.5
 """Maximum number of seconds between two checks of the same caller."""
 LOG_AFTER = 30.0
@@ -35,23 +36,27 @@ SHOWN_MAX = 200
 
 @dataclass(slots=True)
 class _Waiting:
-    """In-flight request; `is_watched` if its caller may have a signal."""
+    """Table entry for one in-flight request."""
 
     request: Request
     since: float
+    """Time at which the handler was first suspended."""
     is_watched: bool
+    """True if the caller may have received a signal, so it has to be polled."""
     next_check: float = 0.0
+    """Earliest time for the next check of the caller."""
     is_logged: bool = False
+    """True once the long wait has been logged."""
 
 
 class InflightRequests:
-    """Table of the in-flight requests of a mount.
+    """Table of the in-flight requests of a node.
 
     connection_lost: returns True once the kernel has ended the connection; then all requests are cancelled
     waiting_for: returns the reasons why requests are blocked, as far as they are known
     is_killed: returns True if a thread has a fatal signal pending
-    parked: reads that wait for the device without a task, by their numbers.  The dispatcher fills this part of the
-        table itself, and `add`s a read that stays for longer than a turn.
+    parked: reads that wait for the device without a task, by their unique IDs.  The dispatcher maintains this part of
+        the table itself, and calls `add` for a read that takes longer than one turn of the event loop.
     """
 
     def __init__(
@@ -66,14 +71,14 @@ class InflightRequests:
         self._log = log
         self._connection_lost = connection_lost
         self._is_killed = is_killed
-        # in the order of their start
         self._requests: dict[int, _Waiting] = {}
+        """Suspended requests by their unique IDs, oldest first."""
         self.parked: dict[int, Request] = {}
         self._begun = trio.Event()
 
     def add(self, request: Request) -> None:
-        """Register a request that has suspended."""
-        # the kernel sends readahead and direct I/O in the background, and no FUSE_INTERRUPT for them
+        """Register a request whose handler was suspended."""
+        # The kernel sends readahead and direct I/O as background requests, which never get a FUSE_INTERRUPT.
         is_watched = request.name == "read" or bool(request.flags & os.O_DIRECT)
         self._requests[request.unique or -id(request)] = _Waiting(request, trio.current_time(), is_watched)
         self._begun.set()
@@ -83,7 +88,7 @@ class InflightRequests:
         del self._requests[request.unique or -id(request)]
 
     def interrupt(self, unique: int) -> None:
-        """Record that the caller of a request has got a signal.  An unknown request is answered already."""
+        """Record that a request's caller has received a signal.  Ignore requests that were already answered."""
         if (waiting := self._requests.get(unique)) is not None:
             waiting.is_watched = True
             if waiting.request.interruptible is not None:
@@ -100,14 +105,15 @@ class InflightRequests:
     def text(self, now: float) -> str:
         """Return a line for each blocked request: duration, request, thread and reason."""
         waiting = self._blocked(now)
-        why = self.waiting_for()
-        lines = [f"{now - it.since:.1f} s: {_described(it.request)}{why and f': {why}'}" for it in waiting]
+        reason = self.waiting_for()
+        suffix = f": {reason}" if reason else ""
+        lines = [f"{now - it.since:.1f} s: {_described(it.request)}{suffix}" for it in waiting]
         if len(lines) > SHOWN_MAX:
             lines[SHOWN_MAX:] = [f"and {len(lines) - SHOWN_MAX} more"]
         return "".join(f"{line}\n" for line in lines)
 
     def _blocked(self, now: float) -> list[_Waiting]:
-        # a wait that any signal ends, such as that for a file lock, is no sign of a fault
+        # An interruptible wait, such as the wait for a file lock, does not indicate a fault.
         requests = self._requests.values()
         return [it for it in requests if now - it.since >= POLL_INTERVAL and it.request.interruptible is None]
 
@@ -122,12 +128,13 @@ class InflightRequests:
 
     def _poll(self, now: float) -> None:
         lost = self._connection_lost() if self._requests else False
-        # a thread can have tens of thousands of asynchronous reads, and each look at it takes a file of /proc
-        is_killed, is_gone = cache(self._is_killed), cache(has_ended)
+        # One thread can have tens of thousands of asynchronous reads, and each check reads a file in /proc.
+        is_killed = cache(self._is_killed)
+        is_gone = cache(has_ended)
         for waiting in list(self._requests.values()):
             age = now - waiting.since
             if age < FATAL_AFTER and not lost:
-                # all following requests are younger
+                # All remaining requests are younger.
                 break
             if lost or _is_unwanted(waiting, now, is_killed, is_gone):
                 waiting.request.scope.cancel()
@@ -141,11 +148,12 @@ class InflightRequests:
 def _is_unwanted(
     waiting: _Waiting, now: float, is_killed: Callable[[int], bool], is_gone: Callable[[int], bool]
 ) -> bool:
+    """Return True if the caller of a request was killed.  Checks become less frequent as the request ages."""
     if not waiting.is_watched or now < waiting.next_check:
         return False
     waiting.next_check = now + min(now - waiting.since, CALLER_INTERVAL)
     request = waiting.request
-    # a killed caller does not wait for its readahead
+    # A caller does not wait for its readahead, so it may have exited already.
     return is_killed(request.pid) or (request.pages and request.pid > 0 and is_gone(request.pid))
 
 

@@ -41,14 +41,20 @@ ANSWER_TIMEOUT = 5.0
 """Timeout in seconds for a FUSE filesystem that is already mounted on the directory."""
 
 ENDING_TIMEOUT = 30.0
-"""Seconds that a mount waits for the end of a killed one with the same quorum slot."""
+"""Seconds to wait for a killed node in the same quorum slot to finish its last writes."""
 
 _POLL = 0.02
 
 
 @dataclass(frozen=True, slots=True)
 class MountRequest:
-    """Arguments of a mount command; `directory` is absolute.  `record`: record the options for mount(8)."""
+    """Arguments of a mount command.
+
+    directory: absolute path of the mount point
+    fake: run the checks, but do not mount
+    record: record the options in libmount's table, for mount(8)
+    namespace: mount namespace to enter first; None for the current one
+    """
 
     source: str
     directory: str
@@ -63,9 +69,9 @@ class MountRequest:
 class Prepared:
     """An open volume that can be mounted at `directory`, an absolute path without symbolic links.
 
-    request: the request with its quorum slot, if that had to be found
-    needs_key: the mount must call `register_key` before its first write
-    shared_keys: contents of its key file
+    request: the request, with `quorum_slot_nr=auto` resolved to a slot
+    needs_key: the node must call `register_key` before its first write
+    shared_keys: contents of the key file
     """
 
     directory: str
@@ -77,11 +83,11 @@ class Prepared:
 
 
 def prepare(request: MountRequest, say: Callable[[str], None], *, io: SystemIO | None = None) -> Prepared:
-    """Check everything and open the volume; with `norecovery`, it may be damaged.
+    """Run all checks and open the volume.  With `norecovery`, a damaged volume is accepted.
 
     Raises ScoutfsError or BlockError with the reason in one line.
 
-    `say` receives messages for the user.
+    say: receives messages for the user
     """
     check_combination(request.options)
     directory = check_directory(request.directory, say)
@@ -92,8 +98,9 @@ def prepare(request: MountRequest, say: Callable[[str], None], *, io: SystemIO |
 def prepare_volume(
     request: MountRequest, directory: str, say: Callable[[str], None], *, io: SystemIO | None = None
 ) -> Prepared:
-    """Do the part of `prepare` that does not concern the directory."""
-    source, metadata = request.source, request.options.metadev_path
+    """Run the checks of `prepare` that do not concern the mount point, and open the volume."""
+    source = request.source
+    metadata = request.options.metadev_path
     report: Report | None = None
     if request.options.norecovery:
 
@@ -114,7 +121,8 @@ def prepare_volume(
         shared_keys = KeyRing() if request.options.norecovery else checked_keys(volume, request.options.key_file)
         if not request.options.is_member and not request.options.norecovery:
             _note_missing_members(volume, say)
-        if is_keyed := needs_key(volume, request.options):
+        is_keyed = needs_key(volume, request.options)
+        if is_keyed:
             check_key(volume, ENDING_TIMEOUT)
         if not is_keyed or not request.options.local_fencing:
             check_fence_daemon(volume, request.options, say)
@@ -152,12 +160,14 @@ def check_directory(path: str, say: Callable[[str], None]) -> str:
 
 
 def check_not_a_copy(volume: Volume) -> None:
-    """Raise ScoutfsError (EBUSY) if a live mount of this host has the same volume on another device.
+    """Raise ScoutfsError (EBUSY) if a running node of this host has the same volume on a different device.
 
-    The mounts of a snapshot or clone would join the cluster of the original, and write to other devices than it does.
+    A node on a snapshot or clone would join the cluster of the source volume, but write to different devices.
     """
     for record in live_mounts(mounts_directory(), HostIdentity.current().boot_id):
-        for device, place in zip((volume.meta, volume.data), record.places if record.fsid == volume.fsid else ()):
+        if record.fsid != volume.fsid:
+            continue
+        for device, place in zip((volume.meta, volume.data), record.places):
             if device.place != place:
                 text = f"this volume is mounted at {record.mount_point} from {' and '.join(record.devices)}"
                 remedy = "mount a copy only with ro,norecovery, and give all other mounts of a host the same devices"
@@ -178,15 +188,16 @@ def check_direct(volume: Volume) -> None:
 
 
 def check_slot(volume: Volume, options: MountOptions, say: Callable[[str], None]) -> None:
-    """Check that a member may run in the slot of the options, if there is one.  Raises ScoutfsError.
+    """Check that a member can run in the requested quorum slot, if there is one.  Raises ScoutfsError.
 
-    A mount in this slot whose process was killed may have writes in flight: its end is awaited.
+    If the slot's previous node was killed, it may still have writes in flight, so this waits for it to exit.
     """
     if not options.is_member:
         return
     verify_slots(volume.super.quorum_config, options.slot)
-    start, is_announced = time.monotonic(), False
-    while (record := _mount_in_slot(volume.fsid, options.slot)) is not None:
+    start = time.monotonic()
+    is_announced = False
+    while (record := _node_in_slot(volume.fsid, options.slot)) is not None:
         waited = time.monotonic() - start
         is_ending = _is_ending(record)
         if not is_ending or waited > ENDING_TIMEOUT:
@@ -197,22 +208,23 @@ def check_slot(volume: Volume, options: MountOptions, say: Callable[[str], None]
         time.sleep(_POLL)
 
 
-def _mount_in_slot(fsid: int, slot: int) -> NodeRecord | None:
-    """Return the record of the live mount of this host that is the member in `slot`, None if there is none."""
+def _node_in_slot(fsid: int, slot: int) -> NodeRecord | None:
+    """Return the record of the running node on this host that holds `slot`; None if there is none."""
     records = live_mounts(mounts_directory(), HostIdentity.current().boot_id)
     return next((record for record in records if record.fsid == fsid and record.slot == slot), None)
 
 
 def _is_ending(record: NodeRecord) -> bool:
-    """Return True if the mount process, which is the first one, has ended or was killed."""
+    """Return True if the node's mount process, which is first in the record, has exited or was killed."""
     is_visible = record.host.pid_namespace == HostIdentity.current().pid_namespace
     return is_visible and bool(record.processes) and record.processes[0].is_ending
 
 
 def _slot_refusal(record: NodeRecord, *, is_ending: bool) -> str:
-    """Return why no other mount can be the member in the slot of `record`, and the remedy."""
+    """Return the message that explains why the slot of `record` is taken, and what to do about it."""
     where = f" at {record.mount_point}" if record.mount_point else ""
-    slot, by = f"quorum_slot_nr={record.slot}", f"by {_pids(record)}"
+    slot = f"quorum_slot_nr={record.slot}"
+    by = f"by {_pids(record)}"
     if is_ending:
         remedy = "a device may be hung; see the kernel log"
         return f"{slot} of this volume was mounted{where} {by}, whose last writes have not returned: {remedy}"
@@ -229,7 +241,7 @@ def _pids(record: NodeRecord) -> str:
 
 
 def _note_missing_members(volume: Volume, say: Callable[[str], None]) -> None:
-    """Tell the user of a client that its files cannot be used yet, if no member may be running on any host."""
+    """Warn that a client's files cannot be used yet, if the quorum blocks show that no member is running."""
     slots = volume.super.quorum_config.slots
     blocks = volume.read_quorum_blocks(slots).values()
     if all(isinstance(block, QuorumBlock) and not block.may_be_running for block in blocks):
@@ -239,7 +251,7 @@ def _note_missing_members(volume: Volume, say: Callable[[str], None]) -> None:
 
 
 def _check_log(path: str | None, directory: str) -> None:
-    """Raise ScoutfsError for a log on a ScoutFS mount, which may have to wait for the mount that writes the log."""
+    """Raise ScoutfsError if the log file is on a ScoutFS mount, where writing it could block on the node itself."""
     if path is None:
         return
     real = os.path.join(os.path.realpath(os.path.dirname(path)), os.path.basename(path))
@@ -250,14 +262,14 @@ def _check_log(path: str | None, directory: str) -> None:
 
 
 def lacks_fence_daemon(volume: Volume, options: MountOptions) -> bool:
-    """Return True for a member that may have to fence mounts of other hosts, if no fence daemon runs on this host."""
+    """Return True if this is a member that may have to fence other hosts, and this host runs no fence daemon."""
     slots = volume.quorum_config.slots
     members = (slot.address for slot in slots.values())
     return options.slot in slots and daemon.is_needed(slots[options.slot].address, members) and not daemon.is_running()
 
 
 def check_fence_daemon(volume: Volume, options: MountOptions, say: Callable[[str], None]) -> None:
-    """Warn a member that lacks a fence daemon."""
+    """Print a warning if this is a member that lacks a fence daemon."""
     if lacks_fence_daemon(volume, options):
         say(
             "warning: this node does not use persistent reservations, and scoutfs-fenced is not running on this host:"
@@ -276,10 +288,10 @@ def _real_path(path: str) -> str:
 
 
 def _answers(directory: str) -> bool:
-    """Return True if the FUSE filesystem at `directory` has a process.  Raises ScoutfsError if the process hangs.
+    """Return True if the process of the mount at `directory` is alive.  Raises ScoutfsError if the process hangs.
 
-    The check runs in a thread, because a stopped process blocks it forever.  It opens a file, because attributes may
-    come from the kernel's cache for a while after the process has died.
+    The check runs in a thread, because it blocks forever if the process is stopped.  It opens a file, because the
+    kernel may serve cached attributes for a while after the process has died.
     """
     path = os.path.join(directory, os.fsdecode(CONTROL_NAME), "rid")
     results: list[bool] = []

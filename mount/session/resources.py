@@ -35,7 +35,8 @@ class NodeResources:
 
     def register(self, log: Log) -> None:
         """Register the node on this host, and its key on the devices.  Raises ScoutfsError."""
-        volume, options = self.prepared.volume, self.prepared.request.options
+        volume = self.prepared.volume
+        options = self.prepared.request.options
         if not options.norecovery:
             self._register_on_host(log)
         if self.prepared.needs_key:
@@ -57,7 +58,8 @@ class NodeResources:
             self.registration.disown()
         self.end(clean=False)
         old = self.prepared.volume
-        request = replace(self.prepared.request, options=replace(options.with_slot(NOT_A_MEMBER), finds_slot=False))
+        client_options = replace(options.with_slot(NOT_A_MEMBER), finds_slot=False)
+        request = replace(self.prepared.request, options=client_options)
         prepared = prepare_volume(request, self.prepared.directory, lambda text: None, io=io)
         volume = prepared.volume
         successor = NodeResources(prepared, rundir.draw_rid(volume.fsid))
@@ -110,7 +112,8 @@ class NodeResources:
 
     def _register_on_host(self, log: Log) -> None:
         """Create the record on this host.  A failure is only logged, because the fence daemon can still fence."""
-        volume, slot = self.prepared.volume, self.prepared.request.options.slot
+        volume = self.prepared.volume
+        slot = self.prepared.request.options.slot
         try:
             self.registration = Registration.create(
                 fsid=volume.fsid,

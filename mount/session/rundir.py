@@ -1,4 +1,4 @@
-"""Entries of a mount in the run directory: the link for daemons, and the control socket."""
+"""Entries of a node in the run directory: the link by which daemons find it, and its control socket."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _SOCKET_SUFFIX = ".socket"
 
 
 def draw_rid(fsid: int, draw: Callable[[int], int] = secrets.randbits) -> int:
-    """Return a random rid: neither 0 nor all ones, nor one whose name is in use on this host (spec 02 §9.1).
+    """Return a random rid that is neither 0 nor all ones, and whose name is not in use on this host (spec 02 §9.1).
 
     Raises ScoutfsError (EIO) after a hundred unusable values.
     """
@@ -35,7 +35,7 @@ def draw_rid(fsid: int, draw: Callable[[int], int] = secrets.randbits) -> int:
 
 
 def publish_link(fsid: int, rid: int, mount_point: str) -> Path:
-    """Create the link to the control directory of a mount, and remove those of dead mounts.  Raises OSError."""
+    """Create the link to a node's control directory, and remove the links of dead nodes.  Raises OSError."""
     directory = run_directory()
     directory.mkdir(mode=0o755, parents=True, exist_ok=True)
     remove_stale_links(directory)
@@ -48,36 +48,39 @@ def publish_link(fsid: int, rid: int, mount_point: str) -> Path:
 
 
 def remove_stale_links(directory: Path) -> None:
-    """Remove the links and sockets of mounts that are neither alive nor attached.
+    """Remove the links and sockets of nodes that are neither running nor mounted.
 
-    Links are not followed: the process of a mount may hang.
+    Links are never followed, because that would block if the mount process hangs.
     """
     records = list(live_mounts(mounts_directory(), HostIdentity.current().boot_id))
     alive = {mount_name(record.fsid, record.rid) for record in records}
-    # an unregistered mount is found by its mount point, unless that belongs to a registered one now
+    # A node without a record counts as alive while its directory is mounted, unless a recorded node is mounted there.
     mounted = {entry.target for entry in mount_table() if entry.is_scoutfs}
     unregistered = mounted - {record.mount_point for record in records}
     for path in sorted(directory.glob("f.*.r.*"), reverse=True):
         name = path.name.removesuffix(_SOCKET_SUFFIX)
         with contextlib.suppress(OSError):
             link = directory / name
-            if name not in alive and not (link.is_symlink() and str(link.readlink().parent) in unregistered):
+            if name in alive:
+                continue
+            is_mounted = link.is_symlink() and str(link.readlink().parent) in unregistered
+            if not is_mounted:
                 remove(path)
 
 
 def remove(path: Path) -> None:
-    """Remove the link or the socket of a mount."""
+    """Remove a node's link or socket, and the link of the same name in the sysfs stand-in."""
     for each in (sysfs_directory() / path.name, path):
         with contextlib.suppress(OSError):
             each.unlink()
 
 
 def socket_path(link: Path) -> Path:
-    """Return the path of the control socket for the link of a mount."""
+    """Return the path of the control socket that belongs to a node's link."""
     return link.with_name(link.name + _SOCKET_SUFFIX)
 
 
 def private_directory() -> Path | None:
-    """Return the directory for sockets of a user without write access to the run directory, None if there is none."""
+    """Return the socket directory for a user who cannot write to the run directory; None if there is none."""
     path = os.environ.get("XDG_RUNTIME_DIR", "")
     return Path(path) / "scoutfs" if path and os.path.isdir(path) else None

@@ -11,16 +11,18 @@ import trio
 from scoutfs.log import Log
 
 TIMEOUT = 25.0
-"""Seconds after which such a request fails: a mount without a server must not block sync(1) for the whole host."""
+"""Seconds after which such a request fails.  A node without a server must not block sync(1) for the whole host."""
 
 
 async def commit_in_time(
     request: str, commit: Callable[[], Awaitable[None]], waiting_for: Callable[[], str], log: Log
 ) -> None:
-    """Call `commit`, and log a failure of `request`, which its caller may ignore.
+    """Run `commit` with a timeout.  A timeout is also logged, because the system call may not report it.
 
-    waiting_for: returns what the commit waits for
-    Raises OSError (ETIMEDOUT) if `commit` has not returned after `TIMEOUT`, and the errors of `commit`.
+    Raises OSError (ETIMEDOUT) after `TIMEOUT`, and passes on the errors of `commit`.
+
+    request: name of the request for the log
+    waiting_for: returns the reason why the commit is blocked
     """
     with trio.move_on_after(TIMEOUT):
         await commit()

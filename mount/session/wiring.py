@@ -47,7 +47,9 @@ def build_node(mount: MountContext, resources: NodeResources, member: MemberHand
 
     member: None for a mount without a cluster (`norecovery`)
     """
-    kernel, carried, log = mount.kernel, mount.carried, mount.log
+    kernel = mount.kernel
+    carried = mount.carried
+    log = mount.log
     options = mount.options.given
     prepared = resources.prepared
     volume = prepared.volume
