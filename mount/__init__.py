@@ -1,1 +1,1 @@
-"""The FUSE face: options, the mount helper, request handlers, the `.scoutfs` control directory."""
+"""The FUSE front end: options, the mount helper, request handlers, and the `.scoutfs` control directory."""

@@ -27,7 +27,7 @@ class OfflineClient:
     def __init__(self, volume: Volume) -> None:
         self._volume = volume
         self.ended = trio.Event()
-        """Event that is never set, because no server can fence this mount."""
+        """Event that is never set, because no server can fence this node."""
         self.tried = trio.Event()
         self.tried.set()
 
@@ -47,10 +47,10 @@ class OfflineClient:
         """Return immediately, since the volume is already open."""
 
     async def farewell(self, report_delay: Callable[[str], None], /) -> None:
-        """Return immediately, since no server knows about this mount."""
+        """Return immediately, since no server knows about this node."""
 
     async def confirm_end(self) -> None:
-        """Return immediately, since the volume has no record of this mount."""
+        """Return immediately, since the volume has no record of this node."""
 
     def abandon(self) -> None:
         """Do nothing, since no task ever waits for this client."""

@@ -128,7 +128,7 @@ _ORDERLY = (Step.DETACH, Step.SAY_FAREWELL, Step.STOP_MEMBER, Step.CONFIRM_END, 
 class Lifecycle:
     """State machine of one node.  All times are in seconds of one monotonic clock.
 
-    rejoins: False for `on_fence=stay`, and for a mount without a cluster
+    rejoins: False for `on_fence=stay`
     earlier_fences: number of earlier nodes of this mount, all of which were fenced
     last_pause: `pause` of the previous node
     now: start of the node

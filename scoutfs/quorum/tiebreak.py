@@ -43,8 +43,8 @@ class UnheardLeader(NamedTuple):
     @property
     def living_slot(self) -> int:
         """The leader's slot while it is still answering through its block; otherwise -1."""
-        lives = self.leader is not None and self.has_answered and self.last - self.since < QUIET_TIME
-        return self.leader.slot if self.leader is not None and lives else NO_SLOT
+        is_alive = self.leader is not None and self.has_answered and self.last - self.since < QUIET_TIME
+        return self.leader.slot if self.leader is not None and is_alive else NO_SLOT
 
     def read(self, blocks: Blocks, own_slot: int, now: float) -> UnheardLeader:
         """Return the state after a read of the blocks.  Time during which our own writes failed does not count."""

@@ -361,7 +361,7 @@ _LINKS: dict[FaultKind, Callable[[SimulatedCluster, Fault], list[tuple[int, int]
 def _mount_fault(cluster: SimulatedCluster, fault: Fault) -> None:
     member = cluster.members.get(fault.slot)
     if member is None:
-        _fault_between_lives(cluster, fault)
+        _fault_while_rejoining(cluster, fault)
         return
     match fault.kind:
         case FaultKind.CRASH:
@@ -387,16 +387,16 @@ def _mount_fault(cluster: SimulatedCluster, fault: Fault) -> None:
     _later(cluster, fault, lambda: _mount_again(cluster, fault))
 
 
-def _fault_between_lives(cluster: SimulatedCluster, fault: Fault) -> None:
+def _fault_while_rejoining(cluster: SimulatedCluster, fault: Fault) -> None:
     if (mount := cluster.rejoins.of(fault.slot)) is None or fault.kind is FaultKind.SERVER_FAILURE:
         return
-    life = mount.node
+    node = mount.node
     if fault.kind is FaultKind.PAUSE:
-        life.paused_until = max(life.paused_until, cluster.now + fault.seconds)
+        node.paused_until = max(node.paused_until, cluster.now + fault.seconds)
         return
-    del cluster.rejoins.waiting[life.address]
+    del cluster.rejoins.waiting[node.address]
     if fault.kind is FaultKind.REBOOT:
-        cluster.proofs[life.slot].add(life.rid)
+        cluster.proofs[node.slot].add(node.rid)
     _later(cluster, fault, lambda: _mount_again(cluster, fault))
 
 

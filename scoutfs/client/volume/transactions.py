@@ -1,4 +1,4 @@
-"""Life cycle of a node's transactions: opening, group commit and retries (spec 04 §9)."""
+"""Lifecycle of a node's transactions: opening, group commit and retries (spec 04 §9)."""
 
 from __future__ import annotations
 
