@@ -29,6 +29,7 @@ from scoutfs.mount.fuse.handlers import Report
 from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.fuse.root import RootDirectory
 from scoutfs.mount.host.credentials import known_caller
+from scoutfs.storage.device import DeviceError
 
 FIRST_TIMEOUT = LENGTH
 """Seconds for which a request waits for the root directory.  If it takes longer than a lease, some node has failed."""
@@ -134,9 +135,13 @@ class RootGuard:
         except (DamagedBlock, DamagedItem, NodeEnded):
             # The current permissions will never be known.  The handler gets the same error if it affects the request.
             pass
+        except DeviceError:
+            self._spare_mounts(request)
+            raise
         else:
             if self.is_in_doubt() and not self._admits(root, request):
-                raise self._refusal(request)
+                self._spare_mounts(request)
+                raise OSError(errno.EACCES, os.strerror(errno.EACCES))
         result = handler()
         return await result if inspect.isawaitable(result) else result
 
@@ -160,11 +165,13 @@ class RootGuard:
         acl = parse_acl(root.acl, "root directory") if self._acl and root.acl is not None else None
         return may_access(root.inode, needed, caller.uid, caller.groups, acl, root=-1)
 
-    def _refusal(self, request: Request) -> OSError:
-        # After EACCES, most versions of Linux would detach the mounts below the name (spec 05 §10.5).
-        spares_mounts = request.name == "lookup" and self._may_lead_to_mounts(request.arguments[1])
-        number = errno.EINTR if spares_mounts else errno.EACCES
-        return OSError(number, os.strerror(number))
+    def _spare_mounts(self, request: Request) -> None:
+        """Raise OSError (EINTR) for a request that has to fail, if any other error could detach mounts.
+
+        After other errors of a lookup, most versions of Linux detach the mounts below the name (spec 05 §10.5).
+        """
+        if request.name == "lookup" and self._may_lead_to_mounts(request.arguments[1]):
+            raise OSError(errno.EINTR, os.strerror(errno.EINTR))
 
 
 def _needed(request: Request) -> int:

@@ -41,6 +41,7 @@ class Write:
     ended: infinite while the call is running
     has_succeeded: False if the call has failed or is running; it may have taken effect nevertheless
     durable_since: time at which a sync of it has returned
+    is_store: True for a store to a mapping.  As on ext4, it is lost if the device fails its write-back.
     """
 
     value: Any
@@ -49,6 +50,7 @@ class Write:
     ended: float = math.inf
     has_succeeded: bool = False
     durable_since: float = math.inf
+    is_store: bool = False
 
     def __str__(self) -> str:
         state = "failed or running" if not self.has_succeeded else "synced" if self.is_durable else "not synced"
@@ -65,7 +67,10 @@ class Write:
             return self.durable_since + READ_ONLY_DELAY < started or self.node is None
         if not self.has_succeeded or self.ended >= started:
             return False
-        return self.is_durable or not self.node.may_have_lost_changes
+        if self.is_durable:
+            return True
+        write_back_may_have_failed = self.is_store and self.node.machine.storage_failed_until > self.started
+        return not (self.node.may_have_lost_changes or write_back_may_have_failed)
 
 
 @dataclass

@@ -115,6 +115,7 @@ class Program:
             for offset in self._some_cells():
                 value = self._new_byte()
                 self._write(path, (path, offset), value, store, offset, value)
+                self._unsynced[-1][1].is_store = True
                 self._sometimes_idle()
             self._sometimes_sync(path, file)
 

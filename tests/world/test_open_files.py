@@ -35,8 +35,9 @@ def test_file_that_is_open_during_an_unmount_is_never_read_stale(world: World) -
     assert not [line for line in client.log if "internal error" in line]
 
 
+@pytest.mark.parametrize("is_root_changed", [False, True])
 @simulated
-def test_read_error_does_not_detach_a_mount_below_the_volume(world: World) -> None:
+def test_read_error_does_not_detach_a_mount_below_the_volume(world: World, is_root_changed: bool) -> None:
     """The model of Linux fails the test if it has to drop the dentry of the mount point."""
     leader, client = world.start(1, 1)
     leader.run(SystemCalls.mkdir, "top")
@@ -44,6 +45,8 @@ def test_read_error_does_not_detach_a_mount_below_the_volume(world: World) -> No
     client.run(SystemCalls.mount_on, "top/secrets")
     leader.run(SystemCalls.write_file, "top/secrets/file", b"data", syncs=True)
     world.sleep(3.0)
+    if is_root_changed:
+        leader.run(SystemCalls.mkdir, "new")
     client.fail_storage()
     with pytest.raises(Failed):
         client.run(SystemCalls.open, "top/secrets/file", os.O_RDONLY)
