@@ -67,6 +67,7 @@ def install(scheduler: Scheduler, table: Descriptors, network: Network) -> None:
     lease.boot_time.__setstate__((time.monotonic, (), {}, None))
     os.environ = dict(os.environ)  # noqa: B003 - only this process reads it, and it changes with the host
     os.environ.pop("NOTIFY_SOCKET", None)
+    sys.setswitchinterval = replacements[sys.setswitchinterval]
     scheduler.on_switch = _switch_process
     # trio shuffles runnable tasks.  These are the hooks that it has for Hypothesis.
     trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING = True
@@ -212,6 +213,7 @@ def _processes(scheduler: Scheduler) -> dict[Any, Any]:
         os.kill: lambda tid, number: scheduler.current.process.machine.send_signal(tid, number),
         os._exit: exit_now,
         os.fork: refuse,
+        sys.setswitchinterval: lambda seconds: None,
         os.posix_spawn: refuse,
         # capget(2) knows no simulated thread, so the node would refuse all privileged ioctls.
         credentials.has_capability: lambda request, capability: request.uid == 0,

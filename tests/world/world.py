@@ -261,6 +261,8 @@ def _run_in_child(scenario: Callable[[World], Any], seed: int, directory: Path, 
     # With one processor, a thread switch needs no interrupt between processors.
     processors = sorted(os.sched_getaffinity(0))
     os.sched_setaffinity(0, {_current_processor(processors)})
+    # Otherwise each woken thread would preempt its waker, only to wait for the interpreter lock.
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     faulthandler.register(signal.SIGPROF, results, chain=True)
     signal.setitimer(signal.ITIMER_PROF, REAL_TIMEOUT)
