@@ -8,7 +8,9 @@ from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import closing, suppress
 from itertools import islice
+from stat import S_IFDIR
 
+from scoutfs.client.connection.renewals import NodeEnded
 from scoutfs.errors import ScoutfsError
 from scoutfs.files import versions
 from scoutfs.files.errors import DamagedItem, NoAttribute, NotFound
@@ -27,6 +29,7 @@ from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.fuse.prefetch import Prefetcher
 from scoutfs.mount.fuse.protocol import DirectoryReply, Entry, OpenReply, Request, attributes_of
 from scoutfs.mount.fuse.root import RootDirectory, root_directory
+from scoutfs.mount.kernel_cache.directory_names import DirectoryNames
 from scoutfs.mount.readonly.erofs import RefusingChanges
 from scoutfs.mount.readonly.file_size import KernelFileSize
 from scoutfs.mount.readonly.open_file import OpenFile
@@ -64,8 +67,14 @@ class ReadOnlyFiles(RefusingChanges):
         self._log = log
         self._report = report
         self._acl = acl
+        self.directory_names = DirectoryNames()
         self.root = RootGuard(
-            root, lambda: reader.ask(root_directory, reader.files), lambda: reader.is_responsive, report, acl=acl
+            root,
+            lambda: reader.ask(root_directory, reader.files),
+            lambda: reader.is_responsive,
+            report,
+            acl=acl,
+            may_lead_to_mounts=lambda name: self.directory_names.find(ROOT_INO, name) is not None,
         )
         self._notifications = notifications
         self.buffers = ReplyBuffers()
@@ -89,12 +98,25 @@ class ReadOnlyFiles(RefusingChanges):
             inode = await self._reader.ask(self._reader.files.lookup, parent, name)
         except NotFound:
             return Entry(self._entry_timeout(parent))
+        except (NodeEnded, DeviceError):
+            # Failing the lookup of a cached directory would detach the mounts below it.
+            ino = self.directory_names.find(parent, name)
+            if ino is None:
+                raise
+            self.directory_names.returned_unverified(request.pid, ino)
+            return Entry(0, ino, S_IFDIR)
         # The kernel looks up "." to open a file handle, which must fail for an unlinked inode.
         if not inode.nlink and name == b".":
             return Entry(0)
         entry = await self._entry(inode)
         entry.entry_timeout = self._entry_timeout(parent)
+        self._introduced(parent, name, inode)
         return entry
+
+    def _introduced(self, parent: int, name: bytes, inode: Inode) -> None:
+        """Record that a reply gives the kernel a dentry."""
+        if inode.is_directory and name not in (b".", b".."):
+            self.directory_names.add(parent, name, inode.ino)
 
     def _entry_timeout(self, dir_ino: int) -> float:
         return 0.0 if dir_ino == ROOT_INO and self.root.is_in_doubt() else self._reader.timeout
@@ -103,12 +125,18 @@ class ReadOnlyFiles(RefusingChanges):
         """Drop the state of an inode that the kernel has evicted together with its pages."""
         self._versions.pop(ino, None)
         self._sizes.pop(ino, None)
+        self.directory_names.remove(ino)
 
     async def getattr(self, ino: int, request: Request) -> Entry:
         if ino == ROOT_INO:
             root, is_current = await self.root.for_reply()
             return attributes_of(root.inode, self._reader.timeout if is_current else 0)
-        return await self._entry(await self._inode(ino))
+        is_unverified = self.directory_names.unverified.pop(request.pid, None) == ino
+        inode = await self._inode(ino)
+        if is_unverified:
+            # The volume has become readable in the middle of this path walk, which has to begin again.
+            raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
+        return await self._entry(inode)
 
     async def readlink(self, ino: int, request: Request) -> bytes:
         return await self._reader.ask(self._reader.files.readlink, ino)
@@ -150,7 +178,9 @@ class ReadOnlyFiles(RefusingChanges):
         # `df` opens the root directory, and must not have to wait for a server.
         if ino != ROOT_INO and not (await self._inode(ino)).is_directory:
             raise OSError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))
-        return ReadOnlyDirectory(self._reader, ino, self._report, self._before_attributes, self._entry_timeout)
+        return ReadOnlyDirectory(
+            self._reader, ino, self._report, self._before_attributes, self._entry_timeout, self._introduced
+        )
 
     async def _inode(self, ino: int) -> Inode:
         try:
@@ -217,12 +247,14 @@ class ReadOnlyDirectory:
         report: Report,
         before_attributes: Callable[[Inode], Awaitable[None]],
         entry_timeout: Callable[[int], float],
+        introduced: Callable[[int, bytes, Inode], None],
     ) -> None:
         self._reader = reader
         self.ino = ino
         self._report = report
         self._before_attributes = before_attributes
         self._entry_timeout = entry_timeout
+        self._introduced = introduced
         self._chunk = _Chunk(0, [], 0)
         self._generation = -1
 
@@ -245,6 +277,8 @@ class ReadOnlyDirectory:
                 next_pos = min(entry.next_pos, POSITION_END)
                 if not reply.add(entry.name, _attributes(entry, inode, self._entry_timeout(self.ino)), next_pos):
                     return
+                if inode is not None:
+                    self._introduced(self.ino, entry.name, inode)
                 start = entry.next_pos
             if self._chunk.end == _NO_END:
                 return

@@ -11,14 +11,19 @@ from scoutfs.mount.file_locks.lost import LockedFiles, local_locks
 from scoutfs.mount.fuse.free_space import NoChanges
 from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.ioctl.caller import Callers
-from scoutfs.mount.kernel_cache.directory_names import DirectoryNames
 from scoutfs.mount.kernel_cache.inodes import CachedInodes
 from scoutfs.mount.readonly.files import ReadOnlyFiles
 from scoutfs.mount.readwrite.lost_changes import LostChanges
 
 
 class ExpiringCaches:
-    """Kernel caches of a read-only node.  Attributes and dentries time out within a second, so none is tracked."""
+    """Kernel caches of a read-only node.  Attributes and dentries time out within a second, so none is tracked.
+
+    Only the names of directories have to outlast a fence.
+    """
+
+    def __init__(self, files: ReadOnlyFiles) -> None:
+        self._files = files
 
     def remember(self, ino: int) -> None:
         pass
@@ -39,10 +44,10 @@ class ExpiringCaches:
         pass
 
     def left_behind(self) -> CachedInodes:
-        return CachedInodes({}, {}, DirectoryNames())
+        return CachedInodes({}, {}, self._files.directory_names)
 
     def inherit(self, inodes: CachedInodes) -> None:
-        pass
+        self._files.directory_names = inodes.directory_names
 
 
 class ReadOnlyAccess:
@@ -68,7 +73,7 @@ class ReadOnlyAccess:
         self.files = files
         self.waiters = files.waiters
         self.buffers = files.buffers
-        self.cache = ExpiringCaches()
+        self.cache = ExpiringCaches(files)
         self.space = NoChanges()
         self._device = device
         self._waiting_text = waiting_text

@@ -157,6 +157,25 @@ def test_read_only_node_waits_for_a_local_lock_that_is_taken_late(world: World) 
     assert client.run(SystemCalls.read_file, "file") == b"data"
 
 
+@pytest.mark.parametrize("options", ["", "ro"])
+@simulated
+def test_fence_does_not_detach_a_mount_below_the_volume(world: World, options: str) -> None:
+    """The model of Linux fails the test if it has to drop the dentry of the mount point."""
+    leader, client = world.create(1, 1)
+    leader.mount("quorum_slot_nr=0")
+    leader.run(SystemCalls.mkdir, "secrets")
+    leader.run(SystemCalls.syncfs)
+    client.mount(options)
+    client.run(SystemCalls.mount_on, "secrets")
+    for _ in range(2):
+        leader.pause()
+        rid = fence(world, client)
+        world.sleep(5.0)
+        assert_fails(client.shell(), "size", "secrets/file")
+        leader.heal()
+        world.await_rejoin(client, rid)
+
+
 @simulated
 def test_node_waits_for_its_devices_and_longer_after_each_fence(world: World) -> None:
     _, client = world.start(1, 1)
