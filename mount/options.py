@@ -18,6 +18,7 @@ from types import MappingProxyType
 from typing import Any
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.quorum.timeouts import HEARTBEAT_TIMEOUT_DEFAULT_MS
 
 
 class OptionError(ScoutfsError):
@@ -82,7 +83,7 @@ NUMBERS: Mapping[str, NumberOption] = MappingProxyType(
             NumberOption("lock_idle_count", 32, 100_000, 10_000, shown=False),
             NumberOption("log_merge_wait_timeout_ms", 100, 60_000, 500, shown=False),
             NumberOption("orphan_scan_delay_ms", 100, 60_000, 10_000, once=True),
-            NumberOption("quorum_heartbeat_timeout_ms", 2000, 60_000, 10_000, shown=False),
+            NumberOption("quorum_heartbeat_timeout_ms", 2000, 60_000, HEARTBEAT_TIMEOUT_DEFAULT_MS, shown=False),
             NumberOption("quorum_slot_nr", 0, 14, -1, writable=False, once=True),
             # The kernel module accepts 3001 and up, but its connections do not work with less than 4000.
             NumberOption("tcp_keepalive_timeout_ms", 4000, MAX_INT, 24_000, writable=False),

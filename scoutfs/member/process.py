@@ -43,6 +43,7 @@ from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.roster import MemberWatch, may_resume, running_rids
 from scoutfs.quorum.status import Exchange, QuorumStatus
 from scoutfs.quorum.suspicion import DurableDoubt
+from scoutfs.quorum.timeouts import HEARTBEAT_TIMEOUT_DEFAULT_MS
 from scoutfs.server.fencing.earlier_leaders import read_all_blocks
 from scoutfs.server.fencing.eviction import EVICT_TIMEOUT_DEFAULT_MS, Limits
 from scoutfs.storage.confirmations import is_confirmed
@@ -71,7 +72,7 @@ class MemberOptions:
     may_serve: False delays the start of a server until `MemberHandle.let_serve`
     """
 
-    heartbeat_timeout_ms: int = 10_000
+    heartbeat_timeout_ms: int = HEARTBEAT_TIMEOUT_DEFAULT_MS
     tcp_keepalive_timeout_ms: int = 24_000
     log_merge_wait_timeout_ms: int = 500
     local_fencing: bool = True

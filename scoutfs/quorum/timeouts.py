@@ -1,4 +1,4 @@
-"""Timeouts of the election agent (spec 02 §0, §4.1).  All times are in seconds."""
+"""Timeouts of the election agent (spec 02 §0, §4.1).  Times are in seconds unless the name ends in `_MS`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from random import Random
 ELECTION_TIMEOUT_MIN_MS = 250
 ELECTION_TIMEOUT_VAR_MS = 100
 HEARTBEAT_INTERVAL = 0.1
-HEARTBEAT_TIMEOUT_DEFAULT = 10.0
+HEARTBEAT_TIMEOUT_DEFAULT_MS = 10_000
+"""Default of the mount option `quorum_heartbeat_timeout_ms`: the silence after which a follower starts an election."""
 HEARTBEAT_JITTER_MS = 150
 POLL_INTERVAL = 1.0
 """Interval at which a leader polls the blocks of the other slots."""
