@@ -244,7 +244,7 @@ usage: scoutfs COMMAND [ARGUMENT...]
 
 _EXAMPLES = """\
 examples:
-  scoutfs mkfs -Q 0,192.168.1.1,6000 -Q 1,192.168.1.2,6000 -Q 2,192.168.1.3,6000 /dev/meta /dev/data
+  scoutfs mkfs -Q 0,192.168.1.1,23450 -Q 1,192.168.1.2,23450 -Q 2,192.168.1.3,23450 /dev/meta /dev/data
   scoutfs status
   scoutfs quorum /dev/meta
   scoutfs quorum watch /mnt/scoutfs
@@ -252,7 +252,7 @@ examples:
   scoutfs ls -la -m /dev/meta /dev/data /archive
   scoutfs cp -r --errors lost.json -m /dev/meta /dev/data / /rescue
   scoutfs fsck /dev/meta /dev/data
-  scoutfs change-quorum-config --offline -Q 0,192.168.1.9,6000 /dev/meta
+  scoutfs change-quorum-config --offline -Q 0,192.168.1.9,23450 /dev/meta
 
 A command that acts on a mount takes it as DIR or as `-p DIR`.
 Every command that takes devices accepts `-m META DATA` for a volume on two devices.

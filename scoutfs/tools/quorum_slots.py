@@ -46,7 +46,7 @@ def parse_slot(text: str) -> tuple[int, SlotAddress]:
     """
     words = text.split(",")
     if len(words) != 3 or not all(words):
-        raise BadValue(f"quorum slot '{text}' is not in the form NR,ADDRESS,PORT, such as 0,192.168.1.1,6000")
+        raise BadValue(f"quorum slot '{text}' is not in the form NR,ADDRESS,PORT, such as 0,192.168.1.1,23450")
     where = f"in quorum slot '{text}'"
     host = words[1]
     if is_name(host):
@@ -83,7 +83,7 @@ def resolve_slots(typed: Mapping[int, SlotAddress]) -> dict[int, SlotAddress]:
     by the hosts that have only one.
     """
     if not typed:
-        text = "hint: -Q 0,127.0.0.1,6000 is enough for a volume that only this host uses"
+        text = "hint: -Q 0,127.0.0.1,23450 is enough for a volume that only this host uses"
         raise UsageError(f"must specify at least one quorum slot with --quorum-slot|-Q\n{text}")
     found = {host: addresses_of(host) for host in dict.fromkeys(slot.address for slot in typed.values())}
     decided = [addresses[0] for addresses in found.values() if len(set(map(family_of, addresses))) == 1]

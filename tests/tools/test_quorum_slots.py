@@ -16,7 +16,7 @@ from scoutfs.tools.arguments import BadValue
 from scoutfs.tools.host_names import is_name
 from scoutfs.tools.quorum_slots import add_slot, parse_address, parse_slot, resolve_slots, slot_lines, slot_warnings
 
-FORM = "quorum slot '{}' is not in the form NR,ADDRESS,PORT, such as 0,192.168.1.1,6000"
+FORM = "quorum slot '{}' is not in the form NR,ADDRESS,PORT, such as 0,192.168.1.1,23450"
 
 
 @pytest.mark.parametrize(

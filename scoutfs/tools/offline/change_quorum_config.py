@@ -58,8 +58,8 @@ With --offline, the command fails if a node may still be running, or has crashed
 recovered.  To recover it, mount a majority of the current slots again, and unmount them.
 
 examples:
-  scoutfs change-quorum-config -Q 0,10.0.0.1,6000 -Q 1,10.0.0.2,6000 /mnt/scoutfs
-  scoutfs change-quorum-config --offline -Q 0,10.0.0.1,6000 -Q 1,10.0.0.2,6000 /dev/meta"""
+  scoutfs change-quorum-config -Q 0,10.0.0.1,23450 -Q 1,10.0.0.2,23450 /mnt/scoutfs
+  scoutfs change-quorum-config --offline -Q 0,10.0.0.1,23450 -Q 1,10.0.0.2,23450 /dev/meta"""
 
 
 @dataclass

@@ -118,9 +118,9 @@ On one device, the metadata is at the start and the data follows.  The size of t
 an eighth of the device, whichever is greater, but at most half of the device, rounded down to 1 MiB.
 
 examples:
-  {program} -Q 0,10.0.0.1,6000 -Q 1,10.0.0.2,6000 -Q 2,10.0.0.3,6000 /dev/meta /dev/data
-  {program} -Q 0,fd00::1,6000 -Q 1,host-b,6000 -Q 2,host-c,6000 /dev/meta /dev/data
-  truncate -s 160G image; {program} -Q 0,127.0.0.1,6000 --root-owner $(id -u):$(id -g) image"""
+  {program} -Q 0,10.0.0.1,23450 -Q 1,10.0.0.2,23450 -Q 2,10.0.0.3,23450 /dev/meta /dev/data
+  {program} -Q 0,fd00::1,23450 -Q 1,host-b,23450 -Q 2,host-c,23450 /dev/meta /dev/data
+  truncate -s 160G image; {program} -Q 0,127.0.0.1,23450 --root-owner $(id -u):$(id -g) image"""
 
 
 @dataclass

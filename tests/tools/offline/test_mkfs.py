@@ -125,8 +125,8 @@ DIFFERENT = {
 WRONG_VALUES = {
     22: "cannot resolve the host name 'foo': Name or service not known: correct it, or give the address",
     23: "invalid ipv4 port '5x' in quorum slot '0,1.2.3.4,5x', must be between 1 and 65535",
-    24: "quorum slot '0,1.2.3.4,5,6' is not in the form NR,ADDRESS,PORT, such as 0,192.168.1.1,6000",
-    25: "quorum slot '' is not in the form NR,ADDRESS,PORT, such as 0,192.168.1.1,6000",
+    24: "quorum slot '0,1.2.3.4,5,6' is not in the form NR,ADDRESS,PORT, such as 0,192.168.1.1,23450",
+    25: "quorum slot '' is not in the form NR,ADDRESS,PORT, such as 0,192.168.1.1,23450",
     **dict.fromkeys((9, 13, 14, *range(16, 22), 26, 27)),
 }
 """Transcripts with a wrong value, and our message if it is not the first line of the original.
@@ -478,7 +478,7 @@ def test_both_commands(directory):
     assert (done.returncode, done.stdout) == (64, "")
     assert done.stderr == (
         "mkfs.scoutfs: must specify at least one quorum slot with --quorum-slot|-Q\n"
-        "hint: -Q 0,127.0.0.1,6000 is enough for a volume that only this host uses\n"
+        "hint: -Q 0,127.0.0.1,23450 is enough for a volume that only this host uses\n"
         "Try `mkfs.scoutfs --help' or `mkfs.scoutfs --usage' for more information.\n"
     )
     done = subprocess.run([program, *SLOT, "v"], capture_output=True, text=True, timeout=60)
