@@ -24,7 +24,6 @@ from scoutfs.client.volume.growth import Growth
 from scoutfs.client.volume.held_locks import (
     Holding,
     KernelSide,
-    NoKernel,
     OperationLocks,
     RevokedLock,
 )
