@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import argparse
 import functools
+import subprocess
 import sys
 import textwrap
 import time
 
-from tests.mutants.copies import copy_of_checkout, mutate
+from tests.mutants.copies import copy_of_checkout, mutate, python_of
 from tests.mutants.table import BadEdit, Mutant, read_table
 from tests.mutants.verdicts import Result, Run, run_tests
 
@@ -18,6 +19,9 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="make mutants", description=__doc__)
     parser.add_argument("words", nargs="*", help="select the rows that have one of these in topic, rule, file or test")
     parser.add_argument("-v", "--verbose", action="store_true", help="also show how each test fails")
+    parser.add_argument(
+        "--search", type=float, metavar="MINUTES", help="instead of the test of a row, run `make search` for this long"
+    )
     arguments = parser.parse_args()
     mutants = [mutant for mutant in read_table() if _is_selected(mutant, arguments.words)]
     if not mutants:
@@ -25,7 +29,7 @@ def main() -> int:
     noticed = 0
     for mutant in mutants:
         began = time.monotonic()
-        problem, output = check(mutant)
+        problem, output = check(mutant) if arguments.search is None else search(mutant, arguments.search)
         noticed += not problem
         print(f"{'WRONG' if problem else 'noticed':7} {time.monotonic() - began:4.0f} s  {mutant}", flush=True)
         if problem or arguments.verbose:
@@ -48,6 +52,20 @@ def check(mutant: Mutant) -> tuple[str, str]:
     if after.result is not Result.FAILED:
         return f"{mutant.test} {after.result.value} without the rule, but must fail", after.output
     return "", after.output
+
+
+def search(mutant: Mutant, minutes: float) -> tuple[str, str]:
+    """Like `check`, but the random search has to find the fault, without a test that was written for it."""
+    with copy_of_checkout() as root:
+        try:
+            mutate(root, mutant)
+        except BadEdit as error:
+            return str(error), ""
+        command = [python_of(root), "-m", "tests.world", "--exit-first", f"--minutes={minutes}"]
+        done = subprocess.run(command, cwd=root, capture_output=True, text=True, check=False)
+    if done.stderr:
+        return "the search cannot run", done.stderr
+    return ("" if done.returncode else "the search finds no fault"), done.stdout
 
 
 @functools.cache

@@ -22,6 +22,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1, help="the first seed (default: 1)")
     parser.add_argument("--minutes", type=float, default=0.0, help="go on with further seeds for this long")
     parser.add_argument("--lines", type=int, default=HISTORY_LINES, help="number of lines of a history to show")
+    parser.add_argument("-x", "--exit-first", action="store_true", help="stop at the first seed that fails")
     arguments = parser.parse_args()
     if os.environ.get("PYTHONHASHSEED") != "0":
         # The order of sets of strings is part of a run.
@@ -39,7 +40,7 @@ def main() -> int:
         if run.failure or not arguments.minutes:
             print(run.report(arguments.lines), flush=True)
         minutes = (time.monotonic() - started) / 60
-        if minutes >= arguments.minutes:
+        if minutes >= arguments.minutes or (failed and arguments.exit_first):
             break
     faults = sum(count for name, count in injected.items() if name.startswith("fault_"))
     print(f"seeds {arguments.seed} to {seed}: {seconds / 3600:.2f} simulated hours in {minutes:.1f} minutes")
