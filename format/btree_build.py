@@ -208,7 +208,10 @@ class _Subtree(NamedTuple):
 
 @lru_cache(maxsize=256)
 def _subtree(count: int) -> _Subtree:
-    """Return the balanced tree for `count` sorted items.  Caching pays because a level has at most two sizes."""
+    """Return the balanced AVL tree for `count` sorted items.
+
+    Results are cached, because the subtrees on each level have at most two different sizes.
+    """
     middle = count // 2
     top = _FIRST_NODE + ITEM_SIZE * middle
     children = [0, 0]

@@ -74,7 +74,7 @@ NO_ITEMS = Leaf((), (), (), ())
 
 
 def as_list(column: Sequence[_T]) -> list[_T]:
-    """Return a column as a list.  An existing list is not copied, because that would touch every reference count."""
+    """Return a column as a list.  A column that is already a list is returned as is, to save the cost of a copy."""
     return column if isinstance(column, list) else list(column)
 
 

@@ -20,7 +20,10 @@ TOOLS_INDEX = QUORUM_MAX_SLOTS
 """Index of the block that holds the keys fenced by offline tools."""
 
 EPOCH_INDEX = TOOLS_INDEX + 1
-"""Index of the block that holds the epoch in `count`: a random number that changes with each reservation or sweep."""
+"""Index of the block whose `count` field holds the reservation epoch.
+
+The epoch is a random number.  It changes whenever the device is newly reserved, or a fence removes stray keys.
+"""
 
 DEAD_INDEX = EPOCH_INDEX + 1
 """Index of the last block, which holds the keys of dead nodes.  Any host may write it, so updates can be lost."""

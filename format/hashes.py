@@ -64,7 +64,7 @@ def hash64(data: Buffer) -> int:
 
 
 def leaf_bucket(key: Buffer) -> int:
-    """Return the first bucket, 0 to 1511, to probe for the item with this 32-byte key."""
+    """Return the hash bucket (0 to 1511) at which the search for a 32-byte key in a leaf starts."""
     return hash32(bytes(key)) % LEAF_BUCKETS
 
 

@@ -147,12 +147,13 @@ PAIR_HEAD = struct.Struct("<Ii")
 """Header of a pair: the lengths of the name (or key) and the value that follow.  Length -1 means no value."""
 ListenEntry = FixedStruct(*_u64("ino block"), "uid" / Int32ul, "op" / Int32ul)
 WAITS_FOR_SPACE = 8
+"""Value of `op` in a `ListenEntry` for a request that is waiting for free space."""
 WAITS_REMOTELY = 16
-"""Values for `op` in a `ListenEntry`, in addition to the operations of a `WaitingEntry`."""
+"""Value of `op` in a `ListenEntry` for a request that is waiting on another node."""
 ITEMS_COMMITTED = 1
 """Flag for GET_ITEMS: read the committed items, without taking a lock."""
 ITEMS_LASTING = 2
-"""Flag for GET_ITEMS: close the file's data version."""
+"""Flag for GET_ITEMS: close the file's data version, so that the next overwrite gets a new version."""
 
 GET_ITEMS = _request(134, IN, *_u64("ino flags rows room"), "after" / Bytes(27), "last_type" / Int8ul, _pad(4))
 """Request for the items of an inode, except directory entries.  `room` is in bytes."""
@@ -167,7 +168,7 @@ FAIL_WAITERS = _request(141, IN, *_u64("ino ops"), "error" / Int8ul, _pad(7))
 SET_INODE_ATTR_X = _request(142, IN, *_ATTR_X[:2], "ino" / Int64ul, *_ATTR_X[3:])
 """Variant of SET_ATTR_X that takes an inode number.  `ino` replaces `meta_seq`, which cannot be set."""
 COMMIT = _request(143, 0, _pad(8))
-"""Variant of SYNC that does not report lost changes."""
+"""Request to commit the node's changes.  Unlike SYNC, it does not report earlier writes that were lost."""
 GET_MANY_ITEMS = _request(144, IN, *_u64("count rows room"))
 """Request for the items of several inodes.  On input, `rows` holds `count` inode numbers.  `room` is in bytes."""
 MANY_INODES_MAX = 128

@@ -55,7 +55,11 @@ NetResizeDevices = FixedStruct("new_total_meta_blocks" / Int64ul, "new_total_dat
 NetLend = FixedStruct("seq" / Int64ul, "first" / Int64ul, "end" / Int64ul, "least" / Int64ul, "extents" / Int64ul)
 """Payload of LEND (40 bytes), which borrows free 4 KiB blocks in transaction `seq` to trim them (spec 07 §3.7)."""
 NetLoan = FixedStruct("end" / Int64ul, "trees" / Bytes(LogTrees.sizeof()))
-"""Response to LEND (480 bytes): the block at which the next request should start, and the transaction's log trees."""
+"""Response to LEND (480 bytes).
+
+end: the block number at which the next LEND request should start
+trees: the encoded `LogTrees` of the transaction
+"""
 LENT_EXTENTS_MAX = 256
 """Maximum number of extents that one LEND request can borrow."""
 

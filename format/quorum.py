@@ -62,7 +62,10 @@ MarkStruct = FixedStruct(
     "state" / Int32ul,
     "fenced" / Array(QUORUM_MAX_SLOTS, Int64ul),
 )
-"""The mark, at offset 280 of a quorum block (144 bytes).  The kernel module ignores and zeroes it (spec 07 §2.3)."""
+"""Our extension record (the mark), at offset 280 of a quorum block (144 bytes; spec 07 §2.3).
+
+The kernel module ignores these bytes, and zeroes them when it writes the block.
+"""
 
 MARK_MAGIC = b"usermark"
 _MARK_OFFSET = QuorumBlockStruct.sizeof()
@@ -81,8 +84,9 @@ LeasesStruct = FixedStruct(
     "doubted_term" / Int64ul,
     "doubted_answers" / Int64ul,
 )
-"""Lease terms and doubt, following the key IDs if the mark's `state` announces them (40 bytes; spec 07 §2.3).
+"""The `LeaseTerms` and `Doubt` records of a mark (40 bytes; spec 07 §2.3).
 
+They follow the key IDs, and are present only if a flag in the mark's `state` field says so.
 A term of 0 means that the corresponding record is absent.
 """
 
@@ -109,7 +113,9 @@ _SUCCESSOR_SHIFT = 8  # The byte at this position holds the successor's slot plu
 
 
 class LeaseTerms(NamedTuple):
-    """A promise by the leader of `term` that its server extends no lease while it sees an unanswered `Doubt`.
+    """The lease parameters that the leader of `term` publishes in its quorum block.
+
+    By publishing them, the leader promises not to extend any lease while it sees an unanswered `Doubt`.
 
     length_ms: the longest lease that its server grants
     longest_ms: the longest lease that may still be valid, including those granted by earlier servers
@@ -346,7 +352,7 @@ class QuorumBlock:
         return () if self.mark is None else self.mark.key_ids
 
     def has(self, feature: MemberFeature) -> bool:
-        """Return True if the member that recorded BEGIN announces `feature`."""
+        """Return True if the member that last started in this slot announces `feature` in its mark."""
         return feature in self.own_mark.features
 
     def updated(self, event: Event, rid: int, term: int, ts: int, mark: Mark | None = None) -> QuorumBlock:

@@ -18,7 +18,10 @@ RECALLS_MAX = MAX_DATA_LEN // NetRecall.sizeof()
 
 
 class WantedBlock(NamedTuple):
-    """An offline 4 KiB block that a user is waiting for.  `error` is the errno with which to fail the wait, or 0."""
+    """An offline 4 KiB block that a process is waiting to access.
+
+    error: the errno to return to the waiting process, or 0 if there is no error
+    """
 
     ino: int
     block: int = 0

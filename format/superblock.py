@@ -37,11 +37,12 @@ _NUMBERS = 1 << _NUMBER_BITS
 
 @dataclass(frozen=True)
 class Generation:
-    """A point in a volume's history, stored on both devices so that an outdated copy is detected (spec 07 §2.1).
+    """A generation counter, stored on both devices to detect an outdated copy of either (spec 07 §2.1).
 
-    The number shows which device is older.  Random tags distinguish copies that diverged but reached the same number.
+    The counter shows which device is older.  Each increment also records a random tag, which distinguishes copies that
+    diverged but reached the same count.
 
-    id: from the most significant bits down: the tag of the last step, the tag of the step before it, and the number
+    id: three packed fields, from most to least significant: the latest tag, the previous tag, and the counter
     """
 
     id: int

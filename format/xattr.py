@@ -15,7 +15,7 @@ from scoutfs.format.parts import join_parts, split_parts
 NAME_MAX = 255
 VALUE_MAX = 65535
 TOTL_MAX_NUMBERS = 23
-"""Maximum length of a number in the name of a totl attribute, including sign and spare characters."""
+"""Maximum number of characters, including any sign, in each number in the name of a totl attribute."""
 HEADER_SIZE = 8
 
 XattrHeader = Struct("val_len" / Int16ul, "name_len" / Int8ul, "pad" / Padding(5))
