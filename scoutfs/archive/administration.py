@@ -103,7 +103,10 @@ def adopt(volume: ArchivedVolume, *, force: bool = False) -> None:
 
 
 def end_hold(volume: ArchivedVolume) -> None:
-    """Allow the collector to delete again.  Files missing from the volume now count as deleted by their users."""
+    """Lift the hold on the archive, so that the collector may delete copies again.
+
+    Files that are in the archive but missing from the volume are then treated as deliberately deleted.
+    """
     reconcile(volume)
     with volume.locked(PACKS), volume.locked(RECORDS):
         catalog.owned_head(volume)

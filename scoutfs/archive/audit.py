@@ -69,10 +69,10 @@ class ScrubProgress(NamedTuple):
 
 
 class CopyChecks(NamedTuple):
-    """Result of reading copies.
+    """Result of verifying the archived copies of a set of files.
 
     checked, conflicts: number of files checked, and number found to differ from their copies
-    problems: messages about findings that leave no lasting trace in a file's state
+    problems: messages about problems that are not recorded in any file's archive state
     has_gaps: True if some copy or file was unreadable
     """
 
@@ -117,7 +117,7 @@ def survey(target: Target, first: int, head: CatalogHead, stored: dict[str, int]
 
 
 def files_in(target: Target, head: CatalogHead, *groups: Collection[str]) -> list[InodeSet]:
-    """Return, for each group of packs, the files in the current catalog that have a copy in that group."""
+    """Return a set of inode numbers for each group of packs: the cataloged files that have a copy in those packs."""
     found = [InodeSet() for _ in groups]
     if not any(groups):
         return found

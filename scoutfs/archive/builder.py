@@ -273,7 +273,11 @@ class TreeRestorer:
             self._report(self._names(name), _loss(row) if row is file.row else EARLIER_VERSION)
 
     def _check_existing(self, name: bytes, file: CatalogFile) -> None:
-        """Check an existing file against the catalog: accept it if it matches, and fail if it hides a copy."""
+        """Compare a file that already exists at the destination with its catalog entry.
+
+        Raises ScoutfsError (EEXIST) if the existing file has other contents and so prevents restoring the archived
+        file.
+        """
         if not stat.S_ISREG(file.row.mode):
             new_inodes.remove_temporary(self._fd, file.row)
         row = None if self._is_skipped(file) else self._restorable(file.row)
@@ -306,7 +310,10 @@ class TreeRestorer:
         return is_uncopied and _rule(file, self._path[-1].rule) == marks.SKIP
 
     def _restorable(self, row: CatalogRow) -> CatalogRow | None:
-        """Return the row to restore: `row` itself, a row for the last copied version, or None if there is no copy."""
+        """Return the catalog row that describes what can be restored, or None if the file has data but no copy.
+
+        If the file changed after it was last copied, the returned row has the size and mtime of the copy.
+        """
         if not row.has_contents:
             return row
         record = row.copy
@@ -352,7 +359,7 @@ def _has_version(file: Description, row: CatalogRow) -> bool:
 
 
 def _is_touched(file: Description, record: CopyRecord | None, row: CatalogRow) -> bool:
-    """Return True if `file` is the row's file with unchanged contents, ignoring the mtime.
+    """Return True if `file` is the same file as in `row` and has the same contents, even if its mtime differs.
 
     record: current copy record of `file`
     """

@@ -108,7 +108,9 @@ def is_repaired(volume: ArchivedVolume) -> bool:
 
 
 def tenure(volume: ArchivedVolume) -> Tenure:
-    """Capture the archive's identity before unlocked work, for a later `check_tenure`.  The caller holds `RECORDS`.
+    """Return the archive's current identity and owner.  The caller holds `RECORDS`.
+
+    Call this before working without the lock, and pass the result to `check_tenure` afterwards.
 
     Raises TargetError unless the volume owns the archive and has a complete catalog.
     """
@@ -126,9 +128,11 @@ def check_tenure(volume: ArchivedVolume, before: Tenure) -> None:
 
 
 def append(volume: ArchivedVolume, new: Iterable[CatalogRow], full_after: CatalogHead | None = None) -> None:
-    """Append rows to the catalog, in as many objects as needed but at least one.  The caller holds `RECORDS`.
+    """Append rows to the catalog.  At least one catalog object is written, even if there are no rows.
 
-    full_after: if this call completes a full catalog, the head from just before that catalog was started
+    The caller holds `RECORDS`.
+
+    full_after: pass this if the rows complete a full catalog; it is the head from before that catalog was started
     """
     rest = iter(new)
     while True:
@@ -141,7 +145,10 @@ def append(volume: ArchivedVolume, new: Iterable[CatalogRow], full_after: Catalo
 
 
 def append_in_turns(volume: ArchivedVolume, inos: Iterable[int]) -> None:
-    """Append the rows of the inodes that still exist, dropping `RECORDS` between objects so that others can run."""
+    """Append catalog rows for the inodes in `inos` that still exist.
+
+    The lock `RECORDS` is released after each catalog object, so that other jobs are not starved.
+    """
     pending = list(inos)
 
     def taken() -> Iterator[CatalogRow]:
@@ -197,7 +204,7 @@ class CatalogKeeper:
     def __init__(self, volume: ArchivedVolume) -> None:
         self._volume = volume
         self._known = InodeSet()
-        """Inodes that exist according to the catalog, up to and including the object of `_header`."""
+        """Inodes that exist according to the catalog, as of the catalog object that `_header` describes."""
         self._header = CatalogHeader()
         self._feed = ChangeFeed(volume)
         self._sweep_at = 0.0

@@ -117,7 +117,7 @@ class _Round:
         self._stored: dict[str, int] = {}
         """{name: size} for the pack objects on the target."""
         self._used_lists: list[str] = []
-        """Names of the lists of condemned packs that this round consumes, and deletes afterwards."""
+        """Names of the lists of condemned packs that this round has processed and will delete."""
 
     def run(self, is_scheduled: bool) -> Collected:
         """Delete what has expired, verify a share of the copies, and repack mostly empty packs."""
@@ -184,10 +184,10 @@ class _Round:
         index.extend(target, first, last)
 
     def _idle_packs(self) -> dict[str, int]:
-        """Return {pack: size} for the packs that no copier is working on.  Their catalog rows, if any, are written.
+        """Return {pack: size} for the packs that no copier is uploading or still adding to the catalog.
 
-        A copier locks its pack from before the upload until after it has cataloged the files.  So list the packs first
-        and read the locks second.  In the other order, an upload could start in between and be mistaken for garbage.
+        A copier locks its pack from before the upload until after it has cataloged the files.  The packs must therefore
+        be listed before the locks are read.  Otherwise an upload could start in between and be mistaken for garbage.
         """
         self._head()  # raises unless this volume owns the archive
         sizes = expiry.pack_sizes(audit.stored_packs(self._volume.target))
@@ -246,7 +246,9 @@ class _Round:
         return head, survey, plan
 
     def _ripe_packs(self, last_number: int) -> set[str]:
-        """Return the packs on the condemned lists numbered up to `last_number`, and queue those lists for deletion.
+        """Return the packs whose grace period is over, from the lists of condemned packs numbered up to `last_number`.
+
+        The lists themselves are queued for deletion.
 
         Lists written by version 0.2.0 have no number, so their age is unknown.  They are deleted without being used.
         """

@@ -39,12 +39,12 @@ class DataConflict(ScoutfsError):
 
 
 def compare(volume: ArchivedVolume, reader: PackReader, file: Description, record: CopyRecord) -> bool:
-    """Verify a copy and compare it with the file's online data.
+    """Verify a file's archived copy and compare it with the file's online data.
 
-    Return True if all is well, and False if the data matches but the copy's checksum list is damaged.
+    Return True if they match, or False if the data matches but the copy's checksum list is damaged.
 
     Raises BadCopy or DataConflict after marking the file accordingly.  TargetError and other ScoutfsErrors leave the
-    file unmarked.  For an online file, ColdObject implies that the data matches the checksums in its record.
+    file unmarked.  If ColdObject is raised for an online file, the file's data matches the checksums in its record.
     """
     try:
         with closing(OnlineContents(volume, file.inode)) as online:

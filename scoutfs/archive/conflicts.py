@@ -30,8 +30,9 @@ OTHER_CONTENTS = "not restored: a different file has this name; move that away, 
 
 
 def resolve(volume: ArchivedVolume, inos: Iterable[int], take: str, named: Collection[int] = ()) -> Iterator[Outcome]:
-    """Resolve the conflicts of files by keeping the side `take` (one of `SIDES`).  Raises TargetError.
+    """Resolve conflicts between files and their copies, and yield the outcome for each file.  Raises TargetError.
 
+    take: the version to keep, one of `SIDES`
     named: files that may be replaced by their current copy even without a conflict, e.g. after data device errors
     """
     reader = PackReader(volume)
@@ -125,7 +126,9 @@ def _take_copy(volume: ArchivedVolume, reader: PackReader, file: Description, re
 
 
 def _recreate(volume: ArchivedVolume, file: Description, record: CopyRecord, copy: StoredCopy) -> Description:
-    """Reshape a file to the size and layout of its copy, which has a different version, and bind the record to it.
+    """Give a file the size and layout of its archived copy, which is of a different data version.
+
+    The file's data is discarded and the copy record is attached to the file.  Returns the file's new description.
 
     The blocks are only preallocated; the release that follows turns them into offline blocks.  Preallocation may wait
     for the service to free space, so the caller must not hold `RECORDS`.

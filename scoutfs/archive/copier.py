@@ -1,6 +1,7 @@
 """The copier, which writes files to a pack, adds them to the catalog, and only then stores their copy records.
 
-An upload can take hours, so it blocks no other work.  If two copiers pick the same file, the first to finish wins.
+An upload can take hours, so no other job has to wait for it.  If two copiers pick the same file, the first to finish
+wins.
 """
 
 from __future__ import annotations
@@ -142,7 +143,7 @@ class _Pack:
             volume.sync()
 
     def _rows(self, accept: Callable[[tuple[Description, bytes]], None]) -> Iterator[CatalogRow]:
-        """Yield catalog rows for the files that still qualify for their new records, and for their ancestors.
+        """Yield catalog rows for the uploaded files that are unchanged and still need a copy, and for their ancestors.
 
         accept: called with (file, encoded record) for each such file
         """

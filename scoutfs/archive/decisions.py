@@ -68,16 +68,17 @@ def release_step(file: Description, policy: Policy, rule: bytes) -> ReleaseStep:
 
 
 def has_same_copy(before: Description, after: Description) -> bool:
-    """Return True if a file's data version and copy record are the same in both descriptions."""
+    """Return True if a file has the same data version and copy record in the snapshots `before` and `after`."""
     is_same_version = before.inode.data_version == after.inode.data_version
     return is_same_version and before.xattrs.get(marks.RECORD) == after.xattrs.get(marks.RECORD)
 
 
 def has_same_blocks(before: Description, after: Description) -> bool:
-    """Return True if `has_same_copy` holds and the file was neither released nor recalled in between.
+    """Return True if a file kept its data version and copy record, and was neither released nor recalled.
 
-    Otherwise a reader may have mistaken offline blocks for holes, so a mismatch with the copy proves nothing.  A
-    release followed by a recall is detected because staging increments the inode's `version`.
+    If the file was released or recalled during a comparison, offline blocks may have been mistaken for holes, so a
+    mismatch with the copy proves nothing.  A release followed by a recall is detected because staging increments the
+    inode's `version`.
     """
     old = before.inode
     new = after.inode
@@ -85,7 +86,10 @@ def has_same_blocks(before: Description, after: Description) -> bool:
 
 
 def has_waited(since: float, now: float, seconds: float) -> bool:
-    """Return True if `seconds` have elapsed since `since`, or if it is that far in the future (a wrong clock)."""
+    """Return True if at least `seconds` have elapsed between `since` and `now`.
+
+    Also return True if `since` is at least that far in the future, because a clock must then be wrong.
+    """
     return abs(now - since) >= seconds
 
 

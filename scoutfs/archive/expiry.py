@@ -102,16 +102,17 @@ def first_needed(log: RoundLog, target_ages: Mapping[int, float], policy: Policy
 
 
 def may_condemn(log: RoundLog, target_ages: Mapping[int, float], policy: Policy) -> bool:
-    """Return True if packs may be condemned: a full catalog in the log is older than `keep-deleted`.
+    """Return True if unreferenced packs may be scheduled for deletion.
 
-    The log restarts after an adoption or a hold.  Before that, the catalog may have lost its newest objects, and with
-    them the only references to some packs.  Those packs must also be kept for `keep-deleted`.
+    This requires the log to contain a full catalog that is older than `keep-deleted`.  The log restarts after an
+    adoption or a hold, because the catalog may have lost its newest objects, and with them the only references to some
+    packs.  Such packs must also be kept for `keep-deleted`.
     """
     return log.newest_older_than(policy.keep_deleted, target_ages) is not None
 
 
 def last_ripe_list(log: RoundLog, target_ages: Mapping[int, float]) -> int:
-    """Return the highest number that a condemned list can have if its grace period is over, or 0 if none is over."""
+    """Return the number up to which the lists of condemned packs have passed their grace period, or 0 if none has."""
     found = log.newest_older_than(GRACE, target_ages)
     return found.last if found else 0
 

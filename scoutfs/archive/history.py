@@ -104,10 +104,10 @@ class TreeEntry(NamedTuple):
 
 
 class NameClaim(NamedTuple):
-    """An inode that had a given name, and so competes for it in the walk.
+    """An inode that had a particular name at some time, and so is a candidate for that name in the restored tree.
 
-    number: last catalog object in which it had the name
-    stamp: its `_stamp` at that time if the name was later unlinked, otherwise None
+    number: last catalog object in which the inode had the name
+    stamp: the inode's `_stamp` at that time if the name was later unlinked, otherwise None
     """
 
     volume: str
@@ -145,12 +145,12 @@ def catalog_tree(target: Target, damaged: Callable[[DamagedCatalog], None]) -> I
 
 
 class CatalogTree:
-    """The state of each inode according to the catalog objects loaded so far.  They can be loaded in any order.
+    """The directory tree described by the catalog objects loaded so far.  Objects can be loaded in any order.
 
-    base: start of a full catalog; an inode whose last row is older than this counts as deleted
+    base: first object of a full catalog; an inode whose last row is older than this counts as deleted
     with_deleted: make the walk include deleted inodes and links, and use the last copy of a file that was emptied
-    keeps_rivals: make the walk keep files that lose a name under NAME.~INO~, since they may only have been renamed
-    is_intact: False once an object has turned out to be damaged
+    keeps_rivals: if several files claim one name, keep the losers as NAME.~INO~, since they may only have been renamed
+    is_intact: False once a damaged object has been found
     """
 
     def __init__(self, database: sqlite3.Connection, target: Target, damaged: Callable[[DamagedCatalog], None]) -> None:
@@ -257,7 +257,7 @@ class CatalogTree:
         return self._execute(f"{query} AND name = ?", (*directory, name)).fetchall()
 
     def needs(self, inode: InodeId, number: int) -> bool:
-        """Return True if a row in object `number` could change what is known about an inode."""
+        """Return True if an inode's row in catalog object `number` is not superseded by the rows already loaded."""
         superseded = self._execute(
             "SELECT 1 FROM rows LEFT JOIN records USING (volume, ino) WHERE volume = ? AND ino = ?"
             " AND rows.number > ? AND (is_directory OR is_current AND records.number > ?)",
@@ -387,7 +387,11 @@ class CatalogTree:
                 yield claim
 
     def _winner(self, depth: int, name: bytes) -> tuple[NameClaim | None, bool]:
-        """Return (the inode that gets a name or None, True if a file without a copy later took that name)."""
+        """Choose which of the inodes that claim a name is restored under that name.
+
+        Return (winner, is_outdated).  `winner` is None if no inode qualifies.  `is_outdated` is True if a file that has
+        no copy held the name at least as recently as the winner.
+        """
         usable: NameClaim | None = None  # the best claim that can be restored
         uncopied: NameClaim | None = None  # the newest file that has data but no copy
         predecessor: NameClaim | None = None  # the newest deleted file that has a copy
@@ -406,7 +410,11 @@ class CatalogTree:
         return winner, uncopied.number >= winner.number
 
     def _rivals(self, depth: int, name: bytes, winner: NameClaim) -> Iterator[TreeEntry]:
-        """Yield the files that lost a name to `winner`, as NAME.~INO~.  Other volumes' files are just old versions."""
+        """Yield entries called NAME.~INO~ for the other files that claim the name given to `winner`.
+
+        Files from other volumes are just older versions of the winner, and are skipped unless the winner is a
+        directory.
+        """
         if not self.keeps_rivals:
             return
         for claim in self._claims(depth, name):
@@ -429,7 +437,7 @@ class CatalogTree:
         return bool(self._execute("SELECT 1 FROM entered WHERE volume = ? AND ino = ?", directory).fetchone())
 
     def _top_of(self, directory: InodeId) -> InodeId:
-        """Return the highest ancestor that the walk has not entered.  If the ancestors form a cycle, pick one."""
+        """Return a directory's highest ancestor that the walk has not entered.  In a cycle, return any member."""
         query = "SELECT volume, parent FROM rows WHERE volume = ? AND ino = ? AND is_directory"
         # Brent's algorithm: the mark moves up after 1, 2, 4, ... steps, so a cycle leads back to it.
         mark = directory

@@ -94,7 +94,10 @@ class CatalogIndex:
         self.pages_read = 0
 
     def uncovered(self, first: int, last: int) -> list[range]:
-        """Return the ranges of objects that no usable index covers.  They grow if `find` discovers a damaged index."""
+        """Return the ranges of catalog objects that no usable index covers.
+
+        The result can change after a call to `find`, which may discover that an index is damaged.
+        """
         return list(_gaps(self._indexes, first, last))
 
     def find(self, keys: Collection[bytes]) -> dict[bytes, set[IndexHit]]:

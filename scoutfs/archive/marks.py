@@ -20,7 +20,7 @@ FAILURE = PREFIX + b"failure"
 CONFLICT = PREFIX + b"conflict"
 """Xattr that describes a conflict.  It stays until file and copy match again or the administrator chooses a side."""
 RELEASED = PREFIX + b"released"
-"""Mark on a file whose offline blocks are covered by its copy record."""
+"""Xattr that marks a released file, whose offline blocks can be recalled from the copy in its copy record."""
 REPAIRED = PREFIX + b"repaired"
 """Xattr that fsck sets on the root directory to request a comparison of the volume with the catalog."""
 REQUEST = b"user.scoutfs.release"
@@ -101,7 +101,8 @@ def current_record(file: Description, policy: Policy) -> CopyRecord | None:
 def _is_extended(file: Description, record: CopyRecord) -> bool:
     """Return True for a released file that the kernel module extended with fallocate(2) without recalling it.
 
-    That changes the data version but not data_seq.  A later truncate to the same size changes data_seq too.
+    Such an fallocate changes the data version but not data_seq.  If the file is later truncated to the same size,
+    data_seq changes too.
     """
     inode = file.inode
     if not inode.offline_blocks or inode.size <= record.size:

@@ -113,7 +113,10 @@ def closing_fd(fd: int) -> Iterator[int]:
 
 
 def _link(volume: ArchivedVolume, fd: int, parent: int, name: bytes) -> None:
-    """Link an inode into a directory.  If a project quota forbids that, move it to the directory's project first."""
+    """Link an inode into a directory.
+
+    If the link fails because the directory belongs to another project, assign that project to the inode and retry.
+    """
     try:
         os.link(_path_of(fd), name, dst_dir_fd=parent)
     except OSError as error:

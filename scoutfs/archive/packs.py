@@ -71,7 +71,10 @@ class CopyRecord(NamedTuple):
         return " ".join(map(str, words)).encode()
 
     def bound(self, fsid: str, inode: Inode) -> CopyRecord:
-        """Return this record rebound to an inode on the volume `fsid` that has the same contents."""
+        """Return a copy of this record that is valid for `inode` on the volume `fsid`.
+
+        The inode must have the same contents as the file that was archived.
+        """
         return self._replace(version=inode.data_version, data_seq=inode.data_seq, fsid=fsid, ino=inode.ino)
 
     def objects(self) -> list[str]:

@@ -78,7 +78,10 @@ class Policy(NamedTuple):
         return self.fsid in ("", fsid)
 
     def held(self, reason: str) -> Policy:
-        """Return the policy with `reason` added to its hold, unless it is empty.  Only the latest reasons are kept."""
+        """Return a copy of the policy that is on hold for `reason`, in addition to any earlier reasons.
+
+        An empty `reason` adds nothing.  Only the most recent reasons are kept.
+        """
         reasons = dict.fromkeys(filter(None, [*self.hold.split(_AND), *reason.split(_AND)]))
         return self._replace(hold=_AND.join(list(reasons)[-_REASONS_MAX:]))
 

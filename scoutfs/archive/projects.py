@@ -71,7 +71,7 @@ def described(volume: MountedVolume, ino: int) -> Description:
 
 
 def own_project(directory: Description) -> int:
-    """Return the ID of the project whose top directory this is, or 0 if it is not a top directory."""
+    """Return the project ID if `directory` is the top of a project tree, otherwise 0."""
     value = directory.xattrs.get(TOP, b"")
     return int(value) if value.isdigit() else 0
 
@@ -83,7 +83,7 @@ def limited_projects(volume: MountedVolume) -> set[int]:
 
 
 def new_project(volume: MountedVolume, ino: int) -> int:
-    """Choose a project ID that has no limit yet for a directory.  This is normally its inode number."""
+    """Choose a project ID for the directory `ino`: its inode number, unless that ID already has a quota limit."""
     taken = limited_projects(volume)
     project = ino
     while project in taken:
@@ -145,7 +145,10 @@ class Walk:
                 self._advance()
 
     def _join(self, found: Description) -> bool:
-        """Assign the project ID to an inode if allowed.  Return True if it is now a directory in the project."""
+        """Assign the project ID to an inode, unless the inode is retained or must stay in another project.
+
+        Return True if the inode is a directory that now belongs to the project, so that the walk should enter it.
+        """
         inode = found.inode
         if inode.proj == self._project:
             return inode.is_directory

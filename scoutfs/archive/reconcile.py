@@ -76,7 +76,7 @@ def has_later_edits(row: CatalogRow, record: CopyRecord, file: Description) -> b
 
 
 def _has_true_conflict(row: CatalogRow, record: CopyRecord, file: Description) -> bool:
-    """Return True if a file has a conflict mark that is accurate, meaning that it conceals no later edits."""
+    """Return True if a file is marked as in conflict, and the mark also records any edits made after the copy."""
     return bool(marks.conflict(file)) and (marks.is_changed_in_conflict(file) or not has_later_edits(row, record, file))
 
 
@@ -117,7 +117,7 @@ class _Comparison:
         self.policy = volume.policy
         self._volume = volume
         self._doubt = ""
-        """Reason why the catalog may not reveal every lost file; empty if it does."""
+        """Reason why the comparison may have missed some lost files, or "" if there is no such reason."""
         self._last = 0
         """Number of the newest readable object that belongs to a complete catalog."""
 
@@ -141,7 +141,10 @@ class _Comparison:
         return f"{loss}: bring them back with scoutfs archive undelete --at catalog:{self._last} DIR"
 
     def _mend(self, found: list[CatalogRow]) -> list[CatalogRow]:
-        """Reattach the records of these rows where needed, as conflicts.  Return the rows whose files are lost."""
+        """Restore the copy record of each file that the repair affected, and mark the file as in conflict.
+
+        Return the catalog rows of the files that no longer exist.
+        """
         volume = self._volume
         marker = FileMarker(volume)
         missing = []

@@ -43,10 +43,10 @@ class FileVersion(NamedTuple):
 def restore(volume: ArchivedVolume, url: str, endpoint: str, at: Moment, report: Report, *, merge: bool = False) -> int:
     """Restore a new volume from the archive at `url`, or resume an interrupted restore.  Raises ScoutfsError.
 
-    Return the number of directory entries created.  The note `restore` keeps a `reason` until a run has created every
-    file that has a copy.
+    Return the number of directory entries created.  The volume's `restore` note marks the restore as incomplete until
+    every file that has a copy has been created.
 
-    merge: accept a volume that already has files, and add the missing ones
+    merge: accept a volume that already has files, and add the missing files
     """
     target = open_target(Policy("", url, endpoint))
     target.archive = target.marker()
@@ -198,10 +198,10 @@ def _attach(volume: ArchivedVolume, header: CatalogHeader, url: str, endpoint: s
 
 
 def _load_state(tree: CatalogTree, timeline: Timeline, header: CatalogHeader, last: int) -> None:
-    """Load the catalog from `header.base` to `header.number`.  If that full catalog is damaged, add earlier ones.
+    """Load the catalog objects from `header.base` to `header.number` into `tree`.
 
-    The objects after that, up to `last`, belong to an unfinished full catalog (as during an adoption).  They are loaded
-    only if they are damaged, so that the damage is reported.
+    If that full catalog is damaged, earlier catalogs are loaded as well.  The objects after `header.number`, up to
+    `last`, belong to an unfinished full catalog (as during an adoption).  They are only checked for damage.
     """
     for number in with_first_missing(timeline.numbers, range(header.number + 1, last + 1)):
         if timeline.header(number) is None:
@@ -238,7 +238,10 @@ class _Way(NamedTuple):
 
 
 def _ways(tree: CatalogTree, levels: list[list[InodeId]]) -> list[_Way]:
-    """Group the result of `CatalogSearch.parents` by owner, so no file is restored into another user's directory."""
+    """Group the directories that `CatalogSearch.parents` found by their owners.
+
+    This keeps a file from being restored into another user's directory.
+    """
     ways = [_Way(levels[0], [])]
     for level in levels[1:]:
         above = {parent: number for number, way in enumerate(ways) for parent in way.parents}
@@ -318,7 +321,10 @@ class _Paths:
         return max((self._tree.last_use(each, name) for each in way.parents), default=0)
 
     def _latest_ways(self, path: Names) -> list[_Way]:
-        """Resolve a path's parent in the latest catalog.  `versions` does the same, so both find the same files."""
+        """Return the directories that may contain `path` according to the latest catalog, grouped by owner.
+
+        `versions` resolves paths in the same way, so that an undelete finds the files that `versions` lists.
+        """
         with catalog_tree(self._timeline.target, lambda error: None) as latest:
             return _ways(latest, CatalogSearch(latest, self._timeline, self._timeline.last_at(None)).parents(path))
 

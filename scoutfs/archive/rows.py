@@ -162,7 +162,10 @@ def _build_line(line: CatalogHeader | CatalogRow) -> bytes:
 
 
 def parse_object(number: int, data: bytes) -> tuple[CatalogHeader, Iterator[CatalogRow]]:
-    """Validate a catalog object and return its header and rows.  Both this call and the rows raise DamagedCatalog."""
+    """Validate a catalog object and return its header and an iterator over its rows.
+
+    Raises DamagedCatalog, either immediately or during the iteration.
+    """
     file = gzip.GzipFile(fileobj=io.BytesIO(data))
     last = b""
     try:

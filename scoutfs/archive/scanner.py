@@ -40,7 +40,7 @@ class ChangeFeed:
         self._volume = volume
         self.cursor = cursor
         self._done = set[int]()
-        """Seqs above `cursor` that were already delivered.  The cursor cannot pass an earlier, open transaction."""
+        """Seqs above `cursor` that were already delivered while an earlier transaction was still open."""
 
     def poll(self) -> Iterator[list[int]]:
         """Yield lists of the inodes changed since the last poll.  A list counts as done once the next is requested."""

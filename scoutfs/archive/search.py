@@ -85,7 +85,10 @@ class CatalogSearch:
                 damaged(error)
 
     def _load_holders(self, parents: Iterable[int], name: bytes) -> None:
-        """Load one row for each inode that ever had `name`.  A busy directory has a row in most objects."""
+        """Load one row for each inode that ever had `name` in any of the `parents`.
+
+        Loading all rows would be slow, because a busy directory has a row in most catalog objects.
+        """
         for hits in self._find({index.name_key(ino, name) for ino in parents}).values():
             known = set()
             for hit in sorted(hits, reverse=True):
@@ -128,7 +131,10 @@ class CatalogSearch:
 
 
 def with_first_missing(listed: list[int], run: range) -> Iterator[int]:
-    """Yield the numbers in `run` that are in `listed`, plus the first of each gap, so each gap is reported once."""
+    """Yield the object numbers in `run` that are in `listed`, and the first number of each missing range.
+
+    The caller then reports each range of missing objects only once.
+    """
     expected = run.start
     for number in listed[bisect_left(listed, run.start) : bisect_left(listed, run.stop)]:
         if number != expected:

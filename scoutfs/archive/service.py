@@ -207,7 +207,10 @@ class _Background:
                 time.sleep(TICK)
 
     def _setup(self) -> object:
-        """Return the state that `archive set` and `archive adopt` modify.  A change retries failed jobs immediately."""
+        """Return the policy and the volume's name in the catalog, which `archive set` and `archive adopt` modify.
+
+        Failed jobs are retried immediately when this value changes.
+        """
         return self._volume.stored_policy, self._volume.note("head").get("volume")
 
     def _scan(self) -> None:

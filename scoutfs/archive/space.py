@@ -18,7 +18,7 @@ from scoutfs.archive.volume import ArchivedVolume
 URGENT_PERCENT = 90
 """Target usage in percent when freeing space for a blocked program.  Even recently changed files are then released."""
 ROOM_MIN = 4 << 20
-"""Free bytes needed before a blocked program can continue.  Other nodes hold on to a few free blocks."""
+"""Free bytes needed before a blocked program can continue, allowing for free blocks that other nodes have reserved."""
 _QUEUED_AT_ONCE = 256
 """Number of queued files to read per batch.  It is small because a release often needs only the first few."""
 
@@ -97,7 +97,10 @@ def copy_and_release(volume: ArchivedVolume, inos: list[int], progress: Progress
 
 
 def _release_down_to(volume: ArchivedVolume, percent: int, inodes: Iterator[Inode], *, copies: bool = False) -> int:
-    """Release files until usage falls to `percent`; return the bytes freed.  With `copies`, copy them if needed."""
+    """Release files until usage falls to `percent`, and return the number of bytes freed.
+
+    copies: first archive any file that has no usable copy
+    """
     release = copy_and_release if copies else releaser.release
     freed = 0
 

@@ -113,7 +113,7 @@ class DirectoryTarget(Target):
     """Target in a directory, which must be available at the same path on all hosts."""
 
     _was_checked = False
-    """True once `check` has passed.  Until then a missing marker is normal, because `init` may not have written it."""
+    """True once `check` has passed.  Before that, the marker object may be missing because `init` is still running."""
 
     def check(self) -> None:
         super().check()

@@ -61,7 +61,10 @@ class Timeline:
         return filter(None, (self.header(self.numbers[position]) for position in positions))
 
     def time_of(self, number: int) -> int:
-        """Return an object's time in seconds since 1970.  An outlier is moved between its neighbours' times."""
+        """Return the time of a catalog object, in seconds since 1970.
+
+        A timestamp that is out of order is replaced by a time between those of the neighboring objects.
+        """
         later = (self.numbers[position] for position in range(bisect_right(self.numbers, number), len(self.numbers)))
         before = next(map(self._claimed_time, self.headers_back(number - 1)), 0)
         after = next(map(self._claimed_time, filter(None, map(self.header, later))), self._now)
@@ -75,7 +78,11 @@ class Timeline:
         return stored if before <= stored <= after else (before + after + 1) // 2
 
     def _claimed_time(self, header: CatalogHeader) -> int:
-        """Return a header's time.  Version 0.2.0 wrote none; use the stored time then, which mirroring can advance."""
+        """Return the timestamp in a catalog header.
+
+        Version 0.2.0 wrote no timestamps, so fall back on the object's modification time on the target.  That time is
+        capped, because mirroring the target can make it later.
+        """
         return header.time or min(self._stored_times.get(header.number, 0), self._first_header_time)
 
     @cached_property

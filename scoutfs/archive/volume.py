@@ -68,8 +68,8 @@ class ArchivedVolume(MountedVolume):
     def sync(self) -> None:
         """Commit all changes of this node.
 
-        Like every request, this fails if the node was fenced after the volume was opened.  Writes lost before that
-        belong to other programs, and are not reported.
+        Like every request, this fails if the node was fenced after the volume was opened.  Writes that were lost in an
+        earlier fence belong to other programs, and are not reported.
         """
         self.commit()
 
@@ -154,7 +154,7 @@ class ArchivedVolume(MountedVolume):
 
 
 def upload_number(pack: str) -> int:
-    """Return the byte of the lock file `PACKS` that is locked while a pack is written."""
+    """Return the offset of the byte in the lock file `PACKS` that is locked while `pack` is being uploaded."""
     return int(pack, 16) % _UPLOAD_NUMBERS
 
 

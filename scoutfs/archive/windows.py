@@ -1,6 +1,6 @@
 """Read-ahead cache for packs, which lets adjacent small files share one request.  A cached range is a *window*.
 
-Cloud providers charge per byte, so a window is larger than the read itself only if earlier reads suggest it will pay.
+Cloud providers charge per byte, so the cache reads ahead only if earlier reads suggest that the data will be used.
 """
 
 from __future__ import annotations
@@ -81,7 +81,10 @@ class PackWindows:
         """Account for a read of `size` bytes from a window.  This is a hook for subclasses."""
 
     def _window_for(self, name: str, start: int, end: int, keep: bool) -> tuple[Window | None, bool]:
-        """Return (the window that contains `start`, True if it is new and the caller must fill it)."""
+        """Find or create the cached window that contains the offset `start`, and return (window, is_new).
+
+        The caller must download the data of a new window.  On a cache miss without `keep`, the window is None.
+        """
         with self._lock:
             others = [it for it in self._windows if it.name == name]
             window = next((it for it in others if it.start <= start < it.end), None)
