@@ -120,7 +120,7 @@ class Blocks:
         return data
 
     def is_old_parent(self, blkno: int) -> bool:
-        """Return True if a block looks like a parent of a freed log tree, leaked by the kernel module.
+        """Return True if a block looks like a B-tree parent block that the kernel module leaked from a freed log tree.
 
         See spec 04 §16.35.
         """

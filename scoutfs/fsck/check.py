@@ -341,7 +341,10 @@ class _Check:
             return True
 
     def _note_lost(self, inode: InodeItems) -> None:
-        """Mark the inode as incomplete if any of its items are unreadable, and forget the lost ranges before it."""
+        """Mark the inode as incomplete if any of its items are unreadable.
+
+        Also discard the walker's unreadable key ranges that precede this inode, since they are no longer needed.
+        """
         first = Key(Zone.FS, inode.ino)
         following = Key(Zone.FS, inode.ino + 1)
         self._walker.lost = [(start, end) for start, end in self._walker.lost if end >= first]
@@ -367,7 +370,7 @@ class _Check:
         links.report_directories(report)
 
     def _details(self, lost: int) -> None:
-        """Report leaked blocks. If the first walk found mismatches, walk up to twice more to identify them."""
+        """Report leaked blocks, and the details of any mismatches, which take up to two more metadata passes."""
         files = not self._files_lost and not self._links.agree
         halves = not self._free.halves.agrees
         data = not self._space.agrees

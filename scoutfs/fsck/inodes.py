@@ -65,7 +65,7 @@ class InodeItems:
     ) -> None:
         self.ino = ino
         self.is_incomplete = False
-        """True if some items are unreadable. That was already reported, so missing items are not reported again."""
+        """True if some of the inode's items are unreadable, in which case missing items are not reported separately."""
         self.is_unfinished = False
         """True if `finish` found that the inode is left over from a failed create (spec 06 §2.3)."""
         self._where = f"inode {ino}"
@@ -144,7 +144,10 @@ class InodeItems:
             self._add(Kind.INODE_NEXT_XATTR, next_id=inode.next_xattr_id, id=greatest)
 
     def _is_bare(self, inode: Inode) -> bool:
-        """Return True if the inode has only the items that a create writes before it checks whether the name exists."""
+        """Return True if the inode looks newly created, with no directory entry or data.
+
+        A create leaves such an inode behind if it fails because the name already exists.
+        """
         is_new = inode.nlink == 1 + inode.is_directory and not inode.data_version and self.ino != _ROOT
         return is_new and self._seen.keys() <= {FsType.INODE, FsType.XATTR, FsType.SYMLINK}
 

@@ -75,7 +75,10 @@ class Merge:
 
 
 def mounted_clients(walker: Walker, root: Any, blocks: Blocks) -> Container[int]:
-    """Check the tree of mounted clients. Return their rids, or all possible rids if the tree is corrupt."""
+    """Check the tree of mounted clients, and return their rids.
+
+    If the tree is corrupt, any node could be mounted, so the result contains every possible rid.
+    """
     lost = blocks.lost
     rids = {item.key.first for item in walker.items(root, _MOUNTED_CLIENTS)}
     for rid in sorted(rids):
@@ -213,7 +216,10 @@ def claim_completion(parsed: Any, blocks: Blocks) -> None:
 
 
 def claim_freeing(parsed: Any, blocks: Blocks) -> None:
-    """Claim the remaining blocks of a merged log tree that is being freed. Blocks before its saved key are free."""
+    """Claim the remaining blocks of a merged log tree that is being freed.
+
+    The item's key records the progress: the blocks before that key have already been freed.
+    """
     _claim_softly(parsed.root, _key(parsed.key), blocks)
 
 

@@ -110,9 +110,9 @@ class Walker:
         self.lost: list[tuple[Key, Key]] = []
         """First and last key of each unreadable range; the caller clears the list."""
         self.damaged: list[tuple[Key, Key]] = []
-        """First and last key of each leaf that is unreadable, and of each range with unusable items."""
+        """Key ranges, as (first, last), of unreadable leaves and of unusable items."""
         self.unusable: set[int] = set()
-        """Numbers of the blocks that caused the ranges in `lost`, and of blocks with keys outside their range."""
+        """Numbers of the blocks that are unreadable, or that contain keys outside the range given by their parent."""
 
     def items(self, root: Any, tree: TreeRules) -> Iterator[BlockItem]:
         """Yield the leaf items below a parsed `BtreeRoot`, in strictly increasing order.
@@ -147,7 +147,7 @@ class Walker:
                     self.damaged.append((item.key, item.key))
 
     def _block(self, ref: Ref, level: int, start: Key, end: Key, tree: TreeRules) -> tuple[ItemBlock | None, bool]:
-        """Read and check a block. Return its items (None if it cannot be decoded), and whether it is fully valid."""
+        """Read and check a B-tree block, and return (decoded block, is_valid). The block is None if it is unusable."""
         data = self._blocks.read(ref, Magic.BTREE, tree.name)
         if data is None:
             return None, False
