@@ -34,7 +34,7 @@ _REATTACH = (
 
 
 class ArchiveEvidence:
-    """Knowledge about the archive, gathered from the archiver's surviving xattrs in inode order.
+    """Collector of information about the volume's archive, from the archiver's xattrs that survived the damage.
 
     seq_max: the highest valid seq
     read_block: reads a block of the data device; raises DeviceError
@@ -70,7 +70,10 @@ class ArchiveEvidence:
         return bool(inode.offline_blocks) or self._is_current(inode, xattrs)
 
     def as_recorded(self, new: Inode, xattrs: Mapping[bytes, bytes], extents: list[FileExtent]) -> Inode:
-        """Give the replacement for a lost inode the size and version in its archive record, unless contradicted.
+        """Return the recreated inode `new` with the size and data version from the file's copy record.
+
+        `new` is returned unchanged if the record is invalid, or if the xattrs or extents show that the file has
+        changed.
 
         If the file was overwritten after it was archived, the archiver later detects a conflict and keeps both copies.
         """

@@ -70,7 +70,7 @@ class Entries:
         self._names_there: set[bytes] = set()  # the names in lost+found
 
     def add(self, directory: int, pos: int, copy: Copy, item: BlockItem) -> None:
-        """Add one copy of an entry.  Where the item's key and value overlap, the key is trusted."""
+        """Add one copy of a directory entry.  If the item's key and value disagree on a field, the key is trusted."""
         ino = item.key.first if copy is Copy.LINK else int.from_bytes(item.value[:8], "little")
         # Sort later positions first: if two entries have the same name, the later one replaced the earlier one.
         self._copies.add(_RECORD.pack(directory, _MASK - pos, copy, ino, item.seq) + item.value[_DIRENT.size :])
@@ -140,10 +140,10 @@ class Entries:
         self._write(FoundEntry(directory, pos, ino, name, NEW_SEQ))
 
     def _positions(self, records: Iterator[bytes]) -> Iterator[list[tuple[Copy, FoundEntry]]]:
-        """Yield the copies at each position of a directory, skipping stale copies of entries that were unlinked.
+        """Yield the surviving copies of each entry of a directory, skipping entries that appear to have been unlinked.
 
-        Two copies are stored with the directory and one with the target inode.  The entry counts as unlinked if only
-        one of these two inodes has copies, and that inode may be outdated while the other is known to be current.
+        Two copies are stored with the directory and one with the target inode.  An entry counts as unlinked if its
+        copies survive on only one side, and that side may be outdated while the other side is known to be current.
         """
         for _, group in groupby(map(_unpacked, records), key=lambda copy: copy[1].pos):
             copies = list(group)
@@ -191,7 +191,10 @@ class Entries:
                 self._displaced.append(entry)
 
     def _chosen(self, copies: list[tuple[Copy, FoundEntry]]) -> FoundEntry | None:
-        """Choose an entry by majority among its copies, skipping any whose inode is lost or cannot be linked here."""
+        """Return the version of a directory entry on which most copies agree, or None if no copy is usable.
+
+        A copy is unusable if its inode is lost, or is a directory that cannot have this parent.
+        """
         votes = Counter((entry.ino, entry.name) for _, entry in copies)
         for _, entry in sorted(copies, key=lambda copy: (-votes[copy[1].ino, copy[1].name], copy[0])):
             index = self._table.find(entry.ino)

@@ -41,7 +41,9 @@ def searching_super_block(found: Identity) -> SuperBlock:
 def files_in(
     meta: Device, super_block: SuperBlock, is_doubtful: Callable[[int], bool], *, is_unproven: bool
 ) -> AffectedFiles:
-    """Return the files that have data in doubtful blocks.  Reads every item, so the metadata must be intact.
+    """Return the files that have an extent starting at a data block for which `is_doubtful` returns True.
+
+    This reads every item, so the metadata must be intact.
 
     is_unproven: True to list every file with data, because the data device might belong to another volume
     """

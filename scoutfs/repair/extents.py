@@ -128,7 +128,7 @@ class Extents:
     def resolve(
         self, free: Iterable[Extent], doubts: Container[int], has_copy: Callable[[int], bool], *, may_copy: bool
     ) -> Counter[int]:
-        """Remove outdated extents, and report files that share blocks.  Return the online blocks lost by each inode.
+        """Remove outdated extents, and report files that share blocks.  Return {inode number: online blocks lost}.
 
         free: the free extents that the damaged volume records
         doubts: inodes whose extents may be outdated
@@ -160,7 +160,7 @@ class Extents:
         return lost
 
     def separate(self, copy: Callable[[Extent, int], None]) -> None:
-        """Copy each extent that shares device blocks with an earlier one to free space.
+        """Give each cross-linked extent its own blocks, by copying its data to free space.
 
         copy: function that copies a range of device blocks to the given destination block
 
@@ -208,7 +208,7 @@ class Extents:
             yield Extent(end, self._total - end)
 
     def _sweep(self) -> Iterator[tuple[Claim, int]]:
-        """Yield the extents in device order, each with the highest end block of the extents before it."""
+        """Yield (extent, end) in device order, where `end` is the highest end block of all preceding extents."""
         end = DATA_START_BLKNO
         for claim in map(Claim.parse, self._extents):
             if claim not in self._removed:

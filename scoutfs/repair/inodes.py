@@ -119,7 +119,7 @@ class InodeMender:
                 self._take_extent(item)
 
     def _is(self, kind: DirentType) -> bool:
-        """Return True if the inode has this type.  If its type is still unknown, adopt this one."""
+        """Return True if the inode's file type is `kind`.  If the type is still unknown, set it to `kind` first."""
         if self._kind is None:
             self._kind = kind
         return self._kind is kind
@@ -242,7 +242,11 @@ class InodeMender:
         self._output.item(Key(Zone.FS, inode.ino, FsType.INODE), *self._encoded(inode, value, seq))
 
     def _encoded(self, inode: Inode, value: bytes, seq: int) -> tuple[bytes, int]:
-        """Return `value` and `seq` if `value` correctly encodes `inode`; otherwise a new encoding and `NEW_SEQ`."""
+        """Return the (value, seq) of the item to write for `inode`.
+
+        The stored `value` and `seq` are reused if they are still correct.  Otherwise the inode is encoded with
+        `NEW_SEQ`.
+        """
         is_valid = value and max(_NANOSECONDS.unpack_from(value)) <= _NANOSECONDS_MAX
         if is_valid and decode_inode(inode.ino, value, self._fmt_vers) == inode:
             return value, seq
@@ -272,7 +276,7 @@ class InodeMender:
         return target
 
     def _mended(self, inode: Inode, kind: DirentType, target: bytes) -> Inode:
-        """Return the inode with the fields corrected that depend only on its own items.  Link counts come later."""
+        """Return the inode with its fields corrected to match its own items.  The link count is corrected later."""
         mode = _FORMATS[kind] | (inode.mode & _PERMISSIONS)
         flags = 0
         uid, gid = (0 if owner == _NO_OWNER else owner for owner in (inode.uid, inode.gid))

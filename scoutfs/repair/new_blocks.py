@@ -45,7 +45,7 @@ class NewBlocks:
         return blknos
 
     def _free_blocks(self) -> Iterator[int]:
-        """Yield the blocks that neither the damaged volume nor a later repair attempt could need."""
+        """Yield the metadata blocks that are safe to overwrite, because they hold nothing that a repair needs."""
         evidence = self._evidence
         proven = evidence.free.runs(META_START_BLKNO) if evidence.lost else evidence.used.gaps(META_START_BLKNO)
         for run in proven:

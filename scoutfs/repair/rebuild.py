@@ -184,7 +184,10 @@ def _keep_rule(item: BlockItem, output: NewItems) -> None:
 
 
 def _name(found: list[int], table: InodeTable, entries: Entries, inodes: InodeMender, next_ino: int) -> int:
-    """Link the inodes in `found` into lost+found.  Return 1 if that directory was created, as `next_ino`, else 0."""
+    """Link the inodes in `found` into lost+found, creating that directory as inode `next_ino` if necessary.
+
+    Return the number of inodes created: 0 or 1.
+    """
     if not found:
         return 0
     directory = entries.lost_found

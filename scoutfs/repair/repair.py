@@ -204,7 +204,9 @@ class _Repair:
         return bool(left)
 
     def _with_possible_totals(self, known: Outcome) -> Outcome:
-        """Recheck the volume with corrected block counts if the stored ones are impossible; else return `known`.
+        """Check the volume again with corrected block counts, if the superblock's counts do not fit the devices.
+
+        Return the new result, or `known` if there was nothing to correct.
 
         A rebuild needs correct block counts to find free blocks.
         """
@@ -221,9 +223,10 @@ class _Repair:
         return check_volume(view, self._data, progress=self._progress)
 
     def _recovered(self) -> Outcome | None:
-        """Check the volume with each candidate for the corrupt superblock; return the best result, if it is plausible.
+        """Try to reconstruct a corrupt superblock, by checking the volume with each candidate replacement.
 
-        Each wrong field causes one or two findings, whereas the correct superblock causes none.
+        Return the result of the check with the fewest errors, or None if no candidate is plausible.  Each wrong field
+        causes one or two findings, whereas the correct superblock causes none.
         """
         outcomes = [self._checked_with(possible) for possible in possible_super_blocks(self._meta, self._data)]
         # Reject candidates that leak blocks, because those blocks may be trees whose roots were lost.

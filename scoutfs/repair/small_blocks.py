@@ -30,9 +30,10 @@ _FIXED = ("id", "uuid", "total_meta_blocks", "total_data_blocks", "qconf")
 
 
 def new_quorum_blocks(meta: Device, super_block: SuperBlock) -> dict[int, bytes]:
-    """Return the new contents of the quorum blocks that must change, by byte offset.  No node may be running.
+    """Return {byte offset: new contents} for the quorum blocks that must change.  All nodes must be stopped.
 
-    Corrupt blocks are reset as if their slots had never been used.  The others record that their members have stopped.
+    Corrupt blocks are reset as if their slots had never been used.  In intact blocks, the members are marked as
+    stopped.
     """
     report = Report()
     quorum.check_blocks(meta, super_block.fsid, super_block.quorum_config, report)
@@ -96,7 +97,9 @@ def possible_super_blocks(meta: Device, data: Device) -> list[SuperBlock]:
 
 
 def possible_totals(meta: Device, data: Device, super_block: SuperBlock) -> dict[str, int]:
-    """Return corrected values, from the data device's superblock, for block counts that do not fit the devices.
+    """Return {field: corrected value} for the superblock's block counts that do not fit the devices.
+
+    The corrected values come from the data device's superblock.
 
     A count is omitted if the data device's value does not fit either.  The device is then probably truncated, and
     shrinking the volume would lose whatever is on the missing part.
@@ -112,7 +115,7 @@ def possible_totals(meta: Device, data: Device, super_block: SuperBlock) -> dict
 
 
 def impossible_totals(meta: Device, data: Device, super_block: SuperBlock) -> dict[str, int]:
-    """Return the block count fields that do not fit the devices, each with the device's actual size in blocks."""
+    """Return {field: actual device size in blocks} for the superblock's block counts that do not fit the devices."""
     report = Report()
     superblock.check_totals(super_block, "", meta, data, report)
     sizes = {

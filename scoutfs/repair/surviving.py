@@ -229,7 +229,10 @@ class _Loss(NamedTuple):
 
     @classmethod
     def taken(cls, walker: Walker, tree: CheckedLogTree | None, *, everything: bool = False) -> _Loss:
-        """Collect and clear the lost ranges in `walker`.  With `everything`, any loss counts as a loss of all keys."""
+        """Create a `_Loss` from the unreadable key ranges that `walker` has recorded, and clear them in the walker.
+
+        everything: if any range is unreadable, treat all keys as lost
+        """
         unreadable = walker.lost + walker.damaged
         damaged = walker.damaged
         has_parents = not set(walker.lost) <= set(damaged)

@@ -101,9 +101,10 @@ def take_back(devices: Mapping[str, Device], writes: Sequence[Replacement]) -> N
 
 
 def _witnesses(devices: Mapping[str, Device], writes: Sequence[Replacement]) -> Iterator[Replacement]:
-    """Yield no-op writes for the small blocks that the repair leaves alone, so that `take_back` checks them too.
+    """Yield no-op writes for the quorum blocks and the data superblock, unless the repair already writes them.
 
-    A server or tool always changes one of the small blocks before it uses any free blocks.
+    The undo file then records these blocks, so that `take_back` notices if they change.  A server or tool always
+    changes a superblock or a quorum block before it uses any free blocks.
     """
     places = {("meta", (QUORUM_BLKNO + slot) * SMALL_BLOCK_SIZE) for slot in range(QUORUM_MAX_SLOTS)}
     for role, offset in sorted({*places, ("data", SUPER_OFFSET)} - {(write.role, write.offset) for write in writes}):
