@@ -176,7 +176,7 @@ class Daemon:
         self._config = config
         self._directory = directory
         self._unresponsive: dict[str, threading.Thread] = {}
-        """The thread that timed out on each unresponsive node's control files, by node name."""
+        """{node name: thread} for the threads that timed out while accessing a node's control files."""
 
     def service_all(self) -> bool:
         """Handle all pending requests; return True if every fence succeeded."""
@@ -359,9 +359,9 @@ def _write_result(path: Path) -> None:
 
 
 def _confirm(request: Path) -> None:
-    """Record a successful fence on the metadata device.
+    """Record a successful fence as a confirmation on the metadata device.
 
-    This is for a leader that is mounted with `ro`, where Linux rejects all writes, even to the control files.
+    This is needed if the leader is mounted with `ro`: Linux then rejects all writes, even to the control files.
     """
     try:
         meta = (request.parent.parent / "mount_options" / "metadev_path").read_bytes().removesuffix(b"\n")

@@ -88,7 +88,10 @@ def change_slots(target: str, slots: Mapping[int, SlotAddress], *, force: bool) 
 
 
 def _wanted(report: StatusReport, args: argparse.Namespace) -> tuple[dict[int, SlotAddress], int | None]:
-    """Return (slots after an add, remove or replace action, number of the slot that gets a new address or None)."""
+    """Apply an add, remove or replace action to the current quorum slots, and return (new slots, slot number).
+
+    The slot number identifies the slot that was added or replaced, and is None for a removal.
+    """
     quorum = _quorum(report)
     slots = dict(quorum.config.slots)
     if args.action == "remove":
@@ -167,7 +170,7 @@ def _quorum(report: StatusReport) -> Overview:
 
 
 def _mount(report: StatusReport) -> LocalNodeState:
-    """Choose the local node to send an order to, preferring a member that is connected to a server."""
+    """Choose the local node to carry out a member change, preferring a member that is connected to a server."""
     mounts = [mount for mount in report.mounts if mount.view and not mount.is_offline]
     if not mounts:
         remedy = (

@@ -196,7 +196,10 @@ class CommandParser(argparse.ArgumentParser):
         return options, operands
 
     def _long_option(self, word: str) -> tuple[list[argparse.Action], bool]:
-        """Return the option that a word names or abbreviates, if any, and True if the next word is its value."""
+        """Look up a long option, which may be abbreviated, and return (options, takes_next).
+
+        `options` holds the matching option, or is empty.  `takes_next` is True if the next word is the option's value.
+        """
         name, equals, _ = word.partition("=")
         known = self._option_string_actions
         matches = [name] if name in known else [each for each in known if each.startswith(name)]
@@ -206,7 +209,10 @@ class CommandParser(argparse.ArgumentParser):
         return [option], option.nargs != 0 and not equals
 
     def _short_options(self, word: str) -> tuple[list[argparse.Action], bool]:
-        """Return the options of a word such as `-lap`, and True if the next word is the value of the last one."""
+        """Look up a group of short options such as `-lap`, and return (options, takes_next).
+
+        `takes_next` is True if the next word is the value of the last option.
+        """
         options = []
         for position in range(1, len(word)):
             option = self._option_string_actions.get(f"-{word[position]}")

@@ -66,7 +66,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _show_mounts() -> None:
-    """Enter a new mount namespace and bind our links to control directories at /sys/fs/scoutfs.
+    """Enter a new mount namespace, in which /sys/fs/scoutfs shows the control directories of the user-space nodes.
 
     Raises ScoutfsError.
     """

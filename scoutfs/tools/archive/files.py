@@ -206,7 +206,10 @@ def _without_target(action: str, root: str, batch: list[_Found]) -> Iterator[tup
 
 
 def _as_user(action: str, path: str) -> Description:
-    """Request a release or recall without privileges, and describe the file as far as its readers may see it."""
+    """Run an action on a file as an unprivileged user, and return the part of its state that the user may read.
+
+    A release or recall is only requested here; the archive service carries it out.
+    """
     with MountedVolume(path) as file:
         if action == "release" and file.own_inode().online_blocks:
             os.setxattr(file.fileno(), marks.REQUEST, b"")

@@ -39,7 +39,7 @@ from scoutfs.tools.cluster.network import IsolatedNetwork
 IMAGE_SIZE = 64 << 30
 """Size in bytes of each of the two sparse images, which is the smallest that mkfs.scoutfs accepts without -A."""
 START_TIMEOUT = 60
-"""Seconds allowed for all nodes of a new cluster to become usable.  A busy machine needs several."""
+"""Seconds allowed for all nodes of a new cluster to become usable.  This can take several seconds on a busy machine."""
 CLIENTS_MAX = 200
 
 _DESCRIPTION = "cluster.json"
@@ -307,7 +307,7 @@ class LocalCluster:
             _check(self._start(nr, "umount", ["-f", *attached]))
 
     def _start(self, nr: int, name: str, arguments: Sequence[str]) -> subprocess.Popen[str]:
-        """Start this installation's `mount.scoutfs` or `umount.scoutfs` in a new session, where Ctrl-C misses it."""
+        """Start this installation's `mount.scoutfs` or `umount.scoutfs`, in a new session to shield it from Ctrl-C."""
         module = f"scoutfs.mount.commands.{name}"
         words, environment = self.command(nr, [sys.executable, "-P", "-m", module, *arguments])
         return subprocess.Popen(

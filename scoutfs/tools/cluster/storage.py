@@ -27,7 +27,10 @@ _LOOP_INFO_SIZE = 232
 _SIZE_LIMIT_AT = 32
 """Offset of `lo_sizelimit` in `struct loop_info64`."""
 _STUB = 4096
-"""Size in bytes to which a lower device is shrunk to make all I/O fail.  Volumes never use their first block."""
+"""Size in bytes to which a lower loop device is shrunk to inject I/O errors.
+
+Only the first block stays accessible, and volumes never use that block.
+"""
 _CGROUPS = Path("/sys/fs/cgroup")
 _STALLED = 2
 """The lowest I/O limit that Linux accepts, in bytes per second.  At this rate, one block takes half an hour."""

@@ -212,7 +212,10 @@ def _is_wanted() -> bool:
 
 
 def _repair(request: _Request, outcome: Outcome, automatic: bool, io: SystemIO | None) -> Repaired:
-    """Repair the volume, unless it may be mounted or its data device is in doubt; the result then gives the reason."""
+    """Repair the volume and return the result.
+
+    If the volume may still be mounted or its data device is in doubt, nothing is changed and the result says why.
+    """
     reason = "" if request.offline else reason_not_to_repair(outcome)
     if reason:
         return Repaired(outcome, outcome, reason=reason)

@@ -95,7 +95,10 @@ def module_obstacle(slots: Mapping[int, SlotAddress], *, uses_reservations: bool
 
 
 def _forget_members(meta: Device, super_block: SuperBlock) -> None:
-    """Add our mark to the quorum blocks that the kernel module wrote, or the next server would set the flag again."""
+    """Add our mark to the quorum blocks that the kernel module wrote.
+
+    Otherwise the next server would detect the kernel module from these blocks, and set KERNEL_HOSTS again.
+    """
     mark_members_stopped(meta, super_block)
     for slot in super_block.quorum_config.slots:
         block = read_quorum_block(meta, super_block.fsid, slot)

@@ -21,7 +21,7 @@ AUTO = "auto"
 def choose_method(
     wanted: str, devices: Sequence[Device], slots: Mapping[int, SlotAddress], *, force: bool
 ) -> tuple[str, str]:
-    """Choose the fencing method of a new volume.  Return it with a note for the user, which may be empty.
+    """Choose the fencing method of a new volume.  Return (method, message for the user or "").
 
     The caller must have claimed the devices exclusively.  If nodes of a previous volume have reserved them, `force` is
     required, and those nodes lose their keys.  Raises ScoutfsError.

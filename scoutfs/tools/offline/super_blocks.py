@@ -161,8 +161,8 @@ def check_unused(device: Device, super_block: SuperBlock, purpose: str, is_dead:
 def mark_members_stopped(device: Device, super_block: SuperBlock) -> None:
     """Mark the nodes of all slots as stopped, and replace corrupt quorum blocks.  Call `check_unused` first.
 
-    Otherwise a fenced leader could appear to be running again: its fence is recorded in another slot's block, which is
-    ignored once that slot is removed.
+    Without this step, a fenced leader could appear to be running again.  Its fence is recorded in another slot's block,
+    which is ignored once that slot is removed.
     """
     for slot, block in _read_blocks(device, super_block).items():
         new = with_nodes_ended(block) if isinstance(block, QuorumBlock) else QuorumBlock(super_block.fsid, slot)

@@ -61,9 +61,9 @@ def control_above(directory: Path) -> Path:
 
 @contextlib.contextmanager
 def reading(control: Path) -> Iterator[Path]:
-    """Open a control directory and yield a path that skips repeated lookups.  May block.
+    """Open a control directory, and yield a path through which its files can be read without resolving it again.
 
-    Errors from reading or parsing its files are converted to ControlError.
+    May block.  Errors from reading or parsing its files are converted to ControlError.
     """
     try:
         with walked_once(control) as opened:
@@ -126,7 +126,7 @@ def mounts_of(fsid: int, directories: Iterable[Path]) -> list[Path]:
 
 
 def control_path(control: Path) -> str:
-    """Return the absolute path of a control directory, given it or a link to it, without accessing the mount."""
+    """Return the absolute path of a control directory, without accessing the mount.  `control` may be a symlink."""
     try:
         return str(control.readlink())
     except OSError:

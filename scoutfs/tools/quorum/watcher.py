@@ -1,4 +1,4 @@
-"""Snapshots for `scoutfs quorum watch`: the collector of `scoutfs status`, called repeatedly.
+"""Snapshots for `scoutfs quorum watch`, taken by repeatedly calling the collector of `scoutfs status`.
 
 The reads run in threads rather than in child processes, with at most one in flight for each mount or device.  Otherwise
 a hung device would leave one more unkillable process behind at every poll.
@@ -35,7 +35,7 @@ class Watcher:
     def __init__(self, target: str) -> None:
         self._target = target
         self._pollers: dict[Hashable, Poller[Any]] = {}
-        """The reads, keyed by function and arguments.  One that timed out stays here for the next snapshot to await."""
+        """Pollers by function and arguments.  A read that timed out is kept, so the next snapshot can wait for it."""
         self._collector = StateCollector(self._start_read, quorum_only=True)
         self._latest: CollectedVolume | None = None
 

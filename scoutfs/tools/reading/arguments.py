@@ -134,7 +134,10 @@ def operands_on_mount(args: argparse.Namespace) -> Mounted | None:
 
 
 def mount_to_ask(args: argparse.Namespace) -> Mounted | None:
-    """Return the mount that `args` names if it may have uncommitted changes, or None if the devices are to be read."""
+    """Return the mount that `args` names if the command should query it for uncommitted changes.
+
+    Return None if the command should read the devices instead.
+    """
     mounted = operands_on_mount(args)
     return mounted if mounted is not None and mounted.has_changes and args.metadev is None else None
 

@@ -54,10 +54,10 @@ class _Place(NamedTuple):
 
 
 def on_mount(first: str, others: Sequence[bytes] = ()) -> Mounted | None:
-    """Return the mount that contains the path `first`, with the files named on it, or None if it is not on ScoutFS.
+    """Return the mount that contains the path `first`, or None if the path is not on ScoutFS.
 
-    If all of `others` are paths on the same mount, `first` and each of them name a file, as for ls(1).  Otherwise
-    `first` is a base directory for those that are not.
+    The result also lists the files that the operands name.  If all of `others` are on the same mount, every operand
+    names a file, as for ls(1).  Otherwise `first` is the base directory for the operands that are not on that mount.
     """
     try:
         mounts = mount_table()

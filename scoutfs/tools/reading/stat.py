@@ -72,7 +72,10 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _mounted_fields(args: argparse.Namespace, named: Mapping[bytes, Operand], word: bytes) -> dict[str, Any]:
-    """Ask a node for the fields of a file or inode number.  Unlike the devices, it also knows uncommitted changes."""
+    """Return the inode fields of a file or inode number, as the mounted node reports them.
+
+    Unlike a read from the devices, this includes uncommitted changes.
+    """
     if args.inode:
         path = args.device
         ino = _number(word)

@@ -1,8 +1,8 @@
 """The collector behind `scoutfs status`, `quorum`, `quorum watch`, `member` and `metrics`.
 
 It finds the volumes that a path names and their mounts on this host, and reads the control directories and the metadata
-devices.  Any of those may hang, so each read runs in the background and has a deadline.  Deadlines are `time.monotonic`
-seconds.  The collector judges nothing; `scoutfs.tools.status.report` does.
+devices.  Any read may hang, so each one runs in the background and has a deadline, in `time.monotonic` seconds.  The
+collector only gathers state; `scoutfs.tools.status.report` assesses it.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from scoutfs.tools.status.mounts import LocalNodeState, Place, places, read_quor
 from scoutfs.tools.status.volume import VolumeState, identify, read_quorum, read_volume
 
 _FIRST_SHARE = 0.6
-"""Fraction of the timeout for the first phase, which reads the mounts to find their device, or vice versa."""
+"""Fraction of the timeout for the first phase, which finds the device of a mount or the mounts of a device."""
 
 
 class Read(Protocol):

@@ -99,7 +99,7 @@ class LocalNodeState:
 
     @property
     def last_fence(self) -> dict[str, Any]:
-        """The time, reason and losses from when this node was last fenced, or an empty dict if it never was."""
+        """Details of this node's most recent fence (time, reason and losses); empty if it was never fenced."""
         return (self.metrics.get("fenced") or {}).get("last") or {}
 
     @property

@@ -60,7 +60,10 @@ def _is_in_election(status: QuorumStatus) -> bool:
 
 
 def _has_heartbeat(status: QuorumStatus, leader: int) -> bool:
-    """Return True if a member has recently received a message from slot `leader`, or is that slot and is not stuck."""
+    """Return True if the member with this `status` has recently received a message from the slot `leader`.
+
+    If the member is in that slot itself, return True unless it leads and its heartbeat timer is long overdue.
+    """
     if status.slot == leader:
         return status.role is not Role.LEADER or status.timeout > -HEARTBEAT_SILENCE
     return leader in status.last_recv and status.last_recv[leader].time > -HEARTBEAT_SILENCE

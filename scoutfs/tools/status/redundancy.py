@@ -12,9 +12,9 @@ _LOOPBACK = "localhost"
 
 
 def indispensable_hosts(config: QuorumConfig, clients: Iterable[str]) -> dict[str, int]:
-    """Return {host: number of its slots} for each host whose loss would stop the nodes of other hosts.
+    """Return {host: number of its slots} for each host whose loss would leave too few members to elect a leader.
 
-    Hosts are told apart by their addresses.  A cluster on one host has no others that could be stopped.
+    Hosts are identified by their addresses.  The result is empty if the whole cluster runs on a single host.
 
     clients: IP addresses of the nodes without a slot
     """

@@ -30,7 +30,10 @@ LONG_WAIT = 10.0
 """Seconds of waiting for a cluster lock or a commit step after which a problem is reported."""
 
 RECENT_FENCE = 3600.0
-"""Seconds for which a fenced client that has not rejoined is reported.  Without a slot, it may be gone on purpose."""
+"""Seconds for which a fenced client that has not rejoined is reported as a problem.
+
+The time is limited because a node without a quorum slot may have been shut down on purpose.
+"""
 
 
 class ProblemSeverity(IntEnum):
@@ -242,7 +245,7 @@ def _slots(volume: VolumeState, mounts: tuple[LocalNodeState, ...]) -> tuple[Slo
 
 
 def _missing(volume: VolumeState, view: SlotView, silent: Collection[int]) -> str:
-    """Return why the metadata device shows a slot to have no member, or "" if it has one.
+    """Return the reason why a quorum slot has no running member, judging by the metadata device, or "" if it has one.
 
     silent: the slots that are not responding to this host
     """

@@ -153,7 +153,10 @@ def _copy(files: Filesystem, source: bytes, args: argparse.Namespace, copier: Co
 
 
 def _copy_lost_found(files: Filesystem, target: bytes, copier: Copier) -> None:
-    """Copy lost+found unless the walk already did.  It is missed if damage turns up only after the root was listed."""
+    """Copy the virtual lost+found directory of a damaged volume, unless it has already been copied.
+
+    The tree walk misses this directory if the damage is discovered only after the root was listed.
+    """
     if copier.found_lost or files.damage is None or not files.damage.holes:
         return
     try:
