@@ -10,9 +10,10 @@ from collections.abc import Iterable
 
 
 def confirm_dead_advice(rids: Iterable[int], host: str) -> str:
-    """Return the advice to confirm the death of the nodes `rids`, which ran on `host`.
+    """Return a message that advises running `scoutfs confirm-dead` for the nodes `rids`, which ran on `host`.
 
-    A host that is merely unreachable, or whose storage hangs, could still write after its blocks are reallocated.
+    The message warns that the host must be powered off or rebooted.  A host that is merely unreachable, or whose
+    storage hangs, could still write after its blocks are reallocated.
     """
     names = " ".join(f"{rid:016x}" for rid in rids)
     return f"only if {host} is powered off or has rebooted, not merely unreachable, run: scoutfs confirm-dead {names}"

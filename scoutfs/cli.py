@@ -40,7 +40,7 @@ _SIMILARITY = 0.75
 _HELP = ("help", "-h", "--help")
 _ALL = ("-a", "--all")
 _INFORMATION = (*_HELP, "version", "-V", "--version")
-"""First arguments that the program answers itself, without a command."""
+"""Words that ask for the help or the version instead of naming a command."""
 
 _INTERRUPTED = 128 + signal.SIGINT
 
@@ -121,9 +121,9 @@ def _run(command: Subcommand, arguments: list[str]) -> int:
 
 @contextmanager
 def _killed_by_interrupt(command: Subcommand) -> Iterator[None]:
-    """Give SIGINT its default action while a command runs that may block in a mount.
+    """Let SIGINT kill the process while it runs a command that can block on a mount.
 
-    A signal that has a handler does not end the wait for a blocked request, so Ctrl-C would do nothing.
+    A signal that has a handler does not interrupt a blocked filesystem request, so Ctrl-C would otherwise do nothing.
     """
     is_main_thread = threading.current_thread() is threading.main_thread()
     has_default_handler = signal.getsignal(signal.SIGINT) is signal.default_int_handler
