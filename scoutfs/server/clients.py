@@ -39,7 +39,10 @@ LAST_MEMBER_TIMEOUT = 4.0
 """Seconds that the last member delays its unmount, so that other nodes that are unmounting still have a server."""
 
 CLOSING_TIME = 3.0
-"""Seconds that the remaining nodes get to commit after `LAST_MEMBER_TIMEOUT`.  A hung node is not waited for longer."""
+"""Extra seconds, after `LAST_MEMBER_TIMEOUT`, for the remaining nodes to commit.
+
+This bounds the wait for a hung node.
+"""
 
 ROSTER_INTERVAL = 0.25
 """Seconds between checks of the roster while a FAREWELL request is pending."""
@@ -291,7 +294,11 @@ class Clients:
         return [each.rid for each in unheard if self._is_member(each)] if self.own_rid in self._farewells else []
 
     def heard(self, rid: int) -> bool:
-        """Record that a node sent a message.  Return True if `leaving` may have been waiting for it."""
+        """Record that a node sent a message.
+
+        Returns True if the leader was waiting for this sign of life before leaving, so `leaving` should be called
+        again.
+        """
         was_awaited = rid in self._unheard
         self._unheard.discard(rid)
         return was_awaited
@@ -397,7 +404,10 @@ class Clients:
         return now >= self.started + RECOVERY_TIME
 
     def narrow(self, running: Mapping[int, int]) -> None:
-        """Stop waiting for members missing from `running`, the {rid: slot} of members that may still be running."""
+        """Stop waiting for the members that are no longer running.
+
+        running: {rid: slot} for the members that may still be running
+        """
         self.expected = {rid: slot for rid, slot in self.expected.items() if running.get(rid) == slot}
 
     def deadline(self, now: float) -> float | None:
@@ -451,7 +461,7 @@ class Clients:
         )
 
     def _may_come_back(self, now: float) -> bool:
-        """Return True while recorded nodes still have time to reconnect.  After that they are fenced."""
+        """Return True if recorded nodes are still missing and their time to reconnect has not run out."""
         return bool(self.recorded) and not self.recovery_is_over(now)
 
     def _is_settling(self, now: float) -> bool:

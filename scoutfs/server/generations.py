@@ -19,7 +19,7 @@ STEP_INTERVAL = 2.0
 
 
 async def advance_generation(volume: GroupCommit, test_storage: Callable[[], Awaitable[None]]) -> None:
-    """Advance the generation after every interval in which files changed or a step failed, until cancelled.
+    """Periodically advance the generation if files have changed or the last attempt failed.  Runs until cancelled.
 
     test_storage: writes to both devices; raises ScoutfsError on failure
     """

@@ -254,7 +254,10 @@ class ServerRun:
         self._began = boot_time()
         """Time at which this run was created."""
         self._elected = self._began
-        """A time by which our ELECT record was on disk.  With `confirm`, valid only after `_wait_confirmed`."""
+        """An upper bound on the time at which our ELECT record reached the disk.
+
+        If the server was started with `confirm`, this is valid only after `_wait_confirmed`.
+        """
         self._lost: int | None = None
         """Rid of the previous leader, if its heartbeats timed out and its host is unreachable."""
         self._address = server.config.slots[own.slot]
@@ -470,7 +473,10 @@ class ServerRun:
         return Authority(check_leads, Grants(lease_length(blocks[own.slot], own.term), earlier_end))
 
     async def _check_predecessor(self, blocks: Blocks) -> None:
-        """Check whether the previous leader's host is down.  Skipped after a network outage, which may persist."""
+        """Check whether the previous leader's host is down.
+
+        The check is skipped after a network outage, because the network may not have fully recovered.
+        """
         server = self._server
         leader = silent_predecessor(blocks, self._own.term, server.last_received)
         if leader is None or time.monotonic() < server.members().wary_until:
@@ -520,7 +526,11 @@ class ServerRun:
         return 0.0 if leader.rid == self._lost else time_to_stop(blocks, leader)
 
     async def _host_answers(self, address: str) -> bool:
-        """Probe a host on its quorum slot's port, which firewalls must leave open, or on our port if it has no slot."""
+        """Return True if the host at `address` responds to a connection attempt.
+
+        The probe uses the port of the host's quorum slot, which firewalls must leave open, or our own port if the host
+        has no slot.
+        """
         slots = (slot for slot in self._slots.config.slots.values() if slot.address == address)
         slot = next(slots, SlotAddress(address, self._address.port))
         return address == self._address.address or await host_answers(slot)

@@ -79,14 +79,14 @@ class VolumeRequests:
         """Nodes with open transactions up to this seq have already been asked to commit for a merge."""
         self._recalls = Recalls()
         self._delaying_merge: tuple[tuple[int, int], ...] = ()
-        """The (rid, seq) of the open transactions that the last GET_LOG_TREES timed out waiting for."""
+        """The (rid, seq) of each transaction that was delaying a merge when the last GET_LOG_TREES timed out."""
         self._merging: dict[int, int] = {}
         """The seq of the merge part that this server has assigned to each node, by rid."""
         self._has_merged_trees = trio.Event()
         self._has_merged_trees.set()
 
     def waits(self) -> list[tuple[int, Hashable]]:
-        """Return (rid, what) for each commit or merge by node `rid` that other nodes are waiting for."""
+        """Return (rid, awaited work) for each commit or merge by a node that other nodes are waiting for."""
         return [
             *((rid, "recall") for rid in self._recalls),
             *((rid, ("commit", seq)) for rid, seq in self._delaying_merge),
@@ -134,7 +134,7 @@ class VolumeRequests:
                 pass
 
     async def _change(self, rid: int, make: Callable[[ServerVolume], _Result]) -> _Result:
-        """Make a change that allocates resources to a node.  Raises Declined if the node has left or been fenced."""
+        """Commit a change that allocates resources to a node.  Raises Declined if the node has left or been fenced."""
 
         def checked(volume: ServerVolume) -> _Result:
             if not is_recorded(volume, rid):

@@ -198,7 +198,10 @@ class Service:
             raise ScoutfsError(f"accepting connections: {error.strerror}", error.errno or errno.EIO) from error
 
     async def _close(self) -> None:
-        """Flush pending responses and disconnect.  A node that misses its FAREWELL response needs another server."""
+        """Send the pending responses and disconnect all clients.
+
+        A node that misses its FAREWELL response would need another server in order to unmount.
+        """
         self._listener.close()
         # Clients that disconnect from here on are moving to the next server, so they must not be fenced.
         self._fencing.cancel()
@@ -433,7 +436,10 @@ class Service:
         self._changed()
 
     async def _answer_farewells(self) -> None:
-        """Answer farewells in batches.  Each batch is reclaimed first, because a response may stop the server."""
+        """Answer FAREWELL requests in batches.
+
+        All nodes in a batch are reclaimed before any is answered, because a response may cause the server to stop.
+        """
         while True:
             await self._farewells_due.wait()
             self._farewells_due = trio.Event()
@@ -499,7 +505,7 @@ class Service:
             self._clients_changed()
 
     def _shut_out(self, view: FenceView) -> float:
-        """Disconnect and refuse a fenced node.  Return the seconds for which its lease may still allow it to read."""
+        """Disconnect a fenced node and refuse its greetings.  Return the seconds for which it may still read."""
         connection = self._connections.get(view.rid)
         if connection is not None:
             connection.close("the node is fenced")

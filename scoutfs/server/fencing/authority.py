@@ -14,7 +14,10 @@ from scoutfs.network.session import PeerRequest, ServerSession
 from scoutfs.storage.lease import Clock, Lease, boot_time
 
 CHECKS_PER_LEASE = 8
-"""Number of quorum block reads per lease period.  A granted lease is up to one such interval short of a full one."""
+"""Number of times that the server reads the quorum blocks per lease period.
+
+A granted lease may fall short of the full length by up to the interval between two reads.
+"""
 
 
 class Authority:

@@ -1,4 +1,4 @@
-"""Monitoring of the server's clients: it collects their state, and fences the nodes that `eviction` selects.
+"""Monitoring of the server's clients, and fencing of the nodes that `eviction` selects.
 
 See spec 02 §6.4, §7 and spec 03 §3.5, §3.6.
 """
@@ -29,7 +29,7 @@ RECONNECT_TIMEOUT = 20.0
 """Seconds that a client has to reconnect; after that it is fenced."""
 
 HEARD_TIME = 3.0
-"""Seconds after its last sign of life during which a member counts toward the leader's majority.
+"""Seconds for which a member still counts toward the leader's majority after its last sign of life.
 
 This value, QUIET_TIME and the interval between host probes are scaled by `Limits.pace`.
 """

@@ -32,16 +32,22 @@ SUSPICION = 1.5
 """Seconds that a node's timeout may run before the server starts testing its own storage."""
 
 TEST_AGE_MAX = 2.0
-"""Maximum seconds between the start of the last successful storage test and a node's deadline, for it to be fenced."""
+"""Maximum age of a successful storage test, in seconds at a node's deadline, that still allows fencing the node."""
 
 STEP_GAP_MAX = 2.5
-"""Longest normal gap between steps, in seconds, scaled by `Limits.pace`.  A longer one means the server was paused."""
+"""Longest normal gap between calls of `Eviction.step`, in seconds, before scaling by `Limits.pace`.
+
+A longer gap means that the server was paused.
+"""
 
 FULL_PACE_TIMEOUT = 4.0
 """Heartbeat timeout, in seconds, at and above which `Limits.pace` is 1."""
 
 STORAGE_TIMEOUT_SHARE = 3
-"""Divisor of the evict timeout that gives the time until a storage test counts as hung or a faulty leader resigns."""
+"""Ratio of the evict timeout to the leader's timeout for its own faults.
+
+After that shorter timeout, a storage test counts as hung, and a leader with a faulty host resigns.
+"""
 
 
 class EvictionRule(Enum):

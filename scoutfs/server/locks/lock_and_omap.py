@@ -134,13 +134,13 @@ class LockAndOmapService:
             del self._revocations[revoked]
 
     def waits(self) -> list[tuple[int, Hashable]]:
-        """Return (rid, what) for each response from node `rid` that other nodes are waiting for."""
+        """Return (rid, awaited response) for each response from a node that other nodes are waiting for."""
         wanted = [(rid, id) for (rid, id), lock in self._revocations.items() if self.locks.is_wanted(lock.key, rid)]
         maps = [(rid, (command, id)) for command, each in self._maps.items() for rid, id in each.waits()]
         return [*wanted, *maps, *self.file_locks.waits()]
 
     def newly_late(self, now: float) -> set[int]:
-        """Return the nodes not reported before that have held a revoked lock for `REVOKE_WARNING` seconds.
+        """Return the nodes that have held a revoked lock for `REVOKE_WARNING` seconds and were not reported before.
 
         Call this regularly: a revocation is timed from the first call that sees it.
         """

@@ -77,7 +77,7 @@ class _Requested(NamedTuple):
 
 
 class _Revoked(NamedTuple):
-    """Lock that a client was asked to downgrade to `new_mode`."""
+    """A held lock that its client was asked to downgrade to `new_mode`."""
 
     held: _Held
     new_mode: LockMode

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from scoutfs.format.recalls import WantedBlock
 
 LIFETIME = 3.0
-"""Seconds after its last request until a node is dropped from the board."""
+"""Seconds for which a node stays on the board after its last request."""
 
 
 class RecallBoard:
@@ -22,7 +22,10 @@ class RecallBoard:
         self._takers: dict[int, float] = {}  # by rid: time of the last request from a node with an archiver
 
     def post(self, rid: int, wanted: Sequence[WantedBlock], now: float) -> list[WantedBlock]:
-        """Replace a node's wanted list.  Return it with any recall errors, or [] if no node has an archiver."""
+        """Replace the list of offline blocks that a node is waiting for.
+
+        Returns that list with any recall errors filled in, or [] if no node has an archiver.
+        """
         self._expire(now)
         errors = {entry.ino: entry.error for entry in self._posts.get(rid, (0, []))[1]}
         self._posts[rid] = now, [entry for entry in wanted if not errors.get(entry.ino)]

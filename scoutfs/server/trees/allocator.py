@@ -68,7 +68,7 @@ class ServerAllocator:
 
     @property
     def few(self) -> int:
-        """A block count small enough to free one at a time, or to leave for a later change."""
+        """The number of blocks that counts as small: few enough to free individually, or to leave for later."""
         return min(_FEW, self.targets.of_change // 8)
 
     def is_low(self, blocks: int) -> bool:

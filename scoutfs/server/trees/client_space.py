@@ -62,7 +62,10 @@ class Space(Lists):
         item.data_freed = self.data_freed.root.fields()
 
     def give_metadata(self, volume: ServerVolume, clients: int) -> None:
-        """Refill the metadata list for a transaction, and update its low-space flag.  `clients` nodes are writing."""
+        """Refill the metadata block list for a new transaction, and update the list's low-space flag.
+
+        clients: number of nodes that are writing to the volume
+        """
         targets = volume.targets
         each = targets.shared_by(clients)
         if self.meta_avail.head.total_nr > 2 * each.client:
@@ -89,21 +92,30 @@ class Space(Lists):
         self.data_avail.flags = _low_flag(is_low)
 
     def recall_data(self, volume: ServerVolume, kept: int) -> None:
-        """Return all but `kept` free data blocks to the volume, or as many as fit in one change."""
+        """Give the node's free data blocks back to the volume, except for `kept` blocks.
+
+        The node keeps more if the metadata budget for moving extents runs out.
+        """
         _move(volume, volume.data_alloc, self.data_avail, self.data_avail.total_len - kept)
         self.data_avail.flags = 0  # not low on space: the next transaction can be given more
 
     def lend_data(self, volume: ServerVolume, parts: Sequence[Extent]) -> int:
-        """Move `parts` from the volume's free space to `data_freed`, as far as one change allows; return the count."""
+        """Lend the free extents `parts` to the node by moving them to its `data_freed` tree.
+
+        Returns the number of blocks moved, which falls short if the metadata budget for moving extents runs out.
+        """
         total = sum(part.length for part in parts)
         return _move(volume, self.data_freed, volume.data_alloc, total, parts=parts).blocks
 
     def return_freed_data(self, volume: ServerVolume) -> bool:
-        """Return as much freed data to the volume as one change allows.  The result is True if none is left."""
+        """Give a batch of the node's freed data blocks back to the volume.  Return True if no more remain."""
         return _return(volume, self.data_freed)
 
     def return_all(self, volume: ServerVolume) -> bool:
-        """Return as much space to the volume as one change allows.  The result is True if none is left."""
+        """Give all of the node's free space back to the volume.
+
+        Returns False if there was too much to move in one batch, in which case the caller must call again.
+        """
         self.take_back(volume)
         return _return(volume, self.data_avail) and _return(volume, self.data_freed)
 
@@ -139,7 +151,10 @@ def _move(
     zones: Zones = NO_ZONES,
     parts: Sequence[Extent] = (),
 ) -> Moved:
-    """Move as many free extents as one change allows, but at least one.  Call again to move the rest."""
+    """Move up to `total` blocks of free extents from `source` to `to`.
+
+    Stops when the metadata budget runs out, but always moves at least one extent.  Call again to move the rest.
+    """
     least = to.blocks_of_change() + source.blocks_of_change() + volume.allocator.few
     budget = max(volume.targets.move_budget, least)
     return move_extents(to, source, total, volume.allocator, zones=zones, budget=budget, parts=parts)

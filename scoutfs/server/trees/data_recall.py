@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 
 RECALL_TIMEOUT = 10.0
-"""Seconds that a node in need of blocks waits for a node that holds them to commit."""
+"""Seconds that a node without free data blocks waits for the nodes that hold them to commit."""
 
 _KEPT_SHARE = 8
 """Divisor for recalls: afterward, all nodes together keep 1/_KEPT_SHARE of the free blocks."""

@@ -1,6 +1,6 @@
 """GET_LOG_TREES, which opens a node's next transaction and starts a log merge if one is due (spec 03 §8.2, §8.5).
 
-The request may take several steps, each of which is a separate change.  The node sees only the final result.
+The request may take several steps, each of which is applied atomically.  The node sees only the final result.
 """
 
 from __future__ import annotations
@@ -162,10 +162,11 @@ def _held_data(volume: ServerVolume, rid: int, newest: Mapping[int, Any]) -> dic
 
 
 def _check_room(volume: ServerVolume, rid: int, clients: int) -> None:
-    """Raise NoBlocks if the volume is too full for a new node that would bring the writers up to `clients`.
+    """Raise NoBlocks if the volume is too full to admit another read-write node.
 
-    Members, and a node that is alone, are always admitted.  Without them, files could not be deleted from a full
-    volume.
+    Quorum members and a sole writer are always admitted, so that files can still be deleted from a full volume.
+
+    clients: number of read-write nodes, including the new node
     """
     has_room = volume.allocator.free_blocks >= volume.targets.needed_to_join(clients)
     if not (has_room or clients == 1 or is_member(volume, rid)):

@@ -1,8 +1,8 @@
 """Group commit, the only writer of the volume's shared trees (spec 03 §7).
 
-Changes that arrive together share a commit, and each change is atomic.  A change that raises Declined has modified
-nothing.  If a change fails halfway, the whole commit is rolled back and the other changes are rerun without it.  So
-changes need no undo code, and no superblock ever refers to a partial change.
+A *change* is a function that updates these trees atomically.  Changes that arrive together share a commit.  A change
+that raises Declined has modified nothing.  If a change fails halfway, the whole commit is rolled back and the other
+changes are rerun without it.  So changes need no undo code, and no superblock ever refers to a partial change.
 """
 
 from __future__ import annotations

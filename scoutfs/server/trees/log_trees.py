@@ -159,7 +159,7 @@ def rotate_srch_log(volume: ServerVolume, trees: Any) -> None:
 def finalize(volume: ServerVolume, trees: Any, *, reclaim: bool = False) -> bool:
     """Return a log tree's free space to the volume, and mark the tree finalized.
 
-    Returns False if the space did not all fit in one change; call again in another change to finish.
+    Returns False if there was too much space to move in one batch; call again to finish.
 
     reclaim: True if the node is gone, so its open transaction is discarded
     """
@@ -180,4 +180,4 @@ def finalize(volume: ServerVolume, trees: Any, *, reclaim: bool = False) -> bool
 
 
 Step = Callable[[ServerVolume], bool]
-"""A change that is repeated in successive commits until it returns True."""
+"""A function that updates the volume in batches.  It is called in successive commits until it returns True."""

@@ -1,6 +1,6 @@
 """The end of a merge: splicing its parts into the filesystem tree and freeing its inputs (spec 04 §12.4).
 
-Each function runs as one change.  The allocator limits how much a change can do, and later changes do the rest.
+Each call is one atomic update.  The allocator limits how much it can do, so the work may take several calls.
 """
 
 from __future__ import annotations
@@ -114,7 +114,7 @@ def end_merge(volume: ServerVolume, status: Any) -> None:
 
 
 def free_merged(volume: ServerVolume) -> bool:
-    """Free as many blocks of merged log trees as one change allows.  Return True if none are left."""
+    """Free a batch of blocks from the log trees that have been merged.  Return True if no more remain."""
     used = 0
     bounds = zone_bounds(Zone.LOG_MERGE_FREEING)
     while (item := volume.log_merge.next(*bounds)) is not None:
@@ -133,7 +133,7 @@ def free_merged(volume: ServerVolume) -> bool:
 
 
 AGAIN = b"again"
-"""The result by which `get_log_merge` asks to be called again in a new change."""
+"""The value that `get_log_merge` returns if it has more work to do and must be called again."""
 
 
 def get_log_merge(volume: ServerVolume, rid: int) -> bytes | None:

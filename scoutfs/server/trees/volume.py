@@ -88,7 +88,10 @@ class ServerVolume:
         self.total_data_blocks: int = raw.total_data_blocks
         self.writer = BlockWriter(reader, new_seq)
         self.failed_flushes: int | None = None
-        """The value of `Health.failed_flushes` before this commit's first change, if other threads also flush."""
+        """The value of `Health.failed_flushes` when work on this commit began.
+
+        It is set only if other threads also flush the device.
+        """
         self.allocator = ServerAllocator(self.writer, raw, targets)
         self.fs_root = self._tree(raw.fs_root)
         self.logs_root = self._tree(raw.logs_root)

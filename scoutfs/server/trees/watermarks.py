@@ -23,7 +23,10 @@ from scoutfs.metadata.allocator import (
 from scoutfs.metadata.free_extents import MOVE_RESERVE, blocks_of_change
 
 FULL_META_BLOCKS = 1 << 20
-"""Size, in 64 KiB metadata blocks, from which the kernel module's watermarks apply: 64 GiB, its mkfs minimum."""
+"""Volume size, in 64 KiB metadata blocks, at and above which we use the kernel module's watermarks.
+
+This is 64 GiB, the minimum that the kernel module's mkfs accepts.
+"""
 
 PARTS_MAX = 8
 """Maximum number of requests plus completions that a merge can have at one time."""
@@ -33,13 +36,16 @@ _FULL_CLIENTS = 5
 _DATA_SHARE = 8
 """Divisor for small volumes: a node gets at most 1/_DATA_SHARE of the data device."""
 _GATHERED_SHARE = 8
-"""Divisor that batches frees: the server drains a freed list only at 1/_GATHERED_SHARE of its target size."""
+"""Divisor for batching frees: the server drains a freed list once it holds 1/_GATHERED_SHARE of the target size."""
 _SERVER_LEAST = 512
 _CLIENT_LEAST = 128
 _MERGE_LEAST = 96
 _LOG_LEAST = 64
 _CHANGE_LEAST = 20 + MOVE_RESERVE + 2 * blocks_of_change(2)
-"""Minimum block budget for a change: enough to move one free extent, plus a margin.  Less might never succeed."""
+"""Minimum number of blocks that one atomic update may allocate: enough to move a free extent, plus a margin.
+
+With a smaller budget, an update might never succeed.
+"""
 _MERGED_SHARE = 4
 """Divisor for merging: all log trees together may use 1/_MERGED_SHARE of the free space before they are merged."""
 _TINY_SHARE = 8
@@ -133,9 +139,11 @@ class AllocatorWatermarks:
         return self.server + clients * (each.client + each.log) + min(clients, PARTS_MAX) * self.merge
 
     def needed_to_join(self, clients: int) -> int:
-        """Return the free metadata blocks needed to admit a node that brings the total to `clients`.
+        """Return the number of free metadata blocks needed to admit another node.
 
-        With less than this, all nodes would run low on space before each had filled one log tree.
+        With fewer, the nodes would run low on space before each had filled one log tree.
+
+        clients: number of nodes, including the new node
         """
         each = self.shared_by(clients)
         return each.client + clients * each.log + self.merging(clients)
@@ -150,9 +158,11 @@ class AllocatorWatermarks:
         return limit if limit < MERGE_BUDGET_BLOCKS else None
 
     def data_wanted(self, had: int, free: int, others: int = 1) -> int:
-        """Return how many data blocks to give a client that holds `had`, out of the volume's `free` blocks.
+        """Return the number of free data blocks to give to a client.
 
-        An equal share is left for each of `others` other nodes, unless the remaining space is too small to divide.
+        had: free data blocks that the client already holds
+        free: free data blocks in the volume
+        others: number of other nodes; an equal share is left for each, unless `free` is too small to divide
         """
         if had >= self.data_low:
             return 0
