@@ -85,7 +85,7 @@ class Publish(NamedTuple):
 
 
 FOUND_FENCED = "the quorum blocks show that this node was fenced"
-"""The `Left.error` of a member that finds it has been fenced.  Its node must then stop."""
+"""The value of `Left.error` when a member discovers that it has been fenced.  Its node must then stop."""
 
 
 class Left(NamedTuple):

@@ -61,7 +61,10 @@ HEARTBEAT_PUBLISH_INTERVAL = 0.5
 """Minimum seconds between snapshots if role, term and server are unchanged.  A snapshot costs more than a heartbeat."""
 
 _DRAIN_MAX = 1024
-"""Maximum datagrams received in one go: enough to drain the socket buffer, but a flood cannot starve the timers."""
+"""Maximum number of datagrams received per batch.
+
+This is enough to drain the socket buffer, yet keeps a flood from starving the timers.
+"""
 
 _STRICTLY_AFTER = 1e-6
 """Seconds added to a deadline, because a timeout expires only when the time is strictly past it."""
@@ -457,7 +460,10 @@ class Agent:
                 blocks[slot] = QuorumBlock(self._volume.fsid, slot)
 
     def _senders_checked(self, blocks: Blocks, now: float) -> list[Action]:
-        """Pass to the election the waiting messages that the freshly read blocks confirm, and drop the bogus ones."""
+        """Check the waiting messages against freshly read blocks.
+
+        Deliver the verified messages and drop forged ones.
+        """
         checked = self._senders.end_read(blocks, now)
         self._perform(self._election.senders_read(blocks, now))
         for message in checked.admitted:
@@ -505,7 +511,10 @@ class Agent:
         return blocks
 
     async def _check_keys(self, blocks: Blocks) -> None:
-        """Leave the quorum if the blocks show a leader that shares no key with us, before the election sees them."""
+        """Leave the quorum if the blocks show a leader that shares no key with us.
+
+        This check runs before the blocks are passed to the election.
+        """
         self._keys.learn(blocks)
         if self._key_refusal is None and has_foreign_leader(blocks, self._keys.ids):
             text = await self._run_sync(lambda: leader_refusal(self._volume, blocks, self._keys.ids))

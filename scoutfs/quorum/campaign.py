@@ -70,7 +70,7 @@ class Campaign:
 
     @property
     def disk_breaks_tie(self) -> bool:
-        """True if our own vote is enough to win, so that only the quorum blocks can reveal a living leader."""
+        """True if our own vote is enough to win, so we must check the quorum blocks for a live leader first."""
         return self._rules.break_ties_by_disk and (self._voter.votes_needed == 1 or self._takes_over)
 
     def expect_heartbeat(self, now: float) -> None:
@@ -133,7 +133,7 @@ class Campaign:
                 self._show_life(blocks, now)
 
     def prefer_ours(self, blocks: Blocks, now: float) -> None:
-        """Apply the preference for our members over the kernel module's (spec 07 §9).
+        """Favour members that run this implementation over those that run the kernel module (spec 07 §9).
 
         While any member runs the kernel module, our timeouts get a head start.  If such a member leads, we challenge
         it.

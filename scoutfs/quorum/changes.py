@@ -188,7 +188,7 @@ def _resign(situation: Situation, rid: int) -> Step:
 def _hand_over(situation: Situation, slots: Collection[int]) -> Step:
     """Choose as successor the first of `slots` that shares a key with every connected node.
 
-    A leader would fence the nodes that it shares no key with.
+    The new leader would fence any node with which it has no key in common.
     """
     if not Roster.of(situation.used_blocks).can_elect(situation.connected):
         return _again(_ABSENT)

@@ -466,7 +466,7 @@ class Election:
         voter.note_heartbeat(beat, now)
 
     def _withdraw_doubt(self, now: float, *, writes: bool) -> None:
-        """Withdraw our doubt after a heartbeat, so that the leader can extend leases without first answering it.
+        """Withdraw our doubt after a heartbeat, so that the leader can extend leases without answering the doubt.
 
         writes: True to write the block now.  False for a heartbeat from another term: a higher term is about to be
             recorded anyway, and an older one must cause no action.

@@ -40,7 +40,10 @@ class KeyGuard:
         return replace(mark or Mark(self._rid), key_ids=self.ids) if self.ids else mark
 
     def learn(self, blocks: Blocks) -> None:
-        """Learn each member's current run from freshly read blocks.  A datagram must name its receiver's run."""
+        """Update the `MemberRun` of each member from freshly read blocks.
+
+        Every datagram must identify the current run of its receiver's member process.
+        """
         self._blocks = blocks
         self._sealer.runs |= {slot: MemberRun.of(block) for slot, block in blocks.items() if block is not None}
         strays = module_members(blocks) if self.ids else frozenset()
@@ -51,7 +54,7 @@ class KeyGuard:
         self._strays = strays
 
     def begun(self, own: QuorumBlock) -> dict[int, Message]:
-        """Learn our own run from our BEGIN record, and return {slot: message} to announce it to the other members.
+        """Take our own `MemberRun` from our BEGIN record.  Return {slot: message} to announce it to the other members.
 
         Without the announcement, we would reject the leader's heartbeats as stale until it next read the blocks.
         """

@@ -80,7 +80,11 @@ def refusal(volume: Volume, blocks: Blocks, ids: Collection[int]) -> str:
 
 
 def mismatch_text(start: str, theirs: Collection[int], ours: Collection[int]) -> str:
-    """Return an error message, with advice, about having no key in common.  `start` introduces the IDs `theirs`."""
+    """Return the error message for nodes that have no key in common, including advice on how to fix it.
+
+    start: the phrase that precedes the other side's key IDs in the message
+    theirs, ours: the key IDs of the other side and of this node
+    """
     if not theirs:
         remedy = "unmount the volume on all hosts before the first mount with a key, or mount without key_file"
     else:

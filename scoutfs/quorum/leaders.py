@@ -152,7 +152,10 @@ def has_stepped_down(leader: Leader, last_received: Mapping[int, Exchange]) -> b
 
 
 def silent_predecessor(blocks: Blocks, term: int, last_received: Mapping[int, Exchange]) -> Leader | None:
-    """Return the last leader before `term` if its heartbeats timed out; None if it stepped down or was never heard."""
+    """Return the last leader before `term` if its heartbeats timed out.
+
+    Returns None if that leader stepped down, or if we never received a message from it.
+    """
     elected = {slot: block.event(Event.ELECT) for slot, block in blocks.items() if block is not None}
     earlier = (Leader(slot, event.term, event.rid) for slot, event in elected.items() if 0 < event.term < term)
     last = max(earlier, key=lambda leader: leader.term, default=None)
@@ -224,9 +227,9 @@ def may_name(blocks: Blocks, rid: int) -> bool:
 
 
 def with_nodes_ended(block: QuorumBlock) -> QuorumBlock:
-    """Return the block with the STOP and END records added that its nodes never wrote.
+    """Return a copy of the block with any missing STOP and END records added.
 
-    This keeps later leaders from fencing those nodes, so they must be known to be dead.
+    Later leaders will then not fence those nodes, so the caller must know that the nodes are dead.
     """
     if (leader := block.leader) is not None:
         block = block.updated(Event.STOP, leader.rid, leader.term, leader.ts)

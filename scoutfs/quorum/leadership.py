@@ -86,7 +86,10 @@ class Leadership:
         self._block.elected(self._voter.term)
 
     def timer(self, now: float) -> bool:
-        """Send a heartbeat and poll the blocks when due, or resign if I/O hangs.  Return True if we sent one."""
+        """Send a heartbeat and poll the blocks when due, or resign if I/O hangs.
+
+        Return True if a heartbeat was sent.
+        """
         voter = self._voter
         if self._rules.watch_blocks_while_leading and voter.timeouts.is_stuck(self.server.is_waiting, now):
             problem = "the server did not stop" if self.server.is_stopping else "the server did not start"
@@ -127,7 +130,10 @@ class Leadership:
         voter.record(Event.TERM)  # this makes the successor wait for our STOP; see `time_to_stop`
 
     def resign(self, text: str, now: float) -> None:
-        """Step down without waiting for our server, which may be hung.  It is fenced unless it records STOP."""
+        """Step down without waiting for our server, which may be hung.
+
+        The next leader fences this node unless it records STOP in time.
+        """
         self._send_resignation(self._voter.term)
         self._step_down(logging.ERROR, text, now)
 
@@ -149,18 +155,24 @@ class Leadership:
         self.watch = self.watch.heard_from(slot)
 
     def learn_fenced(self, rids: frozenset[int], blocks: Blocks) -> None:
-        """Add the fenced members listed in other marks to ours, and drop any whose blocks no longer show them."""
+        """Add `rids`, which other members list as fenced, to the fenced members in our own mark.
+
+        Nodes that the quorum blocks no longer show as running are dropped.  Does nothing if any block is unreadable.
+        """
         if None not in blocks.values():
             self.fenced = (self.fenced | rids) & running_rids(blocks)
 
     def node_fenced(self, rid: int) -> None:
-        """List a node that our server has fenced in our mark, if it was a member."""
+        """Record that our server has fenced a node.  If the node was a member, list it in our mark."""
         if rid in self.watch.roster.rids - self.fenced:
             self.fenced = self.fenced & running_rids(self.watch.blocks) | {rid}
             self.rewrite_mark()
 
     def rewrite_mark(self) -> None:
-        """Rewrite our block if our server is up.  If it is still starting, its FENCE record will carry the mark."""
+        """Write our current mark to our quorum block, if our server is up.
+
+        If the server is still starting, the mark will be written along with the FENCE record instead.
+        """
         if self.leads_its_server and self.server.status is ServerStatus.UP:
             self._voter.record(Event.FENCE)
 

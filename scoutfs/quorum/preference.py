@@ -33,7 +33,7 @@ def our_members(blocks: Blocks) -> list[int]:
 def has_yielded(block: QuorumBlock | None) -> bool:
     """Return True if the block shows that a kernel module leader has stepped down.
 
-    The kernel module sends no RESIGNATION then; the only sign is a TERM record with a higher term than its ELECT.
+    Such a leader sends no RESIGNATION.  The only sign is a TERM record with a higher term than its ELECT.
     """
     return block is not None and block.is_of_module and block.event(Event.TERM).term > block.event(Event.ELECT).term
 

@@ -1,8 +1,8 @@
 """The roster: the members that the quorum blocks show as part of the running cluster (spec 07 §10.3).  Pure.
 
 Safety depends on fencing; votes only decide which member may fence.  So a running cluster does not need votes from
-slots whose nodes have left or been fenced.  The kernel module does not know this rule, so it applies only while no
-member runs the kernel module.
+slots whose nodes have left or been fenced.  The kernel module always counts all slots, so the roster is used only while
+no member runs the kernel module.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from scoutfs.quorum.candidacy import votes_to_win
 from scoutfs.quorum.leaders import Blocks, fenced_rids
 
 QUIET_TIME = 3.0
-"""Seconds without a block write after which a member must be either in contact with its leader or dead."""
+"""Seconds after which a member that has not written its block is either dead or in contact with its leader."""
 
 _LONG_AGO = -float("inf")
 
@@ -51,7 +51,10 @@ class Roster(NamedTuple):
 
     @classmethod
     def of(cls, blocks: Blocks) -> Roster:
-        """Build the roster from all slots' blocks.  An unreadable block may hide any member, so it bars hand-over."""
+        """Build the roster from the quorum blocks of all slots.
+
+        If any block is unreadable, `hands_over` is False, because that block might belong to any kind of member.
+        """
         rids = running_rids(blocks) - marked_as_fenced(blocks)
         hands_over = all(
             block is not None and (block.event(Event.BEGIN).rid not in rids or block.has(MemberFeature.HAND_OVER))
@@ -113,7 +116,7 @@ class MemberWatch(NamedTuple):
         return self._replace(roster=roster, seen=seen)
 
     def heard_from(self, slot: int) -> MemberWatch:
-        """Return the view after a datagram from `slot`, whose member is then no longer given up on."""
+        """Return the view after a datagram has arrived from `slot`.  The sender is removed from `given_up`."""
         if not self.given_up or slot not in self.seen:
             return self
         return self._replace(given_up=self.given_up - {self.seen[slot][0].event(Event.BEGIN).rid})

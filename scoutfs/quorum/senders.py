@@ -60,7 +60,7 @@ class _Waiting(NamedTuple):
 
 
 class CheckedMessages(NamedTuple):
-    """The waiting messages that a read of the blocks has settled.
+    """The waiting messages that were accepted or rejected after a read of the quorum blocks.
 
     admitted: verified messages, oldest first
     refused: messages whose term was not recorded in time; they probably came from another program
@@ -133,7 +133,10 @@ class SenderFilter:
         return _FOREVER if waits else deadline
 
     def timer_waited(self, deadline: float, now: float) -> None:
-        """Keep an overdue timer from waiting again.  Call this after handling the messages from `end_read`."""
+        """Keep an overdue election timer from being deferred for a second read of the blocks.
+
+        Call this after handling the messages that `end_read` returned.
+        """
         if now > deadline:
             self._expired = deadline
 
@@ -146,7 +149,10 @@ class SenderFilter:
             self._hinted = now
 
     def end_read(self, blocks: Blocks, now: float) -> CheckedMessages:
-        """Check the waiting messages against the freshly read blocks, and return those that are now settled."""
+        """Check the waiting messages against the freshly read blocks.
+
+        Return the accepted and the rejected messages.
+        """
         assert self._read_since is not None
         began = self._read_since
         self._read_since = None

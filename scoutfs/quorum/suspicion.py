@@ -19,14 +19,14 @@ LONGEST_MS = round(LENGTH * 1000)
 
 
 class DurableDoubt(NamedTuple):
-    """A doubt that has been continuously on disk in our block for `age` seconds, and stays there until our ELECT."""
+    """A doubt that has been in our on-disk block for `age` seconds without a break, and remains until our ELECT."""
 
     doubt: Doubt
     age: float
 
 
 def first_terms(term: int, heartbeat_timeout: float) -> LeaseTerms:
-    """Return a new leader's initial lease terms.  They assume that earlier servers granted maximum-length leases."""
+    """Return a new leader's initial lease settings, which assume that earlier servers granted the longest leases."""
     return LeaseTerms(term, min(round(heartbeat_timeout * 1000), LONGEST_MS), LONGEST_MS)
 
 
@@ -51,7 +51,7 @@ def last_terms(blocks: Blocks) -> LeaseTerms | None:
 
 
 def due_doubt(blocks: Blocks, until_election: float) -> Doubt | None:
-    """Return the doubt to record now, if any, when our heartbeat timeout expires in `until_election` seconds.
+    """Return the doubt to record now, or None.  Our heartbeat timeout expires in `until_election` seconds.
 
     The doubt is recorded as late as the lease length allows, so that a brief loss of heartbeats costs nothing.
     """
@@ -62,7 +62,10 @@ def due_doubt(blocks: Blocks, until_election: float) -> Doubt | None:
 
 
 def doubters(blocks: Blocks, term: int, answers: int) -> int:
-    """Count the members with an unanswered doubt about the leader of `term`, which has given `answers` answers."""
+    """Count the members whose doubt about the leader of `term` is still unanswered.
+
+    answers: the number of times that this leader has answered doubts so far
+    """
     doubts = (block.own_mark.doubt for block in blocks.values() if block is not None)
     return sum(doubt is not None and doubt.term == term and doubt.answers >= answers for doubt in doubts)
 

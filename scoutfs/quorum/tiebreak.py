@@ -18,7 +18,10 @@ from scoutfs.quorum.timeouts import LEASE
 
 
 def is_asked_for_life(before: Blocks, blocks: Blocks, own_slot: int) -> bool:
-    """Return True if another member that is missing heartbeats has written its block since the poll `before`."""
+    """Return True if another member is asking the leader for a sign of life on disk.
+
+    A member that receives no heartbeats asks by rewriting its block.  `before` holds the blocks from the previous poll.
+    """
     others = (block for slot, block in blocks.items() if block is not None and slot != own_slot)
     return any(block.own_mark.is_unled and block != before.get(block.slot) for block in others)
 

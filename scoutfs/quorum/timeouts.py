@@ -39,10 +39,13 @@ RESIGNATION_BACK_OFF = 5.0
 """Extra delay before campaigning again after resigning because a majority could not reach our server."""
 
 QUICK_FAILURE = 5.0
-"""Minimum healthy server run time.  Each failure sooner than this doubles the delay before our next campaign."""
+"""Run time below which a server failure counts as quick.  Each quick failure doubles our campaign back-off."""
 
 BOOT_TIMEOUTS = 3
-"""Number of heartbeat timeouts that a member waits for the leader after a crash, in case its host is rebooting too."""
+"""Number of heartbeat timeouts that a member waits for the leader after a crash.
+
+The extra time allows for the leader's host to be rebooting too.
+"""
 
 _DOUBLINGS_MAX = 8
 
@@ -66,7 +69,7 @@ class Timeouts:
 
     @property
     def storage(self) -> float:
-        """Time for which a leader's I/O may hang.  It covers a path failover even if the heartbeat timeout is short."""
+        """Time limit for a leader's hung I/O: enough for a path failover, even with a short heartbeat timeout."""
         return max(STOP_TIMEOUT, self.heartbeat_timeout)
 
     def elected(self) -> None:

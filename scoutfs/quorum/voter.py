@@ -174,7 +174,7 @@ class Voter:
         self.held.append(message)
 
     def dequeue(self) -> Message | None:
-        """Remove and return the oldest queued message, or None if there is none or we are still holding."""
+        """Remove and return the oldest queued message.  Return None if there is none or our term is not yet durable."""
         return self.held.popleft() if self.held and not self.is_holding else None
 
     def receive(self, message: Message, now: float) -> bool:
