@@ -43,11 +43,18 @@ def is_running(directory: Path | None = None) -> bool:
 
 
 def is_needed(own: str, members: Iterable[str]) -> bool:
-    """Return True if this host needs a fence daemon: the address `own` is local and some of `members` are not."""
+    """Return True if this host needs a fence daemon, because some quorum members are on other hosts.
+
+    own: this node's IP address; the result is False unless it belongs to this host
+    members: the IP addresses of the members
+    """
     return is_local(own) and not all(map(is_local, members))
 
 
 def address_file(request: Path) -> Path:
-    """Return the path of the address file in a fence request's directory.  It has two possible names (spec 07 §6.2)."""
+    """Return the path of the address file in a fence request's directory.
+
+    The file has one of two names (spec 07 §6.2).
+    """
     file = request / "inet_addr"
     return file if os.path.exists(file) else request / "ipv4_addr"

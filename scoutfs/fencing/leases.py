@@ -8,7 +8,10 @@ from __future__ import annotations
 import math
 
 LENGTH = 4.0
-"""Maximum lease length in seconds.  Servers wait out earlier servers' leases, so changing it needs a new extension."""
+"""Maximum lease length in seconds.
+
+A new server relies on this value to wait out earlier leases, so changing it requires a new protocol extension.
+"""
 
 DRIFT = 0.01
 """Maximum fraction by which one host's clock may run faster than another's."""
@@ -48,7 +51,10 @@ class Grants:
         self._revoked: set[int] = set()
 
     def confirmed(self, began: float) -> None:
-        """Extend the server's own lease after a read of the blocks, started at `began`, found no successor or doubt."""
+        """Extend the server's own lease, because the quorum blocks showed no later leader and no doubt.
+
+        began: the time at which the read of the blocks started
+        """
         self.authority = max(self.authority, began + self.length)
 
     def grant(self, rid: int, now: float) -> float:

@@ -2,8 +2,8 @@
 
 Every node keeps a file in `paths.mounts_directory()`, and all its processes hold a lock on that file through one
 inherited descriptor.  The kernel releases the lock only when the last process has exited and its last write has
-returned.  A server that needs to fence a node checks the file first.  A free lock proves that the node is dead; if the
-lock is held, the recorded processes must be killed.  A node without a file is left to the fence daemon.
+returned.  A server that needs to fence a node checks the file first.  If the file is unlocked, the node is dead.
+Otherwise the recorded processes must be killed.  A node without a file is left to the fence daemon.
 """
 
 from __future__ import annotations
@@ -88,7 +88,10 @@ class Process:
 
     @property
     def is_ending(self) -> bool:
-        """True if the process has exited or been killed.  Only the lock shows whether a write is still in flight."""
+        """True if the process has exited or been killed.
+
+        It may still have a write in flight; only the release of the node's lock rules that out.
+        """
         try:
             # Read `status` first.  If the process dequeues its SIGKILL between the two reads, `stat` shows it exiting.
             status = Path(f"/proc/{self.pid}/status").read_text(errors="replace")
@@ -298,10 +301,10 @@ class Registration:
             os.pwrite(self._fd, self.record.build(), 0)
 
     def release(self, *, clean: bool) -> None:
-        """Close the descriptor, giving up this process's hold on the lock.
+        """Close the descriptor, which drops this process's reference to the lock.
 
-        clean: True to remove the file too, since no leader will fence a node that left cleanly.  Otherwise the file
-            stays, and its free lock proves that the node is dead.
+        clean: True to also remove the lock file, because a node that left cleanly will never be fenced.  If False, the
+            file is kept, so that a fencer can later find it unlocked and conclude that the node is dead.
         """
         if self._fd < 0:
             return
@@ -485,7 +488,10 @@ def _read_live(path: Path) -> NodeRecord | None:
 
 
 def _verdict_of_free_lock(record: NodeRecord, host: HostIdentity, file: tuple[int, int]) -> Verdict:
-    """Decide whether a free lock proves death.  It does not if the file is a copy in a cloned machine or container."""
+    """Decide whether an unlocked lock file proves that its node is dead.
+
+    The file proves nothing if it is a copy, for example in a cloned machine or container.
+    """
     same_boot = record.host.boot_id == host.boot_id
     if same_boot and record.file in ((), file):
         return _dead("no process holds its lock")
@@ -536,7 +542,7 @@ def _lock_is_free(fd: int) -> bool:
 
 
 def _kill_holder(process: Process, file: os.stat_result) -> bool:
-    """Kill the process if it is still the recorded one and has `file` open.  Return True if it was killed."""
+    """Kill the process if its pid has not been reused and it has `file` open.  Return True if it was killed."""
     if process.pid in (0, 1, os.getpid()):
         return False
     return process.send_signal(signal.SIGKILL, lambda: _has_open(process.pid, file))

@@ -317,7 +317,10 @@ class FenceRequests:
             await self._take_confirmation(request)
 
     async def _take_confirmation(self, request: _Request) -> bool:
-        """Complete a request if the node is confirmed dead.  That is not proof, so it only counts as fenced."""
+        """Complete a request if the node is confirmed dead.
+
+        A confirmation is weaker than proof, so the node is marked as fenced rather than dead.
+        """
         confirmed = await self._has_confirmation(request.rid)
         if confirmed and not (request.fenced or request.is_settled):
             self._log(logging.INFO, f"fenced rid {request.rid:016x}: it is confirmed dead on the metadata device")

@@ -38,7 +38,7 @@ SWEEPING = (1 << 64) - 1
 """The epoch value during a sweep.  While it is set, a missing key does not mean that its node was fenced."""
 
 _STANDING, _EPOCH = range(2)
-"""Indexes into a node's shared numbers: its `_Standing`, and the last epoch in which it saw its key registered."""
+"""Indexes into `shared`, which holds the node's `_Standing` and the last epoch in which its key was seen registered."""
 
 _NOBODY = int.from_bytes(b"SCNOBODY")
 """A key that no host ever registers, used to test the preempt command."""
@@ -174,7 +174,10 @@ class Registrant:
         return self._shared[_STANDING] == _Standing.VERIFIED
 
     def take_free_paths(self) -> set[int]:
-        """Register on the paths that have no key.  Return the keys on the other paths, which `join` would replace."""
+        """Register our key on every path that has none yet.
+
+        Returns the keys found on the remaining paths, which `join` would replace.
+        """
         found: set[int] = set()
         for unit in self._units:
             for path in sorted(unit.paths()):
@@ -185,7 +188,7 @@ class Registrant:
         return found - {self._key}
 
     def join(self, dead: frozenset[int]) -> None:
-        """Register for the first time, replacing this host's existing key.  Its earlier nodes must all be dead.
+        """Register for the first time, replacing this host's existing key.  The host's earlier nodes must all be dead.
 
         dead: the keys of those earlier nodes.  They are removed, even from paths that are down or renamed, and
             recorded as dead, even if no leader has fenced them yet.
@@ -279,7 +282,11 @@ class Registrant:
             withdraw_key(unit, self._key, self._needs_placeholder)
 
     def _needs_placeholder(self, others: set[int]) -> bool:
-        """Return True if the reservation is still needed and no unfenced key among `others` would keep it alive."""
+        """Return True if `PLACEHOLDER` must stay registered to keep the device reserved after we leave.
+
+        That is the case if a fenced node may still have a write in flight, and the remaining keys, `others`, all belong
+        to fenced nodes.
+        """
         try:
             recorded = self._records.read()
         except KeyRemoved:
@@ -297,7 +304,11 @@ class Registrant:
         return True
 
     def _check_not_removed(self) -> None:
-        """Raise KeyRemoved if our key is recorded as fenced, or is missing and no sweep or reset explains why."""
+        """Raise KeyRemoved if this node has been fenced.
+
+        A node counts as fenced if the records list its key, or if the key has disappeared even though no sweep or
+        new reservation could have removed it.
+        """
         states = [unit.read() for unit in self._units]
         epoch = self._read_unfenced().epoch
         for unit, state in zip(self._units, states):
@@ -491,9 +502,9 @@ def _replace_key(unit: Unit, path: str, key: int, new: int) -> bool:
 
 
 def _key_of(unit: Unit, path: str) -> list[int]:
-    """Return a path's key as a list of one, or [] if it has none.
+    """Return a list containing the key registered on `path`, or [] if the path has no key.
 
-    A device does not report which path has which key.  But it lets a path change only its own, so each key is tried.
+    Devices do not report which path has which key.  A path can change only its own key, though, so we try each in turn.
     """
     for key in set(unit.read().keys):
         with contextlib.suppress(ReservationError):
