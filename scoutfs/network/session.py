@@ -52,7 +52,7 @@ class PeerRequest:
 
 @dataclass(frozen=True, slots=True)
 class Response:
-    """Response to our request with this `id`; the payload is empty if there is an error."""
+    """The peer's response to our request `id`.  The payload is empty if the response is an error."""
 
     command: Command
     id: int
@@ -101,7 +101,10 @@ class Session:
     # -- sending -------------------------------------------------------------------------------------------------
 
     def request(self, command: Command, payload: bytes = b"") -> int:
-        """Queue a request and return its id; it is kept until `receive` returns its response, or until `forget`."""
+        """Queue a request and return its id.
+
+        The request stays pending until `receive` returns its response or `forget` is called.
+        """
         id = self._next_id
         self._next_id += 1
         self._requests[id] = self._queue(_Queued(command, id, payload, False, NetError.NONE))
@@ -210,7 +213,10 @@ class Session:
             self._unacknowledged[response.command is Command.LOCK] -= 1
 
     def _answered(self, frame: Frame) -> Response | None:
-        """Return the response if id and command match one of our requests."""
+        """Match a response to our pending request with the same id and command.
+
+        Return None if there is no such request.
+        """
         header = frame.header
         seq = self._requests.get(header.id)
         if seq is None or self._open[seq].command is not header.command:
