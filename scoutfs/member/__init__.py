@@ -1,1 +1,1 @@
-"""Member process of a node: election agent, server, and the link to the mount process."""
+"""A node's member process, which runs the election agent and the server, and its link to the mount process."""

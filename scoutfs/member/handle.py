@@ -1,4 +1,4 @@
-"""The mount process's handle of its member process: startup, requests, reported state, and supervision."""
+"""The mount process's handle to its member process: startup, requests, reported state, and supervision."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ from scoutfs.storage.volume import Volume
 __all__ = ["MemberHandle", "MemberOptions", "spawn_member"]
 
 START_TIMEOUT = 30.0
-"""Seconds for a new member to bind its socket and to read the quorum blocks."""
+"""Seconds that a new member is given to bind its socket and read the quorum blocks."""
 
 RECORD_INTERVAL = 0.5
-"""Seconds between two attempts to record the end of a member."""
+"""Seconds between attempts to record END on behalf of a dead member process."""
 
 
 def spawn_member(
@@ -84,15 +84,15 @@ def spawn_member(
 
 
 class MemberHandle:
-    """Handle of a node's member.  The supervisor restarts the member process if it exits unexpectedly.
+    """A handle to a node's member process, which the supervisor restarts if it exits unexpectedly.
 
     `status`, `counters`, `fences` and `server` hold the values that the member last reported.  `on_change` is called
     after each change, in the event loop of `run`.
 
     sock: our end of the link
     slot: None while the node is only a client; a member that has failed keeps its slot
-    wanted: memory through which the supervisor learns the slot
-    record_end: records that the dead member of a slot has ended, see `scoutfs.member.process.record_end`
+    wanted: shared memory that passes the slot number to the supervisor
+    record_end: records END in a slot whose member process has died; see `scoutfs.member.process.record_end`
     registration: the node's record on this host, which is updated with the PID of each new process
     """
 
@@ -108,14 +108,14 @@ class MemberHandle:
         self.supervisor = supervisor.pid
         """PID of the supervisor; 0 once it has exited."""
         self.pid = 0
-        """PID of the last member process; 0 before the first one has started."""
+        """PID of the most recent member process; 0 until the first has started."""
         self.slot = slot
         self.alive = False
         """True while a member process is running and has reported `started`."""
         self.left: str | None = None
-        """Reason why the last member process ended; None while it runs, and after it has left cleanly."""
+        """The reason why the last member process exited; None if it is still running or left cleanly."""
         self.found_fenced = trio.Event()
-        """Set if the member has read in the quorum blocks that this node was fenced."""
+        """Event set when the member learns from the quorum blocks that this node has been fenced."""
         self.counters: dict[str, int] = {}
         self.fences: tuple[FenceView, ...] = ()
         self.server: dict[str, Any] = {}
@@ -133,27 +133,27 @@ class MemberHandle:
         self._log: Log = lambda level, text: self._early_lines.append((level, text))
 
         self._options: dict[str, int] = {}
-        """Options that were changed at run time.  Each new member process has to receive them again."""
+        """Options changed at run time, which must be sent again to each new member process."""
         self._may_serve = False
-        """True after `let_serve`."""
+        """True once `let_serve` has been called."""
         self._key_requests: deque[trio.MemorySendChannel[str]] = deque()
-        """Channels of the `set_keys` calls that are waiting for an answer, oldest first."""
+        """Reply channels for the pending `set_keys` calls, oldest first."""
         self._status: QuorumStatus | None = None
 
         self._leaving = False
-        """True after `leave` or `kill`: the supervisor has to exit too."""
+        """True once `leave` or `kill` has been called, which means that the supervisor must exit too."""
         self._is_killed = False
-        """True after `kill`: nothing more may be written on the member's behalf."""
+        """True once `kill` has been called, after which nothing may be written on the member's behalf."""
         self._is_resigning = False
         """True while `resign` is waiting for the member to leave."""
         self._has_left = slot is None
         """True if the member has reported `left`, or none was started."""
         self._is_idle = slot is None
-        """True if no member process is running, and the supervisor will not start one unasked."""
+        """True if no member process is running, and the supervisor will not start one until `join` is called."""
         self._failure = ""
-        """Text of the last `failed` message.  It explains the following `died` better than the exit status does."""
+        """Text of the last `failed` message, which is reported instead of the exit status when `died` follows."""
         self._start_failure: ScoutfsError | None = None
-        """Error of a member process that failed before any had started in this slot."""
+        """The error from a failed startup, if no member process has started successfully in this slot yet."""
         self._changed = trio.Event()
         self._process_ended = trio.Event()
         """Set once the supervisor has exited, and `run` has finished cleaning up after it."""
@@ -163,20 +163,23 @@ class MemberHandle:
 
     @property
     def status(self) -> QuorumStatus | None:
-        """Latest status, with times from time.monotonic(); None before the first.  A dead member is a follower."""
+        """The member's latest quorum status, or None if it has not reported yet.
+
+        Times are from `time.monotonic`.  If the member process is dead, its role is shown as follower.
+        """
         if self.alive or self._status is None:
             return self._status
         return replace(self._status, role=Role.FOLLOWER)
 
     @property
     def is_leader(self) -> bool:
-        """Value of `quorum/is_leader`."""
+        """True if this member is the leader, as shown in `quorum/is_leader`."""
         return self.alive and self._status is not None and self._status.is_leader
 
     # -- requests ----------------------------------------------------------------------------------------------------
 
     def set_option(self, name: str, value: int) -> None:
-        """Send the new value of a mount option."""
+        """Send the new value of a mount option to the member process."""
         self._options[name] = value
         self._outbox.append("option", [name, value])
 
@@ -199,7 +202,7 @@ class MemberHandle:
         self._outbox.put("server unreachable", lambda: None)
 
     def let_serve(self) -> None:
-        """Allow this and all later member processes to start a server, see `MemberOptions.may_serve`."""
+        """Allow the current and all future member processes to start a server; see `MemberOptions.may_serve`."""
         self._may_serve = True
         self._outbox.put("may serve", lambda: None)
 
@@ -208,11 +211,14 @@ class MemberHandle:
         self._outbox.append("take over", is_wanted)
 
     async def changed(self) -> None:
-        """Wait for the next change of the state."""
+        """Wait until the member's reported state changes."""
         await self._changed.wait()
 
     async def join(self, slot: int) -> None:
-        """Start a member in `slot` on a client; return once it is taking part in the quorum.  Raises ScoutfsError."""
+        """Turn this client into the member for `slot`, and wait until it has joined the quorum.
+
+        Raises ScoutfsError.
+        """
         if self._leaving or not self.supervisor or not self._is_idle:
             raise ScoutfsError("the supervisor of this node has exited: mount the volume again", errno.ESRCH)
         self.slot = slot
@@ -419,7 +425,7 @@ class MemberHandle:
                 self._registration.set_children(*filter(None, (self.pid, self.supervisor)))
 
     def _died(self, reason: str) -> None:
-        """Record that a member process has exited or failed to start.  A repeated reason is not logged again."""
+        """Record that a member process has exited or failed to start.  The same reason is not logged twice in a row."""
         if self._leaving:
             self._end_processes()
         elif self.pid and reason != self.left:
@@ -432,7 +438,7 @@ class MemberHandle:
         self._status = self.status  # now a follower, so that the next process does not appear to start as the leader
 
     def _ended(self) -> None:
-        """Reap the supervisor, and log its exit if that was not requested."""
+        """Reap the supervisor, and log its exit if it was unexpected."""
         self._supervisor.reap()
         self.alive = False
         self.supervisor = 0
@@ -446,7 +452,7 @@ class MemberHandle:
         self._notify()
 
     async def _end_for_member(self, stream: trio.SocketStream) -> None:
-        """Record END for a member that will not be restarted.  Until then, other hosts count it as running."""
+        """Record END for a member that will not be restarted, so that other hosts stop counting it as running."""
         # Wait for EOF on the link.  It comes when the member's last thread exits, so after its server's last write.
         with contextlib.suppress(trio.BrokenResourceError):
             while await stream.receive_some():

@@ -1,4 +1,4 @@
-"""Protocol between the mount process and its member process: messages of `scoutfs.host.lines` over a socket pair.
+"""The protocol between the mount process and its member process, in `scoutfs.host.lines` format over a socket pair.
 
 | kind from the member | payload |
 |---|---|
@@ -48,8 +48,8 @@ QUEUE_MAX = 1000
 class LinkOutbox:
     """Queue of outgoing messages.  Any thread may add messages, and one task sends them.
 
-    `put` keeps only the latest value of each kind, and computes it when it is sent.  `append` keeps all messages in
-    order, except that log lines are limited.  Appended messages are sent before the values of `put`.
+    `put` keeps only the latest message of each kind, and computes its payload just before sending.  `append` keeps all
+    messages in order, except that log lines are limited.  Appended messages are sent before the values of `put`.
     """
 
     def __init__(self) -> None:
@@ -62,13 +62,13 @@ class LinkOutbox:
         self._closed = False
 
     def put(self, kind: str, produce: Callable[[], Any]) -> None:
-        """Send the result of `produce`, which replaces an unsent value of the same kind."""
+        """Queue a message, replacing any unsent message of this kind.  `produce` computes the payload at send time."""
         with self._lock:
             self._latest[kind] = produce
         self._notify()
 
     def append(self, kind: str, payload: Any = None) -> None:
-        """Send `payload` after everything appended before."""
+        """Queue a message behind all previously appended messages."""
         with self._lock:
             if len(self._queue) < QUEUE_MAX or kind != "log":
                 self._queue.append(encode(kind, payload))
@@ -82,7 +82,7 @@ class LinkOutbox:
         self._notify()
 
     def take(self) -> bytes:
-        """Return the bytes to send now, empty if there are none."""
+        """Remove the queued messages and return them encoded; b"" if there are none."""
         with self._lock:
             lines = list(self._queue)
             self._queue.clear()
@@ -95,7 +95,10 @@ class LinkOutbox:
         return b"".join(lines)
 
     async def send_all(self, stream: trio.SocketStream) -> None:
-        """Send until cancelled or closed; raises LinkError when the link is broken."""
+        """Send queued messages until the task is cancelled or the outbox is closed.
+
+        Raises LinkError if the link breaks.
+        """
         self._token = trio.lowlevel.current_trio_token()
         while True:
             wake = self._wake

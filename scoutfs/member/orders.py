@@ -1,4 +1,4 @@
-"""Orders: requests from a command to a node on the same host to change its keys, its role or the membership.
+"""Orders, with which a command-line tool asks a local node to change its keys, its role or the quorum membership.
 
 They are sent over the node's control socket, whose protocol is in `scoutfs.mount.control.listener`.
 """
@@ -22,29 +22,29 @@ TIMEOUT_DEFAULT = 90.0
 """Seconds that a node waits for a change to become possible.  This is long enough to detect and fence a lost host."""
 
 _MARGIN = 10.0
-"""Seconds that a command waits beyond the timeout of its order, so that the node's own error message can arrive."""
+"""Extra seconds that the sender waits after an order's timeout, so that the node's own error message can arrive."""
 
 
 class Verb(StrEnum):
-    """Kind of an order."""
+    """The action that an order requests."""
 
     SLOTS = "slots"
     """Change the volume's quorum slots."""
     LEAD = "lead"
-    """Hand the leadership over to a slot."""
+    """Hand leadership over to the member in a given slot."""
     TAKE_OVER = "take-over"
     """Become the leader without a majority."""
     BE = "be"
-    """Become the member of a slot, or a client."""
+    """Become the member for a given slot, or give up the slot and become a client."""
     AUTO = "auto"
-    """Take the slot with an address of this host, as with `quorum_slot_nr=auto`."""
+    """Take the slot whose address belongs to this host, as with `quorum_slot_nr=auto`."""
     KEYS = "keys"
     """Switch to the shared keys in a file."""
 
 
 @dataclass(frozen=True, slots=True)
 class Order:
-    """Order to a node.
+    """An order for a node to carry out.
 
     slot: for LEAD, the slot of the next leader; for BE, the node's new slot, or None to become a client
     config, force: for SLOTS, see `MembersRequest`
@@ -78,7 +78,7 @@ class Order:
 
 
 Obey = Callable[[Order, Callable[[str], Awaitable[None]]], Awaitable[None]]
-"""Function that carries out an order, and reports the reason for each delay to its second argument."""
+"""An async function that carries out an order.  Its second argument is a callback for reporting why it is waiting."""
 
 
 def send_order(control: Path, order: Order, say: Callable[[str], None]) -> None:

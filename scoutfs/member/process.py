@@ -1,4 +1,4 @@
-"""Member process: the election agent in the main thread, the server in its own thread, and the link to the node.
+"""The member process, which runs the election agent in its main thread and the server in a second thread.
 
 The supervisor forks this process, and it never outlives the mount process.  If the link breaks or the parent dies, it
 exits immediately, without another datagram or write.
@@ -57,16 +57,16 @@ RESERVE_THREADS = 4
 """Worker threads that always exist: one for quorum blocks, one for a commit, and two that may wait for a fence."""
 
 SERVER_INFO_INTERVAL = 1.0
-"""Minimum seconds between two periodic `server` messages."""
+"""Minimum seconds between periodic `server` messages."""
 _FLUSH_TIMEOUT = 5.0
 """Seconds for which an exiting member tries to send its last messages."""
 _SWITCH_INTERVAL = 0.0001
-"""Seconds after which a thread yields the interpreter to the others."""
+"""The interpreter's thread switch interval in seconds; see `sys.setswitchinterval`."""
 
 
 @dataclass(frozen=True, slots=True)
 class MemberOptions:
-    """Mount options of the member.
+    """The mount options that affect the member process.
 
     local_fencing: False leaves every fence request to the fence daemon
     may_serve: False delays the start of a server until `MemberHandle.let_serve`
@@ -87,7 +87,7 @@ class MemberOptions:
 
 
 class MemberServer(Protocol):
-    """Server of this member; no method blocks."""
+    """The interface through which the member process controls its server.  No method blocks."""
 
     config: QuorumConfig
     limits: Limits
@@ -108,7 +108,7 @@ class MemberServer(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class ServerSetup:
-    """Dependencies of a server.
+    """Everything that is needed to create a server.
 
     make_fences: called in the server's event loop with a nursery, each time that the server starts
     on_status: receives each new status of the server; may be called from any thread
@@ -129,7 +129,7 @@ ServerFactory = Callable[[ServerSetup], MemberServer]
 
 
 def server_thread(setup: ServerSetup) -> MemberServer:
-    """Return the real server."""
+    """Create the real server, which runs in its own thread."""
     # Imported here, because only the member process needs the server.
     from scoutfs.server.lifecycle import ServerThread
 
@@ -150,13 +150,13 @@ def server_thread(setup: ServerSetup) -> MemberServer:
 
 
 class MonotonicClock(trio.abc.Clock):
-    """Trio clock that shows CLOCK_MONOTONIC, so that times are comparable between the processes of a host."""
+    """A trio clock based on CLOCK_MONOTONIC, so that times are comparable across processes on one host."""
 
     def start_clock(self) -> None:
         """Do nothing."""
 
     def current_time(self) -> float:
-        """Return seconds of CLOCK_MONOTONIC."""
+        """Return the current CLOCK_MONOTONIC time in seconds."""
         return time.monotonic()
 
     def deadline_to_sleep_time(self, deadline: float) -> float:
@@ -454,5 +454,5 @@ class _Member:
 
 
 def _end_now() -> None:
-    """Exit all threads without sending or writing anything, because the mount process is gone."""
+    """Exit the process immediately, without sending or writing anything, because the mount process is gone."""
     os._exit(1)

@@ -1,7 +1,7 @@
-"""Supervisor: the parent of the member process, which restarts it after a crash (docs/design.md#elections).
+"""The supervisor, which forks the member process and restarts it after a crash (docs/design.md#elections).
 
 The mount process cannot do that itself, because it has busy threads by then, which makes forking unsafe.  The
-supervisor has no threads.  It passes its end of the link to one member process after the other, and never outlives the
+supervisor has no threads.  It passes its end of the link to each member process in turn, and never outlives the
 mount process.  A client has a supervisor too, because it may become a member.
 """
 
@@ -33,7 +33,7 @@ MEMBER_NAME = "scoutfs-member"
 """Name of the member process in ps and top."""
 
 NICE = -10
-"""Nice value of both processes.  They get priority because a slow member gets its node fenced."""
+"""Nice value of the supervisor and the member process.  They run at high priority because a slow member gets fenced."""
 
 PAUSE_MIN = 0.1
 """Seconds before the first restart.  The pause doubles after each process that exits within `PAUSE_MAX` seconds."""
@@ -44,7 +44,10 @@ END_SIGNAL = signal.SIGUSR1
 """Signal that makes the supervisor kill the member process, wait for it, and exit."""
 
 START_SIGNAL = signal.SIGURG
-"""Signal that makes an idle supervisor check its `WantedSlot`.  It is ignored by default, so it may arrive early."""
+"""Signal that makes an idle supervisor check its `WantedSlot`.
+
+The signal is ignored by default, so it does no harm if it arrives before the supervisor is ready.
+"""
 
 _NO_SLOT = 0xFF
 _TRACEBACK_LINES = 40
@@ -62,7 +65,7 @@ _IGNORED_SIGNALS = (
 
 
 class WantedSlot:
-    """Slot in which the supervisor should run a member, or None.  It is shared with processes that are forked later."""
+    """The slot in which the supervisor should run a member, or None, held in memory shared with child processes."""
 
     def __init__(self, slot: int | None) -> None:
         self._memory = mmap.mmap(-1, 1)
@@ -78,19 +81,21 @@ class WantedSlot:
 
 
 MemberMain = Callable[[int, bool], bool]
-"""Main function of a member process.  It gets the slot, and True after a restart.  It returns True if the member has
-left the quorum, and False if it has to be started again."""
+"""The main function of a member process, called with the slot number and a flag that is True for a restart.
+
+It returns True if the member has left the quorum, and False if the process must be restarted.
+"""
 
 
 class Supervisor:
-    """Handle of the supervisor process in the mount process."""
+    """The mount process's handle to the supervisor process."""
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
         self._pidfd = linux.pidfd_open(pid)
 
     def start_member(self) -> None:
-        """Make an idle supervisor look at its `WantedSlot`."""
+        """Signal an idle supervisor to start a member in its `WantedSlot`."""
         self._send(START_SIGNAL)
 
     def end(self) -> None:
@@ -113,18 +118,21 @@ class Supervisor:
 
 
 class MemberLauncher:
-    """Process management inside the supervisor, which sleeps in these methods until it gets a signal."""
+    """The supervisor's process control operations.  Each method blocks, and is interrupted by `Supervisor.end`."""
 
     def await_start(self) -> bool:
-        """Wait for `Supervisor.start_member`; return False after `Supervisor.end`."""
+        """Wait for `Supervisor.start_member`.  Return False if the supervisor is asked to exit instead."""
         return signal.sigwait({START_SIGNAL, END_SIGNAL}) != END_SIGNAL
 
     def pause(self, seconds: float) -> bool:
-        """Wait for the given time; return False after `Supervisor.end`."""
+        """Sleep for `seconds`.  Return False if the supervisor is asked to exit in the meantime."""
         return not linux.await_signal(END_SIGNAL, seconds)
 
     def run(self, link: socket.socket, run_member: Callable[[], bool]) -> int | None:
-        """Run a member process; return its exit code, or None after `Supervisor.end`.  Raises OSError."""
+        """Run a member process and return its exit code, or None if the supervisor is asked to exit.
+
+        Raises OSError.
+        """
         return _wait(_fork(link, run_member))
 
 
@@ -159,7 +167,10 @@ def fork_supervisor(link: socket.socket, keep: Iterable[int], wanted: WantedSlot
 
 
 def supervise(link: socket.socket, wanted: WantedSlot, run_member: MemberMain, launcher: MemberLauncher) -> None:
-    """Run the member of each slot that is wanted, until `Supervisor.end`.  Raises OSError if the link is broken."""
+    """Run the supervisor's main loop, which starts a member whenever `wanted` names a slot.
+
+    Returns after `Supervisor.end`.  Raises OSError if the link is broken.
+    """
     while True:
         while (slot := wanted.get()) is None:
             if not launcher.await_start():
@@ -184,7 +195,7 @@ def _become_supervisor(parent: int, keep: set[int]) -> None:
 
 
 def _drop_requests(link: socket.socket) -> None:
-    """Discard the requests that an earlier member has not read."""
+    """Discard any requests that the previous member process left unread."""
     link.setblocking(False)
     with contextlib.suppress(BlockingIOError):
         while link.recv(65536):
@@ -192,7 +203,10 @@ def _drop_requests(link: socket.socket) -> None:
 
 
 def _run_until_left(link: socket.socket, run_member: Callable[[bool], bool], launcher: MemberLauncher) -> bool:
-    """Run member processes until one has left; return False after `Supervisor.end`."""
+    """Run the member process, and restart it after each failure until it leaves the quorum.
+
+    Returns True once the member has left, or False if the supervisor is asked to exit first.
+    """
     pause = 0.0
     is_restart = False
     while launcher.pause(pause):
@@ -217,7 +231,7 @@ def _run_until_left(link: socket.socket, run_member: Callable[[bool], bool], lau
 
 
 def traceback_lines(defect: BaseException | None) -> list[str]:
-    """Return the end of the traceback of an exception, for the log."""
+    """Return the last lines of an exception's traceback, for the log."""
     return "".join(traceback.format_exception(defect)).splitlines()[-_TRACEBACK_LINES:]
 
 
@@ -237,7 +251,10 @@ def _fork(link: socket.socket, run_member: Callable[[], bool]) -> int:
 
 
 def _wait(pid: int) -> int | None:
-    """Return the exit code of a member process once its last write has returned; None after END_SIGNAL."""
+    """Wait for a member process to exit, and return its exit code.
+
+    If END_SIGNAL arrives first, kill the process and return None.  Either way, all its writes have completed.
+    """
     while signal.sigwait({signal.SIGCHLD, END_SIGNAL}) == signal.SIGCHLD:
         ended, status = os.waitpid(pid, os.WNOHANG)
         if ended:
@@ -255,7 +272,10 @@ def _close_others(keep: set[int]) -> None:
 
 
 def _become(name: str, parent: int) -> None:
-    """Name this process, and make the kernel kill it when its parent dies.  A broken link would be noticed later."""
+    """Set this process's name, and ask the kernel to kill the process when its parent dies.
+
+    This is faster than waiting for the process to notice that the link is broken.
+    """
     with contextlib.suppress(OSError):
         linux.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:
