@@ -163,7 +163,10 @@ class MemberChanges:
                     self._heard_at[member] = cluster.now
 
     def _ask(self, rid: int, request: MembersRequest) -> Command:
-        """Send a request to an idle server and return its reply, or AGAIN if there is none or it stops first."""
+        """Send a request to a server that is not busy, and return its reply.
+
+        The reply is AGAIN if there is no such server, or if the server stops before answering.
+        """
         cluster = self._cluster
         leader = next((each for each in cluster.servers if (each, each.server.term) not in self._busy), None)
         if leader is None:

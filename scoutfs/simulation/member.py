@@ -528,7 +528,10 @@ class SimulatedMember:
         self._after_pause(self._wrote, error)
 
     def _read(self, answer: Callable[[Blocks], None]) -> None:
-        """Start reading the configuration and the quorum blocks.  Each block is sampled at the start or at the end."""
+        """Start reading the configuration and the quorum blocks, and pass the blocks to `answer` when done.
+
+        Each block is returned as it was at either the start or the end of the read.
+        """
         cluster = self.cluster
         config = self.config
         if cluster.disk.config is not config and not cluster.paths[self.slot].fails_to_read(SUPER, cluster.random):
@@ -543,7 +546,10 @@ class SimulatedMember:
             self._after_pause(answer, self.cluster.read_blocks(self.slot, early))
 
     def _got(self, config: QuorumConfig, answer: Callable[[Blocks], None], blocks: Blocks) -> None:
-        """Deliver the configuration and then the blocks of a finished read.  A starting agent gets the blocks first."""
+        """Deliver the result of a read to the agent: first the configuration, then the quorum blocks.
+
+        The order is reversed for an agent that is still starting.
+        """
         if self.election is not None:
             self._reconfigured(config)
         if self.alive:

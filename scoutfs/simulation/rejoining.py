@@ -1,6 +1,6 @@
 """Fenced members that rejoin by themselves, driven by the real `Lifecycle` (docs/design.md#rejoining).
 
-* J1: no write of a node reaches the disk after its fence.
+* J1: none of a node's writes reaches the disk after the node is fenced.
 * J2: once all faults have ended, a fenced member gets its slot back without an administrator.  `Cluster.settle`
   asserts I17, and does not mount a host that is rejoining.
 
@@ -21,10 +21,10 @@ from scoutfs.simulation.member_view import MemberView
 from scoutfs.simulation.world import World
 
 LATE_WRITE = 20.0
-"""Maximum seconds for which a write is on its way, if the disk works."""
+"""Maximum seconds that a fenced node's write stays in flight, provided that the disk is working."""
 
 REJOIN_LIMIT = PAUSE_MAX + VOTE_TIMEOUT + LATE_WRITE
-"""Seconds by which J2 extends the time of I17."""
+"""Extra seconds that a cluster with rejoining members is given to settle (invariants I17 and J2)."""
 
 _POLL = 0.2
 
@@ -35,19 +35,19 @@ _WAITS = {
     Step.REGISTER: "its devices",
     Step.REPLACED: "its slot",
 }
-"""Steps that take time here, with their descriptions.  The others concern Linux, which this simulator lacks."""
+"""Descriptions of the rejoin steps that take simulated time.  The other steps involve Linux and are not simulated."""
 
 
 @dataclass(slots=True, eq=False)
 class RejoiningMount:
-    """Mount that has been fenced at least once."""
+    """A mount whose node has been fenced at least once."""
 
     node: MemberView
-    """Its latest node, whose `paused_until` also applies after the fence."""
+    """The mount's most recent node.  If that node was paused, the pause continues after the fence."""
     lifecycle: Lifecycle
-    """Lifecycle of that node."""
+    """The lifecycle state machine of `node`."""
     fences: int = 0
-    """Number of its nodes that were fenced."""
+    """Number of times that this mount has been fenced."""
     is_writing: bool = False
     """True while a write of the fenced node is in flight."""
     has_key: bool = False
@@ -55,7 +55,7 @@ class RejoiningMount:
 
 
 class Rejoins:
-    """Fenced mounts of one cluster.
+    """The simulated rejoins of fenced members in one cluster.
 
     start: starts the member of a slot
     """
@@ -64,16 +64,16 @@ class Rejoins:
         self._cluster = cluster
         self._start = start
         self.waiting: dict[SlotAddress | None, RejoiningMount] = {}
-        """Mounts between two nodes, by the address of their slot.  Removing an entry ends that mount."""
+        """Mounts that are fenced and have not rejoined yet, by slot address.  Removing an entry cancels the rejoin."""
         self.rejoined: dict[int, RejoiningMount] = {}
-        """Mounts by the rid of each node that has replaced a fenced one."""
+        """Mounts that have rejoined, by the rid of the successor node."""
 
     def of(self, slot: int) -> RejoiningMount | None:
         """Return the mount that is rejoining on the host of a slot."""
         return self.waiting.get(self._cluster.disk.config.slots.get(slot))
 
     def begin(self, node: MemberView) -> None:
-        """Start the rejoin after a node was fenced."""
+        """Start rejoining after `node` has been fenced."""
         cluster = self._cluster
         mount = self.rejoined.get(node.rid)
         if mount is None:
@@ -93,7 +93,10 @@ class Rejoins:
         mount.is_writing = False
 
     def _begin_step(self, mount: RejoiningMount) -> None:
-        """Schedule the first check of the next step that takes time.  Each one needs at least one disk access."""
+        """Advance to the next step that takes simulated time, and schedule a check for its completion.
+
+        Every such step lasts at least as long as one disk access.
+        """
         cluster = self._cluster
         lifecycle = mount.lifecycle
         while lifecycle.step not in _WAITS:
@@ -132,7 +135,7 @@ class Rejoins:
         return True
 
     def _take_slot(self, mount: RejoiningMount) -> None:
-        """Start the member of the successor, unless the slot was removed or given to another host meanwhile."""
+        """Start the successor as a member, unless its slot has since been removed or given to another host."""
         cluster = self._cluster
         slot = mount.node.slot
         address = mount.node.address

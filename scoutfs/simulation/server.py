@@ -146,7 +146,10 @@ class SimulatedServer:
     # -- the start -------------------------------------------------------------------------------------------------
 
     def _check_predecessor(self) -> None:
-        """Consider a silent previous leader lost if its host is unreachable both now and after the knock timeouts."""
+        """Probe the host of a previous leader whose heartbeats timed out.
+
+        The leader counts as lost if its host is unreachable now, and is still unreachable when the probes time out.
+        """
         member = self._member
         cluster = self._cluster
         assert member.election is not None
@@ -185,7 +188,10 @@ class SimulatedServer:
             self._read_super(may_fence and self.rules.check_version_before_fencing, self._check_blocks)
 
     def _read_super(self, is_wanted: bool, then: Callable[[], None]) -> None:
-        """Call `then`.  If `is_wanted`, first read the superblock, and shut down instead if the slots have changed."""
+        """Continue the startup by calling `then`, optionally after checking the superblock.
+
+        is_wanted: True to read the superblock first, and to shut down instead if the slots have changed
+        """
         cluster = self._cluster
         if is_wanted and cluster.config.spares is not None:
             check = partial(self._check_version, cluster.disk.config.version)

@@ -26,7 +26,7 @@ _FORMAT_VERSION = 2
 class SimulatedClientNode:
     """A simulated node in its role as a client of the server.  Times are in virtual seconds.
 
-    member: None for a writer, which has no slot, is always reachable, and has changes whenever it has a transaction
+    member: None for a writer, a node without a slot that is always reachable and whose open transaction is always dirty
     server_term: term of the last server that accepted the node, or 0 for none
     leaves_since: time at which the unmount began, or None
     is_stuck: True if the node's commits never finish
@@ -43,7 +43,9 @@ class SimulatedClientNode:
 
 
 class SimulatedService:
-    """The client handling of the leader's server.  A connection outlives its client's host, as after a power failure.
+    """The part of the leader's simulated server that handles clients.
+
+    A connection stays open after its client's host dies, as it does after a power failure.
 
     recorded: the nodes that the volume records as mounted, by rid.  The service updates this dict.
     """
