@@ -1,4 +1,4 @@
-"""Calls of blocking functions in child processes, with a deadline.
+"""Running blocking functions in child processes, with a deadline.
 
 A read from a dead device, or from a mount whose process is stopped, can block uninterruptibly.  A process with a thread
 stuck in such a read cannot exit, which hangs its shell.  A hung child process, by contrast, can simply be abandoned.

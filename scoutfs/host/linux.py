@@ -1,4 +1,6 @@
-"""Linux system calls that Python lacks, in some cases only if built against an old C library, as on conda-forge.
+"""Wrappers for Linux system calls that Python does not expose.
+
+Python lacks some of them only when it is built against an old C library, as on conda-forge.
 
 The functions raise OSError.  The system call numbers are the same on all architectures except Alpha.
 """

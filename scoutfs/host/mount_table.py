@@ -1,4 +1,4 @@
-"""Mount table of this host from /proc/self/mountinfo, see proc(5)."""
+"""This host's mount table, as read from /proc/self/mountinfo; see proc(5)."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ RECORDED = Path("/run/mount/utab")
 """The file in which mount(8) records options that the kernel does not keep, such as those of FUSE mounts."""
 
 FUSE_TYPES = ("fuseblk.scoutfs", "fuse.scoutfs")
-"""The filesystem types of our mounts.  sync(2) reaches only the first; see `scoutfs.mount.host.fuseblk`."""
+"""The filesystem types of our mounts. sync(2) is passed on only for fuseblk; see `scoutfs.mount.host.fuseblk`."""
 
 
 @dataclass(frozen=True, slots=True)
 class MountEntry:
-    """Line of the mount table.
+    """One entry of the mount table.
 
     device: "MAJOR:MINOR"
     root: directory of the filesystem that is visible at `target`

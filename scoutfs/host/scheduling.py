@@ -21,7 +21,10 @@ _RUN = 0.001
 _RETURN = 0.02
 """CPU time in seconds after which a thread has certainly returned from its system call."""
 _UNSEEN = 0.25
-"""Seconds after which a thread is assumed to have returned, if it is blocked elsewhere or in another pid namespace."""
+"""Seconds after which a thread is assumed to have returned from its system call.
+
+This applies if the thread is blocked on something else, or is hidden in another pid namespace.
+"""
 
 
 def read_status(tid: int) -> bytes:
@@ -45,7 +48,10 @@ def is_blocked(tid: int) -> bool:
 
 
 class ThreadProgress:
-    """Monitor for the progress that thread `tid` makes from now on.  A `tid` of 0 means another pid namespace."""
+    """A monitor for the progress of thread `tid`, measured from the time the monitor is created.
+
+    A `tid` of 0 stands for a thread in another pid namespace.
+    """
 
     def __init__(self, tid: int) -> None:
         self.tid = tid

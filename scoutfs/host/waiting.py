@@ -14,7 +14,10 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.host.threads import start_thread
 
 _CALL_MAX = 0.5
-"""Maximum duration in seconds of one poll(2) call, because a signal that arrives just before it cannot interrupt it."""
+"""Maximum duration of one poll(2) call, in seconds.
+
+The limit is needed because a signal that arrives just before the call does not interrupt it.
+"""
 
 
 def await_readable(file: int, timeout: float | None = None) -> bool:

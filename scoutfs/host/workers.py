@@ -46,7 +46,7 @@ _Result = TypeVar("_Result")
 _limiters = trio.lowlevel.RunVar[defaultdict[str, trio.CapacityLimiter]]("limiters")
 """The default limiters for `offload` in the current event loop, by function name."""
 _thread = threading.local()
-"""Thread-local state while a `start_in_thread` function is running: its `token` and its `cancelled` list."""
+"""Thread-local state of a running `start_in_thread` function: the trio `token` and the job's `cancelled` list."""
 
 
 class Tier(enum.Enum):
@@ -93,8 +93,8 @@ async def offload(
 ) -> _Result:
     """Run a blocking function in a thread, and return its result.  If the caller is cancelled, the function continues.
 
-    limiter: a token is held from it until the function returns.  By default each function has its own limiter, so that
-        hung calls cannot hold up others, such as the reads that renew a lease.
+    limiter: limits concurrent calls; a token is held until the function returns.  By default each function has its own
+        limiter, so that hung calls cannot hold up others, such as the reads that renew a lease.
     tier: must be given for a function that can block on a FUSE request of this node
     """
     limiter = _limiter_of(function) if limiter is None else limiter
