@@ -43,7 +43,10 @@ async def serve_detached_fences(member: ShownMember, name: str, log: Log) -> Non
 
 @contextlib.contextmanager
 def _published(name: str) -> Iterator[Path]:
-    """Yield an empty directory, which the daemon finds as `name`/fence."""
+    """Create an empty directory for fence requests, and yield its path.
+
+    The fence daemon reaches the directory as `name`/fence in the run directory.  It is removed when the context exits.
+    """
     with contextlib.ExitStack() as stack:
         hidden = stack.enter_context(tempfile.TemporaryDirectory(prefix=".", dir=run_directory()))
         top = Path(hidden) / name

@@ -25,7 +25,7 @@ CHECK_INTERVAL = 2.0
 """Seconds between two checks of the key and the reservation."""
 
 _CLOSING_TIMEOUT = 1.0
-"""Seconds to wait for a node that has already removed its record to close its devices too."""
+"""Seconds to wait for a departing node to close its devices after it has removed its registration record."""
 
 _POLL = 0.02
 
@@ -94,7 +94,9 @@ def register_key(volume: Volume, rid: int, address: str) -> None:
 
 
 async def keep_key(key: NodeKey, log: Log, ended: trio.Event, end: Callable[[str], None]) -> None:
-    """Check the key periodically, and register it again where it is missing.  Remove it once `ended` is set.
+    """Check the reservation key periodically, and register it again on paths or devices that lack it.
+
+    The key is removed once `ended` is set.
 
     end: called with the reason if the key was removed by a fence
     """

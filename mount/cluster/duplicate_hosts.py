@@ -26,10 +26,10 @@ from scoutfs.storage.reservations import NodeKey
 from scoutfs.storage.volume import Volume
 
 ANSWER_INTERVAL = 1.0
-"""Seconds between two checks by a node for the on-disk question whether it is alive."""
+"""Seconds between checks of the disk for a liveness query from another node."""
 
 ANSWER_TIMEOUT = 5.0
-"""Seconds to wait for the answer.  A node that does not answer is fenced like any other lost node."""
+"""Seconds to wait for the answer to a liveness query.  A node that stays silent is fenced like any lost node."""
 
 _POLL = 0.1
 
@@ -81,7 +81,7 @@ def check_slot_is_free(volume: Volume, slot: int, own_rid: int) -> None:
 
 
 async def answer_questions(volume: Volume, rid: int, ended: trio.Event) -> None:
-    """Answer the questions that new nodes write to disk to find out whether `rid` is alive, until `ended` is set."""
+    """Answer the on-disk liveness queries that new nodes address to the node `rid`, until `ended` is set."""
     while not ended.is_set():
         with contextlib.suppress(ScoutfsError):
             if await offload(_read_question, volume, rid) == build_question(rid) and not ended.is_set():
@@ -90,7 +90,7 @@ async def answer_questions(volume: Volume, rid: int, ended: trio.Event) -> None:
 
 
 def _refuse_living(volume: Volume, rids: Collection[int]) -> None:
-    """Ask the given nodes through the disk whether they are alive; raise ScoutfsError (EBUSY) if one answers."""
+    """Send an on-disk liveness query to each node in `rids`.  Raise ScoutfsError (EBUSY) if any of them answers."""
     asked: set[int] = set()
     deadline = time.monotonic() + ANSWER_TIMEOUT
     while rids and time.monotonic() < deadline:
@@ -114,7 +114,7 @@ def _read_question(volume: Volume, rid: int) -> bytes:
 
 
 def _running_members(volume: Volume) -> dict[int, int]:
-    """Return {slot: rid} for the running members that can answer questions, which excludes the kernel module."""
+    """Return {slot: rid} for the running members that can answer liveness queries.  The kernel module cannot."""
     blocks = read_quorum(volume).blocks
     running = Roster.of(blocks).rids - fenced_rids(blocks)
     begun = {slot: block.event(Event.BEGIN).rid for slot, block in blocks.items() if block and block.own_mark.features}

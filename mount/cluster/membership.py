@@ -35,7 +35,7 @@ from scoutfs.quorum.slots import verify_slots
 from scoutfs.storage.volume import Volume
 
 RETRY_INTERVAL = 0.1
-"""Seconds between two attempts at a change."""
+"""Seconds between attempts at a membership change."""
 
 REPORT_TIMEOUT = 1.5
 """Seconds after which the reason for a delay is reported to the command."""
@@ -44,7 +44,7 @@ SLOTS_INTERVAL = 1.0
 """Seconds between two reads of the slots by a client that is waiting to take one."""
 
 HAND_OVERS_MAX = 2
-"""Maximum number of hand-overs for one order.  Each one pauses all nodes, and the new leader may fail too."""
+"""Maximum number of hand-overs per membership change.  Each pauses all nodes, and the new leader may fail too."""
 
 Wait = Callable[[str], Awaitable[None]]
 """Function that pauses before the next attempt.  Its argument is the reason for the delay."""
@@ -52,7 +52,7 @@ Wait = Callable[[str], Awaitable[None]]
 
 @dataclass(slots=True)
 class WantedRole:
-    """Role that options and orders have assigned to a mount.  It still applies after a rejoin.
+    """Role that the mount options and later commands have requested for a node.  It still applies after a rejoin.
 
     finds_slot: take whichever slot has an address of this host (`quorum_slot_nr=auto`)
     slot: the last slot that was held
@@ -65,7 +65,7 @@ class WantedRole:
 
 
 class Membership:
-    """Executor of the orders that commands send to one node.
+    """Handler of the orders, such as role changes, that administrative commands send to a node.
 
     check_keys: raises ScoutfsError if the node has no shared key in common with a member
     change_keys: switches the node to the shared keys in a file; raises ScoutfsError
@@ -215,14 +215,14 @@ class Membership:
     # -- the role of this node ---------------------------------------------------------------------------------------
 
     def _show_role(self) -> None:
-        """Pass the member's current slot on to the mount options and to the client."""
+        """Update the mount options and the client to reflect the member's current quorum slot."""
         member = self._member
         if member.slot is None or member.alive:
             self._options.set("quorum_slot_nr", NOT_A_MEMBER if member.slot is None else member.slot)
             self._client.set_member(member.slot is not None)
 
     async def _change_role(self, order: Order, wait: Wait) -> None:
-        """Carry out the order BE or AUTO: give up the current slot, if any, and take the requested one."""
+        """Carry out a `Verb.BE` or `Verb.AUTO` order: resign the current slot, if any, and take the requested slot."""
         member = self._member
         finds_slot = order.verb is Verb.AUTO
         if not finds_slot:
@@ -256,13 +256,19 @@ class Membership:
         return None if slot == NOT_A_MEMBER else slot
 
     async def _moves_here(self, wanted: QuorumConfig) -> bool:
-        """Return True if `wanted` moves the volume's only slot to this host, and no other node is serving this one."""
+        """Return True if `wanted` moves the volume's only quorum slot to this host, and this node can make the change.
+
+        The node must either hold the slot or have no connection to a server.
+        """
         is_here = all(is_local(address.address) for address in wanted.slots.values())
         is_alone = self._member.slot is not None or not self._client.connected
         return is_here and is_alone and moves_only_slot((await self._read_config()).slots, wanted.slots)
 
     async def _move(self, wanted: QuorumConfig, wait: Wait) -> None:
-        """Change the address of the only slot without a server, since none may be able to run at the old address."""
+        """Change the address of the volume's only quorum slot directly on disk.
+
+        This bypasses the server, because it may be impossible to run a server at the old address.
+        """
         [slot] = wanted.slots
         takes_slot = self._member.slot is not None or self._role.finds_slot
         await self._check_host(slot, wanted)

@@ -25,7 +25,7 @@ from scoutfs.quorum.key_rules import mismatch_text, refusal
 from scoutfs.storage.volume import Volume
 
 CHANGE_TIMEOUT = 10.0
-"""Seconds that a key change waits for the member process, and again for the server and the quorum block."""
+"""Timeout in seconds for each phase of a key change: updating the member process, then the server and quorum block."""
 
 _POLL = 0.02
 
