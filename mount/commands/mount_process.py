@@ -66,10 +66,11 @@ class MountProcess:
 
     @classmethod
     def behind(cls, mounted: MountEntry) -> MountProcess:
-        """Find the processes that serve a mount table entry, which must be the node's last one.  Raises like `at`.
+        """Find the processes that serve a mount table entry, which must be the node's last remaining mount.
 
-        A bind mount of a subdirectory has no `.scoutfs` to read.  In that case, look for a registered node that uses
-        the same device and whose mount point has been detached.  Unless exactly one matches, no processes are returned.
+        Raises the same errors as `at`.  A bind mount of a subdirectory has no `.scoutfs` to read.  In that case, look
+        for a registered node that uses the same device and whose mount point has been detached.  Unless exactly one
+        matches, no processes are returned.
         """
         if mounted.root == "/":
             return cls.at(mounted.target)
