@@ -72,7 +72,7 @@ class ControlDentry:
                 await trio.sleep_forever()
 
     async def close_unneeded(self) -> None:
-        """Close the dentry if there is a server."""
+        """Close the descriptor that pins the dentry, if the node is connected to a server."""
         async with self._opening:
             if not self._is_needed():
                 await self._close()
@@ -87,7 +87,7 @@ class ControlDentry:
         return not (self._is_released or self._connection.connected) and self._is_mounted()
 
     def _look_up(self) -> int | None:
-        """Look up the dentry; return a descriptor only if it has to stay open."""
+        """Look up `.scoutfs`.  Return a descriptor if the dentry must stay pinned, otherwise None."""
         found = self._open()
         if found is not None and not self._is_needed():
             os.close(found)

@@ -25,13 +25,16 @@ class Errors(Protocol):
 
 
 class Inflight(Protocol):
-    """Source of the durations of blocked requests, in seconds and longest first."""
+    """Interface to the table of in-flight requests, which reports how long each has been blocked.
+
+    The durations are in seconds, longest first.
+    """
 
     def blocked(self, now: float, /) -> list[float]: ...
 
 
 class Requests(Protocol):
-    """Requests of the kernel, see `scoutfs.mount.session.dispatch`."""
+    """Statistics on FUSE requests: errors, blocked requests and latencies.  See `scoutfs.mount.session.dispatch`."""
 
     @property
     def errors(self) -> Errors: ...

@@ -36,8 +36,10 @@ FIRST_TIMEOUT = LENGTH
 NEXT_TIMEOUT = 0.2
 """Seconds for which requests wait after one has timed out, until a read of the directory succeeds again."""
 CHECKED_FOR = 10.0
-"""Seconds for which the doubt remains if the permissions have changed.  Requests of callers that Linux has already
-admitted may still arrive."""
+"""Seconds for which the node keeps checking requests itself after it finds that the root's permissions changed.
+
+Requests that Linux allowed under the old permissions may still arrive during that time.
+"""
 
 _CHANGE = Access.WRITE | Access.EXECUTE
 _NEEDED = {
@@ -86,24 +88,31 @@ class RootGuard:
         self._take_own_change = take_own_change
         self._timeout = FIRST_TIMEOUT
         self._shown: set[_Permissions | None] = set()
-        """Permissions that Linux has been given since the last successful read; None stands for unknown values."""
+        """Possibly stale permissions sent to Linux since the last read of the root.  None means unknown values."""
         self._changed_at: float | None = None
-        """Time of the last read that found permissions different from those in `_shown`."""
+        """Time at which a read last found that Linux had been given outdated permissions."""
 
     def is_in_doubt(self) -> bool:
-        """Return True if Linux may have admitted a caller wrongly.  If so, it must not cache dentries in the root."""
+        """Return True if Linux may have granted access based on stale permissions of the root directory.
+
+        While that is the case, Linux must not cache dentries in the root directory.
+        """
         if self._changed_at is not None and trio.current_time() - self._changed_at >= CHECKED_FOR:
             self._changed_at = None
         return bool(self._shown) or self._changed_at is not None
 
     def inherit_doubt(self) -> None:
-        """Put the root in doubt after a rejoin, since the previous node may have given Linux stale attributes."""
+        """Mark the root's permissions as possibly stale after a rejoin.
+
+        The previous node may have given Linux outdated attributes.
+        """
         self._shown.add(None)
 
     async def for_reply(self, *, waits: bool = True) -> tuple[RootDirectory, bool]:
-        """Return the current directory and True, or the last known one and False.
+        """Return (root directory, is_current) for a reply to the kernel.
 
-        The caller must send its reply without another await.
+        If the root directory cannot be read in time, the last known snapshot is returned and is_current is False.  The
+        caller must send its reply without another await.
 
         waits: False for a probe, which only passes through to `.scoutfs` and may be holding up a cluster lock
         """
@@ -122,7 +131,7 @@ class RootGuard:
         return self._last_known, False
 
     def applies_to(self, request: Request) -> bool:
-        """Return True if a request for the root directory, or for a name in it, has to pass `run_checked`."""
+        """Return True if a request for the root directory, or for a name in it, must go through `run_checked`."""
         return self.is_in_doubt() and _needed(request) != 0
 
     async def run_checked(self, request: Request, handler: Callable[[], Any]) -> Any:
@@ -146,7 +155,7 @@ class RootGuard:
         return await result if inspect.isawaitable(result) else result
 
     async def _confirmed(self) -> RootDirectory:
-        """Read and return the current directory, and compare it with what Linux has been shown."""
+        """Read and return the root directory, and note whether Linux has been given different permissions."""
         root = await self._read()
         self._last_known = root
         self._take_own_change()
@@ -166,16 +175,16 @@ class RootGuard:
         return may_access(root.inode, needed, caller.uid, caller.groups, acl, root=-1)
 
     def _spare_mounts(self, request: Request) -> None:
-        """Raise OSError (EINTR) for a request that has to fail, if any other error could detach mounts.
+        """Raise OSError (EINTR) if the failing request is the lookup of a name that may have mounts below it.
 
-        After other errors of a lookup, most versions of Linux detach the mounts below the name (spec 05 §10.5).
+        With any other error, most versions of Linux would detach those mounts (spec 05 §10.5).
         """
         if request.name == "lookup" and self._may_lead_to_mounts(request.arguments[1]):
             raise OSError(errno.EINTR, os.strerror(errno.EINTR))
 
 
 def _needed(request: Request) -> int:
-    """Return the `Access` bits that a request needs for the root directory, 0 if there are none."""
+    """Return the `Access` bits that a request requires on the root directory, or 0 if it requires none."""
     if request.name in _NEEDED_FOR_XATTRS:
         return _NEEDED_FOR_XATTRS[request.name] if request.arguments[1].startswith(b"user.") else 0
     return _NEEDED.get(request.name, 0)

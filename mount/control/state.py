@@ -1,4 +1,4 @@
-"""State of a running node, as the texts of its control directory."""
+"""State of a running node, formatted as the contents of the files in `.scoutfs`."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ class ConnectionState(Protocol):
 
 
 class CountingMember(ShownMember, Protocol):
-    """State of the member, with the counters of its process."""
+    """State of the quorum member, including the counters of the member process."""
 
     @property
     def counters(self) -> Mapping[str, int]: ...
 
 
 class ShownParticipation(Protocol):
-    """Part of a node in the cluster, as far as the control directory shows it."""
+    """The control directory's view of a node's role in the cluster."""
 
     @property
     def client(self) -> ConnectionState:
@@ -43,7 +43,7 @@ class ShownParticipation(Protocol):
 
     @property
     def member(self) -> CountingMember | None:
-        """Member of the node; None while it has no quorum slot."""
+        """The node's quorum member, or None if the node has no quorum slot."""
 
     @property
     def volume_options(self) -> LiveVolumeOptions:
@@ -59,11 +59,11 @@ class ShownParticipation(Protocol):
         """Ask the server for the health of the cluster.  Blocks while a connected server does not answer."""
 
     def metrics(self, fences: dict[str, Any], /) -> dict[str, Any]:
-        """Return the groups of `.scoutfs/metrics` that concern the cluster, among them `fences`."""
+        """Return the cluster-related groups of `.scoutfs/metrics`, including the given `fences`."""
 
 
 class ShownAccess(Protocol):
-    """File access of a node, as far as the control directory shows it.  See `VolumeAccess`."""
+    """The control directory's view of a node's file access layer.  See `VolumeAccess`."""
 
     @property
     def failing(self) -> str: ...
@@ -139,7 +139,7 @@ class NodeView:
 
     @property
     def member(self) -> CountingMember | None:
-        """Member of the node; None while it has no quorum slot."""
+        """The node's quorum member, or None if the node has no quorum slot."""
         return self._participation.member
 
     @property
@@ -148,7 +148,7 @@ class NodeView:
         return self._lifecycle.is_leaving
 
     def now(self) -> float:
-        """Return the time on the clock of the member's status, in monotonic seconds."""
+        """Return the current monotonic time in seconds, from the clock that the member's status uses."""
         return time.monotonic()
 
     def counters(self) -> Mapping[str, int]:

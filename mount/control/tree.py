@@ -31,7 +31,10 @@ FIRST_INO = INO_MAX + 1
 """First inode number of the control directory.  The volume's inode numbers count up from 1 and never reach it."""
 
 _ZONE_BLOCKS = NumberOption("data_alloc_zone_blocks", 1 << 20, 2**52 - 1, 0)
-"""Volume option in 4 KiB blocks.  The server also checks it against the size of the volume."""
+"""Definition of the volume option `data_alloc_zone_blocks`, in 4 KiB blocks.
+
+The server also checks the value against the size of the volume.
+"""
 
 WRITE_MAX = PAGE_SIZE
 """Maximum number of bytes in one write to a file."""
@@ -92,7 +95,7 @@ class Fence(Protocol):
 
 
 class ShownMember(Protocol):
-    """The node's quorum member, as far as the directory shows it and passes fence answers to it."""
+    """The control directory's interface to the quorum member, for showing its state and answering fence requests."""
 
     @property
     def status(self) -> QuorumStatus | None: ...
@@ -167,7 +170,7 @@ class RunningOptions:
 
     @contextlib.contextmanager
     def watched_by(self, on_change: Callable[[str, int], None]) -> Iterator[None]:
-        """Return a context in which another function is called with the name and value of each changed option."""
+        """Call `on_change` with the name and value of each option that changes while the context is active."""
         self._watchers.append(on_change)
         try:
             yield
@@ -330,7 +333,10 @@ def _own_files(mount: ShownNode) -> dict[str, TreeEntry]:
 
 
 def _locks_file(mount: ShownNode) -> File:
-    """Return the file that lists the file locks of all nodes as JSON, or null if this node's locks are local."""
+    """Return the control file that lists the file locks of all nodes as JSON.
+
+    The file contains `null` if this node uses local locks.
+    """
     listing: dict[str, Any] | None = None
 
     async def refresh() -> None:
