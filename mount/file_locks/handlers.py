@@ -115,10 +115,10 @@ class LockHandlers:
 
 @cache
 def _stand_in() -> int:
-    """Return a PID to report for a lock holder that has none on this host.  It is a zombie, so kill(2) is harmless.
+    """Return a placeholder PID to report for a lock holder that has no PID on this host.
 
-    Linux (`convert_fuse_file_lock`) turns any number that is not a local PID into 0.  A program that passed that to
-    kill(2) would signal its own process group.
+    The placeholder process is a zombie, so signaling it is harmless.  Linux (`convert_fuse_file_lock`) turns any number
+    that is not a local PID into 0.  A program that passed that to kill(2) would signal its own process group.
     """
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if SIGCHLD were ignored, the kernel would reap the child
     return os.posix_spawn(sys.executable, [sys.executable, "-ISc", ""], {})

@@ -114,9 +114,10 @@ class LostLocks:
         return sorted(signaled)
 
     def _orphans(self) -> list[Process]:
-        """Return the running descendants of signaled holders that have exited.  Blocks.
+        """Return the processes that are still running although the signaled lock holder that started them has exited.
 
         A holder that survives the signal and then unlocks is trusted to know that its children no longer need the lock.
+        This method blocks.
         """
         self._find_offspring()
         return [process for process, job in self._offspring.items() if not _is_running(job.holder)]
@@ -143,13 +144,16 @@ async def granted_locks(granted: Callable[[], Iterable[Lock]]) -> LockedFiles:
 
 
 async def local_locks(device: str, open_files: Callable[[], Iterable[int]]) -> LockedFiles:
-    """Return the open regular files on which Linux itself tracks a lock.  A rejoin would leave that lock behind."""
+    """Return the open regular files that have a local lock in Linux.  Such a lock would not survive a rejoin."""
     inos = await in_own_thread(partial(processes.locked_inodes, device))
     return {ino: set() for ino in inos.intersection(open_files())}
 
 
 async def lockable_files(open_files: Callable[[], Iterable[int]]) -> LockedFiles:
-    """Return all open regular files.  Linux grants local locks even on a retired inode, where they exclude no one."""
+    """Return all open regular files, because a program could still take a local lock on any of them.
+
+    Linux grants local locks even on an inode that a fence has invalidated, where they provide no mutual exclusion.
+    """
     return {ino: {_ROOT} for ino in open_files()}
 
 

@@ -18,7 +18,7 @@ from scoutfs.mount.readwrite.staging_waiters import DataWaiters
 FIRST_PAUSE, LONGEST_PAUSE = 0.0005, 0.05
 """First and longest pause, in seconds, between two checks for reads and writes in flight."""
 DIRECT_TIMEOUT = 5.0
-"""Longest wait for direct I/O, in seconds.  The limit is needed because the caller of that I/O can prolong it."""
+"""Longest wait for direct I/O, in seconds.  Without a limit, the program doing the I/O could prolong the wait."""
 
 
 class Releases:
