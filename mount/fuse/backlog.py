@@ -18,11 +18,11 @@ from scoutfs.mount.fuse.buffers import AT_ONCE, ReplyBuffers
 from scoutfs.mount.fuse.protocol import Request
 
 LONG = 256
-"""Backlog length at which every new read must be queued too."""
+"""Backlog length from which all new reads are queued instead of being started immediately."""
 BATCH = 8
 """Number of requests that are started together."""
 PATIENCE = 0.05
-"""Seconds after which the next batch starts even if earlier requests are still blocked, as they may be for long."""
+"""Seconds after which the next batch starts even if earlier requests are still blocked, which can last a long time."""
 
 
 class _Deferred(NamedTuple):

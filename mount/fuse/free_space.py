@@ -19,7 +19,7 @@ SOON = 0.2
 
 @dataclass(frozen=True, slots=True)
 class SpaceNow:
-    """Free space as this node sees it.  `writable_data_blocks` is the part of the free data space that it can use."""
+    """Free space as this node sees it.  `writable_data_blocks` counts the free data blocks that this node can use."""
 
     free_meta_blocks: int
     total_meta_blocks: int
@@ -84,7 +84,7 @@ class FreeSpace:
         self._wanted = trio.Event()
         """Event that `statfs` sets to request a refresh."""
         self._answered = trio.Event()
-        """Event that is set when the next refresh to start has finished."""
+        """Event that is set when the next refresh finishes.  A refresh that is already running does not set it."""
         self._found = trio.Event()
         """Event that is set once the first figures are available."""
 

@@ -84,7 +84,7 @@ class Reading(Protocol):
     async def opendir(self, ino: int, request: Request) -> OpenedDirectory: ...
     @property
     def keeps_listings(self) -> bool:
-        """True if the kernel may open directories without a request and cache their listings.  It never changes."""
+        """True if the kernel may open directories without a request and cache their listings.  Never changes."""
 
 
 class Changing(Protocol):

@@ -50,8 +50,10 @@ _UNREADABLE = memoryview(mmap.mmap(-1, 1, prot=0))
 """One byte of memory that the kernel cannot read, see `Notifications.grow`."""
 _BLOCKED_POLL = 0.001
 _BLOCKED_TIMEOUT = 1.0
-"""Seconds after which an invalidation is assumed to be blocked.  /proc cannot show that if it belongs to another PID
-namespace."""
+"""Seconds after which an invalidation is assumed to be blocked.
+
+This is a fallback for when /proc belongs to another PID namespace, and so does not show the thread's state.
+"""
 
 LISTING_SIZE = 1 << 40
 """Upper bound in bytes of a cached listing."""
@@ -101,7 +103,7 @@ class Notifications:
         self._drop_unused = drop_unused
         self._revalidate = revalidate
         self._watches: dict[int, tuple[list[int], ...]] = {}
-        """Lists that `watching` has handed out, by inode number."""
+        """Lists that collect the invalidations of an inode, by inode number.  See `watching`."""
         self._markers: dict[int, trio.Event] = {}
         """Events that `read_queue` is waiting for, by the unique ID of the expected NOTIFY_REPLY."""
         self._uniques = count(2, 2)  # odd IDs denote interrupts
@@ -111,7 +113,7 @@ class Notifications:
 
     @cached_property
     def supports_prune(self) -> bool:
-        """True if this kernel can drop single inodes (PRUNE).  Probed once, after FUSE_INIT."""
+        """True if this kernel can evict individual inodes with FUSE_NOTIFY_PRUNE.  Detected once, after FUSE_INIT."""
         return self._send(_CODE_PRUNE, _PRUNE.pack(1, 0, 0) + struct.pack("<Q", _NO_INO)) == 0
 
     def expire_dentries(self, names: Iterable[tuple[int, bytes]]) -> None:
@@ -253,7 +255,7 @@ class BlockingNotifications:
         self._turns = WeakValueDictionary[object, trio.CapacityLimiter]()
         """Limiters that serialize the calls of `invalidate_pages` for the same ranges."""
         self._unlimited = trio.CapacityLimiter(math.inf)
-        """Limiter for calls that may have to wait for a later call, or for a user's program."""
+        """Limiter without a thread limit, for calls that may block on a later call or on a user's program."""
 
     async def grow(self, ino: int, size: int) -> None:
         """Raise the cached size of a file.  Returns once the size is set, even if the thread is still blocked."""
