@@ -51,7 +51,7 @@ class DirectReplies:
         self._writers: dict[Owner, _Writer] = {}
 
     async def read(self, owner: Owner, read: Callable[[], Awaitable[Buffer]]) -> Buffer:
-        """Call `read` once the owner's writer has room for a reply, and return the data.
+        """Call `read` once the writer process for `owner` has room for a reply, and return the data.
 
         If the writer fills up during the read, the read is repeated later.  Room is not reserved in advance, because
         reads of offline data could then block all the user's other reads.
@@ -137,7 +137,10 @@ class _Writer:
         return self._busy.values()
 
     async def run(self, when_done: Callable[[], object]) -> None:
-        """Start the process and feed it replies until it is idle.  Call `when_done` once `add` is no longer allowed."""
+        """Start the writer process and feed it replies until it is idle.
+
+        `when_done` is called at the end, after which `add` must not be called.
+        """
         with suppress(OSError):
             self._socket, other = socket.socketpair()
             with self._socket:

@@ -38,7 +38,10 @@ _ATTEMPTS_OF_NUMBER = 3
 
 
 def numbers_of(fsid: int, directory: str) -> list[int]:
-    """Return two loop device numbers: one for a volume's first mount on a host, and a fallback based on `directory`."""
+    """Return two candidate loop device numbers for a volume.
+
+    The first depends only on `fsid`.  The second also depends on `directory`, for further mounts on the same host.
+    """
     volume = fsid.to_bytes(8, "little")
     return [NUMBERS[zlib.crc32(name) % len(NUMBERS)] for name in (volume, volume + os.fsencode(directory))]
 
