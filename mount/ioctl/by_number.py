@@ -87,7 +87,10 @@ async def set_hidden(call: Call, data_version: int, rows: int, room: int) -> int
 
 
 def _items(items: Items, ino: int, after: bytes, last_type: FsType, room: int) -> list[tuple[bytes, bytes | None]]:
-    """Return as many of an inode's items as fit in `room` bytes.  A final item with no value means that more remain."""
+    """Return as many of an inode's items as fit in `room` bytes, as (key, value) pairs.
+
+    If more items remain, the list ends with a pair whose value is None.
+    """
     ranges = (
         (max(fs_key(ino, first), after), fs_range(ino, min(last, last_type))[1])
         for first, last in ((FsType.INODE, FsType.XATTR), (FsType.LINK_BACKREF, FsType.DATA_EXTENT))
@@ -103,7 +106,7 @@ def _items(items: Items, ino: int, after: bytes, last_type: FsType, room: int) -
 
 
 def _many_items(items: Items, inos: Sequence[int], room: int) -> bytes:
-    """Encode the items of as many inodes as fit in `room` bytes.  A pair with no value terminates each inode."""
+    """Encode the items of as many inodes as fit in `room` bytes.  An empty key-value pair ends each inode."""
     parts = []
     for pairs in _items_of_each(items, inos):
         found: list[tuple[bytes, bytes | None]] = []

@@ -1,4 +1,4 @@
-"""The relay that tells archivers which requests are waiting for them (spec 06 §11.3, spec 07 §3.8).
+"""Relay that notifies archivers of the requests waiting for a recall (spec 06 §11.3, spec 07 §3.8).
 
 An archiver listens on a read-write node.  Nodes without an archiver forward their waiters to it through the server.
 """

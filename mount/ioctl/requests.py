@@ -20,7 +20,7 @@ from scoutfs.mount.ioctl.caller import Callers
 from scoutfs.mount.readwrite.loss_reports import LOSS_TEXT, ChangesLost
 
 _TEXT_MAX = 1000
-"""Maximum length in bytes of an error message returned in an envelope."""
+"""Maximum length in bytes of the error message that an `abi.ENVELOPE` ioctl returns."""
 
 
 def _anyone(call: Call) -> None:
@@ -133,7 +133,7 @@ async def _answer(
 
 
 async def _serve_envelope(call: Call) -> None:
-    """Run the ioctl that is wrapped in an envelope, and store its result or error message in the envelope."""
+    """Run the ioctl wrapped in an `abi.ENVELOPE` call, and store its result or error message in the call's buffer."""
     head = abi.EnvelopeHead.parse(bytes(call.envelope[: abi.ARGUMENT_AT]))
     try:
         if head.number not in _ROWS:
@@ -151,7 +151,7 @@ async def _serve_envelope(call: Call) -> None:
 
 
 async def _refuse(call: Call, number: int, reason: str) -> int:
-    """Store an error message in the envelope, and return the negated errno."""
+    """Store an error message in the buffer of an `abi.ENVELOPE` call, and return the negated errno."""
     await call.write(abi.BUFFER_AT, reason.encode(errors="replace")[:_TEXT_MAX] + b"\0")
     return -number
 
