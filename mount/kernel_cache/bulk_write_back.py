@@ -51,7 +51,7 @@ class _File:
 
 @dataclass(eq=False)
 class _Transfer:
-    """Byte range under write-back: the kernel may consider it clean, although the node has not written it yet."""
+    """Byte range under write-back.  The kernel may consider the range clean before the node has written the data."""
 
     start: int
     end: int
@@ -115,7 +115,7 @@ class BulkWriteBack:
 
     @contextmanager
     def writing(self, ino: int, start: int, end: int) -> Iterator[None]:
-        """Enclose the writing of dirty pages.  Invalidations of this byte range do not return until it has ended."""
+        """Return a context for writing dirty pages.  Invalidations of this byte range wait until the context exits."""
         transfer = _Transfer(start, end)
         self._transfers.add(ino, transfer)
         try:
@@ -130,7 +130,10 @@ class BulkWriteBack:
         return file.ino if file is not None and file in self._files.of(file.ino) else None
 
     def opened(self, pid: int) -> AbstractContextManager[None]:
-        """Return a context that the write-back thread `pid` stays in while its file is open; see `writing`."""
+        """Record that the write-back thread `pid` has opened its file, and return a `writing` context for its pages.
+
+        The caller must keep the context entered until the file is closed.
+        """
         file = self.threads[pid]
         file.was_opened = True
         start = min(at for at, _ in file.ranges)

@@ -102,7 +102,7 @@ class CachedDirectory:
         return True
 
     def renew(self, now: float, interval: float) -> None:
-        """Mark all entries as outdated if `renew_at` has passed, and schedule the next renewal `interval` s later."""
+        """Mark all entries as outdated if `renew_at` has passed, and set `renew_at` to `interval` seconds from now."""
         if now >= self.renew_at:
             self.outdated = set(self.inos)
             self.renew_at = now + interval

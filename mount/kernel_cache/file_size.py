@@ -1,4 +1,4 @@
-"""Delivery of file sizes to the kernel: the threads and waits that carry out the decisions of `kernel_size`.
+"""Updates of the kernel's cached file sizes: the threads and waits that carry out the decisions of `kernel_size`.
 
 No cluster lock is held during a wait, so a size never delays a lock move.  Rule numbers refer to spec 05 §10.6.
 """
@@ -30,13 +30,16 @@ from scoutfs.mount.kernel_cache.kernel_size import Action, Need, Probe
 from scoutfs.mount.kernel_cache.pages import PageCacheInvalidator
 
 FIRST_PAUSE = 0.001
-"""Seconds that a request first waits before it checks again, unless a step ends sooner.  The pause then doubles."""
+"""Initial pause, in seconds, before a waiting request rechecks the kernel's size.
+
+The pause doubles each time.  It ends early if a probe or a size update finishes.
+"""
 LONGEST_PAUSE = 0.064
-"""Longest such pause, in seconds."""
+"""Upper limit, in seconds, for the pause that starts at `FIRST_PAUSE`."""
 PATIENCE = 4.0
-"""Seconds after which a request gives up if all steps stay blocked, because they may be blocked on that request."""
+"""Seconds after which a request stops waiting for blocked size updates, which may be blocked on the request itself."""
 READ_PATIENCE = 0.5
-"""`PATIENCE` for the READ of a single page.  Failing the READ unlocks its page, which unblocks the steps."""
+"""`PATIENCE` for the READ of a single page.  Failing the READ unlocks the page, which unblocks the size update."""
 READAHEAD_PATIENCE = 0.05
 """`PATIENCE` for readahead.  It is short because the kernel requests the pages again if a program needs them."""
 LATE = 0.02
@@ -47,11 +50,11 @@ OVERDUE = 0.5
 The holder of that lock may be waiting for the node that sent the announcement.
 """
 CHANCES = 16
-"""Number of completed READs of the last page after which any writer waiting for that page has had it (rule 14)."""
+"""Number of completed READs of the last page after which a waiting writer must have acquired that page (rule 14)."""
 GRACE = 0.1
-"""Longest time, in seconds, that growth waits for readers (rule 17)."""
+"""Maximum seconds to wait for readers of dropped pages before the kernel's size is raised (rule 17)."""
 SLOW_USER = 10.0
-"""Seconds for which growth does not wait for a user's readers after one of them has exceeded `GRACE`."""
+"""Seconds for which a user's readers get no grace period after one of them has exceeded `GRACE`."""
 
 _WAITING = Locked.READ | Locked.STALLED
 
@@ -135,9 +138,10 @@ class FileSizes:
         return latest, found.size_state().shown()
 
     async def set(self, ino: int, pid: int, is_setattr: bool) -> int:
-        """Wait until the kernel may receive a size that it cannot ignore, and return that size (rules 7 and 20).
+        """Return the size to put in the reply to a SETATTR, LINK or CREATE of a regular file (rules 7 and 20).
 
-        This is for the reply to a SETATTR, LINK or CREATE of a regular file.  Report the file's current size first.
+        The kernel cannot be made to ignore the size in such a reply, so this waits until sending it is safe.  Record
+        the file's current size before calling this.
         """
         found = self._known(ino)
         if found.opens or found.size_state().is_progressing():  # a step can outlast the last handle
@@ -146,7 +150,7 @@ class FileSizes:
 
     @asynccontextmanager
     async def changing(self, ino: int, new_size: int = 0) -> AsyncIterator[None]:
-        """Enclose a SETATTR or FALLOCATE, so that the size can grow under the caller's inode lock (rule 12).
+        """Return a context for a SETATTR or FALLOCATE, in which the size may grow under its inode lock (rule 12).
 
         The request may be waiting for another node, which in turn waits for this node to apply its announcement.
 
@@ -173,7 +177,10 @@ class FileSizes:
             found.size_state().changing(False)
 
     async def prepare(self, ino: int, need: Need) -> bool:
-        """Wait until the reply to a completed change is safe; return False on timeout.  Takes no cluster lock."""
+        """Wait until the kernel's size allows a reply of the kind `need`; return False on timeout.
+
+        This is for requests whose change is already made.  It takes no cluster lock.
+        """
         wait = _Wait(ino, self._known(ino))
         action = self._action(wait, need)
         if Action.ANSWER not in action:
@@ -256,7 +263,7 @@ class FileSizes:
     # -- steps ---------------------------------------------------------------------------------------------------------
 
     def _action(self, wait: _Wait, need: Need, end: int = 0) -> Action:
-        """Return the next steps for a waiting request, and decide whether it may stop waiting for the inode lock."""
+        """Return the next `Action` for a waiting request.  After a long wait, the action may bypass the inode lock."""
         size = wait.found.size_state()
         pages = wait.found.pages()
         # Rule 13.  The holder of the inode lock may be a writer that is waiting for a READ of the last page, or that
@@ -269,7 +276,7 @@ class FileSizes:
         return size.action(need, end, is_late)
 
     async def _step(self, wait: _Wait, action: Action, patience: float = PATIENCE) -> bool:
-        """Start the steps in `action`, and wait until a step ends or the pause is over.
+        """Start the size updates and probes in `action`, and wait until one finishes or the request's pause expires.
 
         Returns False instead if the request has been stuck for `patience` seconds and should give up.
         """
@@ -367,7 +374,8 @@ class FileSizes:
     async def use_inode_lock(self, ino: int, pid: int) -> None:
         """Update the kernel's size and permissions of a file while the thread `pid` holds its inode lock.
 
-        That thread, a probe or a program, keeps the lock because it is waiting for the reply to its request.
+        The thread may be a probe or belong to a program.  It keeps the lock while it waits for the reply to its
+        request.
         """
         prober = self._probers.get(pid)
         found = self._known(ino) if prober is None else prober.found

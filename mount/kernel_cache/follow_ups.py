@@ -1,4 +1,4 @@
-"""Deferred notifications: repeats of those that may have come too early, and the invalidation of old listings.
+"""Deferred notifications: repeats of notifications that may have come too early, and invalidation of old listings.
 
 FUSE does not acknowledge replies.  A notification that overtakes a reply has no effect on what that reply puts into the
 cache, so it has to be sent again (spec 05 §10.5).
@@ -43,7 +43,7 @@ class FollowUps:
     def repeat(
         self, *, names: Sequence[tuple[int, bytes]] = (), inos: Sequence[int] = (), listings: Sequence[int] = ()
     ) -> None:
-        """Schedule the expiry of dentries and the invalidation of attributes and listings after each `FOLLOW_UPS`."""
+        """Schedule repeated invalidations of these dentries, attributes and listings, one per delay in `FOLLOW_UPS`."""
         now = trio.current_time()
         repeated = _Repeated(names, inos, listings)
         self._due += [(now + delay, repeated) for delay in FOLLOW_UPS]

@@ -85,7 +85,7 @@ class CachedInode:
         return self._size
 
     def inherit(self, earlier: CachedInode) -> None:
-        """Take over an inode's state from before a fence.  It is closed, and has no cached pages or attributes."""
+        """Copy an inode's state from before a fence.  The inode starts out closed, with nothing cached."""
         self.lookups, self.listed_in = earlier.lookups, earlier.listed_in
         if earlier.is_file:
             self.may_be_deleted = True
@@ -94,7 +94,7 @@ class CachedInode:
     def replied(self, inode: InodeItem, is_current: bool) -> bool:
         """Record the attributes that are about to be sent in a reply; return False if the kernel must ignore them.
 
-        It must ignore attributes that could change the size of an open file (spec 05 §10.6, rule 1).
+        The kernel must ignore attributes that could change the size of an open file (spec 05 §10.6, rule 1).
 
         is_current: there was no checkpoint since the inode was read, so it cannot have changed
         """
@@ -147,7 +147,7 @@ class CachedInode:
             self.size_state().set_ended()
 
     def inode_lock_seen(self) -> None:
-        """Record that a caller other than a writer holds the kernel's inode lock."""
+        """Record that a thread other than a writer holds the inode lock, so earlier size changes are complete."""
         if self._size is not None:
             self._size.inode_lock_seen()
 
@@ -198,9 +198,9 @@ class Pages:
         self._readers: dict[int, int] | None = None
         """User ID of each recent reader, by thread ID, oldest first."""
         self._refills: list[tuple[int, int, int]] | None = None
-        """(start, end, thread) of the READs answered since `suspect`; None while no pages are suspect."""
+        """(start, end, thread ID) of each READ answered since the call to `suspect`; None if not recording."""
         self._gap_from = 0
-        """Smallest size that was passed to `suspect`."""
+        """Smallest file size passed to `suspect`.  A cached write may have zeroed pages from this offset on."""
 
     def add(self, start: int, end: int) -> None:
         """Record that the kernel may have cached a byte range."""
@@ -270,7 +270,7 @@ class Pages:
         return self.is_pending(Locked.UNREAD | Locked.STALLED, size, size)
 
     def suspect(self, size: int) -> None:
-        """Start recording READs, because a cached write whose request has not arrived yet may spoil their pages.
+        """Start recording READs, because a cached write that the node has not received yet may corrupt their pages.
 
         The writer may have copied its data into a page that has since been dropped, so the new page lacks that data.
         Or it may have found the stale `size`, and will clear the new pages from there on (spec 05 §10.6, rule 15).
@@ -281,14 +281,15 @@ class Pages:
         self._gap_from = min(self._gap_from, size)
 
     def filled(self, start: int, end: int, pid: int) -> None:
-        """Record that a READ by the thread `pid` was answered, if pages are currently suspect."""
+        """Record that a READ by the thread `pid` was answered.  Does nothing unless `suspect` has started recording."""
         if self._refills is not None and len(self._refills) < READERS_MAX:
             self._refills.append((start, end, pid))
 
     def take_suspects(self, start: int, end: int, pid: int) -> list[tuple[int, int]]:
         """Stop recording READs, and return the (start, end) ranges that a cached write may have left wrong.
 
-        These are the parts of the write and of its gap that threads other than `pid` have read since `suspect`.
+        A range is included if a thread other than `pid` has read it since `suspect`, and it lies within the write or
+        between the old EOF and the write.
         """
         refills = self._refills or []
         self._refills = None

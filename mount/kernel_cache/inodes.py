@@ -54,7 +54,10 @@ It exceeds the 100,000 names that find, du and rm read before they use the first
 DROPPED_AT_ONCE = 10_000
 """Number of inodes that are evicted in one batch."""
 DEADLOCK_TIMEOUT = 0.05
-"""Seconds to wait for the expiry of dentries while a request needs their lock.  That request probably blocks it."""
+"""Seconds to wait for dentries to expire while a request is waiting for their cluster lock.
+
+Such a request is probably blocking the expiry.
+"""
 
 
 NEVER = float("-inf")
@@ -99,7 +102,9 @@ class CachedInodes(NamedTuple):
 
 
 class KernelInodeCache:
-    """Record of what the kernel has cached, which sets timeouts and invalidates it.  Use it from a single event loop.
+    """Record of what the kernel has cached.  It chooses the timeouts for replies, and invalidates the kernel's caches.
+
+    Use it from a single event loop.
 
     pages: invalidates cached file data
     sizes: keeps the kernel's file sizes correct
@@ -133,7 +138,7 @@ class KernelInodeCache:
         """Callback that is true while the root's attributes may be stale; see `RootGuard.is_in_doubt`."""
         self.directory_names = DirectoryNames()
         self._spared: set[int] = set()
-        """Closed files that need not be retired after a fence; see `spare_closed_files`."""
+        """Closed files whose kernel inodes can stay valid after a fence; see `spare_closed_files`."""
         self.moved_directories = MovedDirectories(client, notifications)
         client.serve_kernel(self)
         self.remember(ROOT_INO)
@@ -466,8 +471,8 @@ class KernelInodeCache:
     async def _cancel_if_blocked(self, start: bytes, expiring: trio.CancelScope) -> None:
         """Cancel `expiring` after `NAMES_TIMEOUT`, or sooner if it appears to be deadlocked.
 
-        It deadlocks if a request holds a directory and waits for a new grant of the lock that is being released.  An
-        example is a CREATE that needs a write lock while the node holds a read lock.
+        The expiry deadlocks if a request holds a directory's inode lock and waits for a new grant of the lock that is
+        being released.  An example is a CREATE that needs a write lock while the node holds a read lock.
         """
         waited = 0.0
         with trio.move_on_after(NAMES_TIMEOUT):
@@ -480,7 +485,7 @@ class KernelInodeCache:
         expiring.cancel()
 
     def _mark_overdue(self, dir_inos: range) -> None:
-        """Mark the dentries that are still cached in these directories as overdue: they outlive their lock."""
+        """Mark the dentries still cached in these directories as overdue: they have outlived their cluster lock."""
         group = self._group(dir_inos.start)
         # A lease begins only when the kernel processes the reply.
         until = group.named_at + CONSUMED + DENTRY_LEASE
@@ -595,9 +600,10 @@ class KernelInodeCache:
             await self._unused.evict_all()
 
     async def spare_closed_files(self) -> None:
-        """Drop the pages of closed files after a fence, so that these files need not be retired.
+        """Drop the pages of closed files after a fence, so that their kernel inodes can stay valid.
 
-        A bind mount would pin a retired inode forever.  If the call is cancelled, no file is spared.
+        Otherwise the inodes would be retired (marked bad), and a bind mount would pin such an inode forever.  If the
+        call is cancelled, no file is spared.
         """
         closed = [ino for ino, found in self._inodes.items() if found.is_file and not found.opens]
         await self._blocking_notifications.invalidate_pages([(ino, 0, SIZE_MAX) for ino in closed])
@@ -610,7 +616,10 @@ class KernelInodeCache:
         return CachedInodes(files, others, self.directory_names)
 
     def inherit(self, inodes: CachedInodes) -> None:
-        """Take over the inodes that a fenced node left behind, except retired files.  `invalidate_all` runs first."""
+        """Take over the cached inodes of a fenced node, except the files that were retired (marked bad).
+
+        `invalidate_all` must have run on the fenced node first.
+        """
         self.directory_names = inodes.directory_names
         for ino, earlier in inodes.others.items():
             self.known(ino).inherit(earlier)
@@ -625,7 +634,7 @@ class KernelInodeCache:
             nursery.start_soon(self._expire_renamed)
 
     async def _expire_renamed(self) -> None:
-        """Expire the dentries of directories marked by `renamed` early, so that no revocation has to wait for it."""
+        """Expire the dentries in the directories that `renamed` has marked, so that a revocation need not wait."""
         while True:
             await self._rename_found.wait()
             self._rename_found = trio.Event()
@@ -636,7 +645,10 @@ class KernelInodeCache:
                     await self.expire_dentries(names)
 
     def _forget(self, group: _Group, inodes: list[tuple[int, CachedInode]]) -> None:
-        """Invalidate the attributes of inodes whose lock is lost, and schedule repeats where that may be too early."""
+        """Invalidate the attributes of inodes whose cluster lock was revoked.
+
+        An invalidation that may have overtaken a reply is scheduled to be repeated.
+        """
         now = trio.current_time()
         missed = []
         for ino, found in inodes:

@@ -28,14 +28,14 @@ _LOCK_TRIES = 3
 
 
 class Need(Enum):
-    """Kind of a pending reply, which determines what the kernel's size must be before the reply is sent."""
+    """Kind of pending reply.  Each kind places a different requirement on the kernel's cached file size."""
 
     PAGES = auto()
-    """Data for the page cache.  Programs must never see its padding, or bytes that the kernel has cleared in it."""
+    """Data for the page cache.  Programs must never see the padding past EOF, or bytes that the kernel has zeroed."""
     SIZE = auto()
     """Attributes or a file handle.  The kernel must already have the file's size."""
     SET = auto()
-    """A size that the kernel cannot ignore.  If it exceeded the kernel's size, the kernel would clear the gap."""
+    """A reply whose size the kernel cannot ignore.  If that raised the cached size, the kernel would clear the gap."""
     GROWTH = auto()
     """The response to another node's announcement.  The kernel must have at least the announced size."""
     WRITE = auto()
@@ -50,7 +50,7 @@ class Action(Flag):
     ANSWER = auto()
     """Send the reply."""
     DROP_PAGES = auto()
-    """Invalidate the pages after the reply: they hold data past the kernel's size, which the kernel may clear."""
+    """Invalidate the pages after the reply, because the kernel may zero their data past its cached size."""
     GROW = auto()
     """Raise the kernel's size with a STORE notification."""
     PROBE = auto()
@@ -91,14 +91,16 @@ class KernelSize:
     def __init__(self, size: int, access: Access) -> None:
         # The file.
         self.size = size
-        """Size of the file when this node last saw it."""
+        """Size of the file in bytes, as this node last saw it."""
         self._access = access
-        """`Access` of the file when this node last saw it."""
+        """Mode, owner, group and link count of the file, as this node last saw them."""
         self.has_access = True
-        """True if the kernel has `_access`.  It ignores these attributes together with the size, so a probe must
-        deliver them too."""
+        """True if the kernel has the attributes in `_access`.
+
+        When the kernel ignores the size in a reply, it ignores these attributes too, so a probe must deliver both.
+        """
         self._has_lock = True
-        """True if the node has kept the cluster lock since it saw `size`."""
+        """True if the node has held the cluster lock continuously since it recorded `size`."""
 
         # Bounds on the kernel's size.
         self._low = size
@@ -108,7 +110,10 @@ class KernelSize:
         self._high = size
         """Largest size that the kernel may have now.  `_ceiling` adds the changes that are still in flight."""
         self._owed = 0
-        """Announced size that the kernel did not get in time, although programs may already rely on it; or 0."""
+        """File size that another node announced but that did not reach the kernel in time, or 0.
+
+        Programs may already rely on that size.
+        """
 
         # Writes by programs.  The write-back of mapped pages never changes the size, and is not tracked.
         self._cached_writers = 0
@@ -124,23 +129,26 @@ class KernelSize:
         self._hiding = 0
         """Number of unanswered direct writes that extended the file while its old last page may be cached."""
         self._hidden_from = _NEVER
-        """Size of the file before those writes.  Replies show no larger size (rule 8)."""
+        """Size of the file before the writes counted in `_hiding`.  Replies report no larger size (rule 8)."""
 
         # The latest reply with a size that the kernel cannot ignore: SETATTR, or LINK or CREATE of an existing file.
         self.setter = -1
-        """Thread that may not have processed that reply yet, or -1."""
+        """ID of the thread that may still be applying the size from a SETATTR, LINK or CREATE reply, or -1."""
         self._set_size = 0
-        """Largest size that the kernel may have after that reply; 0 without a `setter`."""
+        """Largest size that the kernel may have once the `setter` thread has applied its reply; 0 if there is none."""
         self._set_cut = _NEVER
-        """Smallest offset from which the `setter` may clear pages; `_NEVER` without one."""
+        """Smallest offset from which the `setter` thread may clear pages; `_NEVER` if there is no such thread."""
 
         # Growth.
         self._growing = 0
         """Size in the STORE notification in flight, or 0."""
         self._growth_kept = 0
-        """Part of `_growing` that no later reply can have undone (rule 21)."""
+        """Size that the STORE in flight guarantees (rule 21).
+
+        It equals `_growing`, unless a later reply may have lowered the kernel's size.
+        """
         self._doomed = 0
-        """Number of READs that were answered with `Action.DROP_PAGES` and whose pages are not dropped yet."""
+        """Number of READs answered with `Action.DROP_PAGES` whose pages have not been dropped yet."""
         self._drops = 0
         """Counter that advances whenever the kernel may drop or clear pages that a reader still holds."""
         self._drops_awaited = 0
@@ -152,16 +160,19 @@ class KernelSize:
         self.is_unreachable = False
         """True if the latest probe found no path to the mount."""
         self._locker: Probe | None = None
-        """Attempt to take the inode lock that is in flight or has succeeded, or None."""
+        """The current attempt to take the inode lock, whether pending or successful; None if there is none."""
         self._lock_tries = 0
-        """Number of times that the locker was found waiting, or gave up, since the node last had the inode lock."""
+        """Number of blocked or abandoned attempts to take the inode lock since the node last held it."""
         self._is_inode_locked = False
         """True while the node holds the inode lock, by delaying the reply to a SETATTR or LINK."""
         self._is_changing = False
         """True while a SETATTR or FALLOCATE is pending.  Its caller holds the inode lock (rule 12)."""
 
     def successor(self) -> KernelSize:
-        """Return the state for the node that rejoins after a fence.  The file is closed there, so only bounds carry."""
+        """Return the initial state for the node that rejoins after a fence.
+
+        The file is not open on the new node, so only the size bounds and the `Access` are carried over.
+        """
         successor = KernelSize(min(self._low, self._cut()), self._access)
         successor.attributes_answered(self._ceiling())
         return successor
@@ -278,7 +289,7 @@ class KernelSize:
         return Action.LOCK_INODE if self._locker is None else Action.WAIT
 
     def may_leave_gap(self) -> bool:
-        """Return True if a cached writer may have found too small a size, and may still clear real data past it."""
+        """Return True if a buffered write may have seen an outdated EOF, and may still zero valid data past it."""
         is_locked = self._is_inode_locked or self._is_changing  # rule 12
         return self._cached_writers > 0 and self._promised < self.size and not is_locked
 
@@ -296,7 +307,8 @@ class KernelSize:
     def shown(self) -> int:
         """Return the size to put in replies.
 
-        It excludes a direct write until the old last page, with its padding, is out of the cache (rule 8).
+        After an extending direct write, this remains the old size until the zero-padded old last page has left the
+        cache (rule 8).
         """
         return min(self.size, self._hidden_from)
 
@@ -331,7 +343,7 @@ class KernelSize:
         return 0
 
     def may_be(self, size: int) -> bool:
-        """Return True if `size` lies within the bounds on the kernel's size."""
+        """Return True if the kernel's cached file size could be `size`, now or after the changes in flight."""
         return self._low <= size <= self._ceiling()
 
     def has_failed(self, thread: int) -> bool:
@@ -362,7 +374,7 @@ class KernelSize:
     def access_seen(self, access: Access, is_open: bool) -> None:
         """Record the file's current `Access`, which is about to be sent in a reply.
 
-        The kernel may ignore a reply for an open file, so only a probe can confirm that a change has reached it.
+        The kernel may ignore a reply for an open file, so only a probe can confirm that the kernel has the new values.
         """
         is_trusted = not is_open or (self.is_unreachable and self.is_exact())
         self.has_access = is_trusted or (self.has_access and _covers(self._access, access))
@@ -375,7 +387,8 @@ class KernelSize:
     def announced(self, size: int) -> None:
         """Record that another node has extended the file to `size`.
 
-        The announcement is ignored if this node has seen the size under a lock that it still holds: that is newer.
+        The announcement is ignored if this node read the size under a lock that it still holds, because the node's own
+        value is then more recent.
         """
         if not self._has_lock:
             self.size = max(self.size, size)
@@ -442,7 +455,9 @@ class KernelSize:
         self._is_changing = is_pending
 
     def set_answered(self, thread: int, is_setattr: bool) -> int:
-        """Record a reply whose size `thread` may apply at any later time, and return the size to put in it.
+        """Record a reply that sets the kernel's size, and return the size to put in the reply.
+
+        The caller `thread` may apply that size at any later time.
 
         is_setattr: the kernel always applies the size from a SETATTR, but may ignore the one from a LINK or CREATE
         """
@@ -583,7 +598,7 @@ class KernelSize:
         return probe.cut
 
     def probe_blocked(self, probe: Probe) -> None:
-        """Record that the thread of a probe, or of the locker, is asleep on a kernel lock."""
+        """Record that the thread of a probe, or of an attempt to take the inode lock, is asleep on a kernel lock."""
         probe.is_blocked = True
         if probe is self._locker and not self._is_inode_locked:
             self._lock_tries += 1
@@ -595,7 +610,7 @@ class KernelSize:
         self._lock_tries = 0
 
     def inode_unlocked(self, probe: Probe | None) -> None:
-        """Record the reply that releases the inode lock.  `probe` is the caller's state, or None for a program."""
+        """Record that a reply has released the inode lock.  `probe` is None if the lock holder was a user's program."""
         if probe is self._locker:
             self._locker = None
         self._is_inode_locked = False
@@ -604,7 +619,7 @@ class KernelSize:
         self._lock_tries = 1 if is_locker_waiting else 0
 
     def probe_returned(self, probe: Probe, found: tuple[int, int, int, int, int] | None, has_arrived: bool) -> None:
-        """Record that the thread of a probe, or of the locker, has finished.
+        """Record that the thread of a probe, or of an attempt to take the inode lock, has finished.
 
         found: size and `Access` that it read back from the kernel, or None
         has_arrived: its LOOKUP reached the node
@@ -642,6 +657,6 @@ class KernelSize:
 def _covers(cached: Access, actual: Access) -> bool:
     """Return True if the kernel's `cached` attributes permit the same calls as the file's `actual` ones.
 
-    Too high a link count does no harm, and the kernel counts its own unlinks.
+    A cached link count that is too high is harmless, and the kernel decrements the count itself on a local unlink.
     """
     return cached[:3] == actual[:3] and cached[3] >= actual[3]

@@ -33,12 +33,15 @@ class ReaddirCache:
         self._handed_out[dir_ino] = now
 
     def lose(self, dir_inos: Iterable[int], since: float) -> list[int]:
-        """Forget listings that have been invalidated; return the directories that had a reply later than `since`."""
+        """Forget the invalidated listings of `dir_inos`.  Return the directories last listed after the time `since`."""
         lost = {ino: self._handed_out.pop(ino) for ino in dir_inos if ino in self._handed_out}
         return [ino for ino, time in lost.items() if time > since]
 
     def lacks_attributes(self, dir_ino: int) -> bool:
-        """Mark a listing as useless because the kernel lacks attributes of its entries; return True if that is new."""
+        """Mark a cached listing as useless, because the kernel lacks the attributes of some of its entries.
+
+        Returns False if the listing is not cached or was already marked.
+        """
         if dir_ino not in self._handed_out or dir_ino in self._useless:
             return False
         self._useless.add(dir_ino)

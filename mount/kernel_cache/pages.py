@@ -38,7 +38,7 @@ from scoutfs.mount.kernel_cache.inode_state import CachedInode, Locked, outside
 from scoutfs.mount.kernel_cache.stale_ranges import StaleRanges
 
 INVALIDATION_TIMEOUT = 0.002
-"""Seconds that an invalidation may take before pending requests are admitted under the revoked lock."""
+"""Seconds that an invalidation may take before pending requests are allowed to run under the revoked lock."""
 LONGEST_HOLD_BACK = 0.5
 """Longest time, in seconds, for which writes by programs are held back so that an invalidation can finish."""
 APPEND_TIMEOUT = 1.0
@@ -119,7 +119,7 @@ class PageCacheInvalidator:
         self._changed = trio.Event()
         """Event that is set and replaced whenever a request or an invalidation changes state."""
         self._woken = trio.Event()
-        """Event that wakes `run` for `_deferred`."""
+        """Event that wakes `run` when a step is added to `_deferred`."""
         self.stale_ranges = StaleRanges()
         self.bulk = BulkWriteBack(notifications)
         self.before_release: Callable[[RevokedLock, int], Awaitable[None]] | None = None
@@ -167,7 +167,8 @@ class PageCacheInvalidator:
         """Run `change` for a request that blocks the write-back of a file, such as a truncate, and return its result.
 
         A revocation waits for that write-back, so `change` may have to run under the revoked lock.  In that case it is
-        cancelled and called again.  This can only happen to a mappable file, since no other has dirty pages.
+        cancelled and called again.  Only files that are open for both reading and writing are affected, because other
+        files have no dirty pages.
         """
         if not self.is_mappable(ino):
             return await change(self._client)
@@ -232,7 +233,7 @@ class PageCacheInvalidator:
     async def _under_revoked_lock(
         self, ino: int, done: _Result | _Revoked, change: Callable[[VolumeClient | RevokedLock], Awaitable[_Result]]
     ) -> _Result:
-        """Return `done` if it is a result.  If the request was admitted instead, run `change` with the revoked lock."""
+        """Return `done`, unless it is a `_Revoked` marker; in that case run `change` under the revoked lock."""
         if not isinstance(done, _Revoked):
             return done
         try:
@@ -386,7 +387,10 @@ class PageCacheInvalidator:
         self.stale_ranges.dropped(ino, writer)
 
     async def drop_suspects(self, ino: int, suspects: list[tuple[int, int]], start: int, end: int) -> None:
-        """Invalidate the ranges from `Pages.take_suspects` before the reply to a cached write of `start` to `end`."""
+        """Invalidate the ranges that a buffered write of `start` to `end` may have left stale, before replying to it.
+
+        `suspects` is the result of `Pages.take_suspects`.
+        """
         dropped = trio.Event()
 
         async def drop() -> None:
@@ -539,11 +543,11 @@ class PageCacheInvalidator:
             group.revocations += 1
 
     async def _admit(self, group: _Group, dropped: trio.Event, reserve: float) -> None:
-        """Admit writes until the invalidation has finished, or is blocked on a READ or a stalled request.
+        """Let writes run under the revoked lock until the invalidation ends, or blocks on a READ or a stalled request.
 
         Programs can dirty pages faster than they are written back.  So their writes are held back as long as write-back
-        makes progress.  If it makes none for `reserve` seconds, it may be blocked on them, and they are admitted.  That
-        timeout doubles each time it expires, because the write-back may just be slow.
+        makes progress.  If write-back stalls for `reserve` seconds, it may be blocked on those writes, so they are
+        allowed to run.  That timeout doubles each time it expires, because the write-back may just be slow.
         """
 
         def has_ended() -> bool:
@@ -632,7 +636,7 @@ class PageCacheInvalidator:
 
 
 class _Revoked:
-    """Marker for a request that was admitted, and must run under the revoked `lock`."""
+    """Marker for a request that must run under the revoked `lock`, because it may be blocking the invalidation."""
 
     def __init__(self, lock: RevokedLock) -> None:
         self.lock = lock

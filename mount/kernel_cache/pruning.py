@@ -25,13 +25,13 @@ from scoutfs.mount.fuse.notify import BlockingNotifications, Notifications
 from scoutfs.mount.kernel_cache.inode_state import CachedInode
 
 PAUSE = 30.0
-"""Seconds between two searches for unlinked inodes.  Each eviction that achieves nothing doubles the pause."""
+"""Seconds between searches for unlinked inodes.  The pause doubles after each unsuccessful eviction."""
 PAUSE_MAX = 3600.0
-"""Longest pause between two such searches, in seconds."""
+"""Maximum seconds between searches for unlinked inodes."""
 FORGET_POLL = 0.001
 """Seconds between two checks for the FORGET request of an evicted inode."""
 FORGET_TIMEOUT = 2.0
-"""Seconds after which the node stops waiting for these requests."""
+"""Seconds to wait for the FORGET requests of evicted inodes."""
 
 
 class InodePruning:
