@@ -42,9 +42,12 @@ class KernelFileSize:
         self._largest = size
         """Largest size that the kernel may have, taking into account that short READs lower it."""
         self._replied: int | None = size
-        """Size in the last reply with attributes, or None once these have been invalidated."""
+        """File size in the last reply with attributes, or None once those attributes have been invalidated."""
         self._padded: dict[int, object] = {}
-        """Offsets from which cached pages may be padded, each with a token that identifies the latest such READ."""
+        """Offsets at which zero padding may begin in cached pages.
+
+        Each offset maps to a token that identifies the latest short READ or STORE that ended there.
+        """
 
     async def before_attributes(self, size: int) -> None:
         """Prepare the kernel for a reply with this size.  If the file has grown, this blocks on pending READs."""
@@ -53,7 +56,10 @@ class KernelFileSize:
         self._may_have(size)
 
     async def drop_padding(self, size: int) -> None:
-        """Drop all pages and give the kernel `size`, if any page may be padded below it.  Blocks on pending READs."""
+        """Drop all cached pages and set the kernel's size to `size`, if any page may be zero-padded below `size`.
+
+        Blocks on pending READs.
+        """
         stale = {end: token for end, token in self._padded.items() if end < size}
         if not stale:
             return

@@ -114,7 +114,7 @@ class ReadOnlyFiles(RefusingChanges):
         return entry
 
     def _introduced(self, parent: int, name: bytes, inode: Inode) -> None:
-        """Record that a reply gives the kernel a dentry."""
+        """Record the name of a directory that a reply passes to the kernel.  Other file types are ignored."""
         if inode.is_directory and name not in (b".", b".."):
             self.directory_names.add(parent, name, inode.ino)
 

@@ -26,7 +26,7 @@ FIRST_PAUSE = 0.02
 
 
 class _Version(NamedTuple):
-    """Size and known extents of a file, as read from the roots of `generation` or a later one."""
+    """Size and known extents of a file, as of the reader's `generation` or later.  See `VolumeReader.generation`."""
 
     generation: int
     size: int

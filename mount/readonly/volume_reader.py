@@ -185,7 +185,8 @@ class VolumeReader:
     def _roots_for_forest(self) -> Roots:
         """Return the tree roots when `self.files` asks for them.
 
-        If it already has the latest known roots, fetch newer ones.  That blocks, so in the event loop raise NotCached.
+        If `self.files` already has the latest known roots, newer ones are fetched.  Fetching blocks, so a call from the
+        event loop raises NotCached instead.
         """
         if self._roots is None or self._given is self._roots:
             if self._inline:
