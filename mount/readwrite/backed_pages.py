@@ -48,13 +48,13 @@ from scoutfs.mount.kernel_cache.inode_state import outside
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 
 LENT_SHARE, LENT_MIN, LENT_MAX = 16, 4096, 65536
-"""Limit on the loans of all mapped files: 1/`LENT_SHARE` of the volume, but `LENT_MIN` to `LENT_MAX` blocks."""
+"""Limit on the blocks lent to all mapped files: 1/`LENT_SHARE` of the volume, clamped to `LENT_MIN`..`LENT_MAX`."""
 UNMAPPED_MAX = 2048
 """Limit on the loans of all unmapped files, in blocks."""
 UNMAPPED_TERM = 1.0
 """Seconds after which the loans of an unmapped file end."""
 LOANS_MAX = 1024
-"""Maximum number of loans per file.  A lock move has to wait while they are ended."""
+"""Maximum number of block loans per file.  The revocation of a cluster lock has to wait until they have ended."""
 ENDED_AT_ONCE = FREED_MAX - 1
 """Maximum number of loans that are ended with one invalidation and one operation."""
 JOINED_MAX = LENT_MIN // 4
@@ -64,7 +64,7 @@ SPINS = 3
 
 
 class Unprepared(Exception):
-    """Signal that pages cannot be cached yet, because they cover a hole or (`is_offline`) the file has offline data."""
+    """Exception for pages that cannot be cached yet: they cover a hole, or the file has offline data (`is_offline`)."""
 
     def __init__(self, *, is_offline: bool) -> None:
         super().__init__()
@@ -148,11 +148,14 @@ class BackedPages:
         self._device = device
         self._log = log
         self._files: dict[int, _Loans] = {}
-        """Loans by inode number, with the file that borrowed most recently last."""
+        """Block loans by inode number, ordered from the least to the most recent borrower."""
         self._kept: list[tuple[int, range]] = []
         """(inode number, blocks) of each fallocate(2) in flight."""
         self._refusals: dict[int, tuple[tuple[bytes, int, int], int]] = {}
-        """Latest refused READ of each populating thread, as (system call, inode, offset), and its refusal count."""
+        """{thread ID: ((system call, inode, offset), count)} for the READ last refused to each prefaulting thread.
+
+        The count is the number of consecutive times that the same READ was refused.
+        """
         self.returns = 0
         cache.pages.before_release = self._end_under
 
@@ -236,7 +239,10 @@ class BackedPages:
         return True
 
     def claim(self, items: Items, ino: int, start: int, end: int) -> bool:
-        """Return True if a byte range has no holes, and keep its loans from ending until its pages are dropped."""
+        """Return True if a byte range has no holes.
+
+        If loans that overlap the range are being ended, they are renewed, so that their blocks are not freed.
+        """
         blocks = _blocks(start, end)
         loans = self._files.get(ino)
         if loans is not None and any(_overlap(loan, blocks) for loan in loans.ending):
@@ -247,7 +253,7 @@ class BackedPages:
 
     @contextmanager
     def keeping(self, ino: int, start: int, end: int) -> Iterator[None]:
-        """Enclose a fallocate(2): make the loans in its byte range permanent, including any granted meanwhile."""
+        """Return a context for a fallocate(2), which makes existing and new block loans in its byte range permanent."""
         kept = (ino, _blocks(start, end))
         self._kept.append(kept)
         try:
@@ -364,7 +370,10 @@ class BackedPages:
                     loans.stop_ending()
 
     async def _end(self, ino: int, loans: _Loans) -> None:
-        """End the loans in `loans.ending` and empty it, unless their pages cannot be dropped or are read again."""
+        """End the block loans in `loans.ending`, and clear that list.
+
+        The loans stay in the list if their pages cannot be dropped, or are read again in the meantime.
+        """
 
         def free(batch: WriteBatch, ino: int) -> int:
             return 0 if loans.is_renewed else free_unwritten(batch, ino, loans.ending)

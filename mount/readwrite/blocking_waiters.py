@@ -30,7 +30,7 @@ class HostThreads(NamedTuple):
         return self.calls.get(tid, SystemCall())
 
     def written_pages(self) -> set[int]:
-        """Return the files for which a writer is waiting for a page, and so may be holding the inode lock."""
+        """Return the inode numbers of the files whose writer is waiting for a page, possibly holding the inode lock."""
         return {ino for sleep in self.blocked if sleep.waits_for_page for ino in self.call(sleep.tid).written}
 
 
@@ -78,7 +78,7 @@ def obstacles(waiters: Collection[Waiter], host: HostThreads) -> Iterator[Obstac
 
 @dataclass(slots=True)
 class _Holder:
-    """Blocked thread that holds a directory.
+    """Blocked thread that holds the inode lock of a directory.
 
     since: time at which it was first seen
     due: time of the next attempt to unblock it

@@ -36,7 +36,7 @@ FIRST_LISTED, MOST_LISTED = 24, 1024
 """Initial and maximum number of entries to read for one reply.  The initial number fits into the smallest reply."""
 
 FEW = 8
-"""Largest number of outdated inodes that are assumed to be in memory, because this node probably just changed them."""
+"""Number of outdated inodes up to which a listing assumes that they are cached, as after a recent local change."""
 
 _DIRECTORY = 4
 """DT_DIR, the readdir(3) type of a directory."""

@@ -229,7 +229,8 @@ class ReadWriteFiles(FileLookup):
     async def _of_old_inode(self, entry: Entry, inode: InodeItem, request: Request) -> None:
         """Complete the reply to a LINK or CREATE of an existing inode.
 
-        An earlier invalidation does not make the kernel ignore such a reply.  So it gets no timeouts, and a safe size.
+        The kernel applies such a reply even after an invalidation.  The reply therefore gets timeouts of zero, and a
+        size that is safe for the kernel to apply.
         """
         entry.attr_timeout = 0
         entry.entry_timeout = 0

@@ -85,7 +85,10 @@ class ReadWriteOpenFile:
         self._is_full = False
         """True if the last attempt to borrow blocks was refused for lack of space or quota."""
         self._known: tuple[bytes, int] | None = None
-        """Inode item and count of block moves for which `_inode` and `_extents` are valid."""
+        """Validity key of the cached `_inode` and `_extents`: the raw inode item and the file's `CachedInode.moves`.
+
+        The cached values are discarded when either part changes.
+        """
         # The first read sets these two.
         self._inode: Inode
         self._extents: KnownExtents

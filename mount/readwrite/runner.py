@@ -59,7 +59,10 @@ class OperationRunner:
     ) -> None:
         self.lost_changes = lost_changes or LostChanges()
         self.report_loss = partial(report_loss, client, self.lost_changes)
-        """Check for lost changes, which every kind of sync must call; see `loss_reports.report_loss`."""
+        """Function that raises ChangesLost for changes discarded by a fence.  Every kind of sync must call it.
+
+        See `loss_reports.report_loss`.
+        """
         self.client = client
         self.cache = cache
         self.preallocation = preallocation

@@ -66,7 +66,10 @@ LINKS_MAX = 1000
 ARCHIVER_GRACE = 30.0
 """Seconds for which writers on a full volume wait without any sign of the archiver, which may be starting up."""
 RECALL_PATIENCE = 60.0
-"""Seconds for which no request gives way while our archiver is running, since it needs none of the kernel's locks."""
+"""Seconds for which waiting requests may block other threads while our archiver is running.
+
+The archiver needs none of the kernel's locks, so the recall can still complete.
+"""
 FIRST_PAUSE, LONGEST_PAUSE = 0.05, 0.5
 """First and longest pause, in seconds, between the attempts of a writer that is waiting for free space."""
 
@@ -74,7 +77,7 @@ Result = TypeVar("Result")
 
 
 class _Failure(NamedTuple):
-    """Errno with which a thread's next request for any of these blocks is to fail."""
+    """Pending error for one thread: its next request for any of `blocks` fails with the errno `number`."""
 
     blocks: range
     number: int
@@ -251,7 +254,7 @@ class StagingWaits:
         await trio.sleep(pause)
 
     async def _give_way(self, waiters: list[Waiter], blocked: set[Sleep]) -> None:
-        """Fail the waiters that block one of the `blocked` threads, and abandoned readahead."""
+        """Fail the waiting requests that block one of the `blocked` threads, and any abandoned readahead."""
         calls = await self._calls.of([*(sleep.tid for sleep in blocked), *(waiter.locks.pid for waiter in waiters)])
         host = HostThreads(blocked, calls, {ino: watch.lookers for ino, watch in self.watched.items()})
         for waiter in waiters:
@@ -276,7 +279,7 @@ class StagingWaits:
             self._cache.pages.wake_waiters(waiter.ino)
 
     async def _fail_early(self, waiter: Waiter) -> None:
-        """Set the error of a request whose thread was still waiting inside the kernel when others were failed."""
+        """Fail a new waiter if its thread was still queued in the kernel when earlier waiters were failed."""
         watch = self.watched.get(waiter.ino)
         if watch is None:
             return

@@ -306,7 +306,7 @@ def _write_some(batch: WriteBatch, job: Write, offset: int, data: Buffer) -> tup
 
 
 def _run_at(batch: WriteBatch, ino: int, start: int, end: int) -> tuple[int, bool]:
-    """Return the end of the extent or hole that contains byte `start`, capped at `end`, and True if it is a hole."""
+    """Return (end offset, is_hole) for the extent or hole that contains byte `start`.  The offset is at most `end`."""
     found = extent_at(batch, ino, start // BLOCK_SIZE)
     if found is None:
         return end, True
