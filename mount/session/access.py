@@ -1,4 +1,4 @@
-"""Interface between a node and its way of accessing files, which is chosen once: read-write or read-only."""
+"""Interface between a node and its file access layer, which is either read-write or read-only."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class KernelCaches(Protocol):
 
 
 class VolumeAccess(Protocol):
-    """File access of a node: `ReadWriteAccess` or `ReadOnlyAccess`."""
+    """File access layer of a node: `ReadWriteAccess` or `ReadOnlyAccess`."""
 
     @property
     def files(self) -> Files:
@@ -43,7 +43,7 @@ class VolumeAccess(Protocol):
 
     @property
     def runner(self) -> OperationRunner | None:
-        """Runner of the operations that ioctls make; None if the node cannot change anything."""
+        """Runner for the modifying operations of ioctls; None on a read-only node."""
 
     @property
     def cache(self) -> KernelCaches:
@@ -55,7 +55,7 @@ class VolumeAccess(Protocol):
 
     @property
     def mapped(self) -> object:
-        """Live object that is true while programs may have writable mappings, see `Dispatcher.mapped`."""
+        """Object that evaluates to true while programs may have writable mappings; see `Dispatcher.mapped`."""
 
     @property
     def waiters(self) -> DataWaiters:
@@ -67,7 +67,7 @@ class VolumeAccess(Protocol):
 
     @property
     def space(self) -> OwnSpace:
-        """Changes of the free space by this node."""
+        """This node's own changes to the free space."""
 
     @property
     def waiting_for(self) -> str:
@@ -96,7 +96,7 @@ class VolumeAccess(Protocol):
         """Run the background tasks.  They must have started before the client connects."""
 
     async def refusal(self) -> str:
-        """Return the reason if the connected server has no room for this node, otherwise an empty string."""
+        """Return an error message if the connected server has no room for this node, otherwise an empty string."""
 
     async def leave(self, report_delay: Callable[[str], None], /, *, is_in_use: bool) -> None:
         """Commit the last changes and send the farewell, after the directory is detached.
@@ -112,4 +112,4 @@ class VolumeAccess(Protocol):
         """Return the number of cluster-wide file locks that programs on this node hold."""
 
     def locked_files(self, open_files: Callable[[], Iterable[int]], /) -> Awaitable[LockedFiles]:
-        """Return the files on which programs may still rely on a lock that a fence has ended."""
+        """Return the files on which programs may still believe that they hold a file lock that was lost in a fence."""

@@ -1,4 +1,4 @@
-"""State that a fenced node passes on to its successor: what Linux still refers to, and what fences have cost."""
+"""State that a fenced node passes on to its successor: objects that Linux still refers to, and records of losses."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class CarriedState:
     lock_holders: list[HoldingProcess] = field(default_factory=list)
     """Processes whose lost file locks currently prevent the rejoin."""
     _last_fence: tuple[float, str, Loss] | None = None
-    """Time in seconds since 1970, reason and loss of the last fence."""
+    """(Unix time, reason, loss) of the most recent fence, or None if there has been none."""
     _inodes: CachedInodes | None = None
     """Inodes that Linux had cached when the previous node stopped serving."""
 

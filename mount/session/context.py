@@ -1,4 +1,4 @@
-"""Parts of a mount that outlast its nodes."""
+"""State of a mount that persists when a fenced node is replaced."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from scoutfs.mount.session.publication import Publication
 
 @dataclass(frozen=True, slots=True)
 class MountContext:
-    """Surroundings that a fenced node and its successor share."""
+    """Objects that a fenced node shares with its successor."""
 
     host: Host
     kernel: KernelConnection

@@ -1,4 +1,4 @@
-"""Handlers that the FUSE dispatcher calls: for the session and for open files.  Also the counts of failed requests."""
+"""FUSE request handlers for the session and for open files, and the counters of failed requests."""
 
 from __future__ import annotations
 

@@ -31,7 +31,10 @@ _POLL_INTERVAL = 1.0
 """Seconds between two checks of the mount process.  The death signal alone can be late, because an exiting process
 first waits for its asynchronous I/O."""
 _ABORT_TIMEOUT = 2.0
-"""Seconds for which the mount process waits for the abort, which may block on the pages of callers."""
+"""Seconds for which the mount process waits for the guardian to abort the FUSE connection.
+
+The abort may block on the locked pages of calling programs.
+"""
 _NAME = "scoutfs-guard"
 """Process name in ps and top."""
 _MINOR_BITS = 20

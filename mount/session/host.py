@@ -32,11 +32,13 @@ from scoutfs.mount.session.writable import COMMIT_INTERVAL
 from scoutfs.storage.system import SystemIO
 
 ENDING_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
-"""Signals that unmount; SIGHUP only in the foreground."""
+"""Signals that cause an unmount.  SIGHUP does so only when the process runs in the foreground."""
 
 _GC_THRESHOLDS = 50_000, 10, 10
-"""Thresholds of the garbage collector.  With the defaults it takes a tenth of the time of a create, because new items
-are long-lived objects."""
+"""Thresholds for Python's garbage collector.
+
+With the defaults, collection takes a tenth of the time needed to create a file, because new items are long-lived.
+"""
 _SWITCH_INTERVAL = 0.0001
 """Seconds after which a thread yields the interpreter.  With the default, each request would wait 5 ms for a merge."""
 
@@ -50,7 +52,7 @@ class Host:
         self._guardian: Guardian
         """Guardian of this process, during `dedicated_process`."""
         self._deferred_signals: list[int] = []
-        """Ending signals that the next event loop has to handle."""
+        """Termination signals that arrived during a rejoin, for the next node to handle."""
 
     @contextlib.contextmanager
     def dedicated_process(self, *, writes: bool) -> Iterator[None]:
@@ -96,13 +98,13 @@ class Host:
             yield kernel
 
     def defer_signal(self, number: int) -> None:
-        """Keep an ending signal for the next node."""
+        """Save a termination signal for the next node to handle."""
         self._deferred_signals.append(number)
 
     async def watch_signals(
         self, handle: Callable[[int], None], task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> NoReturn:
-        """Call `handle` with each signal that unmounts, until cancelled."""
+        """Call `handle` with each termination signal that arrives, until cancelled."""
         in_background = os.getsid(0) == os.getpid()
         with trio.open_signal_receiver(*signals_to_handle(*ENDING_SIGNALS)) as signals:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, ENDING_SIGNALS)
@@ -115,7 +117,7 @@ class Host:
                     handle(number)
 
     def end_helper_programs(self) -> None:
-        """End the programs that a fenced node has started to block in its place."""
+        """Kill the helper programs that made blocking calls on behalf of a fenced node."""
         programs.end_all()
 
     def free_memory(self) -> None:

@@ -1,4 +1,4 @@
-"""FUSE connection of a mount, its place in the directory tree, and the system calls that it makes on itself there."""
+"""A mount's FUSE connection, its mount point, and the system calls that the node makes on its own filesystem."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from scoutfs.mount.session.dispatch import Operations
 IDLE_TASKS = 32
 """Number of tasks that are kept ready for requests."""
 MAX_TASKS = 1 << 20
-"""Limit of tasks for requests.  It must never be reached, because then not even an interrupt would be read."""
+"""Maximum number of request tasks.  It must never be reached, or even FUSE_INTERRUPT requests would go unread."""
 READAHEAD_KB = 4096
 """Readahead of the kernel in KiB: four requests of the maximum size."""
 
@@ -67,7 +67,10 @@ class KernelConnection:
         pyfuse3.terminate()
 
     def is_lost(self) -> bool:
-        """Return True if Linux has ended the connection.  Blocked requests poll this, since `serve` awaits them."""
+        """Return True if Linux has closed the FUSE connection.
+
+        Blocked requests must poll this, because `serve` does not return until they have finished.
+        """
         is_lost = bool(self._hangups.poll(0))
         self.was_found_lost |= is_lost
         return is_lost
@@ -75,7 +78,7 @@ class KernelConnection:
     # -- the mount point -----------------------------------------------------------------------------------------------
 
     def enlarge_readahead(self) -> None:
-        """Set the kernel's readahead.  Without the permission for that, the default stays."""
+        """Raise the kernel's readahead for this mount to `READAHEAD_KB`.  Does nothing if that is not permitted."""
         name = f"{self.device}-fuseblk" if self.is_fuseblk else self.device
         with contextlib.suppress(OSError), open(f"/sys/class/bdi/{name}/read_ahead_kb", "w") as file:
             file.write(f"{READAHEAD_KB}\n")
@@ -92,7 +95,7 @@ class KernelConnection:
         return False
 
     def may_be_shown(self) -> bool:
-        """Return False only if it is certain that no directory shows this mount or a part of it."""
+        """Return True if this filesystem, or a part of it, may still be mounted somewhere."""
         with contextlib.suppress(OSError):
             return any(entry.device == self.device for entry in mount_table())
         return True

@@ -26,13 +26,13 @@ from scoutfs.mount.session.participation import Participation
 from scoutfs.mount.session.steps import StepFunction, StepRunner, cancel_on
 
 USE_TIMEOUT = 3.0
-"""Seconds after which a waiting umount command learns that the mount is still in use."""
+"""Seconds after which a waiting umount command is told that the filesystem is still in use."""
 DETACH_TIMEOUT = 5.0
 """Seconds for which an abandoned node tries to detach its directory."""
 ABORT_TIMEOUT = 5.0
-"""Seconds in which a node may leave cleanly after umount2(2) with MNT_FORCE has removed its last directory."""
+"""Seconds that a node has to leave cleanly after a forced unmount (MNT_FORCE) of its last mount point."""
 ABORT_CHECKS = 10
-"""Number of checks in that time for a directory or a command that still refers to the mount."""
+"""Number of checks during `ABORT_TIMEOUT` for a mount point or a command that still refers to the filesystem."""
 
 
 class Leaving:
@@ -93,7 +93,10 @@ class Leaving:
         await self._participation.serve_detached_fences()
 
     async def before_unmount(self, commit: Callable[[], Awaitable[None]]) -> None:
-        """Block umount(2) until everything is committed, unless its caller waits on the control socket anyway."""
+        """Block umount(2) until all changes are committed.
+
+        Returns early if the node starts to leave, or if a command is already waiting for it on the control socket.
+        """
         async with trio.open_nursery() as nursery:
             for event in (self._steps.ending, self.commands.has_followers):
                 nursery.start_soon(cancel_on, event, nursery.cancel_scope)

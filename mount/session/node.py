@@ -33,7 +33,7 @@ from scoutfs.mount.session.startup import MountCommand, MountFailure, Startup
 from scoutfs.mount.session.steps import StepRunner
 
 HOLD_INTERVAL = 0.5
-"""Seconds between two attempts to hold the devices, while another mount holds them without sharing."""
+"""Seconds between attempts to claim the devices while another mount has claimed them exclusively."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,7 +141,7 @@ class Node:
         await self.control.run()
 
     async def _hold_devices(self) -> None:
-        """Keep the tools of other filesystems away from the devices, after the mount that did so has left."""
+        """Open the devices exclusively once another mount releases them, to protect them from tools such as mkfs."""
         volume = self.resources.prepared.volume
         while not (volume.is_held or self.participation.client.ended.is_set()):
             await trio.sleep(HOLD_INTERVAL)

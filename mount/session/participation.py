@@ -1,4 +1,4 @@
-"""Part that a node takes in the cluster, which is chosen once: client and member, or none at all (`norecovery`)."""
+"""A node's role in the cluster: a client that may also be a member, or no role at all (`norecovery`)."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ LeasedTasks = Callable[[Renewals], Awaitable[None]]
 
 
 class Participation(ShownParticipation, Protocol):
-    """Part of a node in the cluster: `ClusterParticipation` or `NoParticipation`."""
+    """A node's role in the cluster: `ClusterParticipation` or `NoParticipation`."""
 
     @property
     def client(self) -> Client | OfflineClient:
@@ -62,7 +62,7 @@ class Participation(ShownParticipation, Protocol):
         """True if the node is a member, or its successor is to become one."""
 
     async def obey(self, order: Order, say: Say, /) -> None:
-        """Carry out the order of a command, see `Membership.obey`."""
+        """Carry out an order from an administrative command; see `Membership.obey`."""
 
     def option_changed(self, name: str, value: int, /) -> None:
         """Apply the new value of a mount option."""
@@ -76,7 +76,7 @@ class Participation(ShownParticipation, Protocol):
         """Show the leader's fence requests to the daemon once `.scoutfs` is gone, until cancelled."""
 
     async def stop_member(self) -> bool:
-        """Make the member leave; return False if it could not record its end."""
+        """Stop the quorum member cleanly.  Return False if the member could not record its shutdown."""
 
     def kill_member(self) -> None:
         """Kill the member, so that it sends and writes nothing more."""
@@ -166,7 +166,7 @@ class ClusterParticipation:
         self._key_file_changed = key_file_changed
         self._log = log
         self._source_address = self._address_of(first_options.slot)
-        """Address of the node's slot when it took that slot.  Fence commands identify the host by it."""
+        """IP address of the quorum slot when the node took it.  Fence commands use the address to find the host."""
         self._keeping_key = trio.CancelScope()
         self._key_removed = trio.Event()
         self._shared_keys = NodeSharedKeys(resources.shared_keys, volume, rid, self._connect, log)
@@ -295,7 +295,10 @@ class ClusterParticipation:
                 self._handle.report_unreachable_server()
 
     async def _end_if_member_is_fenced(self) -> None:
-        """End the node when its member finds the fence in a quorum block.  The kernel module never reports a fence."""
+        """Stop the node when its member learns from a quorum block that the node was fenced.
+
+        A server that runs the kernel module does not notify the nodes that it fences.
+        """
         await self._handle.found_fenced.wait()
         self.client.end(FENCED)
 

@@ -1,4 +1,4 @@
-"""Entries by which commands and daemons of this host find a mount.  The mount works even if they cannot be made."""
+"""Entries through which local commands and daemons find a mount.  The mount works even if they cannot be created."""
 
 from __future__ import annotations
 

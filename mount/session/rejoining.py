@@ -50,7 +50,7 @@ _DETACHED = "its directory was unmounted: stop the programs that still use it"
 
 
 class Rejoining:
-    """End of one node after a fence.
+    """Steps that shut down a fenced node and prepare its successor.
 
     session_over: set when the node has stopped reading FUSE requests
     """
@@ -102,7 +102,10 @@ class Rejoining:
         }
 
     def record_fence(self, reason: str) -> str:
-        """Record what the node loses, before any request fails; return the line for the log."""
+        """Record the changes, open files and file locks lost in a fence, and return a log message.
+
+        Call this before any request fails.
+        """
         carried = self._mount.carried
         carried.lost_changes.fenced(tid for _, tid in all_threads())
         loss = Loss(

@@ -45,7 +45,7 @@ class NodeResources:
             check_slot_is_free(volume, options.slot, self.rid)
 
     def cover_aio(self) -> None:
-        """Keep the node registered until its asynchronous writes have ended, see `Registration.cover_aio`."""
+        """Keep the node registered until its asynchronous writes have completed; see `Registration.cover_aio`."""
         if self.registration is not None:
             self.registration.cover_aio()
 
@@ -85,7 +85,7 @@ class NodeResources:
         return successor
 
     def withdraw(self) -> None:
-        """Undo `register` for a node that no other node has seen."""
+        """Undo `register`.  Use this only if the node has not made contact with any other node."""
         self.remove_key()
         self.end(clean=True)
 

@@ -18,7 +18,10 @@ from scoutfs.mount.fuse.protocol import Entry, Request
 from scoutfs.mount.session.dispatch import Operations
 
 EVICT_DELAY = 1.0
-"""Seconds from closing a retired file to evicting it.  The kernel releases the dentry only after the request."""
+"""Seconds between the close of a retired file and its eviction.
+
+The delay is needed because the kernel releases the dentry only after the close request.
+"""
 
 Probe = Callable[[bytes, bool, Callable[[], object]], object | None]
 """Blocking function that looks up a name in `.scoutfs`, see `KernelConnection.probe_size`."""

@@ -1,4 +1,4 @@
-"""Mount process from the checks to the exit (spec 02 §1.3).
+"""Main flow of the mount process, from the initial checks to its exit (spec 02 §1.3).
 
 The steps, in order:
 
@@ -49,7 +49,7 @@ from scoutfs.mount.session.wiring import build_node
 _RESOURCE_ERRORS = SHORTAGES | {errno.EAGAIN}
 
 RESERVE_THREADS = {Tier.STORAGE: 8, Tier.INVALIDATION: 8, Tier.REQUEST: 8, Tier.BACKGROUND: 2}
-"""Numbers of worker threads that always exist."""
+"""Number of worker threads to keep in reserve for each tier."""
 
 
 def run_mount(request: MountRequest, readiness: Readiness, host: Host | None = None) -> int:
@@ -98,7 +98,7 @@ def _refuse(request: MountRequest, readiness: Readiness, error: Exception) -> Ex
 
 
 class _MountSession:
-    """One mount, which runs one node after the other.  All completed steps are undone at the end."""
+    """One mount, which runs a series of nodes: a new one after each fence.  All setup steps are undone at the end."""
 
     def __init__(self, host: Host, prepared: Prepared, readiness: Readiness, log_file: LogFile | None) -> None:
         self._host = host
@@ -111,7 +111,7 @@ class _MountSession:
         self._options = RunningOptions(self._request.options, self._log, self._option_changed)
         self._publication = Publication(prepared, self._log)
         self._may_have_led = False
-        """True once a member has run.  It may have been elected, so other hosts need its record to fence it."""
+        """True if a node of this mount may have been the leader.  Other hosts then need its record to fence it."""
 
     def run(self) -> int:
         """Return the exit code of the process."""

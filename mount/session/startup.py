@@ -1,4 +1,4 @@
-"""Wait of a mount command for its first node to become usable, and the report of the result."""
+"""Startup of a node: waiting until it is usable, and reporting the result to the mount command."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from scoutfs.mount.session.participation import Participation
 from scoutfs.mount.session.steps import StepRunner, cancel_on
 
 WAIT_TIMEOUT = 1.5
-"""Seconds after which a waiting mount command reports the reason, and the interval of its further checks."""
+"""Seconds between checks of why the mount command is still waiting.  The reason is printed when it changes."""
 CONTROL_TIMEOUT = 1.0
 """Seconds by which a lookup of `.scoutfs` may delay the readiness of the mount."""
 ADMISSION_TIMEOUT = 5.0
@@ -49,7 +49,7 @@ class MountFailure:
 
 
 class Startup:
-    """Start of one node.
+    """Startup sequence of one node.
 
     waiting_text: returns the contents of `.scoutfs/waiting`
     """
@@ -102,7 +102,10 @@ class Startup:
         return MountFailure(ExitCode.FAILURE, f"{text}; unmounted again")
 
     async def _refusal_within(self, seconds: float) -> str:
-        """Return the reason if a device is a copy, or if the server has no room for a node that is not a member."""
+        """Wait up to `seconds` to learn whether the node is refused.  Return the reason, or an empty string.
+
+        A node is refused if one of its devices is a copy, or if it is not a member and the server has no room for it.
+        """
         refusal = ""
         async with trio.open_nursery() as nursery:
             nursery.cancel_scope.deadline = trio.current_time() + seconds
@@ -117,7 +120,7 @@ class Startup:
         return self._client.refusal or refusal
 
     async def _is_usable_within(self, seconds: float, say: Callable[[str], None]) -> bool:
-        """Return True if the node connects to a server within `seconds`, and before its end is requested."""
+        """Return True if the node connects to a server within `seconds`, and before it is asked to shut down."""
         is_usable = False
         with trio.move_on_after(seconds):
             async with trio.open_nursery() as nursery:
@@ -129,7 +132,10 @@ class Startup:
         return is_usable
 
     async def _explain_wait(self, say: Callable[[str], None]) -> None:
-        """Report what the node is waiting for, and again whenever more than the numbers in that text change."""
+        """Report what the node is waiting for, and again whenever the reason changes.
+
+        A change in the numbers of the message alone does not count.
+        """
         reported = ""
         while True:
             await trio.sleep(WAIT_TIMEOUT)

@@ -1,4 +1,4 @@
-"""Event loop shell of the pure `Lifecycle`: it runs the current step, and cancels it when an event overtakes it."""
+"""Asynchronous driver of the pure `Lifecycle`.  It runs the current step, and cancels it if an event supersedes it."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ StepFunction = Callable[[], Awaitable[bool | None]]
 
 
 class StepRunner:
-    """Runner of the steps of one node."""
+    """Runner of a node's lifecycle steps."""
 
     def __init__(self, lifecycle: Lifecycle) -> None:
         self.lifecycle = lifecycle
         self.ending = trio.Event()
-        """Set when the end of the node is requested."""
+        """Event that is set when the node is asked to shut down."""
         self.rejoining_text = ""
         """Clause for `.scoutfs/waiting` that says what a fenced node is waiting for; empty before the fence."""
         self._current_step = trio.CancelScope()

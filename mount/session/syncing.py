@@ -1,4 +1,4 @@
-"""Requests of the host to commit all changes: sync(2), syncfs(2) and the end of umount(2)."""
+"""Handling of the system calls that commit all changes: sync(2), syncfs(2) and the final phase of umount(2)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import trio
 from scoutfs.log import Log
 
 TIMEOUT = 25.0
-"""Seconds after which such a request fails.  A node without a server must not block sync(1) for the whole host."""
+"""Seconds after which a sync request fails.  A node without a server must not block sync(1) for the whole host."""
 
 
 async def commit_in_time(

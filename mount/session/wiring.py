@@ -167,7 +167,7 @@ def build_node(mount: MountContext, resources: NodeResources, member: MemberHand
 
 
 def _stored_space(volume: Volume) -> Statfs:
-    """Return the free space as it is on the devices.  A damaged volume counts as full until a server answers."""
+    """Read the free space from the devices.  A damaged volume is reported as full until a server answers."""
     try:
         return read_statfs(volume)
     except ScoutfsError:

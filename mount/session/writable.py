@@ -35,7 +35,7 @@ from scoutfs.mount.session.preflight import Prepared
 LOANS_TIMEOUT = 5.0
 """Seconds for which an unmount tries to free the blocks on loan.  Without a server, that could block forever."""
 COMMIT_INTERVAL = 2.0
-"""Seconds between commits if sync(2) does not reach the mount, so that little is lost."""
+"""Seconds between commits if the kernel does not forward sync(2).  This limits what a crash can lose."""
 
 POLL_INTERVAL = 0.5
 """Seconds between two checks for failing commits during an unmount."""
