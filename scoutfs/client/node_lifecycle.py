@@ -1,7 +1,7 @@
 """Lifecycle of a node: the steps by which it leaves, or is replaced after a fence (docs/design.md#rejoining).  Pure.
 
-`Lifecycle.step` names what the node has to do now.  The shell runs that step until it completes, until `deadline`, or
-until an event changes `step`.  It reports the first two cases with `step_ended`.
+`Lifecycle.step` is the step that the node has to run now.  The I/O shell runs the step until it completes, `deadline`
+passes, or an event changes `step`.  After a completion or a timeout, the shell calls `step_ended`.
 
     SERVE --fenced--> STOP_WRITERS ... REGISTER ... STOP_SERVING --> REPLACED
       |                    |
@@ -16,19 +16,22 @@ from enum import Enum, auto
 from itertools import pairwise
 
 VOTE_TIMEOUT = 15.0
-"""Seconds for which a fenced member waits to be reclaimed.  The others may need its vote to elect a leader."""
+"""Seconds that a fenced member waits to be reclaimed.
+
+The wait is limited because the other members may need this member's vote to elect a leader.
+"""
 PAUSE_MIN, PAUSE_MAX = 2.0, 120.0
-"""Bounds in seconds of the pause before a rejoin after repeated fences.  It doubles with each fence."""
+"""Shortest and longest pause in seconds before rejoining after repeated fences.  Each fence doubles the pause."""
 STEADY = 600.0
-"""Seconds that a node must have run for that pause to be reset."""
+"""Uptime in seconds after which a node counts as stable, so that it rejoins without a pause after its next fence."""
 RETRY_INTERVAL = 1.0
-"""Seconds between two attempts to register the successor."""
+"""Seconds between attempts to register the successor node."""
 STEP_TIMEOUT = 5.0
-"""Seconds after which a leaving node skips a cleanup that hung storage or a blocked request could delay forever."""
+"""Timeout in seconds for the cleanup steps of a leaving node, which hung storage or a request could block forever."""
 
 
 class Departure(Enum):
-    """Reasons for which a node leaves."""
+    """Reason why a node is leaving the cluster."""
 
     UNMOUNTED = "the directory was detached by another process"
     ASKED = "a signal was received, or the mount did not become ready in time"
@@ -36,19 +39,22 @@ class Departure(Enum):
 
 
 class Step(Enum):
-    """Things that a node does between its start and its end."""
+    """Step in the lifecycle of a node."""
 
     SERVE = auto()
-    """Answer requests until an event arrives."""
+    """Serve requests until the node is fenced or asked to leave."""
     STAY_FENCED = auto()
     """Fail all requests until the node is unmounted (`on_fence=stay`)."""
 
     STOP_WRITERS = auto()
     """Wait until the member process has exited and the reservation key is removed."""
     AWAIT_IO = auto()
-    """Wait for the I/O in flight.  Devices identify hosts, so the successor's key would admit a delayed write."""
+    """Wait for all I/O in flight to complete.
+
+    Reservation keys apply to a whole host, so a delayed write would succeed once the successor has registered its key.
+    """
     AWAIT_LOCK_HOLDERS = auto()
-    """Wait until programs have given up their lost file locks."""
+    """Wait until programs have released the file locks that the fence made invalid."""
     DROP_CACHES = auto()
     """Invalidate the kernel's caches, and retire the inodes of open files."""
     AWAIT_RECLAIM = auto()
@@ -56,34 +62,37 @@ class Step(Enum):
     PAUSE = auto()
     """Wait until the deadline, so that a host that fails repeatedly does not keep disturbing the cluster."""
     RECHECK_LOCK_HOLDERS = auto()
-    """Repeat AWAIT_LOCK_HOLDERS: Linux grants local file locks even while the node is fenced."""
+    """Repeat AWAIT_LOCK_HOLDERS, because Linux grants local file locks even while the node is fenced."""
     REGISTER = auto()
-    """Open the devices again and register a new rid.  Fails if the devices or the volume refuse that."""
+    """Reopen the devices and register a new rid.  Fails if the devices or the volume reject the registration."""
     BACK_OFF = auto()
-    """Wait until the deadline after REGISTER has failed."""
+    """Wait before retrying a failed REGISTER."""
     AWAIT_COMMANDS = auto()
-    """Wait until no umount command is connected: it would mistake the end of its socket for the end of the process."""
+    """Wait until no umount command is connected to the node's socket.
+
+    Such a command would take the closing of the socket to mean that the mount process has exited.
+    """
     STOP_SERVING = auto()
     """Answer the requests that were already read, and leave all others to the successor."""
     REPLACED = auto()
     """Final state: the successor takes over the mount."""
 
     WITHDRAW = auto()
-    """Undo REGISTER, if it has succeeded."""
+    """Undo the successor's registration, if REGISTER has already succeeded."""
     RELEASE_CONTROL = auto()
     """Close the node's own descriptor of `.scoutfs`, which would keep the mount alive."""
     DETACH = auto()
-    """Unmount the directory.  Linux writes back mapped pages."""
+    """Unmount the filesystem, which makes Linux write back dirty memory-mapped pages."""
     SAY_FAREWELL = auto()
-    """Commit, and sign off at the server.  Fails if the node was fenced."""
+    """Commit, and send the farewell to the server.  Fails if the node was fenced."""
     STOP_MEMBER = auto()
-    """Stop the server and the agent.  Fails if the member could not record its end."""
+    """Stop the server and the agent.  Fails if the member could not record its shutdown on disk."""
     CONFIRM_END = auto()
-    """Record the end on the device if no server has answered the farewell.  Fails in that case."""
+    """Confirm this node dead on disk if no server acknowledged the farewell.  The step then counts as failed."""
     REMOVE_KEY = auto()
-    """Remove the reservation key, after the last write."""
+    """Remove the reservation key, now that the node has finished writing."""
     ABANDON = auto()
-    """Stop without another write or message."""
+    """Stop immediately, without writing or sending anything more."""
     ENDED = auto()
     """Final state: the mount process exits."""
 
@@ -118,55 +127,55 @@ _AFTER = {
     Step.BACK_OFF: Step.RECHECK_LOCK_HOLDERS,
     Step.ABANDON: Step.ENDED,
 }
-"""Successor of each step that has completed or timed out."""
+"""Map from each step to the step that follows once it has completed or timed out."""
 _AFTER_FAILURE = {Step.REGISTER: Step.BACK_OFF, Step.SAY_FAREWELL: Step.CONFIRM_END}
-"""Exceptions to `_AFTER` for steps that have failed."""
+"""Map from a failed step to the next step, where that differs from `_AFTER`."""
 _ORDERLY = (Step.DETACH, Step.SAY_FAREWELL, Step.STOP_MEMBER, Step.CONFIRM_END, Step.REMOVE_KEY)
-"""Steps that a forced unmount cuts short."""
+"""Steps of an orderly shutdown, which a forced unmount interrupts or skips."""
 
 
 class Lifecycle:
-    """State machine of one node.  All times are in seconds of one monotonic clock.
+    """State machine for the lifecycle of one node.  All times are in seconds on the same monotonic clock.
 
     rejoins: False for `on_fence=stay`
     earlier_fences: number of earlier nodes of this mount, all of which were fenced
     last_pause: `pause` of the previous node
-    now: start of the node
+    now: time at which the node starts
     """
 
     def __init__(self, *, rejoins: bool, earlier_fences: int, last_pause: float, now: float) -> None:
         self.step = Step.SERVE
         self.deadline = math.inf
-        """Time at which the shell has to end the current step."""
+        """Time at which the current step times out."""
         self.departure: Departure | None = None
-        """Reason for leaving; None until the end is requested.  Only FORCED replaces an earlier reason."""
+        """Reason for leaving, or None if the node has not been asked to leave.  Only FORCED overrides a reason."""
         self.is_clean = False
-        """True once the node has left in such a way that no leader has to fence or reclaim it."""
+        """True once the node has left cleanly, so that no leader has to fence or reclaim it."""
         self.pause = last_pause
-        """Minimum time from the fence to the rejoin.  It is updated at the fence."""
+        """Minimum seconds between a fence and the rejoin; recalculated when the node is fenced."""
         self.successor_must_leave = False
-        """True if the end was requested too late for this node, so the request has to be passed on."""
+        """True if a request to leave arrived too late for this node, and must be passed on to its successor."""
         self._rejoins = rejoins
         self._earlier_fences = earlier_fences
         self._started_at = now
         self._fenced_at = math.inf
         self._wants_slot = False
-        """True if the node was a member at the fence."""
+        """True if the node had a quorum slot when it was fenced."""
         self._has_failed = False
         """True if one of the `_ORDERLY` steps has failed."""
 
     @property
     def is_leaving(self) -> bool:
-        """True from the first step of leaving on."""
+        """True once the node has started to leave the cluster."""
         return self.step in _LEAVING or self.step is Step.ABANDON
 
     @property
     def is_over(self) -> bool:
-        """True in the final states."""
+        """True once the node has reached a final state, REPLACED or ENDED."""
         return self.step in (Step.REPLACED, Step.ENDED)
 
     def fenced(self, now: float, *, wants_slot: bool) -> None:
-        """Handle the loss of the node's membership.  A node that is leaving notices that in SAY_FAREWELL instead."""
+        """Handle the fencing of this node.  Has no effect on a leaving node, whose SAY_FAREWELL step fails instead."""
         if self.step is not Step.SERVE:
             return
         if not self._rejoins:
@@ -178,7 +187,7 @@ class Lifecycle:
         self._enter(_REJOINING[0], now)
 
     def end_requested(self, departure: Departure, now: float) -> None:
-        """Handle an unmount or a signal."""
+        """Handle a request to leave the cluster, caused by an unmount or a signal."""
         if self.step in (Step.STOP_SERVING, Step.REPLACED):
             self.successor_must_leave = True
             return
@@ -219,7 +228,7 @@ class Lifecycle:
 
 
 def next_pause(last: float, fences: int, lifetime: float) -> float:
-    """Return the minimum seconds from a fence to the rejoin.
+    """Return the minimum number of seconds to wait between a fence and the rejoin.
 
     last: pause before the fenced node started
     fences: number of fences of this mount, including this one

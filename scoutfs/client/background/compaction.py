@@ -22,7 +22,7 @@ DIRTY_MAX = 32 << 20
 """Bytes of dirty blocks at which a merge of sorted files stops.  The next request resumes it."""
 
 _BLOCKS_OF_APPEND = 20
-"""Minimum number of free metadata blocks for appending an entry, with enough to spare to finish the transaction."""
+"""Number of free metadata blocks needed to append one more entry and still finish the transaction."""
 
 
 def compact(device: Device, fsid: int, work: bytes, new_seq: Callable[[], int], failed: Callable[[str], None]) -> bytes:
@@ -138,7 +138,8 @@ class _Compaction:
         """Free the blocks of the input files; return False if the allocator ran low and another request is needed.
 
         Leaf blocks are freed incrementally, and then all parent blocks in one step.  The kernel module may already have
-        freed some blocks: all levels below `pos` - 1, and on that level the blocks before number `blk`.
+        freed some blocks.  Each input records that progress in `pos` and `blk`: the next block to free is block number
+        `blk` at level `pos` - 1.
         """
         for each in self._inputs:
             each.pos = max(each.pos, 1)
@@ -165,7 +166,7 @@ class _Compaction:
 
 
 def _without_pairs(entries: Iterable[SearchEntry]) -> Iterator[SearchEntry]:
-    """Yield sorted entries, dropping pairs of equal ones, which stand for an attribute that was set and removed."""
+    """Yield the sorted entries, omitting duplicate pairs.  Such a pair means that an xattr was set and removed."""
     pending: SearchEntry | None = None
     for entry in entries:
         if pending == entry:

@@ -37,7 +37,7 @@ ANSWER_TIMEOUT = 1.0
 
 
 class Deletions:
-    """Deleter of unlinked inodes, which first checks that no node in the cluster still uses them."""
+    """Service that deletes unlinked inodes after checking that no node in the cluster still uses them."""
 
     def __init__(self, files: VolumeClient) -> None:
         self._files = files
@@ -62,8 +62,8 @@ class Deletions:
     async def delete(self, *inos: int) -> int:
         """Delete the given inodes, except those that have links or are open on any node.
 
-        Returns how many are no longer orphans, because they were deleted or have links.  Raises ScoutfsError, in which
-        case some of them may already have been deleted.
+        Returns the number of inodes that are no longer orphans, because they were deleted or have links.  Raises
+        ScoutfsError, in which case some inodes may already have been deleted.
         """
         gone = 0
         for group, members in groupby(sorted(inos), lambda ino: ino // LOCK_GROUP):
@@ -83,7 +83,10 @@ class Deletions:
         return gone
 
     async def _delete_slice(self, group: int, inos: Sequence[int]) -> tuple[Sequence[int], int]:
-        """Delete inodes of one group for one time slice; return (remaining inodes, number deleted or found linked)."""
+        """Spend one time slice on deleting inodes of one lock group.
+
+        Returns the inodes that remain to be processed, and the number of inodes that were deleted or still have links.
+        """
         holder = Holder()
         try:
             in_use = await self._take(holder, group)
@@ -104,7 +107,10 @@ class Deletions:
             self._files.release(holder)
 
     async def _retry_later(self, group: int, inos: Collection[int]) -> None:
-        """Remember which of these inodes are unlinked, for `unused` to check later.  The caller holds their lock."""
+        """Record the unlinked inodes among `inos`, so that `unused` checks them later.
+
+        The caller must hold the lock of the inode group.
+        """
         found = await HeldLock(self._files, inode_request(group).start).ask(read_inodes, inos, self._files.fmt_vers)
         for ino, inode in found.items():
             if isinstance(inode, Inode) and not inode.nlink:
@@ -113,7 +119,8 @@ class Deletions:
     async def unused(self) -> list[int]:
         """Return the inodes that `delete` had to skip and that no node uses any more.  Raises ScoutfsError.
 
-        We have to check, because the last node to close an inode does not delete it if it never saw the unlink.
+        Polling is necessary because the last node to close a file may not know that the file was unlinked, and then
+        does not delete it.
         """
         found = await self._unused_of(sorted(self._in_use))
         for ino in found:
@@ -121,7 +128,10 @@ class Deletions:
         return found
 
     async def _unused_of(self, inos: Sequence[int]) -> list[int]:
-        """Filter a sorted list down to the inodes that no node uses, after each kernel has pruned its cached inodes."""
+        """Return the inodes in the sorted list `inos` that no node uses.
+
+        Each node first prunes the inodes that its kernel merely caches.
+        """
         files = self._files
         found: list[int] = []
         for group, members in groupby(inos, lambda ino: ino // LOCK_GROUP):
@@ -139,8 +149,8 @@ class Deletions:
     def _step(self, inos: Sequence[int], batch: WriteBatch) -> tuple[list[int | None], int]:
         """Delete as many of the inodes as fit into one time slice, in order.
 
-        Returns the inodes that need no more work, with None in place of any that were reopened, and the number that
-        this step actually deleted.
+        Returns a list of the inodes that were processed, and the number of inodes that were actually deleted.  An inode
+        that was skipped because this node has reopened it appears in the list as None.
         """
         done: list[int | None] = []
         end = time.monotonic() + SLICE

@@ -27,7 +27,7 @@ CACHE_BYTES = 8 << 20
 """Size of the block cache in bytes.  It can be small, because a merge reads blocks in key order."""
 
 _BLOCKS_OF_STEP = 10
-"""Minimum number of free metadata blocks for another step of the merge."""
+"""Number of free metadata blocks that the merge needs in order to continue."""
 
 _BLOCKS_IN_MEMORY = 32
 """Number of dirty blocks in memory above which leaves are written early; see `BlockWriter.write_leaves_early`."""

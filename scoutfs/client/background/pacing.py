@@ -39,7 +39,7 @@ async def pause(spent: float, backlog: int = 0) -> None:
 
 
 class ThreadPacing:
-    """Throttle for a long-running thread.  If it is called often, the thread sleeps half of the time."""
+    """Throttle for a long-running thread.  A thread that calls it frequently spends half of its time sleeping."""
 
     def __init__(
         self, clock: Callable[[], float] = time.monotonic, sleep: Callable[[float], None] = time.sleep

@@ -26,19 +26,22 @@ MERGE_INTERVAL = 5.0
 COMPACTION_INTERVAL = 10.0
 """Seconds between requests for compaction work."""
 ROOTS_INTERVAL = 5.0
-"""Seconds between checks of whether newer roots should be fetched to shrink the item cache."""
+"""Interval in seconds for checking whether the item cache should be shrunk by fetching newer roots."""
 RETRY_INTERVAL = 1.0
 """Seconds between checks of whether unlinked regular files are still in use.  Orphan scans check other inodes."""
 RETRY_SHARE = 10
 """Minimum ratio of the pause between checks of unlinked files to the duration of the last check."""
 VERSIONS_INTERVAL = 30.0
-"""Seconds without an overwrite after which a file's data version is closed.  It may take up to twice as long."""
+"""Seconds without an overwrite after which a file's data version is closed.
+
+The check is periodic, so the actual delay can be up to twice as long.
+"""
 LAST_VERSIONS = 2.0
 """Maximum seconds by which closing data versions may delay an unmount."""
 LAST_DELETIONS = 5.0
 """Maximum seconds by which deleting unlinked inodes may delay an unmount."""
 LAST_DELETIONS_STALL = 2.0
-"""Seconds that an unmount waits for stalled deletions, which need an answer even from unreachable nodes."""
+"""Seconds that an unmount waits for stalled deletions.  Deletions stall if another node is unreachable."""
 ORPHAN_SCAN_DEFAULT_MS = 10_000
 """Default milliseconds between orphan scans, with 20% jitter."""
 
@@ -113,7 +116,10 @@ class Background:
             nursery.start_soon(self._repeat, "closing data versions", self._close_versions, lambda: VERSIONS_INTERVAL)
 
     async def _repeat(self, name: str, work: Callable[[], Awaitable[bool]], delay: Callable[[], float]) -> None:
-        """Call `work` in a loop, sleeping for `delay()` seconds in between unless it returns True for more to do."""
+        """Call `work` repeatedly, sleeping for `delay()` seconds between calls.
+
+        The sleep is skipped if `work` returns True, which means that more work is pending.
+        """
         more = False
         while True:
             if not more:
@@ -212,7 +218,7 @@ class Background:
             self._files.dropped_inodes.add(ino)
 
     async def _delete_queued(self) -> None:
-        """Wait for any batch in progress, and then delete the queued inodes.  If cancelled, put them back."""
+        """Wait for any batch in progress, and then delete the queued inodes.  Cancellation requeues the inodes."""
         queue = self._files.dropped_inodes
         async with self._deleting:
             inos = queue.take()

@@ -22,7 +22,10 @@ from scoutfs.storage.volume import Volume, VolumeError, outdated_text, read_supe
 
 
 class NotRecorded(ScoutfsError):
-    """Error for an accepted node that the metadata device has no record of: it was fenced, or the device is a copy."""
+    """Error raised if the server accepts a node that the metadata device has no record of.
+
+    Either the node was fenced, or the device is a copy.
+    """
 
 
 class OutdatedDevice(ScoutfsError):
@@ -30,7 +33,7 @@ class OutdatedDevice(ScoutfsError):
 
 
 class Belonging:
-    """Checks that the node `rid` belongs to the cluster.  They raise ScoutfsError if a device cannot be read.
+    """Checks that the node `rid` belongs to the cluster.  Methods raise ScoutfsError if a device cannot be read.
 
     offload: runs a blocking function in a thread
     is_proved: True once any connection has passed all checks
@@ -45,10 +48,13 @@ class Belonging:
         """True if the data device has passed its check during this connection."""
 
     async def prove(self, slot: int, term: int, *, needs_step: bool) -> int:
-        """Verify a connection that the server in `slot` has accepted in `term`, and return that leader's rid.
+        """Verify that this node uses the same devices as the server that accepted it; return the leader's rid.
+
+        `slot` and `term` are the quorum slot and the election term of that server.
 
         Raises NotRecorded if the node has no record, and on the first connection OutdatedDevice if a device is an old
-        copy.  Raises ScoutfsError if the server uses a different metadata device, or if nothing can be proved yet.
+        copy.  Raises ScoutfsError if the server uses a different metadata device, or if the data device cannot be
+        verified yet.
 
         needs_step: True if the node will write and the server is expected to advance the generation
         """
@@ -102,7 +108,8 @@ def check_recorded(volume: Volume, rid: int) -> None:
 def _check_server(volume: Volume, slot: int, term: int) -> int:
     """Return the rid of the leader in `slot`, whose server claims to have been elected in `term`.
 
-    Raises ScoutfsError if our metadata device does not show that election, which means that the server uses another.
+    Raises ScoutfsError if our metadata device does not show that election, which means that the server uses a different
+    device.
     """
     block = volume.read_quorum_blocks([slot])[slot]
     if not isinstance(block, QuorumBlock):

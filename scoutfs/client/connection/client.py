@@ -93,7 +93,7 @@ class Client:
     """
 
     unchanging = False
-    """False, because other nodes may write to the volume."""
+    """True if no node can modify the volume.  Always False here, because other nodes may be writing."""
     is_confirmed_dead: Callable[[], bool] | None = None
     """Blocking function that checks whether this node was confirmed dead (spec 07 §2.4).  Set it before `run`."""
     on_end: Callable[[str], str] = staticmethod(lambda reason: f"{reason}: all requests fail")
@@ -123,7 +123,10 @@ class Client:
         """Event that is set when `end` stops the node, for example after a fence."""
         self._end_text = ""
         self.refused = trio.Event()
-        """Event that is set if the first connection shows a device to be a copy.  Call `farewell`, then `end`."""
+        """Event that is set if the first connection reveals that a device is only a copy.
+
+        The caller must then call `farewell`, followed by `end`.
+        """
         self.refusal = ""
         """Error message that explains why `refused` was set."""
         self.keepalive_ms = keepalive_ms
@@ -143,7 +146,7 @@ class Client:
         """Rid of the node that runs the connected server."""
         self.conversation: Conversation = NoConversation()
         self.failing_for: Callable[[], float] = lambda: 0.0
-        """Function that returns how many seconds changes have been failing because of a fault on this node."""
+        """Function that returns for how many seconds a fault on this node has been causing writes to fail."""
         self._requests = PendingRequests(self._session, self._wake, self._aborted)
         self._usable = trio.Event()
         self.tried = trio.Event()
@@ -151,13 +154,13 @@ class Client:
         self._waiting = ServerWait(log)
         self._unreached_since: float | None = None
         self.is_deserted = False
-        """True while no server is likely to appear.  Always False for a member."""
+        """True while no server is running and none is likely to be elected.  Always False for a member."""
         self._has_greeted = False
         """True once a greeting has been sent.  A server may then record the node even if its answer is lost."""
         self._stays_recorded = False
         self._leaving = False
         self._left = trio.Event()
-        """Event that is set when `farewell` no longer needs to wait."""
+        """Event that wakes `farewell` once the node has left or has given up waiting for a server."""
         self._run_scope = trio.CancelScope()
 
     @property
@@ -182,12 +185,15 @@ class Client:
         return (connection.peer, self._session.server_term) if connection is not None and self.connected else None
 
     def shares(self, extension: GreetingFlag) -> bool:
-        """Return True if the connected server supports an extension.  Never resend its requests to another server."""
+        """Return True if the connected server supports a protocol extension.
+
+        Requests that use an extension must never be resent to a different server.
+        """
         return self.connected and extension in self._session.extensions
 
     @property
     def waiting_since(self) -> float | None:
-        """Value of `time.monotonic` since which the node has been without a server; None while connected."""
+        """Time (`time.monotonic`) since which the node has had no server; None while connected."""
         return self._waiting.monotonic_since
 
     @property
@@ -197,7 +203,10 @@ class Client:
 
     @property
     def lease_text(self) -> str:
-        """Reason why requests are failing, or are blocked despite a connection; empty if they are not."""
+        """Status message that explains why the lease is invalid: the node has stopped, or renewals are overdue.
+
+        Empty if the lease is valid, or if the node is still waiting for a connection or for its first lease.
+        """
         if self.ended.is_set():
             return self._end_text
         if self.server is None or not self.renewals.is_paused:
@@ -210,7 +219,7 @@ class Client:
 
     @property
     def stall(self) -> Stall:
-        """Durations for which this node's I/O has been hanging and for which it has been failing."""
+        """Stall report for this node: how long its I/O has been hanging, and how long it has been failing."""
         blocked_for = max(self._volume.meta.health.blocked_for, self._volume.data.health.blocked_for)
         return Stall(blocked_for, self.failing_for())
 
@@ -221,7 +230,7 @@ class Client:
 
     @property
     def stays_recorded(self) -> bool:
-        """True if the node left without a response to its farewell, so that a server may have to reclaim it."""
+        """True if no server acknowledged this node's farewell, so that the node may still be recorded as mounted."""
         return self._stays_recorded
 
     def set_member(self, member: bool) -> None:
@@ -278,7 +287,7 @@ class Client:
         self._run_scope.cancel()
 
     async def confirm_end(self) -> None:
-        """Write a confirmation of this node's death if it `stays_recorded`, so that no server fences its host.
+        """Confirm this node dead on disk if its farewell went unacknowledged, so that no server fences its host.
 
         Servers treat the confirmation as a completed fence, so the node's member process must already have exited.
         """
@@ -327,7 +336,7 @@ class Client:
         return self._server_rid == self._rid and self.connected
 
     def announce(self, payload: bytes) -> None:
-        """Send this node's own server the payload of an upcoming COMMIT_LOG_TREES, so that it can prepare its part."""
+        """Send the payload of an upcoming COMMIT_LOG_TREES to this node's own server, so that it can prepare."""
         if self.has_own_server:
             self._requests.notify(Command.SYNC_LOG_TREES, payload)
 
@@ -470,7 +479,10 @@ class Client:
             self.end(FENCED)
 
     async def _obey_confirmation(self, is_confirmed_dead: Callable[[], bool]) -> None:
-        """Stop the node if it is wrongly confirmed dead, because no server would fence it after a later fault."""
+        """Stop this node if it is ever confirmed dead by mistake.
+
+        Servers do not fence a node that is confirmed dead, so it would be unsafe to keep running.
+        """
         while not await offload(is_confirmed_dead):
             await trio.sleep(CONFIRMATION_INTERVAL)
         self.end("this node was confirmed dead")

@@ -1,4 +1,4 @@
-"""Discovery of the server, and of which nodes are mounted, from the metadata device (spec 02 §5, §8).
+"""Discovery of the server and of the mounted nodes, by reading the metadata device (spec 02 §5, §8).
 
 Functions that take a volume block on the device.  They read without locking, and ignore stale or torn blocks.
 """
@@ -19,7 +19,7 @@ from scoutfs.quorum.roster import Roster, marked_as_fenced
 from scoutfs.storage.volume import Volume
 
 ELECTION_TIMEOUT = 2.0
-"""Seconds without a leader after which a leaving node stops expecting the members to elect one."""
+"""Seconds that a leaving node waits for the members to elect a leader before it gives up."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +79,7 @@ def is_deserted(quorum: Quorum | ScoutfsError, waited: float) -> bool:
 
     That is the case if no member is mounted, or if the members run this implementation and have failed to elect a
     leader, which suggests that they are dead.  It is never the case if the next leader may run the kernel module,
-    because that would fence a node that left without a farewell.
+    because such a leader would fence a node that left without a farewell.
 
     waited: seconds that the node has been without a server
     """

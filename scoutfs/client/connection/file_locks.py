@@ -80,11 +80,11 @@ class FileLocks:
         """PING messages that `run` has not picked up yet."""
         self._pinged = trio.Event()
         self._room = trio.lowlevel.ParkingLot()
-        """Unlock requests that are waiting for room in the stream to the server."""
+        """Wait queue for unlock requests that are blocked because the stream to the server is full."""
         self._listing = _Listing(0)
         self._listing_turn = trio.Lock()
         self._has_complained = False
-        """True once the log says that the current server does not support file locks."""
+        """True once this node has logged that the current server does not support file locks."""
 
     async def request(self, op: Op, lock: Lock, interruptible: trio.CancelScope | None = None) -> Lock:
         """Execute a TRY, WAIT or TEST request, and return the lock in the answer.  Raises OSError or NodeEnded.
@@ -125,7 +125,10 @@ class FileLocks:
             self._flush()
 
     async def listing(self) -> dict[str, Any]:
-        """Return the held and awaited locks of all nodes ("locks"), and the nodes that did not answer ("missing")."""
+        """List the held and pending file locks of the whole cluster.
+
+        In the result, "locks" contains the locks, and "missing" lists the nodes that did not answer.
+        """
         async with self._listing_turn:
             listing = _Listing(self._listing.id + 1, missing={self.rid})
             self._listing = listing
@@ -162,7 +165,7 @@ class FileLocks:
     # -- events from the connection ----------------------------------------------------------------------------------
 
     def server_changed(self, *, is_served: bool) -> None:
-        """Handle a new server before anything is sent to it.
+        """Reset the message stream after a change of server.  Call this before sending anything to the new server.
 
         is_served: False if the server does not support file locks, or if the client is shutting down
         """
@@ -192,7 +195,10 @@ class FileLocks:
         self._room.unpark_all()
 
     async def _answer(self, request: FileLockMessage, interruptible: trio.CancelScope) -> FileLockMessage:
-        """Wait for the answer to a request.  A grant also waits for a valid lease, in case the node was fenced."""
+        """Wait for the answer to a request and return it.
+
+        If the lock was granted, also wait for a valid lease, because the node may have been fenced in the meantime.
+        """
         call = _Call()
         self._calls[request.id] = call
         try:

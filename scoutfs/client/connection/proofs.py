@@ -1,4 +1,4 @@
-"""Reporting to the server that earlier nodes on this host are provably dead (docs/design.md#proof-of-death)."""
+"""Reporting of earlier nodes on this host that are provably dead (docs/design.md#proof-of-death)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ FORGET_INTERVAL = 5.0
 
 
 class Proofs:
-    """Reporter of the dead nodes of one volume that this host has records of."""
+    """Service that notifies the server of the volume's dead nodes, based on the records kept on this host."""
 
     def __init__(self, fencer: LocalFencer, volume: Volume) -> None:
         self._fencer = fencer

@@ -18,7 +18,7 @@ INTERVAL = 1.0
 """Seconds between lease renewals, and between checks of whether a node without a lease has been fenced."""
 
 RETRY_DELAY = 0.1
-"""Minimum seconds between renewal requests, which applies when a request fails to extend the lease."""
+"""Minimum seconds between renewal requests.  It limits the retry rate if a request fails to extend the lease."""
 
 
 class NodeEnded(ScoutfsError):
@@ -38,7 +38,7 @@ class Renewals:
 
     @property
     def is_paused(self) -> bool:
-        """True if the node once had a lease that has since expired."""
+        """True if the node's lease has expired.  False before the first lease is granted."""
         return self._lease.until > -math.inf and not self._lease.is_valid()
 
     async def wait_valid(self) -> None:
@@ -56,7 +56,10 @@ class Renewals:
                 await self._changed.wait()
 
     def granted(self, sent: float, seconds: float) -> None:
-        """Extend the lease by `seconds`, counted from `sent`: the lease clock's time before the request was sent."""
+        """Extend the lease until `seconds` after `sent`, the time at which the renewal request was sent.
+
+        `sent` is a reading of the lease's clock.
+        """
         was_valid = self._lease.is_valid()
         self._lease.extend(lease_end(sent, seconds))
         if not was_valid:

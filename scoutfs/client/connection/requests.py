@@ -135,9 +135,9 @@ class PendingRequests:
         return True
 
     def oldest(self, connected: float) -> float | None:
-        """Return the trio time since which the oldest request has been waiting, or None if there is no request.
+        """Return the trio time at which the oldest unanswered request started waiting, or None if there is none.
 
-        connected: time at which the current connection was made; waiting before that does not count
+        connected: time at which the current connection was made; the result is never earlier than this
         """
         start_times = [*(waiter.since for waiter in self._waiters.values()), *self._sent.values()]
         return max(min(start_times), connected) if start_times else None

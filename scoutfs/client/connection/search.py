@@ -1,8 +1,8 @@
 """Search for a running server that the metadata device does not show (spec 07 §2.8).
 
 A snapshot names the leader from the time when it was taken.  If another member leads now, a node that mounts the
-snapshot by mistake would never reach the server, and so never notice.  In a cluster of two members, it would even
-elect itself and have the other host fenced.
+snapshot by mistake would never reach the server, and so would never detect the mistake.  In a cluster of two members,
+it would even elect itself and have the other host fenced.
 """
 
 from __future__ import annotations

@@ -80,8 +80,10 @@ class Attempts:
         self._context: OperationContext | None = None
         """Context shared by all fast-path operations in the open transaction."""
         self._unchecked_runs = self._check_at = 0
-        """Thresholds for the next call of `has_room`: it is due after `_unchecked_runs` more operations, or when the
-        number of dirty items exceeds `_check_at`."""
+        """Thresholds for the next call of `has_room`.
+
+        The call is due after `_unchecked_runs` more operations, or when the number of dirty items exceeds `_check_at`.
+        """
 
     def generation(self, ino: int) -> int:
         """Return the generation of an inode's lock (see `LockClient.inode_gen`), or 0 if the lease is not valid."""

@@ -14,10 +14,10 @@ from scoutfs.metadata.blocks import NotCached
 from scoutfs.metadata.free_extents import AllocatorRoot, FreeExtents
 
 CACHED_BLOCKS = 2048
-"""Number of blocks that are taken from the tree in advance to serve small allocations.  Larger ones use the tree."""
+"""Number of blocks taken from the `avail` tree in advance for small allocations.  Larger ones bypass this cache."""
 
 LOW = 1
-"""Allocator flag that the server sets when it has no more free blocks to give out.  Other nodes may still have some."""
+"""Allocator flag that the server sets when it has run out of free blocks.  Other nodes may still hold free blocks."""
 
 
 class DataAllocator:
@@ -42,7 +42,7 @@ class DataAllocator:
         self._pending_frees: list[Extent] = []
         """Freed extents that `finish` will insert into `freed`."""
         self._moved: list[Extent] = []
-        """Extents that were passed to `move`."""
+        """Extents that this transaction has moved to another file or marked as unwritten."""
         self._taken: list[Extent] = []
         """All extents that this transaction has taken out of `avail`."""
         self._total_at_start = self._total
@@ -183,7 +183,10 @@ class DataAllocator:
 
 
 def _add_all(tree: FreeExtents, extents: list[Extent], *others: FreeExtents) -> None:
-    """Move the extents from the list into `tree`, last one first.  Skip blocks already in `tree` or `others`."""
+    """Insert `extents` into `tree`, emptying the list from the end.
+
+    Blocks that are already free in `tree` or in one of the `others` are skipped.
+    """
     while extents:
         start, length = extents[-1]
         done = tree.add(Extent(start, length), *others)

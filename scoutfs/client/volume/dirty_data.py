@@ -61,7 +61,7 @@ class DirtyData:
         self._in_flush = BlockRuns()
         """Written blocks that are covered by the flush in progress."""
         self._failures: int | None = None
-        """Value of `Health.failed_flushes` before the first block in `_unflushed` was written; None if none was."""
+        """Value of `Health.failed_flushes` before the oldest unflushed write; None if there is no such write."""
         self._freed = deque[Piece](maxlen=FREED_MAX)
         """Block ranges that were most recently freed or moved."""
         self.times_freed = 0
@@ -69,7 +69,7 @@ class DirtyData:
         self._is_committing = False
         """True from `write_dirty` until the commit has flushed the device."""
         self._has_rest = False
-        """True while `write_dirty` has left an extent for `write_rest` to write."""
+        """True if `write_dirty` has deferred an extent that `write_rest` has not written yet."""
         self._changing = threading.Lock()
         """Mutex for the three sets of blocks and for `_freed`."""
         self._writing = Promptly(trio.Lock())
@@ -150,7 +150,7 @@ class DirtyData:
         return True
 
     async def write_dirty(self) -> None:
-        """Begin a commit by writing all dirty blocks.  If they form a single extent, leave it to `write_rest`.
+        """Start a commit by writing all dirty blocks.  A single extent is left for `write_rest` to write.
 
         Raises DeviceError; the next call then writes the remaining blocks.
         """
@@ -165,7 +165,7 @@ class DirtyData:
     def write_rest(self) -> None:
         """Write the blocks that `write_dirty` left over.  Blocks the calling thread.  Raises DeviceError.
 
-        This runs in the commit's own thread, because waking up another one would slow fsync down by 10%.
+        This runs in the commit's own thread, because waking up another thread would slow fsync down by 10%.
         """
         try:
             for extents in self._dirty_transfers():
@@ -299,7 +299,7 @@ class DirtyData:
             self._in_flush = BlockRuns()
 
     def _newer(self, pieces: Sequence[Piece]) -> tuple[list[tuple[int, memoryview]], int]:
-        """Find the dirty blocks among the pieces; return their (byte offset, contents) pairs and total size in bytes.
+        """Find the dirty blocks among `pieces`.  Return their (byte offset, contents) pairs and total size in bytes.
 
         Call this before reading the device.  Otherwise a block could be written back between the read and this call,
         and the reader would be left with the old contents.

@@ -19,8 +19,10 @@ from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.network.session import PeerRequest
 
 WINDOW = 8
-"""Maximum number of GROWTH requests that a node has in flight.  Every node receives the requests of all the others, and
-a peer closes a connection that has too many unanswered requests."""
+"""Maximum number of GROWTH requests that a node has in flight.
+
+Every node receives the requests of all other nodes, and closes its connection if too many are unanswered.
+"""
 SIZES_MAX = 100
 """Maximum number of files in one request, whose payload is limited to 1,100 bytes."""
 
@@ -34,7 +36,10 @@ class Growth:
         self._window = trio.Semaphore(WINDOW)
 
     async def announce(self, sizes: Mapping[int, int]) -> set[int]:
-        """Send new file sizes, {inode number: bytes}, to the other nodes; return the inodes that may be open there."""
+        """Send new file sizes, {inode number: bytes}, to the other nodes.
+
+        Return the inodes that those nodes may have open.
+        """
         assert self._locking.background is not None
         maybe_open = set(sizes)
         completions: list[trio.Event] = []
@@ -57,7 +62,7 @@ class Growth:
         self._locking.background.start_soon(self._answer, request, InoMap.parse_growth(request.payload))
 
     async def _ask(self, grown: InoMap, maybe_open: set[int], completion: trio.Event) -> None:
-        """Send one request, and remove from `maybe_open` the files that the response shows no other node has open."""
+        """Send one GROWTH request, and remove from `maybe_open` every file that no other node has open."""
         try:
             with suppress(ScoutfsError, FormatError):
                 response = await self._response(grown.build())

@@ -60,7 +60,7 @@ class KernelSide(Protocol):
         """Handle items that this node has changed.  Called under the metadata mutex, possibly in another thread."""
 
     async def deletion_wanted(self, group: int) -> None:
-        """Make the kernel drop the unused inodes of a lock group, so that a node can delete the unlinked ones."""
+        """Make the kernel drop the unused inodes of a lock group, so that unlinked inodes can be deleted."""
 
     async def files_grown(self, sizes: Mapping[int, int]) -> list[int]:
         """Update the kernel's sizes of files that another node has extended; return the inodes that are open here."""
@@ -106,7 +106,7 @@ class HeldLock:
         self._client = client
         self._start = start
         self._times_freed = 0
-        """Value of `DirtyData.times_freed` at the last `ask`, which is when the caller looked up its extents."""
+        """Value of `DirtyData.times_freed` when the caller last looked up extents with `ask`."""
 
     async def ask(self, question: Callable[..., Result], *arguments: Any) -> Result:
         """Run the query `question(items, *arguments)` on the items that the lock covers, and return its result.
@@ -126,7 +126,7 @@ class HeldLock:
         return self.are_current(pieces)
 
     def are_current(self, pieces: Sequence[Piece]) -> bool:
-        """Return True if none of these blocks can have been freed or moved to another file since the last `ask`."""
+        """Return True if these blocks are certain not to have been freed or moved since the last `ask`."""
         return not self._client.dirty_data.may_be_freed(pieces, self._times_freed)
 
 

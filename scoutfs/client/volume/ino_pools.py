@@ -25,12 +25,14 @@ COMMON = 0
 DEEP = 0
 """Level of an inode that does not start a tree.  Top-level directories have level 1, their subdirectories level 2."""
 BURSTS = (2048, 1024, 256)
-"""Number of groups that a node may start in a burst, indexed by level.  The entry for `DEEP` limits new pools, of which
-each project needs two."""
+"""Number of lock groups that a node may start in a burst, indexed by directory level.
+
+The entry for `DEEP` limits the creation of pools.  Each project needs two pools.
+"""
 RATE = 2.0
-"""Number of groups per second that a node may start once it has used up a burst."""
+"""Number of lock groups per second that a node may start after it has used up its burst allowance."""
 POOLS_MAX = 8192
-"""Maximum number of pools, and of directory groups, that a node keeps track of."""
+"""Maximum number of pools that a node tracks.  The same limit applies to the lock groups used for directories."""
 
 
 class _Allowance:
@@ -76,12 +78,14 @@ class InoPools:
         self._pools: dict[tuple[int, bool], range] = {}
         """Unused numbers in each pool's current group, keyed by (tree, is for directories)."""
         self._trees: dict[int, int] = {}
-        """Map from each lock group that was assigned to a directory pool to that pool's tree."""
+        """Directory tree that each lock group belongs to, for the groups that were assigned to a directory pool."""
         self._allowances = [_Allowance(burst, self._now) for burst in BURSTS]
-        """Rate limiter for each level.  The one for `DEEP` limits new pools."""
+        """Rate limiter for each directory level.  The limiter for `DEEP` applies to the creation of pools."""
 
     def tree_of(self, dir_ino: int, project: int = 0) -> int:
-        """Return the tree that new inodes in a directory belong to.  An unknown lock group is a tree of its own.
+        """Return the ID of the directory tree whose pools supply the inode numbers for new files in a directory.
+
+        A directory in an unknown lock group is treated as the start of a separate tree.
 
         project: the directory's project ID if that project has a quota limit, otherwise 0
         """
@@ -121,7 +125,7 @@ class InoPools:
         return pool.start
 
     def add(self, first: int, count: int) -> None:
-        """Add a batch of numbers after `take` has returned None."""
+        """Add a batch of inode numbers from the server.  Call this after `take` has returned None."""
         self._spare = range(first, first + count)
 
     def _begin_tree(self, level: int) -> int | None:

@@ -37,14 +37,17 @@ _TYPE_AT = 9
 """Offset of the type field in a key of zone FS, right after the inode number."""
 _NO_GAP = (b"", b"")
 _SINGLY = 4
-"""Number of items that a range query reads one by one before it switches to batches.  Most callers need one or two."""
+"""Number of items that a range query reads individually before it switches to batches.
+
+Most queries need only a few.
+"""
 _FEW = 16
 """Number of changed items that are merged into the first batch of a range query."""
 _NOTHING = Batch((), (), ())
 
 
 class RootsNeeded(ScoutfsError):
-    """Request to the caller to fetch and install current roots, and then to retry (EAGAIN)."""
+    """Signal that the caller must fetch and install current roots, and then retry (EAGAIN)."""
 
     def __init__(self) -> None:
         super().__init__("the roots of the trees are not known", errno.EAGAIN)
@@ -77,7 +80,7 @@ class ItemCache:
         self.barrier = 0
         """Number of commits so far.  It is sampled before fetching roots, to detect a commit during the fetch."""
         self.known_gen = -1
-        """Generation of the last lock grant that preceded the fetch of the installed roots; -1 without roots."""
+        """Newest lock generation that the installed roots are valid for; -1 if no roots are installed."""
         self.report_changes: Callable[[list[ItemChange]], None] = lambda changes: None
         """Callback that receives each list of changes after it has been applied."""
         self._write_seq = write_seq
@@ -209,7 +212,10 @@ class ItemCache:
         return self._snapshot
 
     def _stored_first(self, first: bytes, last: bytes) -> tuple[bytes, bytes] | None:
-        """Return (key, value) of the first item in the B-trees from `first` to `last`, both keys of the same inode."""
+        """Return (key, value) of the first item from `first` to `last` in the B-trees, or None if there is none.
+
+        Both keys must belong to the same inode.
+        """
         if self._items.is_complete(first):
             return None
         if self._points is None:

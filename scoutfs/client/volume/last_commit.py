@@ -11,7 +11,7 @@ from scoutfs.client.volume.transactions import Transactions
 from scoutfs.format.net import GreetingFlag
 
 LEAVE_INTERVAL = 0.25
-"""Seconds between checks of whether a leaving node still needs to wait for its transaction."""
+"""Interval in seconds at which a leaving node checks whether it still has to wait for its transaction."""
 
 EXPLAIN_INTERVAL = 2.0
 """Seconds between checks of why an unmount is delayed."""
@@ -32,7 +32,7 @@ async def commit_for_the_last_time(
 
 
 async def _skip_needless_wait(transactions: Transactions, client: Client, waiting: trio.CancelScope) -> None:
-    """Cancel `waiting` once the node is only waiting for a transaction that would stay empty.
+    """Cancel the scope `waiting` once all changes are committed and the node is only waiting for a server.
 
     That wait could be long, because a server opens no transactions while it is recovering locks or shutting down.
     """

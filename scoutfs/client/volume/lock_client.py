@@ -32,7 +32,7 @@ RELEASES_MAX = 256
 """Maximum number of lock releases in flight.  Servers limit how many unanswered requests a node may have."""
 
 WRITTEN_NEXT_MAX = 1024
-"""Maximum number of locks for which the node remembers that a read tends to be followed by a write."""
+"""Maximum number of locks that are remembered as typically being written right after they are read."""
 
 
 class Ask(NamedTuple):
@@ -172,7 +172,7 @@ class _Lock:
         return self.invalidating_mode if self.is_downgrading else self.mode
 
     def admits(self, wanted: LockMode) -> bool:
-        """Return True if a new user may take the lock in mode `wanted`, given its mode and pending invalidations."""
+        """Return True if the lock's mode and pending invalidations allow another task to take it in mode `wanted`."""
         if self.mode is not wanted and not serves(self.mode, wanted):
             return False
         return not self.invalidations or serves(self.invalidations[0].lock.new_mode, wanted)
@@ -323,7 +323,9 @@ class LockClient:
         return lock.refresh_gen
 
     def use_briefly(self, request: LockRequest, known_gen: int) -> bool:
-        """Record a use of a lock that will end before any other task runs; return False if the caller has to wait.
+        """Try to use a lock without registering as its holder; return False if the caller has to wait instead.
+
+        The caller must finish with the lock before any other task runs.
 
         known_gen: the newest lock generation for which the item cache has current roots
         """

@@ -48,7 +48,7 @@ class Locking:
         self._log = log
         self._count = client.counters.add
         self._waits: dict[Holder, trio.Event] = {}
-        """Event that wakes each task that is waiting for a lock, oldest first."""
+        """Wake-up event for each task that is waiting for a lock, longest-waiting task first."""
         self._tenures = Tenures()
         self._asked: dict[bytes, float] = {}
         """Monotonic time at which each pending lock request was sent, by lock name."""
@@ -57,7 +57,7 @@ class Locking:
 
     @property
     def waiting_for(self) -> str:
-        """Status text that names the lock that a task has been waiting for the longest; empty if no task is waiting."""
+        """Status text that names the lock with the longest-waiting task; empty if no task is waiting."""
         holder = next(iter(self._waits), None)
         if holder is None or holder.waiting is None:
             return ""
@@ -187,7 +187,7 @@ class Locking:
             self._act(self.locks.invalidate(request, message))
 
     async def _keep(self, start: bytes) -> None:
-        """Wait until a lock has been idle for the length of its pause, or until its tenure ends."""
+        """Delay the release of a contended lock until it has been idle for `Tenures.pause` or its tenure ends."""
         was_in_use = True
         previous_uses = 0
         while (left := self._tenures.end(start) - trio.current_time()) > 0:

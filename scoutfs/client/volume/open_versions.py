@@ -34,7 +34,7 @@ class _Opened:
     is_idle: bool = False
     """True if no block has been overwritten since the last call to `OpenVersions.idle`."""
     spared_in: set[int] = field(default_factory=set)
-    """Seqs of the transactions that tried to close the version before its first overwrite."""
+    """Seqs of the transactions in which `close` was called before the version's first overwrite."""
 
 
 class OpenVersions:
@@ -66,7 +66,10 @@ class OpenVersions:
         return True
 
     def open(self, batch: WriteBatch, needed: VersionNotOpen) -> int:
-        """Open a new data version, and clear the privileges that a write clears; return the seq to pass to `opened`."""
+        """Open a new data version for a file, and strip the file's set-id bits and capabilities as a write does.
+
+        Returns the transaction seq, which the caller passes to `opened`.
+        """
         inode = batch.open(needed.ino)
         earlier = self._opened.get(needed.ino)
         if earlier is not None:
@@ -108,7 +111,10 @@ class OpenVersions:
         return inode is not None and _DURABLE(inode) == opened.committed
 
     def idle(self, *, every: bool = False) -> list[int]:
-        """Return the inodes with an open version that were not overwritten since the last call, or all if `every`."""
+        """Return the inodes whose data version is open but that were not overwritten since the last call.
+
+        If `every` is True, return all inodes with an open data version.
+        """
         found = [ino for ino, opened in self._opened.items() if every or opened.is_idle]
         for opened in self._opened.values():
             opened.is_idle = True

@@ -15,13 +15,16 @@ from scoutfs.host.workers import start_job
 from scoutfs.metadata.blocks import NotCached
 
 READ_TIMEOUT = 0.003
-"""Seconds that the event loop waits for a block.  An operation that has waited this long in total starts no more."""
+"""Seconds that the event loop waits for a block.
+
+Once an operation has waited this long in total, it starts no further quick reads.
+"""
 BACKOFF = 0.1
 """Seconds for which quick reads are disabled after a timeout, because on a slow device every attempt is wasted."""
 
 
 class QuickReads:
-    """Runner that performs one read at a time in a thread, and waits for it with a short timeout.
+    """Helper that runs one read at a time in a thread, and waits for the result with a short timeout.
 
     clock: returns the monotonic time in seconds
     """

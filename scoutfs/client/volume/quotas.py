@@ -1,4 +1,4 @@
-"""Cache of quota rules, which the quota lock protects, and of totals, which may be a few seconds old (spec 06 §9)."""
+"""Cache of quota rules and totals (spec 06 §9).  The quota lock protects the rules; totals may be a few seconds old."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ TOTALS_AGE = 5.0
 
 
 class TotalsNeeded(ScoutfsError):
-    """Request to the caller to `install` a fresh snapshot for reading totals, and then to retry (EAGAIN)."""
+    """Signal that the caller must `install` a fresh snapshot for reading totals, and then retry (EAGAIN)."""
 
     def __init__(self) -> None:
         super().__init__("the cached totals are stale", errno.EAGAIN)
 
 
 class RecountNeeded(TotalsNeeded):
-    """Request to the caller to recount the stale usage of `account`, and then to retry (EAGAIN)."""
+    """Signal that the usage of `account` is stale, so the caller must recount it and then retry (EAGAIN)."""
 
     def __init__(self, account: Account) -> None:
         super().__init__()
@@ -46,7 +46,7 @@ class NodeQuotas:
         self._snapshot: Snapshot | None = None
         self._read_at = 0.0
         self._totals: dict[tuple[int, int, int], Total | None] = {}
-        """Cached totals by name.  Every write needs the same ones, and a snapshot lookup reads hundreds of items."""
+        """Cached totals by name.  Successive writes need the same totals, and each lookup reads hundreds of items."""
 
     def rules(self) -> Sequence[Rule] | None:
         """Return the quota rules that the ledger does not enforce, or None if the rules are not cached."""

@@ -22,7 +22,10 @@ from scoutfs.metadata.snapshot import Snapshot
 from scoutfs.storage.volume import Volume
 
 SPANS_MAX = 128
-"""Maximum number of spans that a routine recount reads.  Usage in the rest may be counted twice until they are read."""
+"""Maximum number of spans (ranges of inode numbers) that a routine recount reads.
+
+Usage in the remaining spans may be counted twice until a later recount reads them.
+"""
 CACHE_BYTES = 4 << 20
 """Size in bytes of the metadata block cache that one recount uses."""
 
@@ -47,10 +50,13 @@ class Recounts:
         self._turns = defaultdict[QuotaOwner, trio.Lock](trio.Lock)
         """One lock per owner, so that recounting one owner's files never delays another owner."""
         self._settled_at = WeakKeyDictionary[Account, float]()
-        """Monotonic start time of each account's last full recount.  Tasks that committed earlier share its result."""
+        """Monotonic start time of each account's last full recount.
+
+        A task that committed before this time reuses the result instead of recounting.
+        """
 
     async def commit(self, account: Account) -> None:
-        """Commit everything that this node has added to an account or freed, so that a recount sees it."""
+        """Commit this node's changes to the usage of an account, so that a recount sees them."""
         await self._finish_deletions()
         if account.has_changes:
             await self._transactions.commit()
@@ -58,7 +64,7 @@ class Recounts:
             await self._transactions.sync()
 
     async def refresh(self, account: Account) -> None:
-        """Do a routine (partial) recount of an account, unless another task does one first."""
+        """Run a routine, partial recount of an account, unless another task has just done so."""
         stale_at = account.counted_at
         async with self._turns[account.owner]:
             if account.counted_at == stale_at:
@@ -85,7 +91,12 @@ class Recounts:
 
 
 def _count(volume: Volume, owner: QuotaOwner, spans: Sequence[int]) -> tuple[Usage, dict[int, Usage | None]]:
-    """Return an owner's total, and the backlogs of as many spans as one snapshot yields.  Blocks on the device."""
+    """Read an owner's quota usage from one snapshot.  Blocks on the device.
+
+    Returns the owner's total, and a map from each span of inodes to the usage that the total lacks for it (see
+    `read_backlog`).  The map omits spans that are corrupt, or that were not reached before the snapshot became stale or
+    the task was cancelled.
+    """
 
     def count(snapshot: Snapshot) -> tuple[Usage, dict[int, Usage | None]]:
         total = read_total(snapshot, owner)

@@ -26,11 +26,11 @@ class RootsRefresher:
         self._mutex = mutex
         self._fetch = fetch
         self._stale: Roots | None = None
-        """Roots under which a stale block was most recently found."""
+        """Roots that were in use when the most recent stale block was found."""
         self._asked = 0
         """Number of fetches started so far."""
         self._installed = 0
-        """Number of the fetch whose roots were installed last."""
+        """Sequence number of the fetch that returned the installed roots."""
 
     def check(self, starts: Sequence[bytes]) -> None:
         """Raise RootsNeeded unless the installed roots were fetched after all the locks in `starts` were granted."""

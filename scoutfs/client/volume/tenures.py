@@ -18,10 +18,13 @@ COSTS = 8.0
 """Length of a tenure, as a multiple of the cost of a lock move."""
 
 PAUSE = 0.003
-"""Seconds of inactivity after which a lock that was in use when it was revoked is released before its tenure ends."""
+"""Idle time in seconds after which a revoked lock is released early, before its tenure ends."""
 
 LONGEST_PAUSE = 0.03
-"""Upper limit in seconds for the longer pause that applies if the last early release of a lock proved premature."""
+"""Maximum idle time in seconds before an early release.
+
+A lock gets a longer idle time than `PAUSE` if its last early release was premature.
+"""
 
 TENURES_MAX = 1024
 """Maximum number of locks whose last tenure is remembered."""

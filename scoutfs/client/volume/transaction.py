@@ -33,7 +33,7 @@ from scoutfs.metadata.writer import BlockWriter, RawBlock
 from scoutfs.storage.volume import Volume
 
 RESERVE = 16
-"""Maximum number of blocks that one operation needs in addition to those for its items."""
+"""Maximum number of metadata blocks that one operation needs, in addition to the blocks for its items."""
 
 FANOUT = 910
 """Maximum number of children of a B-tree block."""
@@ -169,7 +169,7 @@ class NodeTransaction:
         return self._tree_leaves
 
     def _children(self, root: Root) -> int:
-        """Return an upper bound on the number of the root's children, without reading the device or locking."""
+        """Return an upper bound on the number of children of a root block.  Takes no lock and does no I/O."""
         block = self._writer.reader.peek(root.ref)
         return len(block.refs) if isinstance(block, Parent) else FANOUT
 
@@ -239,7 +239,7 @@ class NodeTransaction:
         return self._payload
 
     def _prepared(self, cache: ItemCache) -> bytes:
-        """Update all trees and lists, and return the payload.  Steps are idempotent or tracked, so a retry is safe."""
+        """Update all trees and lists, and return the commit payload.  It is safe to call this again after an error."""
         parsed = self._parsed
         items = cache.dirty_items(self.log)
         if items.changed.keys:

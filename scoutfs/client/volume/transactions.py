@@ -39,7 +39,7 @@ FEW_ITEMS = 100
 """Maximum number of dirty items that are inserted into the log tree in the event loop instead of a thread."""
 
 FEW_BLOCKS = 64
-"""Maximum number of dirty data blocks with which a commit is announced in advance to the node's own server."""
+"""Maximum number of dirty data blocks for which a commit is still announced in advance to the node's own server."""
 
 NO_ROOM = (
     "the volume has too little free metadata for another read-write node: unmount it elsewhere, delete files, enlarge"
@@ -58,7 +58,7 @@ class OwnServer(Protocol):
         """True while this node is the leader and is connected to its own server."""
 
     def announce(self, payload: bytes) -> None:
-        """Send the server the payload of an upcoming commit, so that it can prepare its part in advance."""
+        """Send the payload of an upcoming commit to the server, so that it can prepare in advance."""
 
     async def ask_own_server(self, command: Command, payload: bytes = b"") -> bytes:
         """Send a request to this node's own server, never to a successor, and return the response's payload."""
@@ -147,7 +147,7 @@ class Transactions:
         self._ending = False
         """True once the final commit has completed."""
         self._open_failed = False
-        """True if opening a transaction failed after the final commit.  `end` does not wait for a retry."""
+        """True if the next transaction could not be opened after the final commit, so that `end` stops waiting."""
         self._next = b""
         """`LogTrees` of the next transaction, if the server opened it as part of the last commit."""
         self._trim: Trim | None = None
@@ -380,7 +380,10 @@ class Transactions:
                 raise
 
     async def _wait_for_server(self, transaction: NodeTransaction) -> None:
-        """Begin the last step of a commit, once its blocks are written: wait for the reads that are in flight."""
+        """Enter the last phase of a commit, in which the blocks are written and only the server's part remains.
+
+        First waits for all data reads in flight, because the commit lets other nodes reuse freed blocks.
+        """
         self._unwritten_since = None
         self._is_writing = False
         await self.reads.ended()

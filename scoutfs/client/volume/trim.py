@@ -54,9 +54,9 @@ class Trim:
         """First block that has not been trimmed yet."""
         self._end = min(end, device.size // BLOCK_SIZE)
         self._lent_end = 0
-        """End of the block range that the current loan covers, or 0 if there is no loan."""
+        """End of the block range from which the server has lent extents to this trim, or 0 if none are lent."""
         self._extents = LENT_EXTENTS_MAX
-        """Number of extents to ask for in the next loan."""
+        """Number of extents to borrow from the server with the next transaction."""
         self._scope = trio.CancelScope()
         self._is_cancelled = False
         self.blocks = 0

@@ -16,7 +16,7 @@ from scoutfs.files.inode_item import read_inode_item
 Result = TypeVar("Result")
 
 _STATE = attrgetter("version", "data_version", "ctime", "nlink")
-"""Inode fields of which at least one changes whenever a program modifies the file."""
+"""Inode fields used to detect modifications.  Every change by a program affects at least one of these fields."""
 
 
 class Upkeep:

@@ -91,14 +91,16 @@ DELETION_TIMEOUT = 2.0
 """Seconds that an operation that is short of space waits for stalled deletions of unlinked files."""
 
 SYNC_DELETION_TIMEOUT = 5.0
-"""Seconds that a sync waits for stalled deletions.  Deleting needs an answer from every node, and a frozen node must
-not hold up the commit."""
+"""Seconds that a sync waits for stalled deletions.
+
+A deletion needs an answer from every node, and a frozen node must not hold up the commit.
+"""
 
 PRUNE_TIMEOUT = 0.5
-"""Maximum seconds spent pruning unused inodes before answering a node that wants to delete some of them."""
+"""Maximum seconds spent on pruning unused inodes before answering another node's request for the open map."""
 
 COMMITTED_MAX = 4096
-"""Number of committed items in the cache above which newer roots are fetched, because they slow down range queries."""
+"""Number of cached committed items above which newer roots are fetched.  Such items slow down range queries."""
 
 CACHE_BYTES = 24 << 20
 """Default size of the metadata block cache, in bytes."""
@@ -400,14 +402,20 @@ class VolumeClient:
         await self.sync(ino)
 
     async def with_durable_version(self, inode: InodeItem) -> InodeItem:
-        """Close and commit the data version of a file that was just read, and return its inode.  Raises NotFound."""
+        """Close a file's data version if it is open, commit the file's changes, and return the up-to-date inode.
+
+        `inode` must just have been read.  Raises NotFound.
+        """
         if is_open(inode):
             inode = await self.run(self.upkeep.run, self._versions.close, inode.ino)
         await self.sync(inode.ino)
         return inode
 
     async def close_idle_versions(self, *, every: bool = False) -> None:
-        """Close the open data versions of files that were not overwritten since the last call, or all if `every`."""
+        """Close the open data versions of files that were not overwritten since the last call.
+
+        If `every` is True, close all open data versions.
+        """
         for ino in self._versions.idle(every=every):
             with suppress(NotFound):
                 await self.run(self.upkeep.run, self._versions.close, ino)
@@ -519,7 +527,9 @@ class VolumeClient:
         self._cache.report_changes = kernel.items_changed
 
     async def announce_growth(self, sizes: Mapping[int, int]) -> set[int]:
-        """Send new file sizes to the other nodes, wait until they are applied, and return the inodes open there.
+        """Send new file sizes to the other nodes, and wait until they are applied.
+
+        Returns the inodes that are open on other nodes.
 
         If the server does not support GROWTH, all the files are assumed to be open.  Raises NodeEnded.
         """
@@ -571,7 +581,8 @@ class VolumeClient:
     async def forget_committed(self) -> None:
         """Fetch newer roots if many committed items are cached, so that the cache can drop them.
 
-        New lock grants have the same effect, but a node without contention never needs any.  Raises ScoutfsError.
+        New lock grants have the same effect, but a node without contention receives no new grants.  Raises
+        ScoutfsError.
         """
         if self._cache.committed_count > COMMITTED_MAX:
             await self._roots.renew(RootsNeeded())
@@ -610,7 +621,10 @@ class VolumeClient:
         raise SessionError(f"{request.command.name} is not a request for clients")
 
     async def _answer_open_inodes(self, request: PeerRequest, group: int, req_id: int) -> None:
-        """Respond with the group's inodes that are in use here, after pruning those that the kernel merely caches."""
+        """Answer an open map request with the inodes of `group` that this node uses.
+
+        Inodes that the kernel merely caches are pruned first.
+        """
         with trio.move_on_after(PRUNE_TIMEOUT):
             await self.kernel.deletion_wanted(group)
         self.client.answer(request, self.open_inodes.answer(group, req_id))

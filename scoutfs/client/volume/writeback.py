@@ -20,7 +20,7 @@ LIMIT = 4096
 UNFLUSHED_BEGIN = 4096
 """Number of written but unflushed blocks at which the device is flushed."""
 UNFLUSHED_LIMIT = 8192
-"""Number of unflushed blocks at which write-back waits for the flush, because they stay in memory until then."""
+"""Number of unflushed blocks at which write-back waits for a flush.  Blocks stay in memory until they are flushed."""
 RETRY_PAUSE = 2.0
 """Seconds between a failed write or flush and its retry."""
 
@@ -59,9 +59,10 @@ class Writeback:
         return count < LIMIT
 
     async def wait_for_room(self) -> None:
-        """Wait until there is room for more dirty data.  Does not yield to other tasks if there already is.
+        """Wait until there is room for more dirty data.  Does not yield to other tasks if there is room already.
 
-        After `stop`, raises the error that was passed to it.  Device errors only prolong the wait.
+        Once write-back has been stopped, raises the error that was passed to `stop`.  Device errors only prolong the
+        wait.
         """
         while not self.has_room():
             if self._stopped is not None:
@@ -103,7 +104,10 @@ class Writeback:
                     await self._flushed.wait()
 
     async def _serve_syncs(self) -> None:
-        """Serve `sync` calls.  This is a separate task so that callers can be cancelled, which a write cannot."""
+        """Serve `sync` calls.
+
+        Writes cannot be cancelled, so they run in this separate task.  That keeps the callers cancellable.
+        """
         while True:
             await self._next_sync.wanted.wait()
             sync = self._next_sync
