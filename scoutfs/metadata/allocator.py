@@ -1,4 +1,4 @@
-"""Metadata block allocator of a transaction, based on one list of free and one of freed blocks (spec 04 §6.3, §6.6).
+"""Metadata block allocator of a transaction, based on a free list and a freed list (spec 04 §6.3, §6.6).
 
 Allocating or freeing a block changes only the first blocks of the two lists.  Those are already dirty, so a
 copy-on-write of another block never triggers further copies.  Between transactions, another allocator refills the free
@@ -21,22 +21,22 @@ from scoutfs.metadata.free_extents import BudgetedAllocator, FreeExtents, blocks
 from scoutfs.metadata.writer import BlockWriter, NoBlocks
 
 META_FILL_TARGET = LIST_MAX_BLOCKS
-"""Number of 64 KiB blocks to which the free list of a client or of the server is refilled."""
+"""Target size, in 64 KiB blocks, when the free list of a client or of the server is refilled."""
 META_FILL_LOW = 4092
 """Number of blocks below which the free list of a client or of the server is refilled."""
 MERGE_FILL_TARGET = 1028
-"""Number of 64 KiB blocks to which the free list of a merge request is refilled whenever it has fewer."""
+"""Target size, in 64 KiB blocks, of the free list of a merge request.  A shorter list is refilled."""
 DATA_FILL_TARGET = 1 << 20
-"""Number of free 4 KiB data blocks to which a client is refilled."""
+"""Target number of free 4 KiB data blocks when the server refills a client's allocator."""
 DATA_FILL_LOW = 1 << 18
-"""Number of free data blocks below which a client is refilled when it opens its next transaction."""
+"""Number of free data blocks below which the server refills a client's allocator for its next transaction."""
 DATA_COMMIT_LOW = 1 << 16
-"""Number of free data blocks below which a client commits in order to be refilled, unless the server has none left."""
+"""Number of free data blocks below which a client commits to get more, unless the server has run out too."""
 MERGE_BUDGET_BLOCKS = 913
 """Maximum number of blocks in a log tree at the time that it is finalized."""
 
 _ROTATION_SPACE = LIST_MAX_BLOCKS // 4
-"""Number of unused entries in the first block of a freed list below which a new first block is added."""
+"""Minimum number of unused entries in the first block of a freed list.  With fewer, a new first block is added."""
 _ROTATED_SPACE = LIST_MAX_BLOCKS - 2
 """Number of unused entries in a freed list's newly added first block."""
 
@@ -48,7 +48,7 @@ def reserved_blocks(clients: int) -> int:
 
 
 class ListAllocator:
-    """Allocator that takes blocks from the first block of one list and frees them to the first block of another.
+    """Allocator that takes blocks from the head of a free list, and adds freed blocks to the head of a freed list.
 
     The first call to `exchange` in a transaction opens the lists, which copies their first blocks to blocks allocated
     from `avail`.  `prepare` ends the transaction.
@@ -89,7 +89,7 @@ class ListAllocator:
 
     @property
     def room(self) -> int:
-        """Number of blocks that can be both allocated and freed without adding a block to the freed list."""
+        """Number of blocks that can be allocated, or freed without extending the freed list, whichever is less."""
         return min(self.avail.first_nr, LIST_MAX_BLOCKS - self.freed.first_nr)
 
     def is_low(self, blocks: int) -> bool:
@@ -167,7 +167,7 @@ class ListAllocator:
 
 
 class RoomyAllocator(BudgetedAllocator, Protocol):
-    """Budgeted allocator that also provides its block writer, as needed to change block lists and extent trees."""
+    """`BudgetedAllocator` that also exposes its block writer, which changes to block lists and extent trees need."""
 
     @property
     def writer(self) -> BlockWriter:
@@ -175,7 +175,10 @@ class RoomyAllocator(BudgetedAllocator, Protocol):
 
 
 def has_room(allocator: BudgetedAllocator, extents: int, height: int, blocks: int = 0) -> bool:
-    """Return True if the allocator can afford to change `extents` extents in a tree of `height`, plus `blocks` more."""
+    """Return True if the allocator has enough blocks to modify `extents` extents in a tree of the given height.
+
+    blocks: number of additional metadata blocks that the caller needs
+    """
     most = 1 + extents * blocks_of_change(height) + blocks
     return min(allocator.remaining_avail, allocator.remaining_freed) >= most
 
@@ -183,7 +186,8 @@ def has_room(allocator: BudgetedAllocator, extents: int, height: int, blocks: in
 def fill_list(allocator: RoomyAllocator, list: BlockList, extents: FreeExtents, low: int, target: int) -> None:
     """Refill the first block of a list from an extent tree up to `target` entries, if it has fewer than `low`.
 
-    The list may get fewer if `allocator` runs low.  If the tree runs out, moves what it had and raises NoBlocks.
+    The refill stops early if `allocator` runs low.  If the tree has too few blocks, all of them are moved to the list,
+    and NoBlocks is raised.
 
     allocator: allocator for the changed blocks; `list` must not be one of its own lists
     """

@@ -140,7 +140,10 @@ def _decoded(writer: BlockWriter, ref: Ref, data: bytes) -> tuple[ListNode, int]
 
 
 def _possible(writer: BlockWriter, ref: Ref, blknos: Sequence[int]) -> Sequence[int]:
-    """Report and drop out-of-range and duplicate entries.  A block that is allocated twice would be overwritten."""
+    """Return the valid block numbers in `blknos`, and report any that are out of range or duplicated.
+
+    A duplicate would be allocated twice, and the block would be overwritten.
+    """
     reader = writer.reader
     if not blknos:
         return blknos
@@ -154,7 +157,7 @@ def _possible(writer: BlockWriter, ref: Ref, blknos: Sequence[int]) -> Sequence[
 
 
 def read_first(writer: BlockWriter, list: BlockList) -> ListNode:
-    """Return the first block of a list, dirty or as a mutable copy, or a new block if the list is empty.
+    """Return a mutable version of the first block of a list, or a new block if the list is empty.
 
     If the counts in the list's head do not match the block, they are reported and corrected.
     """

@@ -87,7 +87,7 @@ class BlockReader:
         self.read_soon: Callable[[Callable[[], bytes]], bytes] = _not_cached
         """Fallback for a cache miss while `may_read` is False: runs the read in a thread, or raises NotCached."""
         self.report_damage: Callable[[str], None] = lambda text: None
-        """Callback for corrupt values that a change has skipped.  It is called again whenever the change is retried."""
+        """Callback that reports corrupt values that an update has skipped.  Retrying the update reports them again."""
 
     def name(self, ref: Ref, kind: str = "btree block") -> str:
         """Return a block's name for use in messages, made up of the device, the kind of block and its number."""

@@ -214,10 +214,10 @@ class BtreeWriter(Btree):
     def _apply(
         self, items: Columns, start: int, pieces_max: int, revived: set[bytes] | None, keeps_root: bool = False
     ) -> int:
-        """Apply `items[start:]` to the leaf that the first of them belongs in, splitting the leaf if necessary.
+        """Apply `items[start:]` to the leaf that covers `items[start]`, splitting the leaf if necessary.
 
         Returns the index of the first item that was not applied, because it belongs in another leaf or would split
-        this one into more than `pieces_max` leaves.
+        this leaf into more than `pieces_max` leaves.
 
         revived: see `_changed`
         """
@@ -317,7 +317,10 @@ class BtreeWriter(Btree):
                 return place
 
     def _descend(self, key: bytes, room: int, split: bool, join: bool, keeps_root: bool) -> _Place | None:
-        """Walk from the root to a leaf once; return None if a split or join changed the path, so it must restart."""
+        """Walk from the root to a leaf once.
+
+        Return None if a split or join changed the path, so the walk must restart.
+        """
         height = self._height()
         parent = None
         index = 0
@@ -342,7 +345,10 @@ class BtreeWriter(Btree):
         return _Place(ref, node, parent, index, last)
 
     def _dirty_parents(self, key: bytes, lowest: int) -> tuple[ParentNode, int]:
-        """Make the path to `key` dirty down to level `lowest`; return the block there and the index of its child."""
+        """Make the path to `key` dirty, from the root down to level `lowest`.
+
+        Returns the parent block at that level, and the index of the child that covers `key`.
+        """
         parent = None
         index = 0
         ref = self.root.ref
@@ -445,7 +451,7 @@ def _checked(items: Leaf) -> Columns:
 
 
 def _limit(items: Columns, start: int, stop: int, room: int) -> int:
-    """Return the end index, at most `stop`, of the items from `start` that fit into a leaf plus `room` new leaves.
+    """Return the index, at most `stop`, up to which the items from `start` fit into one leaf plus `room` new leaves.
 
     Each new leaf is assumed to be only half full, so that the result holds for items of any size.
     """

@@ -46,7 +46,7 @@ _HASH_END = 18
 _LOST = Leaf((), (), (), ())
 """Placeholder for a leaf that cannot be read; compared by identity."""
 _UNSURE = Leaf((), (), (), ())
-"""Placeholder for the range of a damaged parent, if the leaves that a device scan found may be stale or incomplete."""
+"""Placeholder for the key range of a damaged parent block whose salvaged leaves may be stale or incomplete."""
 _EMPTY = Leaf((), (), (), ())
 _FLAGS_AT = 8
 """Offset of the flags in the value of an extent."""
@@ -206,17 +206,20 @@ class _Needs(Enum):
     ALL = auto()
     """Every item in the range is required."""
     SOME = auto()
-    """A partial result is acceptable: the caller looks up missing items individually, or shows whatever it gets."""
+    """A partial result is acceptable, because the caller looks up missing items individually or only lists items."""
     MAIN = auto()
     """The main tree's items are required, but newer versions in log trees may be missing."""
     NAME = auto()
-    """The directory entry being looked up must be found.  If it is not, it may be in the hole."""
+    """The requested directory entry must be found, because a missing entry may have been lost in the hole."""
     BLOCKS = auto()
     """The extents must add up to the inode's block count, because missing extents would read as zeros."""
 
 
 class _Query(Cursors):
-    """Cursors of a query, with its requirements.  If `rebuilds` is True, hitting a hole adds the rebuilt items."""
+    """Cursors of a query on a damaged volume, with the items that the query requires (`needs`).
+
+    If `rebuilds` is True, reconstructed items are added to the result when the query reaches an unreadable key range.
+    """
 
     needs = _Needs.ALL
     rebuilds = False
@@ -338,7 +341,7 @@ class DamagedSnapshot(Snapshot):
         return _OneLeaf(self, self.damage.rebuilt(self))
 
     def _newest(self, key: bytes) -> tuple[TreeItem | None, bool]:
-        """Return (newest readable version of an item, True if a hole may contain another version)."""
+        """Return the newest readable version of an item, and a flag that is True if another version may be lost."""
         newest = None
         in_hole = False
         for _, btree in self.trees_with(key, key):
@@ -482,7 +485,7 @@ class _OneLeaf(Btree):
 
 
 def _needs(first: bytes, last: bytes) -> _Needs:
-    """Infer from its key range which items a query cannot do without."""
+    """Determine from its key range which items a query needs in order to return a correct result."""
     if first[0] != Zone.FS or last[0] != Zone.FS:
         return _Needs.ALL
     if first[:_INO_END] != last[:_INO_END]:

@@ -1,4 +1,4 @@
-"""Reading of a volume that other nodes are writing to, by retrying with newer roots when stale (spec 04 §2.1, §7)."""
+"""Reading of a volume while other nodes write to it.  Stale reads are retried with newer roots (spec 04 §2.1, §7)."""
 
 from __future__ import annotations
 
@@ -134,7 +134,10 @@ class Forest(Batches):
         return True
 
     def _renewed(self, roots: Roots, failed: Roots | None, error: StaleBlockError) -> Roots:
-        """Drop a stale snapshot and return its roots.  Raises DamagedBlock if the same roots have `failed` before."""
+        """Drop the snapshot after a stale read, and return `roots` for the caller to remember as `failed`.
+
+        Raises DamagedBlock if the previous attempt failed with the same roots, unless damaged blocks can be skipped.
+        """
         if roots == failed and not self._skips_damage():
             raise DamagedBlock(str(error)) from error
         self._snapshot = None

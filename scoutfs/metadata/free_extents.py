@@ -78,7 +78,10 @@ class FreeExtents:
         return self._next(Key(Zone.FREE_EXTENT_BLKNO, block, 0, 1))
 
     def find_by_order(self, extent: Extent) -> MappedExtent | None:
-        """Return the first extent at or after `extent` in the size index: largest size class first, then position."""
+        """Return the first extent at or after `extent` in the size index.
+
+        The index is sorted by descending size class, and then by position.
+        """
         return self._next_by_size(free_extent_keys(extent)[1])
 
     def largest(self) -> MappedExtent | None:
@@ -100,8 +103,8 @@ class FreeExtents:
         """Return the maximum number of metadata blocks that changing one extent can allocate or free.
 
         The general bound is so high that a small volume could never move any extents, so a small tree gets a tighter
-        one.  A change copies at most all of the tree's blocks, and splits or joins a few more for its two insertions
-        and up to four deletions.
+        bound.  Changing an extent copies at most all of the tree's blocks, and splits or joins a few more for its two
+        insertions and up to four deletions.
         """
         root = self.tree.root
         most = blocks_of_change(root.height)
@@ -117,7 +120,7 @@ class FreeExtents:
         carry_out(insertion(self.find, wanted), self._remove, self._insert)
 
     def add(self, extent: Extent, *others: FreeExtents) -> int:
-        """Add a range of free blocks, tolerating double frees; return how many blocks from its start were handled.
+        """Add a range of free blocks, tolerating double frees.  Return the number of leading blocks processed.
 
         On a damaged volume, two files may share blocks, which are then freed twice.  The first such overlap is reported
         and skipped, and the caller must call again for the rest of the range.
@@ -151,11 +154,14 @@ class FreeExtents:
         return extent
 
     def report_damage(self, text: str) -> None:
-        """Report corruption in the tree of free extents that a change has worked around."""
+        """Report corruption that was found and worked around in the tree of free extents."""
         self.tree.writer.report_damage("free extents", text)
 
     def _next_by_size(self, key: Key) -> MappedExtent | None:
-        """Return the next extent in the size index, deleting any entries that the position index does not have."""
+        """Return the next extent in the size index.
+
+        Stale entries that are missing from the position index are deleted.
+        """
         while (found := self._next(key)) is not None:
             if self.find(found.start) == found:
                 return found

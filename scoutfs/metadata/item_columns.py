@@ -120,7 +120,7 @@ def newest_items(parts: list[Columns], add: Callable[[bytes, bytes, bytes], byte
 
 
 def fitting(values: list[bytes], room: int) -> int:
-    """Return how many of the leading items, given their values, fit into `room` bytes."""
+    """Return the number of leading items that fit into `room` bytes.  `values` are the values of the items."""
     item_size, size = ITEM_SIZE, 0
     for index in range(len(values)):
         size += item_size + (len(values[index]) + 7) // 8 * 8
@@ -130,7 +130,9 @@ def fitting(values: list[bytes], room: int) -> int:
 
 
 def shares(values: list[bytes], total: int, count: int) -> list[tuple[int, int]]:
-    """Divide items with these values, `total` bytes in all, into at most `count` runs of about equal size.
+    """Split a series of items into at most `count` runs of about equal size.
+
+    `values` are the values of the items, and `total` is the size of all items in bytes.
 
     Returns (end index, size in bytes) for each run.  Run n ends as soon as the first n runs together reach n / `count`
     of the total.

@@ -15,7 +15,10 @@ def node_addresses(clients: Btree) -> dict[int, str]:
 
 
 def of_other_hosts(mounts: dict[int, str], rid: int, address: str) -> set[int]:
-    """Return the rids in `mounts` that are known to be on a different host from the node `rid`, seen at `address`."""
+    """Return the rids in `mounts` whose IP address shows that they are not on the same host as the node `rid`.
+
+    address: IP address from which the node `rid` has connected
+    """
     return {other for other, found in mounts.items() if found not in (address, mounts.get(rid), NO_ADDRESS)}
 
 

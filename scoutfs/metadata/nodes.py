@@ -189,7 +189,7 @@ class ParentNode(BtreeNode):
 
 
 def _count(sizes: Iterable[int], amount: int) -> tuple[int, int]:
-    """Return how many leading items with these `sizes` are needed to reach `amount` bytes, and their total size."""
+    """Return (item count, total bytes) of the shortest prefix of `sizes` that adds up to at least `amount` bytes."""
     count = 0
     moved = 0
     for size in sizes:

@@ -207,9 +207,12 @@ def _gaps(extents: Iterable[Extent], total: int) -> Iterator[Extent]:
 
 
 def _add_free(blocks: BlockReader, super_block: SuperBlock, known: list[Extent]) -> bool:
-    """Add all free blocks, and those that a log merge owns, to `known`; return False if some could not be read.
+    """Add the free metadata blocks and the blocks owned by a log merge to `known`.
 
-    Losing the free list of a log tree or a compaction does not count here, because the scan will notice its blocks.
+    Returns False if some of these records could not be read.
+
+    The lost free list of a log tree or a compaction is an exception, because the scan recognizes the blocks of such a
+    list.
     """
     raw = super_block.raw
     sources = [free_extents(blocks, allocator) for allocator in raw.meta_alloc]

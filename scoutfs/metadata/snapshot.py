@@ -275,14 +275,14 @@ def _newest(spans: list[tuple[Cursor, Leaf, int, int]]) -> Batch:
 
 
 def _end_of_kind(first: bytes, last: bytes) -> bytes:
-    """Decrease `last` if necessary, so that the range from `first` contains either only deltas or no deltas."""
+    """Return `last`, lowered if necessary so that the range from `first` does not mix delta items with other items."""
     if first < DELTA_FIRST:
         return min(last, before(DELTA_FIRST))
     return min(last, DELTA_LAST) if first <= DELTA_LAST else last
 
 
 def _start_of_kind(first: bytes, last: bytes) -> bytes:
-    """Increase `first` if necessary, so that the range up to `last` contains either only deltas or no deltas."""
+    """Return `first`, raised if necessary so that the range up to `last` does not mix delta items with other items."""
     if last > DELTA_LAST:
         return max(first, after(DELTA_LAST))
     return max(first, DELTA_FIRST) if last >= DELTA_FIRST else first

@@ -23,7 +23,10 @@ RUN_BLOCKS = 16
 WRITES_IN_FLIGHT = 8
 """Maximum number of concurrent writes to the metadata device."""
 WRITES_IN_TURN = 4
-"""Maximum number of writes that are done without threads.  Starting a thread takes as long as a fast write."""
+"""Maximum number of writes that are issued serially, without threads.
+
+Starting a thread costs as much as a fast write.
+"""
 
 _HEADER_SIZE = 32
 
@@ -116,7 +119,10 @@ class BlockWriter:
         return self.reader.name(ref, kind)
 
     def report_damage(self, place: str, text: str) -> None:
-        """Report corrupt values that a change has skipped.  Use the same text each time, so repeats are recognized."""
+        """Report corrupt values that an update has skipped.
+
+        Repeated reports are recognized by their identical text.
+        """
         self.reader.report_damage(f"{self.reader.device.path}: {place}: {text}; fsck.scoutfs(8) shows all damage")
 
     def read(self, ref: Ref, magic: Magic, kind: str) -> bytes:
@@ -182,7 +188,7 @@ class BlockWriter:
         return found
 
     def replace(self, ref: Ref, content: Content, allocator: BlockAllocator) -> Ref:
-        """Copy a clean block on write: allocate a new block for `content`, free the old one, and return the new ref.
+        """Copy-on-write a clean block: allocate a new block for `content`, free the old block, and return the new ref.
 
         Does nothing if the block is already dirty, or if `allocator` raises an error.
 
@@ -201,7 +207,7 @@ class BlockWriter:
         return ref
 
     def drop(self, *blknos: int) -> None:
-        """Drop dirty blocks that have been freed.  Numbers of clean blocks are ignored."""
+        """Discard the dirty contents of freed blocks.  Block numbers that are not dirty are ignored."""
         for blkno in blknos:
             self._dirty.pop(blkno, None)
             self._contents.pop(blkno, None)
