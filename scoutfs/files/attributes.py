@@ -123,7 +123,7 @@ def prepare_write(batch: WriteBatch, ino: int, caller: Caller) -> InodeItem:
 
 
 def _allowed_for_others(inode: InodeItem, new: NewAttributes, mode: int | None) -> bool:
-    """Return True if a user other than the owner may make this change: set times, or clear set-id bits by writing."""
+    """Return True if a non-owner may make this change, because it only sets times or clears set-id bits."""
     if new == NO_ATTRIBUTES:
         return mode in (None, inode.mode)
     if new.mode is None:

@@ -331,7 +331,7 @@ class Filesystem:
         return indexes.read_xattr_index(self._committed, first, last)
 
     def search_xattrs(self, name: str | bytes, first_ino: int = 0, last_ino: int = NUMBER_MAX) -> Iterator[int]:
-        """Yield the inodes that have the xattr `name`, in ascending order.  Some may have lost it in the meantime.
+        """Yield the inodes that have the xattr `name`, in ascending order.  The xattr may have been removed since.
 
         Raises BadTag for a name without the tag srch.
         """
@@ -353,7 +353,7 @@ class Filesystem:
         return read_statfs(self.volume)
 
     def last_stable_seq(self) -> int:
-        """Return the last stable seq: no open transaction can add index entries up to this seq."""
+        """Return the stable seq.  No open transaction can still add index entries at or below this seq."""
         return read_stable_seq(self.volume)
 
     @property

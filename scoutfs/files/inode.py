@@ -89,7 +89,7 @@ class Inode(NamedTuple):
 
     @property
     def device_number(self) -> int:
-        """`st_rdev`: device number of a device node in the encoding of user space."""
+        """`st_rdev`: device number of a device node, in the user-space encoding."""
         return os.makedev(self.rdev >> 20, self.rdev & 0xFFFFF)
 
     @property
@@ -119,7 +119,7 @@ def decode_stored_inode(items: Items, ino: int, value: bytes, fmt_vers: int) -> 
 def read_inodes(items: Items, inos: Iterable[int], fmt_vers: int) -> dict[int, Inode | ScoutfsError]:
     """Return {ino: inode} for the given inodes, omitting missing ones.  An unreadable inode maps to its error.
 
-    Each B-tree leaf is read only once, however many of the inodes it holds.
+    Each B-tree leaf is read only once, even if it holds several of the inodes.
     """
     wanted = [fs_key(ino, FsType.INODE) for ino in sorted(set(inos))]
     found: dict[int, Inode | ScoutfsError] = {}

@@ -45,7 +45,7 @@ class Items(Protocol):
 
 
 def fs_key(ino: int, type: FsType, second: int = 0, third: int = 0, fourth: int = 0) -> bytes:
-    """Return the sort form of the key of an item of inode `ino`."""
+    """Return the key, in sort form, of an item that belongs to inode `ino`."""
     return _KEY.pack(_FS, ino, type, second, third, fourth)
 
 

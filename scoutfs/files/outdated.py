@@ -28,7 +28,9 @@ _TYPE_AT = 9
 
 
 def outdated_extents(snapshot: DamagedSnapshot, fmt_vers: int) -> set[bytes]:
-    """Return the keys of the extents in metadata holes that a newer item contradicts.  This reads all file items.
+    """Return the keys of stale extents: those in a damaged key range that a newer item contradicts.
+
+    This reads all file items.
 
     A newer item contradicts an extent if it is a free-space record or an extent with the same device blocks, an extent
     at the same file offset, or an inode whose size ends before the extent.

@@ -25,15 +25,18 @@ from scoutfs.format.keys import QUOTA_RULE_TYPE, Zone
 from scoutfs.format.quota import QuotaOp, QuotaRuleFlag, QuotaSource
 
 USER_XATTRS_MAX = 65 << 10
-"""Cap on the `user.` xattr bytes of an inode under a quota, since no total counts them.  Any single value fits."""
+"""Maximum bytes of `user.` xattrs on an inode that is subject to a quota.
+
+Quota totals do not count xattrs, so they need a separate limit.  It is large enough for any single value.
+"""
 XATTR_OVERHEAD = 64
 """Bytes charged for each xattr in addition to its name and value."""
 
 
 class LimitReached(QuotaExceeded):
-    """A request may exceed the limit of `account` (EDQUOT).  The caller should recount the usage and retry.
+    """Error for a request that may exceed the limit of `account` (EDQUOT).  The caller should recount and retry.
 
-    is_certain: True if it exceeds the limit even without the estimated growth since the last recount
+    is_certain: True if the request exceeds the limit even without the estimated growth since the last recount
     """
 
     def __init__(self, account: Account, op: QuotaOp, amount: int) -> None:
@@ -45,25 +48,26 @@ class LimitReached(QuotaExceeded):
 
 
 def check_quota(batch: WriteBatch, op: QuotaOp, attributes: Attributes, amount: int = 1) -> int:
-    """Check `op` against the quota rules, and return the headroom left after it, in bytes or inodes.
+    """Check `op` against the quota rules, and return the remaining headroom in bytes or inodes.
 
     Raises QuotaExceeded and the errors of `WriteBatch`.
 
-    amount: bytes or inodes that the request adds.  It matters, as does headroom, only for `scoutfs quota` limits.
+    amount: bytes or inodes that the request adds.  Both this and the headroom apply only to limits that were set with
+        `scoutfs quota`.
     """
     accounts = _limiting(batch, op, attributes)
     return _room(batch, accounts, op, amount)
 
 
 def check_write(batch: WriteBatch, inode: InodeItem, offset: int, end: int) -> int:
-    """Check the quota for writing the bytes from `offset` to `end`, like `check_quota`."""
+    """Check the quota for writing the bytes from `offset` to `end`, and return the headroom; see `check_quota`."""
     accounts = _limiting(batch, QuotaOp.DATA, attributes_of(inode))
     amount = bytes_to_write(batch, inode, offset, end) if accounts else 0
     return _room(batch, accounts, QuotaOp.DATA, amount)
 
 
 def check_allocation(batch: WriteBatch, inode: InodeItem, offset: int, end: int) -> int:
-    """Check the quota for allocating the holes between the bytes `offset` and `end`, like `check_quota`."""
+    """Check the quota for filling the holes from byte `offset` to `end`, and return the headroom; see `check_quota`."""
     accounts = _limiting(batch, QuotaOp.DATA, attributes_of(inode))
     amount = bytes_to_allocate(batch, inode.ino, offset, end) if accounts else 0
     return _room(batch, accounts, QuotaOp.DATA, amount)
@@ -72,8 +76,8 @@ def check_allocation(batch: WriteBatch, inode: InodeItem, offset: int, end: int)
 def check_project(batch: WriteBatch, directory: InodeItem, inode: InodeItem, *, is_inside: bool = False) -> None:
     """Raise OtherProject if an inode would be linked into a directory of a different project that has a limit.
 
-    is_inside: the inode is renamed within the directory.  That is allowed only for the top of a nested project with its
-        own limit.  Any other inode could use such a rename to evade the walk of `scoutfs quota set`.
+    is_inside: True for a rename within the directory.  This is allowed only for the top directory of a nested project
+        that has its own limit.  Any other inode could use such a rename to escape the tree walk of `scoutfs quota set`.
     """
     if directory.proj not in (0, inode.proj):
         _rules(batch)
@@ -84,7 +88,10 @@ def check_project(batch: WriteBatch, directory: InodeItem, inode: InodeItem, *, 
 
 
 def check_user_xattr(batch: WriteBatch, inode: InodeItem, name: bytes, size: int) -> None:
-    """Raise QuotaExceeded if setting `name` to `size` bytes would take an inode under quota past `USER_XATTRS_MAX`."""
+    """Raise QuotaExceeded if setting xattr `name` to `size` bytes would exceed `USER_XATTRS_MAX`.
+
+    The limit applies only to inodes that are subject to a quota.
+    """
     _rules(batch)
     if not batch.quotas.ledger.of_inode(attributes_of(inode)):
         return
@@ -220,7 +227,10 @@ def delete_rule(batch: WriteBatch, rule: Rule, caller: Caller) -> None:
 
 
 def _find(batch: WriteBatch, rule: Rule, caller: Caller) -> tuple[bytes, bytes | None, bytes]:
-    """Look up a rule.  Return (its encoded value, its key or None if it is absent, the first free key for its hash)."""
+    """Look up a quota rule among the items.
+
+    Returns the encoded rule, the key of its item (None if it does not exist), and the first unused key for its hash.
+    """
     if not caller.capabilities & Capability.SYS_ADMIN:
         raise NotPermitted("changing quota rules requires CAP_SYS_ADMIN")
     if batch.fmt_vers < 2:

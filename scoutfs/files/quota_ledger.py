@@ -20,7 +20,7 @@ from scoutfs.files.quota_rules import Rule, RuleName
 from scoutfs.format.quota import QuotaOp, QuotaRuleFlag, QuotaSource
 
 TOTALS = 0x61726300
-"""First component of the names of the archive service's totals.  An account's total adds its kind to this number."""
+"""Base value for the first number in the name of a quota total.  The kind of owner is added to it."""
 LIMIT_PRIO = 100
 """Priority of the rule that defines a limit."""
 REACHED_PRIO = 101
@@ -106,7 +106,7 @@ class Account:
         self.counted_at = float("-inf")
         """Time at which the last recount ended, in seconds."""
         self._backlog: dict[int, Usage] = {}
-        """Usage missing from the total, by span.  The span that has waited longest for a recount comes first."""
+        """Usage that the total does not include yet, by span of inodes.  The least recently recounted span is first."""
         self._growths: dict[int, dict[int, Usage]] = {}
         """Breakdown of `growth` as {transaction seq: {span: usage}}."""
 
@@ -128,7 +128,10 @@ class Account:
         self.growth = self.growth.plus(growth)
 
     def spans(self, open_seq: int) -> list[int]:
-        """Return the spans to recount, most urgent first.  All transactions before `open_seq` must be committed."""
+        """Return the spans of inodes to recount, most urgent first.
+
+        All transactions before `open_seq` must be committed.
+        """
         changed = (span for seq, spans in self._growths.items() if seq < open_seq for span in spans)
         return list(dict.fromkeys([*self._backlog, *changed]))
 

@@ -20,7 +20,7 @@ from scoutfs.format.keys import FsType
 PREALLOCATED = 2048
 """Number of blocks past EOF that quotas do not charge for, because a node may have preallocated them on its own.
 
-A file never gets more of these free blocks than it has online blocks.
+A file never gets more uncharged blocks than it has online blocks.
 """
 EXTENTS_MAX = 256
 """Maximum number of extents examined when checking a request.  One transaction changes fewer than this."""
@@ -36,7 +36,7 @@ def attributes_of(inode: AnyInode) -> Attributes:
 def charged_bytes(inode: AnyInode, extents: Iterable[DataExtent], stored: int | None = None) -> int:
     """Return the bytes that a file is charged for its blocks, whether online, offline or preallocated.
 
-    stored: bytes of data in an offline file's copy, if known.  It is more accurate than the offline block count,
+    stored: bytes of data in an offline file's copy, if known.  This is more accurate than the offline block count,
         because the holes of a restored file are offline too.
     """
     end = _blocks(inode.size)
@@ -84,7 +84,9 @@ def read_total(items: Items, owner: QuotaOwner) -> Usage:
 
 
 def read_backlog(items: Items, owner: QuotaOwner, span: int) -> Usage | None:
-    """Return how much a span's real usage exceeds what the owner's total has for it; None if every inode matches.
+    """Return the usage in a span of inodes that the owner's total does not include yet.
+
+    Returns None if the total is up to date for every inode in the span.
 
     Raises errors from reading items.
     """
@@ -98,7 +100,10 @@ def read_backlog(items: Items, owner: QuotaOwner, span: int) -> Usage | None:
 
 
 def _used_and_marked(items: Items, owner: QuotaOwner, ino: int, pairs: Iterable[_Pair]) -> tuple[Usage, Usage]:
-    """Return (an inode's real usage for `owner`, its usage recorded in the total).  `pairs` are the inode's items."""
+    """Return an inode's actual usage for `owner`, and the usage that the owner's total records for the inode.
+
+    `pairs` are the inode's items as (key, value).
+    """
     inode = None
     marked = NOTHING
     used_bytes = 0
@@ -125,7 +130,7 @@ def _decoded(items: Items, ino: int, key: bytes, value: bytes) -> Inode:
 
 
 def _as_items(items: Items, pairs: Iterator[_Pair]) -> Items:
-    """Wrap part of a scan as `Items` for the decoders.  One scan is much faster than a separate search for each."""
+    """Wrap already scanned (key, value) pairs in the `Items` interface, to avoid a slow B-tree search per item."""
     return cast(Items, SimpleNamespace(items=lambda first, last: pairs, blocks=items.blocks))
 
 

@@ -26,7 +26,7 @@ from scoutfs.metadata.damaged import DamagedSnapshot
 LOST_FOUND = b"lost+found"
 """Name of the directory, created in the root, that collects inodes without a known name."""
 LOST_FOUND_INO = 2**63 - 1
-"""Inode number of `LOST_FOUND`, higher than any volume will ever allocate."""
+"""Inode number of `LOST_FOUND`.  It is higher than any number that a volume will ever allocate."""
 _LOST_FOUND_POS = 2**62
 _FS_FIRST = key_of(Zone.FS, 0, 0, 0, 0, 0)
 _FS_LAST = key_of(Zone.FS, NUMBER_MAX, 255, NUMBER_MAX, NUMBER_MAX, 255)
@@ -43,7 +43,7 @@ def rebuild(snapshot: DamagedSnapshot, fmt_vers: int) -> Leaf:
     This reads all file items, and adds:
     - directory entries, from the back references of their inodes
     - back references, from directory entries
-    - inodes for directories that lost theirs, accessible only to root
+    - replacements for lost directory inodes, accessible only to root
     - the directory `LOST_FOUND`, which lists every inode without a known name as #NUMBER
 
     It also deletes stale items: entries that were removed, and extents whose blocks are free or have a newer owner.
@@ -90,7 +90,11 @@ class _Rebuilder:
         return Leaf(keys, seqs, [0 if value else int(ItemFlag.DELETION) for value in values], values)
 
     def _search(self) -> tuple[dict[int, int], set[int]]:
-        """Return ({ino: `DirentType`} for inodes without a back reference, all inodes referenced as parents)."""
+        """Scan the surviving items for inodes that have no back reference, and thus no known name.
+
+        Returns those inodes as {ino: `DirentType`}, and the set of all inodes that are referenced as parent
+        directories.
+        """
         unnamed: dict[int, int] = {}
         parents = {ROOT_INO}
         inode: tuple[int, bytes] | None = None

@@ -71,7 +71,7 @@ class LockRequest(NamedTuple):
 
 
 class LocksNeeded(ScoutfsError):
-    """An operation needs locks that are not held: retry it under `locks`, which are sorted (EAGAIN)."""
+    """Signal that an operation needs more locks (EAGAIN).  The caller must take the sorted `locks` and retry."""
 
     def __init__(self, locks: Sequence[LockRequest]) -> None:
         self.locks = tuple(sorted(locks))
@@ -97,7 +97,7 @@ class ChangeKind(Enum):
 
 
 class ItemConflict(ScoutfsError):
-    """CREATE found an item, or UPDATE or DELETE found none: the volume is inconsistent (EIO)."""
+    """Error for creating an item that exists, or changing one that does not.  The volume is inconsistent (EIO)."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text, errno.EIO)
@@ -134,14 +134,17 @@ class ItemStore(Protocol):
 
 
 class CommitNeeded(ScoutfsError):
-    """An operation needs a new transaction, for example for more data blocks: commit, then retry it (ENOBUFS)."""
+    """Signal that the caller must commit and retry the operation, for example to get more data blocks (ENOBUFS)."""
 
     def __init__(self) -> None:
         super().__init__("a commit is needed before more data blocks can be written", errno.ENOBUFS)
 
 
 class VersionNotOpen(CommitNeeded):
-    """An operation would overwrite committed data: open the file's data version (see `versions`), then retry."""
+    """Signal that an operation would overwrite committed data.
+
+    The caller must open the file's data version (see `versions`), and then retry the operation.
+    """
 
     def __init__(self, ino: int, caller: Caller | None) -> None:
         super().__init__()
@@ -192,10 +195,10 @@ class DataSpace(Protocol):
 
 
 class Transaction(Protocol):
-    """Open transaction; it cannot end while an operation runs."""
+    """A node's open transaction.  It is never committed while an operation is running."""
 
     seq: int
-    """Sequence number; part of the keys in the inode indexes."""
+    """Sequence number of the transaction, which is used in the keys of the inode indexes."""
     low: bool
     """True if metadata space is so low that no items may be added (spec 04 §6.6)."""
 
@@ -203,7 +206,7 @@ class Transaction(Protocol):
     """Net number of inodes created in this transaction (created minus deleted)."""
 
     def may_overwrite(self, inode: InodeItem) -> bool:
-        """Return True if this node has committed an open data version for the file, so it may overwrite in place.
+        """Return True if a file may be overwritten in place, because this node has committed an open data version.
 
         Raises CommitNeeded if the version was opened but still has to be committed.
         """
@@ -218,7 +221,7 @@ class Quotas(Protocol):
     no_rules: bool
     """True if the rules are cached and there are none."""
     ledger: Ledger
-    """Limits of `scoutfs quota`, as of the last `remember`."""
+    """Accounts for the limits set by `scoutfs quota`, as of the last call to `remember`."""
 
     def rules(self) -> Sequence[Rule] | None:
         """Return the rules that are not in the ledger, or None if they are not cached."""

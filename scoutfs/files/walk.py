@@ -152,7 +152,10 @@ def with_inodes(
 
 
 def _more(files: Filesystem, frame: _Frame, limit: int, report: Report) -> tuple[list[tuple[Listed, Inode]], int]:
-    """Return the next entries of a directory with their inodes, and the position to continue at, -1 at the end."""
+    """Read the next batch of a directory's entries, together with their inodes.
+
+    Returns the (entry, inode) pairs, and the position of the next batch, which is -1 at the end of the directory.
+    """
     ino = frame.visited.inode.ino
     path = frame.visited.path
     batch, pos = _next_entries(files, ino, path, frame.pos, limit, report)
@@ -162,7 +165,9 @@ def _more(files: Filesystem, frame: _Frame, limit: int, report: Report) -> tuple
 def _next_entries(
     files: Filesystem, ino: int, path: bytes, pos: int, limit: int, report: Report
 ) -> tuple[list[Listed], int]:
-    """Return entries of a directory starting at `pos`, and the position to continue at, -1 at the end.
+    """Read a batch of a directory's entries, starting at position `pos`.
+
+    Returns the entries, and the position of the next batch, which is -1 at the end of the directory.
 
     If a range of positions is unreadable, the error goes to `report`, and its entries are recovered from the items that
     are sorted by hash.
@@ -210,7 +215,7 @@ def _readable_position(files: Filesystem, ino: int, pos: int) -> int:
 
 
 def _retry_lookup(files: Filesystem, directory: int, path: bytes, listed: Listed, report: Report) -> Inode | None:
-    """Retry an entry whose inode was missing, with fresh roots.  Return None if it was removed or is damaged."""
+    """Look up an entry's missing inode again with fresh roots.  Return None if the file was removed or is damaged."""
     try:
         files.refresh()
         entry = files.entry(directory, listed.name)

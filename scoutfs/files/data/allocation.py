@@ -59,7 +59,10 @@ def allocate(
 def request(
     batch: WriteBatch, inode: InodeItem, block: int, found: DataExtent | None, options: Preallocation
 ) -> AllocationRequest:
-    """Return the range to allocate, with preallocation, for a write of `block`.  Raises errors from reading items."""
+    """Return the range of file blocks to allocate for a write to `block`, including any preallocation.
+
+    Raises errors from reading items.
+    """
     limit = options.blocks
     online = inode.online_blocks
     if found is not None and found.start <= block:

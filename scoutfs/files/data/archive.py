@@ -26,8 +26,7 @@ def release(batch: WriteBatch, ino: int, offset: int, length: int, data_version:
     """Free a range of a file's blocks and mark them offline.  The data must already be in the archive.
 
     Preallocated blocks before EOF go offline too; holes stay holes.  Unlike in the kernel module, blocks past EOF
-    become
-    holes: the archive has no data for them, so readers would block forever if the file grew later.
+    become holes.  The archive has no data for them, so readers would block forever if the file grew later.
 
     Processes as much as fits in one transaction.  Returns the offset at which to continue, or `offset` + `length` when
     done; then call `release_past_eof`.  Raises Refused, WrongType, Stale if the data version differs, and the errors of
@@ -62,7 +61,7 @@ def release(batch: WriteBatch, ino: int, offset: int, length: int, data_version:
 
 
 def release_past_eof(batch: WriteBatch, ino: int) -> bool:
-    """Free some preallocated blocks past EOF of a fully released file.  Return True if none are left."""
+    """Free a batch of the preallocated blocks past EOF of a fully released file.  Return True if none are left."""
     inode = batch.open(ino)
     if not inode.is_regular or inode.online_blocks or not inode.size:
         return True

@@ -1,4 +1,7 @@
-"""Temporary backing of a file's holes with unwritten blocks.  The file's contents, times and versions do not change."""
+"""Temporary allocation of unwritten blocks for a file's holes.
+
+The file's contents, times and versions do not change.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,9 @@ FREED_MAX = 32
 
 
 def back_hole(batch: WriteBatch, ino: int, blocks: range) -> range:
-    """Allocate one unwritten extent in the first hole in `blocks` before EOF.  Return its range, empty if no hole.
+    """Allocate one unwritten extent in the first hole that lies within `blocks` and before EOF.
+
+    Returns the range of file blocks that was allocated, which is empty if there is no such hole.
 
     Raises NoSpace, QuotaExceeded, CommitNeeded, and the errors of `check_changeable` and `WriteBatch`.
     """
@@ -54,7 +59,10 @@ def unwritten_parts(items: Items, ino: int, total_blocks: int, ranges: Sequence[
 
 
 def free_unwritten(batch: WriteBatch, ino: int, ranges: Sequence[range]) -> int:
-    """Turn unwritten extents in `ranges` into holes, and return how many.  If that is `FREED_MAX`, more may remain."""
+    """Turn the unwritten extents in `ranges` into holes, and return the number of extents freed.
+
+    If the result is `FREED_MAX`, more extents may remain.
+    """
     inode = batch.open(ino)
     count = 0
     for blocks in ranges:  # one by one, since they may overlap

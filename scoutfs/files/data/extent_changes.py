@@ -23,7 +23,10 @@ _OFFLINE = ExtentFlag.OFFLINE
 
 
 def extent_at(batch: WriteBatch, ino: int, block: int) -> DataExtent | None:
-    """Return the extent that contains `block`, else the next one, or None.  Raises errors from reading items."""
+    """Return the extent that contains `block`, or else the next extent, or None if there is neither.
+
+    Raises errors from reading items.
+    """
     return first_extent(batch, ino, batch.space.total_blocks, block)
 
 
@@ -39,7 +42,10 @@ def set_extent(batch: WriteBatch, inode: InodeItem, extent: DataExtent, *, is_fr
 
 
 def insert_extent(batch: WriteBatch, inode: InodeItem, extent: DataExtent) -> None:
-    """Add an extent in a hole.  Raises InvalidExtent if blocks are mapped there, and the errors of `set_extent`."""
+    """Insert an extent into a hole.
+
+    Raises InvalidExtent if the range is already mapped, and the errors of `set_extent`.
+    """
     _apply(batch, inode, insertion(_find(batch, inode.ino, extent.start), extent))
 
 

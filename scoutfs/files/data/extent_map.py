@@ -18,7 +18,7 @@ EXTENTS_MAX = 1024
 EXTENTS_FEW = 64
 """Number of extents to read ahead for random access."""
 MAPS_MAX = 64
-"""Maximum number of cached maps of a file."""
+"""Maximum number of extent maps that are cached per file."""
 
 
 class Piece(NamedTuple):
@@ -37,7 +37,7 @@ class ExtentMap(NamedTuple):
     extents: Sequence[DataExtent]
 
     def covers(self, first: int, last: int) -> bool:
-        """Return True if the map contains all of these blocks."""
+        """Return True if the map covers the file blocks from `first` to `last`."""
         return self.first <= first and last <= self.last
 
     def pieces(self, first: int, last: int) -> list[Piece]:
@@ -76,11 +76,11 @@ class KnownExtents:
         return None
 
     def add(self, known: ExtentMap) -> None:
-        """Cache a map; the oldest one is dropped if there are too many."""
+        """Add an extent map to the cache, evicting the oldest map if the cache is full."""
         self._maps.appendleft(known)
 
     def ahead(self, first: int) -> int:
-        """Return the number of extents to read ahead starting at block `first`, which grows during sequential reads."""
+        """Return the number of extents to read ahead from block `first`.  The number grows during sequential reads."""
         for known in self._maps:
             if known.first <= first <= known.last + 1:
                 return min(4 * len(known.extents), EXTENTS_MAX)

@@ -77,7 +77,7 @@ def read_extents(
     """Yield a file's extents that overlap the blocks `first` to `last`, in order, without clipping or merging them.
 
     Blocks between extents are holes.  Adjacent extents may be contiguous.  Raises DamagedItem for an invalid extent,
-    DeviceTooSmall for one that this host cannot reach, and errors from reading items.
+    DeviceTooSmall for an extent past the end of the device as this host sees it, and errors from reading items.
 
     total_data_blocks: size of the data device; the volume may have grown since
     """
@@ -118,7 +118,10 @@ def _checked(items: Items, key: bytes, value: bytes, end: int, total_data_blocks
 
 
 def check_online(items: Items, inode: AnyInode, total_data_blocks: int, end: int | None = None) -> None:
-    """Raise OfflineError if a file has offline data before byte `end` (default: EOF).  Also see `read_extents`."""
+    """Raise OfflineError if a file has offline data before byte `end`, which defaults to EOF.
+
+    Also raises the errors of `read_extents`.
+    """
     end = inode.size if end is None else end
     if not inode.offline_blocks or end <= 0:
         return

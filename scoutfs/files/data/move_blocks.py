@@ -105,7 +105,7 @@ def _check_files(source: InodeItem, target: InodeItem, move: Move) -> None:
 
 
 def _move(batch: WriteBatch, source: InodeItem, target: InodeItem, move: Move) -> int:
-    """Move extents; return the number of bytes processed."""
+    """Move extents from `source` to `target`, and return the number of bytes processed."""
     first = move.from_offset // BLOCK_SIZE
     to_first = move.to_offset // BLOCK_SIZE
     end = -(-min(move.from_offset + move.length, source.size) // BLOCK_SIZE)

@@ -233,7 +233,9 @@ def write_blocks(
 
 
 def clear_past_eof(batch: WriteBatch, inode: InodeItem) -> None:
-    """Zero the last block past EOF before the file grows, because an uncommitted write may have left data there.
+    """Zero the part of the last block that lies past EOF.  Call this before extending the file.
+
+    A write that was never committed may have left data there.
 
     Raises DeviceError, and errors from reading items.
     """

@@ -68,7 +68,10 @@ def zero(
 
 
 def _may_split_extents(batch: WriteBatch, ino: int, start: int, end: int) -> bool:
-    """Return True if a hole from byte `start` to `end` covers part of a written block, or lies inside one extent."""
+    """Return True if zeroing the bytes from `start` to `end` may split an extent.
+
+    This is the case if the range covers only part of a written block, or lies strictly inside one extent.
+    """
     for edge in (start, end):
         block, inside = divmod(edge, BLOCK_SIZE)
         found = extent_at(batch, ino, block) if inside else None

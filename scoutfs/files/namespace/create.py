@@ -25,7 +25,7 @@ from scoutfs.format.parts import SYMLINK_MAX_SIZE, split_target
 from scoutfs.format.quota import QuotaOp
 
 _FORMAT = 0o170000
-"""Bits of the file type in a mode."""
+"""Mask for the file type bits of a mode (S_IFMT)."""
 _TYPES = (stat.S_IFREG, stat.S_IFDIR, S_IFLNK, stat.S_IFIFO, stat.S_IFCHR, stat.S_IFBLK, stat.S_IFSOCK)
 
 

@@ -19,8 +19,8 @@ def delete_some(batch: WriteBatch, ino: int) -> bool:
     """Delete the next portion of an orphan's items, and the inode itself last.  Return True when nothing is left.
 
     The caller must have checked that no node has the inode open.  Run each call in its own transaction; the deletion
-    can be resumed after a crash.  An inode that does not exist or is still linked is left alone.  That includes one
-    with nlink 0 that still has a name, which indicates corruption: deleting it would destroy data.
+    can be resumed after a crash.  An inode that does not exist or is still linked is left alone.  So is an inode that
+    has a name although its nlink is 0.  Such an inode is corrupt, and deleting it would destroy data.
 
     Raises the errors of `WriteBatch`.
     """

@@ -51,7 +51,7 @@ class Listed(NamedTuple):
 
 
 class DirectoryEntry(NamedTuple):
-    """Directory entry of a listing.
+    """Entry in a directory listing.
 
     type: a `DirentType`, or an unknown number
     pos: position of the entry
@@ -149,7 +149,7 @@ def list_batch(items: Items, dir_ino: int, pos: int, limit: int) -> list[Listed]
 
 
 def list_by_hash(items: Items, dir_ino: int) -> Iterator[Listed]:
-    """Yield the entries of a directory in the order of their name hashes, from the items that lookups use.
+    """Yield the entries of a directory in name hash order, by reading its lookup items.
 
     Raises DamagedItem, and errors from reading items.
     """

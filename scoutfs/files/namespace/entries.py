@@ -110,7 +110,7 @@ def remove_entry(batch: WriteBatch, directory: InodeItem, entry: DirEntry) -> No
 
 
 def redirect_entry(batch: WriteBatch, directory: InodeItem, entry: DirEntry, inode: InodeItem) -> None:
-    """Point an entry at another inode.  It keeps its position, so a listing in progress returns the name only once."""
+    """Point an entry at another inode.  The entry keeps its position, so a listing in progress returns it only once."""
     for key in _keys(directory.ino, entry.ino, entry.hash, entry.pos):
         batch.delete(key)
     value = build_entry(inode.ino, entry.hash, entry.pos, type_of_mode(inode.mode), entry.name)

@@ -70,8 +70,8 @@ class Names(NamedTuple):
 class Kinship(NamedTuple):
     """Ancestor relation between the source and destination directories of a rename.
 
-    below_old: if the new directory is below the old one, the old one's child on the path to it; otherwise None
-    below_new: if the old directory is below the new one, the new one's child on the path to it; otherwise None
+    below_old: child of the source directory that is or contains the destination directory; None if there is none
+    below_new: child of the destination directory that is or contains the source directory; None if there is none
     """
 
     below_old: int | None
@@ -163,7 +163,7 @@ def rename(
 
 
 def find_kinship(old_dir: int, new_dir: int) -> Generator[int, int | None, Kinship]:
-    """Find out if one directory is an ancestor of the other, step by step so that only one inode lock is needed.
+    """Determine whether one directory is an ancestor of the other, holding only one inode lock at a time.
 
     The generator yields a directory's inode number, and expects to be sent its parent, or None if it has none.  Raises
     NotFound if either directory was removed, and TooManyLinks if the parents do not lead to the root.
@@ -176,7 +176,7 @@ def find_kinship(old_dir: int, new_dir: int) -> Generator[int, int | None, Kinsh
 
 
 def _below(start: int, above: int) -> Generator[int, int | None, int | None]:
-    """Return the child of `above` that is `start` or an ancestor of it; None if `start` is not below `above`."""
+    """Return the child of directory `above` on the path to `start`, or None if `start` is not below `above`."""
     for _ in range(ANCESTOR_TRIES):
         at, visited = start, set[int]()
         while at != ROOT_INO and at not in visited:

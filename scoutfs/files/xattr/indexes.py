@@ -1,4 +1,4 @@
-"""Indexes of inodes: by change seq, orphans, indx attributes, totals of totl attributes (spec 06 §1.1, §8.4, §8.5)."""
+"""Indexes of inodes by seq, orphans and `indx` attributes, and the `totl` totals (spec 06 §1.1, §8.4, §8.5)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from scoutfs.format.xattr import IndxEntry, indx_entry, indx_key
 
 _TOTL = struct.Struct("<qq")
 _INDEXED = struct.Struct(">10xQQx")
-"""Fields `second` and `third` of the sort form of a key."""
+"""Layout that extracts the `second` and `third` fields from a key in sort form."""
 
 
 class IndexedInode(NamedTuple):

@@ -66,7 +66,7 @@ def search_xattrs(
 
 
 def _search(snapshot: Snapshot, start: SearchEntry, final: SearchEntry, members_max: int) -> _Found:
-    """Return the entries starting at `start`, and the end of the searched range.
+    """Return the search entries from `start` to `final`, and the end of the range that was actually searched.
 
     The range ends before `final` if there are too many entries.
     """
@@ -135,14 +135,17 @@ class SearchFile:
             raise DamagedBlock(f"{self._blocks.name(self._ref, 'srch block')}: {text}")
 
     def refs(self, level: int, start: int = 0) -> Iterator[Ref]:
-        """Yield references to the blocks at level `level` - 1, starting at index `start`.  The root is excluded."""
+        """Yield the child references in all parent blocks at `level`, starting at index `start`.
+
+        The reference to the root block itself is never included.
+        """
         if level < self._height:
             count = -(-self._count // PARENT_REFS ** (level - 1))
             for number in range(start, count):
                 yield self._ref_of(number * PARENT_REFS ** (level - 1), level - 1)
 
     def _first_block(self, first: SearchEntry) -> int:
-        """Return the first block of a sorted file whose last entry is not before `first`."""
+        """Return the number of the first block in a sorted file that may contain entries at or after `first`."""
         low = 0
         high = self._count
         while low < high:

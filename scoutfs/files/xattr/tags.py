@@ -64,7 +64,7 @@ def totl_name(name: bytes) -> tuple[int, int, int]:
 
 
 def indx_name(name: bytes) -> tuple[int, int]:
-    """Return major and minor at the end of the name of an indx attribute.  Raises BadTag."""
+    """Return the (major, minor) numbers at the end of the name of an indx attribute.  Raises BadTag."""
     major, minor = _numbers(name, 2)
     if major > 255:
         raise BadTag(f"attribute {name!r}: major {major} exceeds the maximum of 255")
