@@ -11,9 +11,9 @@ from scoutfs.format.file_locks import EXCLUSIVE, SHARED, UNLOCKED, FileLockMessa
 USER_MAX = 16_384
 """Maximum number of locks and pending requests that one user may have on one node."""
 WAITER_WEIGHT = 16
-"""Number of locks that one waiter counts as.  Waiters are costly, because every change to a file rechecks them all."""
+"""Weight of a waiting request in the lock limits.  Waiters are costly, because every lock change rechecks them."""
 NODE_MAX = 8 * USER_MAX
-"""Number of locks and pending requests of all users on one node above which only root may add more."""
+"""Limit on the locks and pending requests of all users on one node.  Only root may exceed it."""
 DELEGATIONS_MAX = 4096
 """Maximum number of files that are delegated to one node.  The oldest delegation is returned first."""
 
@@ -46,7 +46,10 @@ class NodeFileLocks:
         self._calls: dict[tuple[int, Owner], dict[int, Lock]] = {}
         """System calls in progress that take a lock, by (inode, owner) and request ID."""
         self._needs_restore: set[int] = set()
-        """IDs of calls that overlap a killed call of the same owner.  Their ranges are restored when they end."""
+        """IDs of the system calls that overlap a killed call by the same owner.
+
+        When such a call ends, the locks in its range are restored.
+        """
 
     def request(self, op: Op, lock: Lock) -> FileLockMessage:
         """Start a TRY, WAIT or TEST request and return it.  Unless it is an unlock, the caller must call `end`."""
@@ -77,7 +80,10 @@ class NodeFileLocks:
         return request
 
     def end(self, request: FileLockMessage, result: Result | None) -> None:
-        """Finish a system call with the result that its program sees.  None means that it was killed: undo it."""
+        """Record the result that a locking system call returned to its program.
+
+        A `result` of None means that the program was killed during the call, so the request is undone.
+        """
         lock = request.lock
         others = self._calls.get((lock.ino, lock.owner), {})
         if others.pop(request.id, None) is None:
@@ -110,7 +116,7 @@ class NodeFileLocks:
         return has_given_up or self.table.overlaps(lock) or self._acknowledged.overlaps(lock)
 
     def cancel(self, request: FileLockMessage) -> None:
-        """Cancel a pending request.  It still gets an answer, which shows whether it had already been granted."""
+        """Cancel a pending request.  The request still gets an answer, which shows whether it was already granted."""
         if request.id in self._pending.get(request.lock.ino, ()):
             self._cancelled.add(request.id)
             self._submit(request._replace(op=Op.CANCEL))

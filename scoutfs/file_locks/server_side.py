@@ -41,7 +41,7 @@ class ServerLocks:
         self._hosts: dict[int, str] = {}
         """IP address of each node that supports file locks, by rid."""
         self._delegates: dict[int, int] = {}
-        """Rid of the node that each delegated inode is delegated to."""
+        """Rid of the node that holds the delegation, for each delegated inode."""
         self._deferred: dict[int, list[FileLockMessage]] = {}
         """Requests that are waiting for recovery to finish or for a delegation to be returned, by inode."""
         self._streaks: dict[int, tuple[int, int]] = {}
@@ -49,7 +49,10 @@ class ServerLocks:
         self._refusals: dict[int, _PendingRefusal] = {}
         """Requests that are waiting for a PONG, by the ID of the PING."""
         self._contested: set[tuple[int, int]] = set()
-        """(Rid, inode) of locks that have blocked another node.  That node may be polling rather than waiting."""
+        """(Rid, inode) of the locks that have blocked another node's request.
+
+        The blocked node may poll rather than wait.
+        """
         self._listings: dict[int, tuple[int, int]] = {}
         """(Rid, original ID) of each node's latest LIST request, by the ID under which it was forwarded."""
         self._ids = count(1)
@@ -108,7 +111,7 @@ class ServerLocks:
     def waits(self) -> list[tuple[int, Hashable]]:
         """Return (rid, reason) for every file lock or outstanding response with which a node is blocking others.
 
-        A lock counts from the first request that it blocks until its node no longer holds any lock on that file.
+        A lock is listed from the time that it first blocks a request until its node holds no more locks on the file.
         """
         waiting = {ino: {rid for rid, _ in waiters} for ino, waiters in self.table.waiting.items()}
         self._contested = {
@@ -145,7 +148,10 @@ class ServerLocks:
             self._execute(request, ())
 
     def _is_only_user(self, rid: int, ino: int) -> bool:
-        """Count a request towards the node's streak, and return True if the file can now be delegated to it."""
+        """Count a request as one more in a row from the node `rid`.
+
+        Return True if the file can now be delegated to that node.
+        """
         last, streak = self._streaks.get(ino, (rid, STREAK))
         streak = streak + 1 if last == rid else 1
         self._remember(ino, rid, streak)
@@ -202,7 +208,7 @@ class ServerLocks:
                 self._request(request)
 
     def _list(self, rid: int, id: int) -> None:
-        """Ask all nodes to list their locks, and send the requesting node `rid` the nodes to expect answers from."""
+        """Ask all nodes to list their locks for the node `rid`, and send `rid` the list of nodes that will answer."""
         self._forget_listing(rid)
         passed = next(self._ids)
         self._listings[passed] = rid, id

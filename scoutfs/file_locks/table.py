@@ -39,7 +39,10 @@ class LockTable:
         """Owner that most recently blocked each waiter, by the waiter's (rid, request ID)."""
 
     def execute(self, request: FileLockMessage) -> list[FileLockMessage]:
-        """Execute a TRY, WAIT, TEST or CANCEL request; return its answer, if any, and those of unblocked waiters."""
+        """Execute a TRY, WAIT, TEST or CANCEL request.
+
+        Returns the answer to the request, unless it has to wait, and the answers to any waiters that it has unblocked.
+        """
         op = request.op
         lock = request.lock
         if op is Op.CANCEL:
@@ -65,7 +68,7 @@ class LockTable:
         return self.held.get(lock.ino, {}).get(lock.owner, [])
 
     def conflicts(self, lock: Lock) -> Iterator[Lock]:
-        """Yield the first conflicting lock of each other owner that blocks `lock`."""
+        """Yield the locks that block `lock`, but only the first conflicting lock of each owner."""
         if lock.mode == UNLOCKED:
             return
         for owner in self.held.get(lock.ino, ()):
