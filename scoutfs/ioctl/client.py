@@ -22,10 +22,10 @@ from scoutfs.host import linux
 from scoutfs.host.mount_table import mount_of, mount_table
 
 REPORT_TIMEOUT = 3.0
-"""Seconds between checks of whether the node reports a reason for blocking requests."""
+"""Interval in seconds at which the client checks whether the node has reported why requests are blocked."""
 
 ROOM = abi.ENVELOPE_SIZE - abi.BUFFER_AT
-"""Size in bytes of the result buffer in an ioctl envelope."""
+"""Size in bytes of the result buffer in an envelope, the fixed-size ioctl argument that wraps another ioctl."""
 
 _REASONS = MappingProxyType(
     {
@@ -37,7 +37,7 @@ _REASONS = MappingProxyType(
         errno.ENOTTY: "no ScoutFS volume is mounted here",
     }
 )
-"""Likely explanations for errors that come with an errno but no message, as the kernel module's errors do."""
+"""Likely explanation for each errno, for errors without a message, such as those from the kernel module."""
 
 
 class Reply(NamedTuple):
@@ -68,7 +68,7 @@ class MountedPath:
         self._descriptors: dict[int, int] = {}
         """Open file descriptors by access mode."""
         self._is_memory_readable = True
-        """False once the mount process has turned out to lack permission to read this process's memory."""
+        """False once it is known that the mount process is not permitted to read this process's memory."""
         with ExitStack() as stack, self._errors():
             closed = threading.Event()
             stack.callback(closed.set)
@@ -162,7 +162,10 @@ class MountedPath:
         return None
 
     def commit(self) -> None:
-        """Commit all of the node's changes.  Unlike `sync`, this does not consume a pending report of lost changes."""
+        """Commit all of the node's changes.
+
+        Unlike `sync`, this leaves a pending error about lost changes unreported.
+        """
         try:
             self.call(abi.COMMIT)
         except ScoutfsError as error:
@@ -171,7 +174,10 @@ class MountedPath:
             self.sync()
 
     def sync(self) -> None:
-        """Commit all of the node's changes.  Raises ScoutfsError (EIO) once after a fence has discarded changes."""
+        """Commit all of the node's changes.
+
+        If a fence has discarded changes, the next call raises ScoutfsError (EIO).
+        """
         try:
             self.call(abi.SYNC)
         except ScoutfsError as error:

@@ -27,9 +27,15 @@ from scoutfs.host import linux
 from scoutfs.ioctl.client import ROOM, MountedPath
 
 USER_XATTRS_MAX = 1 << 20
-"""Maximum bytes of `user.` attributes in a description.  Without a limit, any user could make one arbitrarily large."""
+"""Maximum bytes of `user.` attributes in a `Description`.
+
+Without a limit, any user could make it arbitrarily large.
+"""
 NAMES_MAX = 4 << 20
-"""Maximum bytes of link names in a description, counting `_NAME_COST` extra for each: over 50,000 short names."""
+"""Maximum bytes of link names in a `Description`, enough for over 50,000 short names.
+
+Each name counts as its length plus `_NAME_COST`.
+"""
 
 _NAME_COST = 64
 _OFFLINE_WAITS = 7 | abi.WAITS_REMOTELY
@@ -108,11 +114,17 @@ class MountedVolume:
     # -- the volume ----------------------------------------------------------------------------------------------------
 
     def sync(self) -> None:
-        """Commit all of this node's changes.  Raises ScoutfsError (EIO) once after a fence has discarded changes."""
+        """Commit all of this node's changes.
+
+        If a fence has discarded changes, the next call raises ScoutfsError (EIO).
+        """
         self._mount.sync()
 
     def commit(self) -> None:
-        """Commit all of this node's changes.  Unlike `sync`, this does not consume a pending report of lost changes."""
+        """Commit all of this node's changes.
+
+        Unlike `sync`, this leaves a pending error about lost changes unreported.
+        """
         self._mount.commit()
 
     def data_space(self) -> tuple[int, int]:
@@ -255,7 +267,7 @@ class MountedVolume:
     # -- waiters -------------------------------------------------------------------------------------------------------
 
     def waiters(self) -> list[BlockedCall]:
-        """Wait up to a second for a new blocked call, and then return all calls that are waiting for an archiver.
+        """Wait up to a second for another system call to block, and return all calls that are waiting for an archiver.
 
         A node that is polled continuously also lists the calls on read-only nodes and on nodes without an archiver.
         """
@@ -274,7 +286,10 @@ class MountedVolume:
         ]
 
     def fail_waiters(self, ino: int, error: int, *, for_space: bool = False) -> None:
-        """Fail the calls that are waiting for a file's data, or for space if `for_space`, with the errno `error`."""
+        """Fail the system calls that are waiting for a file's offline data, with the errno `error`.
+
+        If `for_space` is True, fail the calls that are waiting for free space instead.
+        """
         self._call(abi.FAIL_WAITERS, ino=ino, error=error, ops=abi.WAITS_FOR_SPACE if for_space else _OFFLINE_WAITS)
 
     def _describe_first(self, inos: list[int]) -> list[Description | None]:
