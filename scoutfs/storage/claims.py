@@ -23,13 +23,16 @@ from scoutfs.storage.system import SystemIO
 
 _RETRIES = 10
 _RETRY_DELAY = 0.03
-"""Seconds between two retries."""
+"""Seconds between retries."""
 
 _PROBE_TIMEOUT = 10.0
 """Seconds to wait for udev, which probes a device whenever a tool has written to it."""
 
 _HOLDER_MARK = 1 << 62
-"""Offset of a byte past the end of any device.  A lock on it shows that the exclusive open belongs to our nodes."""
+"""Offset of a marker byte past the end of any device.
+
+Nodes lock this byte to show that they hold the exclusive open.
+"""
 
 _BY_THE_KERNEL = "in use by the kernel of this host: mounted, swap, or part of another device"
 
@@ -46,7 +49,7 @@ class Sharing(Enum):
 
 
 class ClaimRefused(Exception):
-    """The device is already in use; the message says by what."""
+    """Error for a device that is already in use.  The message names the user of the device."""
 
 
 def claim(
@@ -88,8 +91,9 @@ def claim(
 def hold(io: SystemIO, path: str, fd: int, keep: Callable[[int], None]) -> bool:
     """Open a block device exclusively, or share the exclusive open that another node on this host already has.
 
-    Returns False if another node has it but this process cannot copy the descriptor, for example because that node runs
-    in another container.  Raises OSError, with EBUSY if the kernel or another program is using the device.
+    Returns False if another node has the exclusive open but this process cannot copy the descriptor, for example
+    because that node runs in another container.  Raises OSError, with EBUSY if the kernel or another program is using
+    the device.
     """
     try:
         own = io.open(path, os.O_RDONLY | os.O_EXCL)
@@ -115,8 +119,8 @@ def hold(io: SystemIO, path: str, fd: int, keep: Callable[[int], None]) -> bool:
 def _wait_for_udev(io: SystemIO, path: str, fd: int) -> None:
     """Wait for udev to release its lock on a block device, and take the lock.
 
-    Unlike our nodes and tools, udev locks a device without opening it exclusively.  So stop waiting if the device turns
-    out to be open exclusively.
+    Unlike our nodes and tools, udev locks a device without opening it exclusively.  The wait therefore ends early if
+    the device turns out to be open exclusively.
     """
     deadline = time.monotonic() + _PROBE_TIMEOUT
     while time.monotonic() < deadline:
@@ -132,7 +136,10 @@ def _wait_for_udev(io: SystemIO, path: str, fd: int) -> None:
 
 
 def _claim_block_device(io: SystemIO, path: str, fd: int, exclusive: bool, keep: Callable[[int], None]) -> bool:
-    """Open a block device exclusively, and lock its backing file if it is a loop device.  Returns as `hold` does."""
+    """Open a block device exclusively, and lock its backing file if it is a loop device.
+
+    Returns False if another node has the exclusive open and this process cannot share it; see `hold`.
+    """
     held = True
     try:
         if exclusive:

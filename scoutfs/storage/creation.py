@@ -181,7 +181,7 @@ class NewVolume:
         """Build a B-tree leaf from exactly two items, which must be sorted by key.
 
         The second item is the root of the leaf's AVL tree.  The heights of the two AVL nodes are swapped, as in all
-        existing volumes; no reader uses them.
+        existing volumes; readers ignore the heights.
         """
         first_node, second_node = _NODE_OF_ITEM
         nodes = (

@@ -123,8 +123,8 @@ class RootlessVolume(Volume):
 class ErasedStart:
     """The run of zeros at the start of a data device that has lost its superblock.
 
-    File data has no checksums, so erased blocks cannot be told from zeros that a file contains.  All blocks before the
-    first nonzero one are therefore treated as erased.
+    File data has no checksums, so erased blocks cannot be distinguished from zeros that a file contains.  All blocks
+    before the first nonzero one are therefore treated as erased.
 
     is_overwritten: True if the area before the file data is not all zeros, in which case any block may be wrong
     """
@@ -140,7 +140,10 @@ class ErasedStart:
             self.is_overwritten = False
 
     def __contains__(self, blkno: int) -> bool:
-        """Return True if this 4 KiB block and all before it are zero.  Reads each at most once; raises DeviceError."""
+        """Return True if this 4 KiB block and all earlier blocks contain only zeros.
+
+        Each block is read at most once.  Raises DeviceError.
+        """
         while not self._is_known and self._end <= blkno:
             self._end = next(self._blocks, self._data.size // SMALL_BLOCK_SIZE)
             self._is_known = not self._is_zero(self._end)
@@ -154,9 +157,9 @@ class ErasedStart:
 
     @cached_property
     def _is_followed_by_signature(self) -> bool:
-        """True if blkid finds a signature where the zeros end, or where a partition would start.
+        """True if blkid finds a signature at the end of the zeroed area, or at a likely partition start.
 
-        The end of the zeros must already be known.
+        The end of the zeroed area must already be known.
         """
         end = self._end * SMALL_BLOCK_SIZE
         offsets = {end, end - end % _PARTITION_ALIGNMENT, _PARTITION_ALIGNMENT}
@@ -172,7 +175,7 @@ class ErasedStart:
 
 
 class _Incomplete(Device):
-    """A view that gives a damaged device its proper size.  Reads of the missing ranges fail with EIO.
+    """View of a damaged device that reports the device's original size.  Reads of missing ranges fail with EIO.
 
     present: number of bytes that actually exist
     reason: explanation for the missing bytes, used in error messages
@@ -239,7 +242,7 @@ def _readable(device: Device) -> SuperBlock | None:
 
 
 def _zeroed(value: Any) -> Any:
-    """Return a parsed structure with all its numbers set to 0."""
+    """Return a parsed structure with all numeric fields set to 0."""
     if isinstance(value, dict):
         return Container({name: _zeroed(field) for name, field in value.items()})
     return [_zeroed(element) for element in value] if isinstance(value, list) else 0

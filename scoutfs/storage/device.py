@@ -27,7 +27,7 @@ from scoutfs.storage.system import SystemIO
 HUGE_PAGE = 2 << 20
 """Size in bytes of a transparent huge page, on hosts with pages of 4 KiB."""
 SCATTERED_MAX = 64 << 10
-"""Maximum size in bytes of a buffer in ordinary pages.  Reading a single metadata block needs no huge page."""
+"""Maximum size in bytes of a buffer that uses ordinary pages.  It is large enough for one metadata block."""
 ALIGNMENT = 4096
 """Required alignment in bytes for the offset and length of all I/O.  It satisfies O_DIRECT on any device."""
 
@@ -43,7 +43,7 @@ class DeviceError(ScoutfsError):
 
 
 RESCAN = "if the device has grown, make this host see its new size: rescan it, or run 'losetup -c LOOP-DEVICE'"
-"""Advice for a device that is smaller than its volume."""
+"""Advice for error messages about a device that is smaller than its volume."""
 
 
 class DeviceTooSmall(DeviceError):
@@ -157,7 +157,7 @@ class Device:
         return f"{name} at {offset + self.start}"
 
     def is_same_as(self, other: Device) -> bool:
-        """Return True if both are the same block device or file, even under different paths."""
+        """Return True if `other` is the same block device or file as this device, even under a different path."""
         mine = self._file.status
         others = other._file.status
         if self.is_block_device != other.is_block_device:
@@ -225,7 +225,7 @@ class Device:
         `offset` and the total length must be multiples of `ALIGNMENT`.  If all parts are read-only views of aligned
         memory, they are written without a copy.
 
-        durable: return only when the data is on stable storage; otherwise that takes a `flush`
+        durable: return only when the data is on stable storage; without it, the caller must call `flush`
         """
         length = sum(map(len, parts))
         self._check("writing", offset, length)
@@ -249,7 +249,7 @@ class Device:
             self.check_flushes(since=since)
 
     def check_flushes(self, *, since: int) -> None:
-        """Raise DeviceError if any flush has failed since the caller read `since` from `health.failed_flushes`."""
+        """Raise DeviceError if `health.failed_flushes` has increased from its earlier value `since`."""
         if self.health.failed_flushes != since:
             raise DeviceError(self.path, "flushing: an earlier flush has failed, and may have lost writes", errno.EIO)
 
@@ -275,7 +275,7 @@ class Device:
 
     @property
     def visitor(self) -> Visitor | None:
-        """The temporary reservation key of a tool with an exclusive claim on a SCSI or NVMe device, or None.
+        """Temporary reservation key that an offline tool registers on a SCSI or NVMe device; None if there is none.
 
         The key is unregistered when the device is closed.
         """
@@ -453,7 +453,10 @@ class _OpenFile:
                 done += count
 
     def _borrow(self, doing: str, length: int, offset: int) -> _Borrowed:
-        """Borrow a buffer.  Running out of memory raises DeviceError, so that commits and writeback are retried."""
+        """Borrow an aligned buffer from the pool.
+
+        Running out of memory raises DeviceError, so that commits and writeback are retried.
+        """
         try:
             return _Borrowed(self._buffers, length)
         except OSError as error:

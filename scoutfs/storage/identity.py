@@ -1,7 +1,8 @@
 """Identification of devices: their volume and their role (metadata or data), even if superblocks are lost.
 
-An intact superblock states both.  Without it, a metadata device can still be recognized by its other blocks, each of
-which contains the fsid and its own block number.  On a data device, only the superblock identifies the volume.
+An intact superblock records both the volume and the role.  Without a superblock, a metadata device can still be
+recognized by its other blocks, each of which contains the fsid and its own block number.  On a data device, only the
+superblock identifies the volume.
 """
 
 from __future__ import annotations
@@ -251,7 +252,7 @@ def _magic(block: bytes) -> int:
 
 
 def _read(device: Device, offset: int, length: int) -> bytes:
-    """Read from a device.  On error return 0xff bytes, which look neither like a valid block nor like an erased one."""
+    """Read from a device.  On an error, return 0xff bytes, so that the block looks neither valid nor erased."""
     try:
         return device.read(offset, length)
     except DeviceError:

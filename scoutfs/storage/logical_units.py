@@ -129,7 +129,7 @@ class LogicalUnit:
         self._on_any_path("reserving it", lambda port: port.reserve(key))
 
     def preempt(self, key: int, victim: int) -> None:
-        """Remove the key `victim` from all paths of all hosts, and abort the commands in flight under it."""
+        """Remove the key `victim` from all paths of all hosts, and abort the in-flight commands that use this key."""
         self._on_any_path("preempting a key", lambda port: port.preempt(key, victim))
 
     def takes_write(self, path: str) -> bool:

@@ -116,7 +116,7 @@ class NvmePort:
         _check(status)
 
     def _report(self) -> tuple[bytes, bool]:
-        """Return the reservation report, and True if it is in the extended format, which 128-bit host IDs require."""
+        """Return the reservation report, and a flag that is True for the extended format (128-bit host IDs)."""
         request = (_RESERVATION_REPORT, bytes(ANSWER_SIZE), ANSWER_SIZE // 4 - 1)
         status, report = self._send(*request, _EXTENDED, READ_TIMEOUT_MS)
         is_extended = status & _STATUS_MASK != _HOST_ID_INCONSISTENT

@@ -14,7 +14,7 @@ ANSWER_SIZE = 8192
 READ_TIMEOUT_MS = 10_000
 
 CHANGE_TIMEOUT_MS = 30_000
-"""Timeout for commands that change keys, as in Linux's drivers.  It is long because an abort waits for pending I/O."""
+"""Timeout for commands that change keys; the same as in Linux's drivers.  An abort has to wait for pending I/O."""
 
 
 class Failure(Enum):
@@ -66,4 +66,4 @@ class Port(Protocol):
         """Reserve the device as "write exclusive, all registrants"."""
 
     def preempt(self, key: int, victim: int) -> None:
-        """Remove the key `victim` from all paths of all hosts, and abort the commands in flight under it."""
+        """Remove the key `victim` from all paths of all hosts, and abort the in-flight commands that use this key."""

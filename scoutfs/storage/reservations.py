@@ -25,7 +25,7 @@ from scoutfs.storage.logical_units import NoReservations
 from scoutfs.storage.system import SystemIO
 
 _WRITER_MARK = (1 << 62) + 2
-"""Offset of a byte past the end of any device.  It is locked by the one node whose key this host registers."""
+"""Offset of a marker byte past the end of any device.  The node that owns this host's reservation key locks it."""
 
 _WRITES = frozenset({"pwrite", "pwritev", "discard", "flush"})
 
@@ -55,7 +55,9 @@ def require_reservations(devices: Sequence[Device], remedy: str) -> list[Unit]:
 
 
 def fence_all_nodes(meta: Device, data: Device, fsid: int, *, release: bool = False) -> None:
-    """Fence every node that has a key on the devices, which a tool has claimed exclusively.  Raises ScoutfsError.
+    """Fence all nodes that have a key registered on the devices.  Raises ScoutfsError.
+
+    The caller is an offline tool, and must have claimed the devices exclusively.
 
     release: release the reservation when the devices are closed, even if a fenced node might still try to write
     """
@@ -156,7 +158,7 @@ class NodeKey:
 
     @staticmethod
     def claim_host(meta: Device, data: Device) -> bool:
-        """Try to become the only node on this host that writes to the devices, until they are closed.
+        """Try to become the only node on this host that may write to the devices, for as long as they stay open.
 
         Returns True on success.  A key belongs to a host, not to a process, so registering a new key would also let an
         earlier node on this host write again.
@@ -181,7 +183,10 @@ class NodeKey:
         return {name: use for name, use in uses.items() if use is not None}
 
     def may_have_writes(self, rid: int) -> bool:
-        """Return True if the node `rid` has a key or was fenced, and its host has not yet proved that it is dead."""
+        """Return True if writes from the node `rid` may still be pending on its host.
+
+        This is the case if the node has a registered key or was fenced, unless its host has proved that it is dead.
+        """
         recorded = self._records.read()
         keys = {key for device in self._devices for key in device.logical_unit().read().keys}
         return rid in (keys | recorded.fenced) - recorded.dead
@@ -214,7 +219,8 @@ class NodeKey:
     def fence(self, slot: int, victim: int, spared: Collection[int] = ()) -> set[int]:
         """Fence the node `victim`, and return once it can never write again.  Only the leader in `slot` may call this.
 
-        spared: rids of nodes known to be on other hosts.  All other keys are removed as well, and are returned.
+        spared: rids of nodes known to be on other hosts.  The keys of all other nodes are removed too, and the set of
+            these keys is returned.
         """
         if victim == self._rid:
             raise ScoutfsError("it is this node itself")

@@ -132,7 +132,9 @@ class SystemIO:
         return int(_FLOCK.unpack(answer)[0]) != fcntl.F_UNLCK
 
     def copies(self, fd: int, pid: int) -> Iterator[int]:
-        """Yield a duplicate of each descriptor that process `pid` has for the block device `fd`, where permitted.
+        """Yield a duplicate of each descriptor that process `pid` has open for the same block device as `fd`.
+
+        Descriptors that this process lacks the permission to duplicate are skipped.
 
         A copy shares the open file description, with its locks and its exclusive access.  The caller closes it.
         """

@@ -68,7 +68,9 @@ class Transfer:
             raise self.error
 
     def detach(self) -> None:
-        """Take control of a coroutine that is suspended in `wait`, before its suspension reaches trio's scheduler.
+        """Detach the waiting coroutine from its trio task, so that the caller can resume the coroutine itself.
+
+        Call this after the coroutine has suspended in `wait`, but before control returns to trio's scheduler.
 
         The caller finds this transfer in the task's `custom_sleep_data`.  It becomes responsible for resuming the
         coroutine, which it may do at any time and from any task (docs/design.md#speed).
@@ -126,7 +128,10 @@ class Transfers:
         return transfer
 
     async def write(self, extents: Sequence[tuple[int, Sequence[Buffer]]]) -> None:
-        """Write the parts of each (offset, parts) pair, which must not change meanwhile.  Raises DeviceError."""
+        """Write each (offset, buffers) pair to the device.  Raises DeviceError.
+
+        The buffers must not be modified until the write completes.
+        """
         await trio.lowlevel.checkpoint_if_cancelled()
         spans, copy = ([], None) if self._fd is None else self._aligned(extents)
         transfer = Transfer(spans, partial(self.write_blocking, extents), writes=True)
@@ -143,7 +148,7 @@ class Transfers:
     def _aligned(
         self, extents: Sequence[tuple[int, Sequence[Buffer]]]
     ) -> tuple[list[tuple[int, Buffer]], memoryview | None]:
-        """Convert a write to spans of aligned memory.  Return them with the bounce buffer, if one was needed."""
+        """Convert a write to (offset, aligned buffer) pairs.  Return the pairs, and the bounce buffer or None."""
         spans: list[tuple[int, Buffer]] = []
         copied = []
         for offset, parts in extents:
@@ -172,7 +177,10 @@ class Transfers:
     # -- the first attempt ---------------------------------------------------------------------------------------------
 
     def plug(self) -> None:
-        """Hold back new transfers so that `unplug` submits them as one batch.  No checkpoint may come in between."""
+        """Hold back new transfers so that `unplug` submits them as one batch.
+
+        The caller must not reach a trio checkpoint before it calls `unplug`.
+        """
         self._batch = []
 
     def unplug(self) -> None:

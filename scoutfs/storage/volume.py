@@ -318,10 +318,13 @@ def check_same_volume(meta: Device, meta_super: SuperBlock, data: Device, data_s
 
 
 def is_earlier_metadata(meta: Device, meta_super: SuperBlock, data_super: SuperBlock) -> bool:
-    """Return True if `meta` is an outdated copy, behind the data device.  Raises VolumeError or DeviceError.
+    """Return True if `meta` is an outdated copy whose generation is behind that of the data device.
 
-    A crash between the two superblock writes leaves the data device one generation ahead, which is accepted.  Any other
-    lead counts only if a second read confirms it, because nodes may have joined or left since `meta_super` was read.
+    Raises VolumeError or DeviceError.
+
+    A crash between the two superblock writes leaves the data device one generation ahead, which is accepted.  In any
+    other case, the data device counts as ahead only if a second read confirms it, because nodes may have joined or left
+    since `meta_super` was read.
     """
     ours = meta_super.generation
     theirs = data_super.generation
