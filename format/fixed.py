@@ -60,7 +60,7 @@ class FixedStruct(Struct):  # type: ignore[misc]
 
 
 def _codec(part: Any) -> _Codec:
-    """Return the codec for a part of a declaration.  Raises TypeError if the part is not supported."""
+    """Return the codec for one `construct` field of a structure.  Raises TypeError for an unsupported type."""
     while isinstance(part, Renamed):
         part = part.subcon
     if isinstance(part, FormatField) and part.fmtstr[0] == "<":

@@ -1,4 +1,4 @@
-"""The `scoutfs` program: it finds the command that its first argument names, imports its module, and runs it.
+"""Entry point of `scoutfs`: looks up the subcommand named by the first argument, imports its module, and runs it.
 
 `scoutfs.tools.commands` has the table of all commands, and `scoutfs.tools.parser` their shared parser.
 """

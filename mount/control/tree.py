@@ -234,8 +234,8 @@ def control_directory(mount: ShownNode) -> Directory:
 class ControlTree:
     """Mapping between inode numbers and the files and directories below `root`.
 
-    A number stays with its path at least until the kernel forgets it, even if `root` is replaced.  The methods raise
-    OSError (ENOENT) for a path that no longer exists.
+    A path keeps its inode number at least until the kernel forgets the inode, even if `root` is replaced.  The methods
+    raise OSError (ENOENT) for a path that no longer exists.
     """
 
     def __init__(self, root: Directory) -> None:

@@ -242,7 +242,7 @@ class Pages:
         return self._bypasses
 
     def request_arrived(self, reason: int, start: int, end: int) -> None:
-        """Record that a request keeps the pages of a byte range locked, for a `Locked` reason."""
+        """Record that a pending request keeps the pages of a byte range locked.  `reason` is a `Locked` flag."""
         self._pending += ((reason, start, end),)
 
     def request_left(self, reason: int, start: int, end: int) -> None:

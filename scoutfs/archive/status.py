@@ -49,7 +49,7 @@ class ArchiveStatus(NamedTuple):
     errors: {job name: error message}
     failures: {path: reason} for a sample of the files that are lost or cannot be copied
     conflicts: {path: reason} for a sample of the files that differ from their copies
-    audit_age, findings: age of the collector's last round, and the problems that it found
+    audit_age, findings: time since the last audit, and the problems that it found
     verified_age: period within which every copy has been verified
     """
 

@@ -76,8 +76,9 @@ def check_allocation(batch: WriteBatch, inode: InodeItem, offset: int, end: int)
 def check_project(batch: WriteBatch, directory: InodeItem, inode: InodeItem, *, is_inside: bool = False) -> None:
     """Raise OtherProject if an inode would be linked into a directory of a different project that has a limit.
 
-    is_inside: True for a rename within the directory.  This is allowed only for the top directory of a nested project
-        that has its own limit.  Any other inode could use such a rename to escape the tree walk of `scoutfs quota set`.
+    is_inside: True for a rename within the directory.  Such a rename is exempt from the check only if the inode is the
+        root of a nested project with its own limit.  Any other inode could use it to evade the tree walk of
+        `scoutfs quota set`.
     """
     if directory.proj not in (0, inode.proj):
         _rules(batch)

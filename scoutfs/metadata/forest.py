@@ -16,7 +16,7 @@ _T = TypeVar("_T")
 
 
 def super_roots(volume: Volume) -> Roots:
-    """Read the current roots from the superblock.  Blocks on the device; raises VolumeError or DeviceError."""
+    """Read the current roots from the superblock.  Does blocking I/O; raises VolumeError or DeviceError."""
     raw = volume.read_super().raw
     return Roots(*(Root.of(root) for root in (raw.fs_root, raw.logs_root, raw.srch_root, raw.log_merge)))
 

@@ -51,7 +51,7 @@ def read_statfs(volume: Volume) -> Statfs:
 
 
 def count_free(blocks: BlockReader, super_block: SuperBlock) -> Statfs:
-    """Count the free space as of a given superblock.  Blocks on the device, and passes on errors from `Btree`."""
+    """Count the free space as of a given superblock.  Does blocking I/O, and passes on errors from `Btree`."""
     raw = super_block.raw
     meta = sum(root.total_len for root in raw.meta_alloc)
     meta += sum(head.total_nr for head in (*raw.server_meta_avail, *raw.server_meta_freed))

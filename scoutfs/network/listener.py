@@ -153,9 +153,10 @@ class Listener:
             return None
 
     def _limit_ungreeted(self) -> None:
-        """Drop one connection if too many are still without a greeting.
+        """Drop one connection if too many have not yet sent a greeting.
 
-        The victim is the oldest connection from the host that has the most.  Hosts with a known node are chosen last.
+        The victim is the oldest connection from the host with the most such connections.  Hosts that run a known node
+        are chosen last.
         """
         # A closed connection stays listed until its task exits.
         still_open = [connection for connection in self._ungreeted if not connection.closed]

@@ -30,8 +30,8 @@ _NO_SIGNS = UnheardLeader()
 class Campaign:
     """The part of the election that runs when heartbeats stop.
 
-    The member writes signs of life to its block, reads the other blocks, records a new term, and then requests and
-    counts votes.
+    The member periodically rewrites its quorum block to show that it is alive.  When the election timeout expires, it
+    reads the other blocks, records a new term, and then requests and counts votes.
 
     blocks: the quorum blocks at startup
     """

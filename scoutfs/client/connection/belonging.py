@@ -92,7 +92,7 @@ def check_recorded(volume: Volume, rid: int) -> None:
     """Raise NotRecorded if the metadata device has no record of a node, or ScoutfsError if it cannot be read.
 
     The record exists from just before the node's first greeting is accepted until the node is reclaimed (spec 03 §3.2,
-    §11 I6).  Blocks on the device.
+    §11 I6).  Does blocking I/O.
     """
     try:
         records = tree_of(volume, volume.read_super().raw.mounted_clients)

@@ -91,7 +91,7 @@ class Recounts:
 
 
 def _count(volume: Volume, owner: QuotaOwner, spans: Sequence[int]) -> tuple[Usage, dict[int, Usage | None]]:
-    """Read an owner's quota usage from one snapshot.  Blocks on the device.
+    """Read an owner's quota usage from one snapshot.  Does blocking I/O.
 
     Returns the owner's total, and a map from each span of inodes to the usage that the total lacks for it (see
     `read_backlog`).  The map omits spans that are corrupt, or that were not reached before the snapshot became stale or
