@@ -106,7 +106,7 @@ def _items(items: Items, ino: int, after: bytes, last_type: FsType, room: int) -
 
 
 def _many_items(items: Items, inos: Sequence[int], room: int) -> bytes:
-    """Encode the items of as many inodes as fit in `room` bytes.  An empty key-value pair ends each inode."""
+    """Encode the items of as many inodes as fit in `room` bytes.  A pair whose value is None ends each inode."""
     parts = []
     for pairs in _items_of_each(items, inos):
         found: list[tuple[bytes, bytes | None]] = []

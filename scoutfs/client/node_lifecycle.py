@@ -160,7 +160,7 @@ class Lifecycle:
         self._started_at = now
         self._fenced_at = math.inf
         self._wants_slot = False
-        """True if the node had a quorum slot when it was fenced."""
+        """True if the node was a member when it was fenced, or was to become one again."""
         self._has_failed = False
         """True if one of the `_ORDERLY` steps has failed."""
 

@@ -41,7 +41,8 @@ class LockTable:
     def execute(self, request: FileLockMessage) -> list[FileLockMessage]:
         """Execute a TRY, WAIT, TEST or CANCEL request.
 
-        Returns the answer to the request, unless it has to wait, and the answers to any waiters that it has unblocked.
+        Returns the answer to the request, followed by the answers to any waiters that it has unblocked.  A request
+        that has to wait gets no answer yet, and a CANCEL gets one only if it finds its request still waiting.
         """
         op = request.op
         lock = request.lock

@@ -176,7 +176,7 @@ class MountedPath:
     def sync(self) -> None:
         """Commit all of the node's changes.
 
-        If a fence has discarded changes, the next call raises ScoutfsError (EIO).
+        Raises ScoutfsError (EIO) if a fence has discarded changes and the caller has not been notified yet.
         """
         try:
             self.call(abi.SYNC)

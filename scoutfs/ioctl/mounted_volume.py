@@ -116,7 +116,7 @@ class MountedVolume:
     def sync(self) -> None:
         """Commit all of this node's changes.
 
-        If a fence has discarded changes, the next call raises ScoutfsError (EIO).
+        Raises ScoutfsError (EIO) if a fence has discarded changes and the caller has not been notified yet.
         """
         self._mount.sync()
 

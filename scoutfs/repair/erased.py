@@ -41,7 +41,7 @@ def searching_super_block(found: Identity) -> SuperBlock:
 def files_in(
     meta: Device, super_block: SuperBlock, is_doubtful: Callable[[int], bool], *, is_unproven: bool
 ) -> AffectedFiles:
-    """Return the files that have an extent starting at a data block for which `is_doubtful` returns True.
+    """Return the files that have a written extent starting at a data block for which `is_doubtful` returns True.
 
     This reads every item, so the metadata must be intact.
 

@@ -230,7 +230,7 @@ class Client:
 
     @property
     def stays_recorded(self) -> bool:
-        """True if no server acknowledged this node's farewell, so that the node may still be recorded as mounted."""
+        """True if the node left without reaching a server for its farewell, so it may still be recorded as mounted."""
         return self._stays_recorded
 
     def set_member(self, member: bool) -> None:

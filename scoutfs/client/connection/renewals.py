@@ -58,7 +58,7 @@ class Renewals:
     def granted(self, sent: float, seconds: float) -> None:
         """Extend the lease until `seconds` after `sent`, the time at which the renewal request was sent.
 
-        `sent` is a reading of the lease's clock.
+        `sent` is a reading of the lease's clock.  `lease_end` caps `seconds` and subtracts a margin for clock drift.
         """
         was_valid = self._lease.is_valid()
         self._lease.extend(lease_end(sent, seconds))

@@ -18,7 +18,10 @@ COSTS = 8.0
 """Length of a tenure, as a multiple of the cost of a lock move."""
 
 PAUSE = 0.003
-"""Idle time in seconds after which a revoked lock is released early, before its tenure ends."""
+"""Idle time in seconds after which a revoked lock is released early, before its tenure ends.
+
+A lock that is already idle when it is revoked is usually released immediately; see `Tenures.has_stopped`.
+"""
 
 LONGEST_PAUSE = 0.03
 """Maximum idle time in seconds before an early release.
