@@ -8,6 +8,8 @@
 | `linux`, `system_calls` | the FUSE connection, Linux's caches, and the calls of programs |
 | `machine`, `host` | one host with its /proc, and the `Host` that its mount process gets |
 | `stdlib` | the standard library's clocks, threads, sockets and random numbers, in terms of the above |
+| `libc`, `descriptor_calls` | the file calls of unchanged programs, in terms of `system_calls` |
+| `commands` | the real `scoutfs archive`, `scoutfs quota` and `fsck.scoutfs`, and the archive service |
 | `world` | the cluster, with the faults and the commands of an administrator |
 
 `search` runs random programs, faults and commands, and `model` judges them by docs/guarantees.md.

@@ -75,6 +75,8 @@ class Connection(Descriptor, Requests):
         self._uniques = itertools.count(2, 2)
         self._waiting: dict[int, tuple[WaitQueue, list[tuple[int, bytes]]]] = {}
         """By request number, the waiting thread, and a list for the errno and the payload of the reply."""
+        self._latest: dict[int, int] = {}
+        """By thread ID, the number of the thread's latest request."""
 
     def events(self) -> int:
         if self.has_ended:
@@ -85,10 +87,16 @@ class Connection(Descriptor, Requests):
         """Queue a request without waiting for a reply; return its number."""
         unique = unique or next(self._uniques)
         header = struct.pack("=IIQQIII4x", 40 + len(body), opcode, unique, requests.node_id(ino), 0, 0, pid)
+        self._latest[pid] = unique
         if not self.has_ended:
             self.queue.append(header + body)
             self.notify()
         return unique
+
+    def interrupt_thread(self, tid: int) -> None:
+        """Send INTERRUPT for the request that a thread is waiting for, if any."""
+        if self._latest.get(tid) in self._waiting:
+            self.post(requests.INTERRUPT, 0, struct.pack("=Q", self._latest[tid]))
 
     async def send(self, opcode: int, ino: int, body: bytes = b"", who: Any = requests.ROOT) -> bytes:
         """Send a request, and return its reply.  Raises Failed."""
@@ -319,6 +327,8 @@ class Mount:
         self.is_attached = True
         """True while the mount point shows this mount."""
         self.open_files = 0
+        self.files_on_clones = 0
+        """Number of `open_files` that were opened through a clone of the mount, and so do not keep it busy."""
         self.root = Inode(self, 1, 0, stat.S_IFDIR)
         self.root.users = 1
         self.inodes = {1: self.root}
@@ -348,7 +358,7 @@ class Mount:
 
     def detach(self, *, lazy: bool) -> bool:
         """Unmount, as umount2(2) does; return False if files are open."""
-        if self.open_files and not lazy:
+        if self.open_files > self.files_on_clones and not lazy:
             return False
         self.is_attached = False
         self.end_if_unused()

@@ -300,6 +300,10 @@ class SystemCalls:
         file.inode.check()
         run(file.inode.setattr(self._thread, size=size))
 
+    def chown(self, file: File, uid: int) -> None:
+        file.inode.check()
+        run(file.inode.setattr(self._thread, uid=uid))
+
     def access_mapping(self, file: File, offset: int, store: int = 0) -> bytes:
         """Return a byte of a shared mapping of the file, after storing a nonzero one.  Empty stands for SIGBUS."""
         thread = self.mount.scheduler.current

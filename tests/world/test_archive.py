@@ -1,0 +1,185 @@
+"""The real archive service and quotas, through failures of their hosts (docs/guarantees.md#archive and #quotas)."""
+
+from __future__ import annotations
+
+import errno
+import os
+import random
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from scoutfs.archive.targets import DirectoryTarget
+from scoutfs.archive.volume import ArchivedVolume
+from tests.mount.requests import Failed
+from tests.world.commands import EAGER, SERVICE, ArchiveService, are_offline, init_archive, run_command
+from tests.world.machine import Machine
+from tests.world.system_calls import SystemCalls
+from tests.world.world import World, simulated
+
+USER = 1000
+LIMIT = 1 << 20
+CHUNK = 32 << 10
+COUNTING_DELAY = 20.0
+"""Seconds within which all nodes learn of a user's writes (docs/how-to/quotas.md#how-exact-a-limit-is)."""
+
+FAULTS: dict[str, Callable[[Machine], None]] = {
+    "power off": Machine.power_off,
+    "freeze": Machine.freeze,
+    "kill": lambda host: host.kill(SERVICE),
+}
+
+
+def write_files(host: Machine) -> dict[str, bytes]:
+    """Create a few synced files, and return their contents by name."""
+    files = {f"file{size}": random.randbytes(size) for size in (1, 4096, 10_000, 70_000)}
+    for name, data in files.items():
+        host.run(SystemCalls.write_file, name, data, syncs=True)
+    return files
+
+
+def assert_contents(host: Machine, files: dict[str, bytes]) -> None:
+    for name, data in files.items():
+        assert host.run(SystemCalls.read_file, name) == data, f"{name} on {host}"
+
+
+def start_services(world: World, first: Machine, second: Machine) -> tuple[ArchiveService, ArchiveService]:
+    """Start the service on two hosts, so that the first one runs the background jobs."""
+    leading = ArchiveService(first)
+    world.wait_until(lambda: leading.leads, "the service")
+    return leading, ArchiveService(second)
+
+
+def strike(world: World, fault: Callable[[], None], kind: type, method: str, is_due: Callable[..., bool]) -> list[bool]:
+    """Inject a fault before the first call of a method for whose arguments `is_due` returns True.
+
+    The returned list is empty until then.  The method stays replaced, because the process ends with the world.
+    """
+    real = getattr(kind, method)
+    struck: list[bool] = []
+
+    def call(self: object, *arguments: Any) -> Any:
+        if not struck and is_due(*arguments):
+            struck.append(True)
+            fault()
+            world.sleep(0.0)  # a killed or stopped process gets no further than this
+        return real(self, *arguments)
+
+    setattr(kind, method, call)
+    return struck
+
+
+@pytest.mark.parametrize("options", ["rw", "ro"])
+@simulated
+def test_file_is_copied_released_and_recalled_for_a_reader_on_another_host(world: World, options: str) -> None:
+    leader, reader = world.create(1, 1)
+    leader.mount("quorum_slot_nr=0")
+    target = init_archive(leader, *EAGER)
+    ArchiveService(leader)
+    files = write_files(leader)
+    world.wait_until(lambda: are_offline(leader, *files), "the release")
+    assert any((target / "packs").iterdir())
+    reader.mount(options)
+    world.wait_until(lambda: are_offline(reader, *files), "the commit")
+    assert_contents(reader, files)
+    reader.unmount()
+    leader.unmount()
+    assert leader.node.has_left, "the service must not keep the mount busy"
+    world.check()
+
+
+@simulated
+def test_commands_release_and_recall_without_the_service(world: World) -> None:
+    leader, client = world.start(1, 1)
+    init_archive(leader)
+    files = write_files(leader)
+    run_command(client, "archive", "release", *(client.mount_point / name for name in files))
+    assert are_offline(leader, *files)
+    run_command(client, "archive", "recall", *(client.mount_point / name for name in files))
+    assert_contents(leader, files)
+
+
+@pytest.mark.parametrize(
+    ("step", "fault"),
+    [("upload", "freeze"), ("upload", "kill"), ("catalog", "power off"), ("catalog", "freeze"), ("release", "freeze")],
+)
+@simulated
+def test_files_survive_a_failure_of_the_service_in_the_middle_of_its_work(world: World, step: str, fault: str) -> None:
+    """After a freeze, the old service continues with what it had decided before the files were overwritten."""
+    failing, other = world.start(2)
+    target = init_archive(failing, *EAGER)
+    files = write_files(other)
+    last = other.run(SystemCalls.open, "file70000").inode.ino
+
+    def follows_pack(name: str, chunks: object) -> bool:
+        return name.startswith("catalog/") and any(target.glob("packs/*"))
+
+    steps = {
+        "upload": (DirectoryTarget, "put", lambda name, chunks: name.startswith("packs/")),
+        "catalog": (DirectoryTarget, "put", follows_pack),
+        "release": (ArchivedVolume, "release", lambda ino, *_: ino == last),
+    }
+    struck = strike(world, lambda: FAULTS[fault](failing), *steps[step])
+    services = start_services(world, failing, other)
+    world.wait_until(lambda: struck, f"the {step}")
+    for name in ("file4096", "file70000"):
+        files[name] = random.randbytes(len(files[name]))
+        other.run(SystemCalls.write_file, name, files[name], syncs=True)
+    world.wait_until(lambda: services[1].leads, "the takeover")
+    failing.heal()
+    if not failing.has_mount:
+        failing.mount("quorum_slot_nr=auto")
+    world.wait_until(lambda: failing.is_usable and are_offline(other, *files), "the release")
+    world.sleep(3.0)
+    assert not services[0].leads
+    assert_contents(failing, files)
+    run_command(other, "archive", "verify", other.mount_point)
+    world.check()
+
+
+@simulated
+def test_reader_gets_its_data_if_the_host_that_recalls_it_loses_power(world: World) -> None:
+    leader, failing, reader = world.start(1, 2)
+    init_archive(leader, *EAGER)
+    files = write_files(leader)
+    ArchiveService(failing)
+    world.wait_until(lambda: are_offline(leader, *files), "the release")
+    struck = strike(world, failing.power_off, ArchivedVolume, "stage", lambda *_: True)
+    reading = reader.start(SystemCalls.read_file, "file70000")
+    world.wait_until(lambda: struck, "the recall")
+    ArchiveService(leader)
+    assert reading.result() == files["file70000"]
+
+
+def write_until(calls: SystemCalls, world: World, path: str, is_done: Callable[[], bool]) -> int:
+    """Append to a new file of `USER` at full speed, and keep trying at the limit.  Return the bytes written."""
+    written = 0
+    with calls.opened(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND) as file:
+        calls.chown(file, USER)
+        while True:
+            try:
+                calls.write(file, 0, b"x" * CHUNK)
+                written += CHUNK
+                assert written <= LIMIT, f"{written} bytes were let through"
+            except Failed as failed:
+                assert failed.errno == errno.EDQUOT, failed
+                if is_done():
+                    return written
+                world.sleep(0.2)
+
+
+@simulated
+def test_quota_holds_against_a_fast_writer_through_a_failover(world: World) -> None:
+    leader, other, client = world.start(2, 1)
+    run_command(leader, "quota", "set", leader.mount_point, "--user", USER, LIMIT)
+    _, successor = start_services(world, leader, other)
+    end = float("inf")
+    writer = client.start(write_until, world, "file", lambda: world.now > end)
+    world.sleep(0.01)
+    assert client.run(SystemCalls.size, "file") < LIMIT, "the failover must begin before the limit is reached"
+    leader.power_off()
+    world.wait_until(lambda: successor.leads, "the takeover")
+    end = world.now + COUNTING_DELAY
+    assert writer.result() > LIMIT - 2 * CHUNK
+    assert other.run(write_until, world, "second", lambda: True) == 0
