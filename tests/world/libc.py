@@ -10,7 +10,6 @@ from __future__ import annotations
 import builtins
 import contextlib
 import ctypes
-import errno
 import fcntl
 import io
 import os
@@ -321,7 +320,8 @@ class _Worker(workers.Worker):
 
     async def run(self, *job: Any) -> None:
         name, _, address, size, to_thread, _ = job
-        assert name == "copy" and address and not to_thread, f"the job {job} is not simulated"
+        assert (name, to_thread) == ("copy", False), f"the job {job} is not simulated"
+        assert address
         self.shared[:size] = ctypes.string_at(address, size)
         await trio.lowlevel.checkpoint()
 
@@ -377,7 +377,15 @@ def _install(scheduler: Scheduler) -> None:
     builtins.open = io.open = replacements[id(io.open)]
     stdlib._replace_everywhere(replacements)
     sys.stdout = _Output(scheduler, sys.stdout)
-    sys.stderr = _Output(scheduler, sys.stderr)
+    switch_process = scheduler.on_switch
+
+    def redirect_errors(old: Process, new: Process) -> None:
+        # Each member process replaces `sys.stderr` with its log.
+        if not isinstance(sys.stderr, _Output):
+            sys.stderr = _Output(scheduler, sys.stderr)
+        switch_process(old, new)
+
+    scheduler.on_switch = redirect_errors
     # These two would start real processes.
     workers.Worker = _Worker
     handlers._stand_in = lambda: 1
