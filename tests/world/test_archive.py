@@ -152,6 +152,20 @@ def test_reader_gets_its_data_if_the_host_that_recalls_it_loses_power(world: Wor
     assert reading.result() == files["file70000"]
 
 
+@simulated
+def test_service_closes_its_files_while_its_node_is_leaving(world: World) -> None:
+    leader, client = world.start(1, 1)
+    init_archive(client)
+    service = ArchiveService(client)
+    world.wait_until(lambda: service.leads, "the service")
+    leader.pause()  # delays the farewell until the service has been killed
+    client.start_unmount()
+    world.sleep(3.0)
+    leader.heal()
+    world.wait_until(lambda: not client.has_mount, "the unmount")
+    assert not [line for line in client.log if "internal error" in line]
+
+
 def write_until(calls: SystemCalls, world: World, path: str, is_done: Callable[[], bool]) -> int:
     """Append to a new file of `USER` at full speed, and keep trying at the limit.  Return the bytes written."""
     written = 0
@@ -163,7 +177,8 @@ def write_until(calls: SystemCalls, world: World, path: str, is_done: Callable[[
                 written += CHUNK
                 assert written <= LIMIT, f"{written} bytes were let through"
             except Failed as failed:
-                assert failed.errno == errno.EDQUOT, failed
+                if failed.errno != errno.EDQUOT:
+                    raise
                 if is_done():
                     return written
                 world.sleep(0.2)
