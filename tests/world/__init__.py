@@ -13,4 +13,5 @@
 | `world` | the cluster, with the faults and the commands of an administrator |
 
 `search` runs random programs, faults and commands, and `model` judges them by docs/guarantees.md.
+`archive_search` adds the archiver and a quota.
 """

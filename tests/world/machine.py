@@ -139,6 +139,8 @@ class NodeHistory:
         """True once it has reported a fence or a forced unmount."""
         self.has_left = False
         """True after a clean unmount."""
+        self.needs_new_mount = False
+        """True once it has reported that it will not rejoin, because a tool has fenced it."""
         self._process = machine.command.process
         self._key = self._registered_key()
 
@@ -159,6 +161,8 @@ class NodeHistory:
             self.fails_since = min(self.fails_since, self.machine.scheduler.now)
         elif line.endswith(": unmounted") and not self.was_stopped_uncleanly:
             self.has_left = True
+        if "unmount it, and mount again" in line:
+            self.needs_new_mount = True
 
     def _registered_key(self) -> list[int | None]:
         [initiator] = self.machine.adapter.paths
@@ -240,6 +244,7 @@ class Machine:
         """Ask the mount process to leave; with `force`, as by Ctrl-C twice."""
         self.note("forced unmount" if force else "unmount")
         if self.node is not None:
+            self.node.needs_new_mount = False
             self.node.fails_since = min(self.node.fails_since, self.scheduler.now)
         for number in (signal.SIGINT, signal.SIGINT) if force else (signal.SIGTERM,):
             self.command.host.defer_signal(number)

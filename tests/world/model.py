@@ -11,7 +11,9 @@ may have lost it.
 | Mounts below the volume | `linux.Mount.set_dentry` |
 | File locks | `Model.lock_granted` and `Model.changed_under_lock` |
 | Waits are not errors | `Model.call_failed`; the deadlines in `search.Search.finish` |
-| No split brain, No I/O after a fence | `storage`; fsck at the end |
+| No split brain, No I/O after a fence | `storage`; fsck at the end; `search.Search.admin_repair` |
+| Archive | `Register`, for the files that the service of `archive_search` releases |
+| Quotas | `archive_search.ArchiveSearch._write_to_limit` |
 """
 
 from __future__ import annotations

@@ -12,6 +12,7 @@ from scoutfs.format import ioctl as abi
 from scoutfs.format.quorum import QuorumConfig, SlotAddress
 from scoutfs.member.orders import Order, Verb
 from tests.mount.requests import Failed
+from tests.world.commands import start_repair
 from tests.world.machine import Job, Machine
 from tests.world.model import Model
 from tests.world.programs import Program, create_files
@@ -94,6 +95,8 @@ class Search:
                 self._jobs += [host.start(self._program, host) for _ in range(PROGRAMS)]
             elif host.can_answer and not host.has_process("scoutfs-restart") and host.node.fails_since > self.world.now:
                 host.kill()  # its log asks for a new mount
+            elif host.can_answer and host.node.needs_new_mount:
+                host.start_unmount(force=True)
         for line in self.world.take_new_lines():
             assert "internal error" not in line, line
 
@@ -258,6 +261,12 @@ class Search:
             assert not command.wait(), "a snapshot was mounted"
 
         self._jobs.append(Job(spare.new_process("mount"), assert_refusal))
+
+    def admin_repair(self, host: Machine) -> None:
+        """Run `fsck.scoutfs -y` by mistake, sometimes with the false assurance that no node is running."""
+        if not self._spare_host.has_process("scoutfs fsck"):
+            options = self.random.choice(((), ("--offline",)))
+            self._jobs.append(start_repair(self._spare_host, *options))
 
     def _order(self, host: Machine, order: Order) -> None:
         def give_order(calls: SystemCalls) -> None:

@@ -7,7 +7,8 @@ from functools import partial
 import pytest
 
 from tests.budget import SEED, budget, soak
-from tests.world.search import Search, search
+from tests.world.archive_search import ArchiveSearch, search
+from tests.world.search import Search
 from tests.world.world import World, simulate
 
 
@@ -18,13 +19,16 @@ def test_guarantees_hold_under_random_faults_and_commands(seed: int) -> None:
     assert not run.failure, run.report()
 
 
-def short_search(world: World, garbage: int) -> None:
+def short_search(world: World, kind: type[Search], seconds: float, garbage: int) -> None:
     keep = [object() for _ in range(garbage)]  # noqa: F841 - moves all later objects to other addresses
-    Search(world).run(10.0)
+    kind(world).run(seconds)
 
 
-def test_seed_determines_the_whole_run() -> None:
-    first, second = (simulate(partial(short_search, garbage=garbage), SEED) for garbage in (0, 1001))
+@pytest.mark.parametrize(("kind", "seconds"), [(Search, 10.0), (ArchiveSearch, 3.0)])
+def test_seed_determines_the_whole_run(kind: type[Search], seconds: float) -> None:
+    first, second = (
+        simulate(partial(short_search, kind=kind, seconds=seconds, garbage=garbage), SEED) for garbage in (0, 1001)
+    )
     assert not first.failure, first.report()
     assert first.history == second.history
     assert first.digest == second.digest
