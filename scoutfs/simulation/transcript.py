@@ -52,11 +52,11 @@ class TranscriptCommand(NamedTuple):
     text: str
 
 
-class Step(NamedTuple):
+class Stanza(NamedTuple):
     """A group of commands and their combined expected output.
 
     source: the file's lines up to the separator, including comments and blank lines
-    commands: the commands in `source`; empty for any text that follows the last step
+    commands: the commands in `source`; empty for any text that follows the last stanza
     """
 
     source: tuple[str, ...]
@@ -64,9 +64,9 @@ class Step(NamedTuple):
     expected: tuple[str, ...]
 
 
-def parse(text: str, name: str) -> list[Step]:
-    """Parse a transcript into steps.  Raises TranscriptError."""
-    steps: list[Step] = []
+def parse(text: str, name: str) -> list[Stanza]:
+    """Parse a transcript into stanzas.  Raises TranscriptError."""
+    stanzas: list[Stanza] = []
     source: list[str] = []
     commands: list[TranscriptCommand] = []
     lines = text.splitlines()
@@ -85,15 +85,15 @@ def parse(text: str, name: str) -> list[Step]:
         while end < len(lines) and lines[end].strip():
             end += 1
         expected = tuple(line.rstrip() for line in lines[position:end])
-        steps.append(Step(tuple(source), tuple(commands), expected))
+        stanzas.append(Stanza(tuple(source), tuple(commands), expected))
         source = []
         commands = []
         position = end
     if commands:
         raise TranscriptError(name, commands[-1].line, f"no '{SEPARATOR}' after the last command")
     if any(source):
-        steps.append(Step(tuple(source), (), ()))
-    return steps
+        stanzas.append(Stanza(tuple(source), (), ()))
+    return stanzas
 
 
 def replay(text: str, name: str) -> str:
@@ -104,9 +104,9 @@ def replay(text: str, name: str) -> str:
     """
     console = Console()
     lines: list[str] = []
-    for step in parse(text, name):
-        lines += step.source
-        for command in step.commands:
+    for stanza in parse(text, name):
+        lines += stanza.source
+        for command in stanza.commands:
             try:
                 perform(console, command.text)
             except CommandError as error:
