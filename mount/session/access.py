@@ -102,7 +102,7 @@ class VolumeAccess(Protocol):
         """Commit the last changes and send the farewell, after the directory is detached.
 
         report_delay: receives the reason for each delay
-        is_in_use: programs still have files open, so Linux still has caches and sends requests
+        is_in_use: open files or other mounts keep the connection up, so Linux still has caches and sends requests
         """
 
     def record_losses(self, lost: LostChanges, /) -> int:

@@ -64,8 +64,6 @@ class Leaving:
         self._log = log
         self._detaching = trio.Event()
         """Set when the step DETACH begins."""
-        self._was_busy = False
-        """True if the directory had to be detached lazily, because files were open."""
         force = partial(steps.request_end, Departure.FORCED)
         self.commands = ControlListener(participation.obey, steps.ending, force, self._report_use)
         """Listener on the control socket."""
@@ -140,7 +138,6 @@ class Leaving:
                 await offload(self._kernel.detach, tier=Tier.REQUEST)
             except AttachError as error:
                 self._log(logging.WARNING, f"{error}: detaching it lazily, open files return errors from now on")
-                self._was_busy = True
                 await self._detach_lazily()
         self._release_directory()
 
@@ -151,7 +148,8 @@ class Leaving:
             self._log(logging.WARNING, f"cannot detach {error}")
 
     async def _say_farewell(self) -> bool:
-        is_in_use = self._was_busy and not self._session_over.is_set()
+        # The connection outlives the directory after a lazy detach, and also while a bind mount or a clone remains.
+        is_in_use = not (self._session_over.is_set() or self._kernel.is_lost())
         try:
             await self._access.leave(self.report_delay, is_in_use=is_in_use)
         except* ScoutfsError:
