@@ -109,8 +109,8 @@ def test_good_devices_pass_in_any_order_of_commands(
     [
         (Disk, "admits", lambda disk, path: path == "b2" or path in disk.keys, "b2 takes a write although its key"),
         (Disk, "admits", lambda disk, path: path != "b2" and path in disk.keys, "b2 refuses a write although it has"),
-        (reservation_model._Unit, "preempt", lambda *_: None, "cannot remove the key"),
-        (reservation_model._Unit, "reserve", lambda *_: None, "does not keep it"),
+        (reservation_model.ModelUnit, "preempt", lambda *_: None, "cannot remove the key"),
+        (reservation_model.ModelUnit, "reserve", lambda *_: None, "does not keep it"),
     ],
 )
 def test_both_hosts_report_faulty_devices(
