@@ -23,8 +23,6 @@ from tests.conformance.posix import rename_with
 from tests.mounted.archive.site import MIB, Site, inode_of
 from tests.mounted.cluster import Cluster, wait_until
 
-pytestmark = pytest.mark.slow
-
 
 def limit(site: Site, directory: Path, *words: str, check: bool = True) -> subprocess.CompletedProcess[str]:
     return site.cluster.run("scoutfs", "quota", "set", "--directory", str(directory), *words, check=check)
@@ -134,6 +132,7 @@ def test_an_interrupted_walk_completes_or_fails_regardless_of_concurrent_moves(
         run(keep_busy)
 
 
+@pytest.mark.slow
 def test_files_from_before_the_limit_join_the_tree_when_they_are_undeleted(cluster: Cluster):
     site = Site(cluster).init()
     paths = [site.file(name, action="copy")[0] for name in ("tree/file", "tree/sub/file")]
@@ -159,6 +158,7 @@ def test_df_in_a_tree_answers_without_a_leader(cluster: Cluster):
     assert done.stdout.split() == [b"1024", b"1024"]
 
 
+@pytest.mark.slow
 def test_unrelated_trees_share_no_cluster_lock(cluster: Cluster):
     site = Site(cluster)
     trees = [site.root / name for name in ("a", "b", "claims/a", "claims/b", "c/d/e/a", "c/d/e/b")]

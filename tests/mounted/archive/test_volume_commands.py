@@ -20,8 +20,6 @@ from tests.memory import Image
 from tests.mounted.archive.site import Site, inode_of, read
 from tests.mounted.cluster import Cluster, Volume, cluster_in
 
-pytestmark = pytest.mark.slow
-
 
 class Archived(Site):
     """Site with an offline, a sparse offline, a copied and a pinned file; `model` has the contents by name."""
@@ -95,6 +93,7 @@ def new(cluster: Cluster) -> Iterator[Site]:
         yield Site(other, size="128M")
 
 
+@pytest.mark.slow
 def test_commands_that_change_the_configuration(site: Archived) -> None:
     meta, data = site.devices
     key = site.cluster.directory / "key"
@@ -113,6 +112,7 @@ def test_commands_that_change_the_configuration(site: Archived) -> None:
     assert_survives(site)
 
 
+@pytest.mark.slow
 def test_a_new_data_device(site: Archived) -> None:
     site.archive("pin", "--remove", site.root / "d/pinned")
     site.archive("release", site.root)
@@ -139,6 +139,7 @@ def test_commands_that_change_files(site: Archived) -> None:
     assert_survives(site)
 
 
+@pytest.mark.slow
 def test_staged_bytes_that_differ_from_the_copy_are_a_conflict(site: Archived) -> None:
     cold, other = site.root / "d/cold", site.cluster.directory / "other"
     other.write_bytes(os.urandom(100_000))
@@ -150,6 +151,7 @@ def test_staged_bytes_that_differ_from_the_copy_are_a_conflict(site: Archived) -
     assert_survives(site)
 
 
+@pytest.mark.slow
 def test_a_file_made_offline_by_setattr_is_reported_as_lost(site: Archived) -> None:
     (path := site.root / "made").touch()
     site.scoutfs("setattr", "-V", 1, "-s", 100_000, "-o", path)
@@ -157,6 +159,7 @@ def test_a_file_made_offline_by_setattr_is_reported_as_lost(site: Archived) -> N
     assert site.state(path) == "lost"
 
 
+@pytest.mark.slow
 def test_a_duplicate_on_the_same_volume_gets_its_own_copy(site: Archived) -> None:
     site.scoutfs("sync", site.root)
     site.scoutfs("cp", site.root / "d/warm", duplicate := site.root / "duplicate")
@@ -166,6 +169,7 @@ def test_a_duplicate_on_the_same_volume_gets_its_own_copy(site: Archived) -> Non
     assert_survives(site)
 
 
+@pytest.mark.slow
 def test_a_rescue_copy_leaves_the_archive_alone_until_it_is_adopted(site: Archived, new: Site) -> None:
     """These are the steps of docs/how-to/rescue.md."""
     with site.unmounted():
@@ -182,6 +186,7 @@ def test_a_rescue_copy_leaves_the_archive_alone_until_it_is_adopted(site: Archiv
     assert_intact(new, site.model)
 
 
+@pytest.mark.slow
 def test_a_new_volume_on_the_same_devices_does_not_take_the_archive(site: Archived) -> None:
     with site.unmounted():
         site.scoutfs("mkfs", "-Aff", "-d", "128M", "-Q", f"0,{site.volume.slots[0]}", *site.devices)
@@ -191,6 +196,7 @@ def test_a_new_volume_on_the_same_devices_does_not_take_the_archive(site: Archiv
     assert_survives(site)
 
 
+@pytest.mark.slow
 def test_a_snapshot_is_mounted_and_rolled_back(site: Archived) -> None:
     with site.unmounted():
         for device in site.devices:
@@ -223,6 +229,7 @@ def zero_leaves(meta: str, text: bytes) -> None:
 
 
 @pytest.mark.parametrize("lost", [b"in the middle", b"scoutfs.hide.archive.policy", b"scoutfs.hide.archive.head"])
+@pytest.mark.slow
 def test_a_repair_and_the_steps_after_it(site: Archived, lost: bytes) -> None:
     """These are the steps of docs/how-to/rescue.md."""
     undo = site.cluster.directory / "undo"
