@@ -12,6 +12,8 @@
 | `commands` | the real `scoutfs archive`, `scoutfs quota` and `fsck.scoutfs`, and the archive service |
 | `world` | the cluster, with the faults and the commands of an administrator |
 
+`steps` has the steps and checks that scenarios share, and `writers` has programs that run beside them.
+
 `search` runs random programs, faults and commands, and `model` judges them by docs/guarantees.md.
 `archive_search` adds the archiver and a quota.
 """

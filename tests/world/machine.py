@@ -16,6 +16,7 @@ import outcome
 from scoutfs.mount.options import parse_options
 from scoutfs.mount.session.preflight import MountRequest
 from scoutfs.mount.session.setup import run_mount
+from scoutfs.tools.cluster.network import SMALL_PACKET
 from tests.mount.requests import Failed
 from tests.world.descriptors import error
 from tests.world.host import DEVICE, SimulatedHost
@@ -27,6 +28,7 @@ from tests.world.system_calls import SystemCalls
 PATIENCE = 300.0
 """Virtual seconds after which a wait of the scenario counts as a hang."""
 
+_TCP_IP_HEADERS = 52
 _HEX_DEVICE = ":".join(f"{int(number):02x}" for number in DEVICE.split(":"))
 _Result = TypeVar("_Result")
 
@@ -103,6 +105,7 @@ class MountCommand:
         self.is_read_only = request.options.read_only
         self.is_ready = False
         self.refusal = ""
+        self.exit_status = 0
         self._machine = machine
         self._returned = WaitQueue(machine.scheduler)
         self.process.at_exit["command"] = self._returned.wake_all
@@ -117,6 +120,7 @@ class MountCommand:
 
     def failed(self, code: int, text: str) -> None:
         self.refusal = text
+        self.exit_status = code
         self.say(text)
 
     def wait(self) -> bool:
@@ -318,6 +322,11 @@ class Machine:
         self.note("cut")
         self.world.network.cards_up.discard(self.address)
 
+    def drop_large_packets(self) -> None:
+        """Let heartbeats and lock messages pass, but not commits."""
+        self.note("large packets are dropped")
+        self.world.network.size_limits[self.address] = SMALL_PACKET - _TCP_IP_HEADERS
+
     def pause(self) -> None:
         """Stop all processes.  Its kernel still answers TCP."""
         self.note("pause")
@@ -338,6 +347,12 @@ class Machine:
     def fail_storage(self) -> None:
         self.note("storage fails")
         self.adapter.is_failing = True
+        self.storage_failed_until = math.inf
+
+    def fail_writes(self, number: int = errno.EIO) -> None:
+        """Make its writes fail with an errno, which is EPERM for devices that are marked as read-only."""
+        self.note("writes fail")
+        self.adapter.write_error = number
         self.storage_failed_until = math.inf
 
     def kill(self, name: str = "mount.scoutfs") -> None:
@@ -370,6 +385,8 @@ class Machine:
         self.note("heal")
         self.adapter.is_hung = False
         self.adapter.is_failing = False
+        self.adapter.write_error = 0
+        self.world.network.size_limits.pop(self.address, None)
         self.storage_failed_until = min(self.storage_failed_until, self.scheduler.now)
         self.resumed_at = min(self.resumed_at, self.scheduler.now)
         if not self.is_on:

@@ -45,6 +45,8 @@ class Network:
         self.cards_up: set[str] = set()
         self.broken: set[tuple[str, str]] = set()
         """Source and destination of the packets that are dropped."""
+        self.size_limits: dict[str, int] = {}
+        """By host, the number of bytes above which a TCP segment from it or to it is dropped."""
         self.loss_rate = 0.0
         """Fraction of the datagrams that get lost on links that work."""
         self.delay = DELAY
@@ -311,8 +313,11 @@ class StreamSocket(Socket):
             if self._has_round_trip(peer.machine.address) and not self._has_eof:
                 self._fail(errno.ECONNRESET)
         else:
-            while self.unsent:
+            limit = min(self.network.size_limits.get(end.machine.address, math.inf) for end in (self, peer))
+            while self.unsent and len(self.unsent[0]) <= limit:
                 peer._take(self.unsent.popleft())
+            if self.unsent:
+                self.scheduler.after(RETRANSMISSION, self._transmit)
 
     def _take(self, segment: bytes) -> None:
         self._received += segment

@@ -84,6 +84,8 @@ class Adapter(MemoryIO):
         """True while commands neither fail nor reach the storage."""
         self.is_failing = False
         """True while commands fail with EIO."""
+        self.write_error = 0
+        """Errno with which writes, flushes and discards fail; 0 while they work."""
         self._delays: dict[tuple[str, str, str], float] = {}
         """Arguments of `delay_next`."""
         self._scheduler = storage.scheduler
@@ -154,6 +156,8 @@ class Adapter(MemoryIO):
         key = self._last_keys[path] = disk.keys.get(initiator) or self._last_keys.get(path, 0)
 
         def execute_if_admitted() -> None:
+            if self.write_error:
+                raise error(self.write_error)
             if not disk.admits(initiator):
                 raise error(errno.EBADE)
             admitted_by = disk.keys.get(initiator, key)

@@ -333,11 +333,14 @@ class SystemCalls:
                 self._write_dirty_pages(inode)
             run(self._connection.send(SYNCFS, 1, bytes(8)))
 
-    def lock(self, file: File, mode: int = fcntl.F_WRLCK, *, is_flock: bool = True, waits: bool = True) -> None:
-        """Lock or unlock a whole file, with flock(2) or with fcntl(2)."""
+    def lock(
+        self, file: File, mode: int = fcntl.F_WRLCK, *, is_flock: bool = True, waits: bool = True, at: int | None = None
+    ) -> None:
+        """Lock or unlock a whole file, or the byte `at`, with flock(2) or with fcntl(2)."""
+        first, last = (0, _OFFSET_MAX) if at is None else (at, at)
         pid = self._thread.who.pid
         owner = file.handle if is_flock else pid
-        body = struct.pack("=QQQQIII4x", file.handle, owner, 0, _OFFSET_MAX, mode, pid, _LK_FLOCK if is_flock else 0)
+        body = struct.pack("=QQQQIII4x", file.handle, owner, first, last, mode, pid, _LK_FLOCK if is_flock else 0)
         run(self._connection.send(SETLKW if waits else SETLK, file.inode.ino, body))
 
     def ioctl(self, file: File, number: int, argument: bytes) -> tuple[int, bytes]:

@@ -92,11 +92,18 @@ class World:
 
     # -- the volume ----------------------------------------------------------------------------------------------------
 
-    def create(self, members: int, clients: int = 0, *, data_blocks: int = 1 << 18) -> list[Machine]:
-        """Make a volume with persistent reservations, and return the hosts for it, the members first."""
+    def create(
+        self, members: int, clients: int = 0, *, data_blocks: int = 1 << 18, can_fence: bool = True
+    ) -> list[Machine]:
+        """Make a volume, and return the hosts for it, the members first.
+
+        can_fence: use persistent reservations; otherwise the volume needs a fence daemon, which no host runs
+        """
         hosts = [self.add_host() for _ in range(members + clients)]
         slots = {host.nr: SlotAddress(host.address, PORT) for host in hosts[:members]}
-        self.format(NewVolume(0x5C0FF5 << 40, bytes(16), 0, 2, 1 << 17, data_blocks, slots, uses_reservations=True))
+        self.format(
+            NewVolume(0x5C0FF5 << 40, bytes(16), 0, 2, 1 << 17, data_blocks, slots, uses_reservations=can_fence)
+        )
         return hosts
 
     def add_host(self) -> Machine:
