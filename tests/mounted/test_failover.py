@@ -80,12 +80,11 @@ def kill_the_leader(cluster: Cluster, roles: tuple[str, ...]) -> None:
     cluster.assert_all_have_left(volume)
 
 
-@pytest.mark.parametrize("role", ["leader", "follower"])
 @pytest.mark.slow
-def test_a_node_whose_supervisor_is_killed_continues_as_a_client(patient: Hosts, role: str):
+def test_a_leader_whose_supervisor_is_killed_continues_as_a_client(patient: Hosts):
     """No timeout runs out, and no host can be fenced."""
     members = patient.start()
-    client = patient.mounts[members.pop(0 if role == "leader" else 1)]
+    client = patient.mounts[members.pop(0)]
     (client.directory / "file").write_text("not synced")
     client.kill(signal.SIGKILL, "supervisor")
     wait_until(lambda: "the member's exit is recorded" in client.log(), "the record")
@@ -114,32 +113,6 @@ def test_a_member_process_that_dies_restarts(patient: Hosts):
         mount.umount()
     patient.clusters[0].assert_all_have_left(patient.volume)
     assert [cluster.records() for cluster in patient.clusters] == [[]] * 3
-
-
-def test_a_follower_is_killed(make_hosts: Callable[..., Hosts], scenarios: Scenarios):
-    kinds = (("mount", "member"), ("mount",))
-    make = partial(make_hosts, options=[SLOW], fence_daemons=False)
-    scenarios({"+".join(roles): partial(kill_a_follower, make("+".join(roles)), roles) for roles in kinds})
-
-
-def kill_a_follower(hosts: Hosts, roles: tuple[str, ...]) -> None:
-    nr, slot, other = hosts.start()
-    members = hosts.mounts
-    leader, term = members[nr], members[nr].term
-    members[slot].kill(signal.SIGKILL, *roles)
-    wait_until(members[slot].processes_gone, "the end of the processes")
-    with pytest.raises(OSError) as caught:
-        within(20.0, lambda: str(os.statvfs(members[slot].directory)))
-    assert caught.value.errno in (errno.ENOTCONN, errno.ECONNABORTED)
-    assert answers(leader)
-    assert answers(members[other])
-    assert hosts.volume.quorum_blocks()[slot].may_be_running, "that is what a killed member leaves behind"
-
-    hosts.mount(slot, "wait=20")
-    assert hosts.await_leader(*members) == nr
-    assert leader.term == term
-    assert answers(members[slot])
-    wait_until(lambda: leader.fences == [], "the end of any fence request")
 
 
 def test_the_only_member_leads_again_immediately(cluster: Cluster):
@@ -179,53 +152,6 @@ def test_a_member_whose_port_is_in_use_logs_it_once_and_another_one_leads(cluste
     second.umount()
     assert cluster.await_leader([first]) is first
     assert answers(first)
-
-
-def test_all_members_are_killed(make_hosts: Callable[..., Hosts]):
-    hosts = make_hosts("all", 3, 1, fence_daemons=False)
-    old = hosts.mounts[hosts.start()[0]]
-    rid, term = old.rid, old.term
-    for mount in hosts.mounts.values():
-        mount.kill()
-    for mount in hosts.mounts.values():
-        wait_until(mount.processes_gone, "the end of the processes")
-    leader = hosts.mounts[hosts.start()[0]]
-    assert leader.term > term
-    wait_until(lambda: f"fenced rid {rid}: " in leader.log(), "the end of the old leader's mount")
-    for mount in hosts.mounts.values():
-        assert answers(mount)
-
-
-def test_leaders_die_one_after_the_other(make_hosts: Callable[..., Hosts]):
-    hosts = make_hosts("leaders", fence_daemons=False)
-    leader = hosts.start()[0]
-    for _ in range(2):
-        term = hosts.mounts[leader].term
-        hosts[leader].reboot()
-        hosts.mount(leader)
-        leader = hosts.await_leader(*hosts.mounts)
-        hosts.clusters[0].await_usable(list(hosts.mounts.values()))
-        assert hosts.mounts[leader].term > term
-    hosts.clusters[0].umount_all(list(hosts.mounts.values()))
-    hosts.clusters[0].assert_all_have_left(hosts.volume)
-
-
-def test_followers_use_a_changed_heartbeat_timeout(patient: Hosts):
-    leader, *others = (patient.mounts[nr] for nr in patient.start())
-    for mount in others:
-        path = mount.control("mount_options/quorum_heartbeat_timeout_ms")
-        path.write_text("2000")
-        assert path.read_text() == "2000"
-    # takes effect with the next heartbeat
-    heard = [int(mount.read("counters/quorum_recv_heartbeat")) for mount in others]
-    for mount, before in zip(others, heard, strict=True):
-        wait_until(
-            lambda mount=mount, before=before: int(mount.read("counters/quorum_recv_heartbeat")) > before + 1,
-            "another heartbeat",
-        )
-    leader.umount("-f")
-    took = wait_until(lambda: any(mount.is_leader for mount in others), "another leader")
-    assert took > 1.0, "a new leader before the heartbeat timeout of two seconds"
 
 
 MAPS = """

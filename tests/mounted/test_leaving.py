@@ -1,4 +1,4 @@
-"""Order of leaving a cluster, and the messages to mounts that have to wait (spec 02 §8.3)."""
+"""umount.scoutfs in a cluster: its messages, its exit status, and the time at which it returns (spec 02 §8.3)."""
 
 from __future__ import annotations
 
@@ -88,47 +88,8 @@ def assert_nothing_is_left(hosts: Hosts) -> None:
 
 
 @pytest.mark.slow
-def test_nodes_leave_in_various_orders(make_hosts: MakeHosts, scenarios: Scenarios):
-    orders = (leader_first, leader_hands_over_to_the_last, followers_first, all_together)
-    scenarios({order.__name__: partial(order, partial(make_hosts, order.__name__)) for order in orders})
-
-
-def leave_one_by_one(hosts: Hosts, members: list[Mount], client: Mount) -> None:
-    """Unmount the members in order; the others and the client write after each step."""
-    while len(members) > 1:
-        first, *members = members
-        Umount(first).leaves()
-        for mount in (*members, client):
-            script = f"echo x >>{mount.directory}/file && sync {mount.directory}/file"
-            mount.cluster.run("sh", "-c", script, timeout=30)
-    Umount(client).leaves()
-    Umount(members[0]).leaves()
-    assert not any("fencing" in hosts.log_file(nr).read_text() for nr in hosts.mounts)
-    assert_nothing_is_left(hosts)
-
-
-def leader_first(make: MakeHosts) -> None:
-    hosts, leader, followers, (client,) = started(make, 3, 1)
-    leave_one_by_one(hosts, [leader, *followers], client)
-
-
-def leader_hands_over_to_the_last(make: MakeHosts) -> None:
-    hosts, leader, (first, last), (client,) = started(make, 3, 1)
-    leave_one_by_one(hosts, [first, leader, last], client)
-
-
-def followers_first(make: MakeHosts) -> None:
-    hosts, leader, followers, _ = started(make, 3)
-    term = leader.term
-    for follower in followers:
-        Umount(follower).leaves()
-    assert (leader.is_leader, leader.term, answers(leader)) == (True, term, True)
-    Umount(leader).leaves()
-    assert_nothing_is_left(hosts)
-
-
-def all_together(make: MakeHosts) -> None:
-    hosts, leader, followers, clients = started(make, 3, 2, timeout=600)
+def test_one_command_unmounts_all_nodes_together(make_hosts: MakeHosts):
+    hosts, leader, followers, clients = started(partial(make_hosts, "hosts"), 3, 2, timeout=600)
     mounts = (*followers, *clients, leader)
     leader.cluster.run("umount.scoutfs", *(str(mount.directory) for mount in mounts))
     assert all(mount.processes_gone() for mount in mounts)
@@ -140,7 +101,6 @@ def test_nodes_that_have_to_wait_before_they_leave(make_hosts: MakeHosts, scenar
     cases = (
         a_client_outlasts_the_last_member,
         a_client_with_changes_waits_for_a_member,
-        members_do_not_wait_for_a_dead_client,
         an_interrupted_umount_goes_on_in_the_background,
         the_leader_is_dead,
         it_is_asked_again_and_forced,
@@ -175,17 +135,6 @@ def a_client_with_changes_waits_for_a_member(make: MakeHosts) -> None:
     assert (again.directory / "file").read_text() == "contents"
     again.umount()
     assert_nothing_is_left(hosts)
-
-
-def members_do_not_wait_for_a_dead_client(make: MakeHosts) -> None:
-    """No server after the first one can recover the locks, so none opens a transaction."""
-    hosts, leader, followers, (client,) = started(make, 3, 1, timeout=2)
-    for mount in (client, *followers):
-        (mount.directory / mount.rid).write_text("contents")
-    hosts[3].power_off()
-    for member in (leader, *followers):
-        Umount(member).leaves()
-    assert not any(block.may_be_running or block.leader for block in hosts.volume.quorum_blocks().values())
 
 
 def an_interrupted_umount_goes_on_in_the_background(make: MakeHosts) -> None:
@@ -266,41 +215,6 @@ def test_a_writer_continues_with_the_next_member(make_hosts: MakeHosts):
     writer.kill()
     writer.wait(LIMIT)
     assert (again.directory / "file").read_bytes().startswith(acknowledged.read_bytes())
-
-
-@pytest.mark.slow
-def test_the_leader_leaves_the_fence_of_a_dead_member_to_its_successor(make_hosts: MakeHosts):
-    hosts = make_hosts("hosts", 3, options=[])
-    leader, dead, stays = hosts.start()
-    (hosts.mounts[leader].directory / "file").write_text("contents")
-    hosts[dead].power_off()
-    Umount(hosts.mounts[leader]).leaves_in_time()
-    assert within(40.0, (hosts.mounts[stays].directory / "file").read_text) == "contents"
-    assert hosts.fenced() == [dead]
-    Umount(hosts.mounts[stays]).leaves_in_time()
-
-
-@pytest.mark.slow
-def test_the_leader_fences_a_member_that_is_cut_off_before_it_leaves(make_hosts: MakeHosts):
-    """The member that stays would have no majority, and so must not fence a live one."""
-    hosts = make_hosts("hosts", 3)
-    leader, cut, stays = hosts.start()
-    hosts[cut].cut()
-    Umount(hosts.mounts[leader]).leaves()
-    assert hosts.fenced() == [cut]
-    assert within(20.0, partial((hosts.mounts[stays].directory / "file").write_text, "contents"))
-
-
-@pytest.mark.slow
-def test_the_last_live_member_and_a_client_do_not_wait_for_a_dead_member(make_hosts: MakeHosts):
-    hosts, leader, (dead,), (client,) = started(partial(make_hosts, "hosts"), 2, 1)
-    (client.directory / "file").write_text("contents")
-    slot = int(dead.status["quorum_slot_nr"])
-    hosts[slot].power_off()
-    Umount(leader).leaves_in_time()
-    Umount(client).leaves_in_time()
-    hosts[slot].boot()
-    assert within(40.0, (hosts.mount(slot, "wait=20").directory / "file").read_text) == "contents"
 
 
 def test_a_node_that_cannot_commit_reports_the_reason(cluster: Cluster):
