@@ -24,6 +24,23 @@ VARIABLE, REACHED = "BREAKPOINTS", "reached"
 
 def main() -> int:
     """Run the command and return its exit status."""
+    install(_wait_at)
+    return mount.main()
+
+
+def install(wait_at: Callable[[str], None]) -> None:
+    """Make this process call a function at each step, with the name of the step."""
+
+    def surround(owner: object, name: str, step_of: Callable[..., str]) -> None:
+        function = getattr(owner, name)
+
+        def surrounded(*arguments: object, **keywords: object) -> object:
+            wait_at(f"before {step_of(*arguments)}")
+            result = function(*arguments, **keywords)
+            wait_at(f"after {step_of(*arguments)}")
+            return result
+
+        setattr(owner, name, surrounded)
 
     def kind(step: Any) -> str:
         return "addition" if step.added else "removal"
@@ -36,28 +53,15 @@ def main() -> int:
         return next((step for word, step in words.items() if word in text), "wait for devices")
 
     # an addition writes its empty block in `_prepare`
-    _surround(membership.MembersHandler, "_prepare", lambda _, step: f"preparation of {kind(step)}")
-    _surround(agent.Agent, "reconfigure", lambda _, config: f"answer with {len(config.slots)} slots")
-    _surround(agent.Agent, "hand_over", lambda *_: "hand-over")
-    _surround(lifecycle.ServerThread, "start", lambda *_: "start of server")
-    _surround(agent, "update_block", event)
-    _surround(requests, "record", lambda *_: "record")
-    _surround(requests, "reclaim", lambda *_: "reclaim")
-    _surround(rejoining.Rejoining, "_waits", awaited)
-    _surround(resources.NodeResources, "successor", lambda *_: "registration")
-    return mount.main()
-
-
-def _surround(owner: object, name: str, step_of: Callable[..., str]) -> None:
-    function = getattr(owner, name)
-
-    def surrounded(*arguments: object, **keywords: object) -> object:
-        _wait_at(f"before {step_of(*arguments)}")
-        result = function(*arguments, **keywords)
-        _wait_at(f"after {step_of(*arguments)}")
-        return result
-
-    setattr(owner, name, surrounded)
+    surround(membership.MembersHandler, "_prepare", lambda _, step: f"preparation of {kind(step)}")
+    surround(agent.Agent, "reconfigure", lambda _, config: f"answer with {len(config.slots)} slots")
+    surround(agent.Agent, "hand_over", lambda *_: "hand-over")
+    surround(lifecycle.ServerThread, "start", lambda *_: "start of server")
+    surround(agent, "update_block", event)
+    surround(requests, "record", lambda *_: "record")
+    surround(requests, "reclaim", lambda *_: "reclaim")
+    surround(rejoining.Rejoining, "_waits", awaited)
+    surround(resources.NodeResources, "successor", lambda *_: "registration")
 
 
 def _wait_at(step: str) -> None:

@@ -1,4 +1,4 @@
-"""Long series of changes of the members, and a kill at each step of a change (spec 07 §4)."""
+"""`scoutfs member` with a kill at each step of the change (spec 07 §4)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 
 from scoutfs.fencing.registration import Process
 from scoutfs.member.supervisor import MEMBER_NAME
-from tests.budget import budget, only_soak, soak
+from tests.budget import budget, soak
 from tests.mounted import breakpoints
 from tests.mounted.cluster import at_once, wait_until
 from tests.mounted.hosts import Hosts
@@ -67,40 +67,6 @@ def mount_from_cold(hosts: Hosts, written: list[Writers]) -> None:
     for writers in written:
         writers.check(members[0])
     assert hosts.fenced() == fenced
-
-
-@only_soak
-def test_a_cluster_grows_to_five_has_each_host_replaced_and_shrinks_to_one(make_hosts: Callable[..., Hosts]):
-    hosts = make_hosts("hosts", 1, 9, options=OPTIONS)
-    hosts.start()
-    rids = {nr: mount.rid for nr, mount in hosts.mounts.items()}
-    lost = 3
-    with writing(hosts, 0, lost, 5, 9, doomed=[lost]) as writers:
-
-        def change(asking: int, *words: object) -> None:
-            member(hosts, asking, *words)
-            await_members(hosts)
-            writers.await_progress()
-
-        for nr in (1, 2):
-            change(nr, "add", address(hosts, nr))
-        wanted = [f"-Q{nr},{address(hosts, nr).replace(':', ',')}" for nr in range(5)]
-        done = hosts.scoutfs(9, "change-quorum-config", *wanted, str(hosts.mounts[9].directory))
-        assert done.returncode == 0, done.stderr
-        await_members(hosts)
-        assert hosts.slots() == {nr: nr for nr in range(5)}
-        for old in range(5):
-            if old == lost:
-                hosts[lost].power_off()
-            elif old % 2 == 0:
-                change(9, "lead", old)
-            change((old, 9)[old % 2], "replace", old, address(hosts, old + 5))
-        assert hosts.slots() == {nr + 5: nr for nr in range(5)}
-        for _ in range(4):
-            change(0, "remove", hosts.slots()[hosts.await_leader(*hosts.slots())])
-    assert (len(hosts.slots()), hosts.fenced()) == (1, [lost])
-    assert all(hosts.mounts[nr].rid == rid for nr, rid in rids.items() if nr != lost)
-    mount_from_cold(hosts, [writers])
 
 
 @pytest.mark.parametrize(

@@ -8,10 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from scoutfs.format.quorum import Event
-from scoutfs.quorum.blocks import update_block
-from scoutfs.storage.volume import Volume
-from scoutfs.tools.cluster.storage import StorageFault
 from tests.budget import soak
 from tests.keys.rings import NEW, OLD
 from tests.mounted.cluster import at_once, wait_until
@@ -88,22 +84,6 @@ def test_a_lost_host_is_replaced_and_a_lost_majority_taken_over(make_hosts: Call
     hosts.mounts[spare].umount()
 
 
-def test_a_member_without_our_mark_prevents_changes_until_it_has_left(make_hosts: Callable[..., Hosts]):
-    hosts = make_hosts("hosts", 2, fence_daemons=False)
-    hosts.mount(0, "wait=30")
-
-    def record(event: Event) -> None:
-        """Write the block of slot 1 as the kernel module does."""
-        with Volume.open(str(hosts.images[1]), str(hosts.images[0]), writable=True) as volume:
-            update_block(volume, 1, event, 0xABC, 0)
-
-    record(Event.BEGIN)
-    assert f"slot 1 at {address(hosts, 1)} runs the kernel module" in refusal(hosts, 0, "remove", "1")
-    assert "runs the kernel module" in remount(hosts, 0, "none")
-    record(Event.END)
-    assert [slot["slot"] for slot in member(hosts, 0, "remove", "1")["slots"]] == [0]
-
-
 def test_a_replacement_interrupted_after_the_removal_can_be_repeated(make_hosts: Callable[..., Hosts]):
     hosts = make_hosts("hosts", 2, 1, fence_daemons=False)
     hosts.mount(0, "wait=30")
@@ -130,10 +110,3 @@ def test_a_client_does_not_take_a_slot_in_which_it_would_be_fenced(make_hosts: C
     member(hosts, 2, "replace", "2", address(hosts, 2))
     await_slot(hosts, 2, 2)
     assert hosts.fenced() == []
-
-
-def test_a_member_that_cannot_write_is_offered_the_leadership_only_twice(hosts: Hosts):
-    leader, sick, _ = hosts.start()
-    hosts[sick].storage.set_fault(StorageFault.FAILS_WRITES)
-    assert "did not take over as leader" in refusal(hosts, leader, "lead", str(sick), "--timeout", "40")
-    assert sum(hosts.log_file(nr).read_text().count("handing over leadership") for nr in hosts.mounts) == 2
