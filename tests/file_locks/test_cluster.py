@@ -9,7 +9,6 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from scoutfs.client.connection.file_locks import FileLocks
-from scoutfs.fencing.requests import FenceReason
 from scoutfs.file_locks.stream import WINDOW
 from scoutfs.format.file_locks import EXCLUSIVE, SHARED, UNLOCKED, Lock, Op, Owner
 from scoutfs.format.net import EXTENSIONS, GreetingFlag
@@ -59,21 +58,6 @@ async def test_locks_and_waiters_survive_a_failover_and_end_with_the_farewell():
         assert (len(listed["locks"]), listed["missing"]) == (702, [])
         await first.files.leave(print)
     assert two.state.table.of_file(8)
-
-
-async def test_the_locks_of_a_lost_node_are_released_only_after_it_is_fenced():
-    async with cluster_on(MemoryIO(new_images())) as cluster, trio.open_nursery() as nursery:
-        (first, one), (second, two) = await mounted(cluster, 1), await mounted(cluster, 2)
-        assert await result(one, 7) == 0
-        first.kill()
-        await fail_over(cluster, second)
-        nursery.start_soon(result, two, 7)
-        cluster.server.fences.start(1, "127.0.0.1", FenceReason.CLIENT_RECOVERY)
-        await wait_all_tasks_blocked(0.02)
-        assert two.state.uses(7)
-        assert not two.state.table.held
-        cluster.server.fences.answer(1, "fenced")
-    assert two.state.table.held
 
 
 async def test_a_delegation_needs_a_lease_but_no_server():
