@@ -10,12 +10,12 @@ from unittest import mock
 
 from scoutfs import cli
 from scoutfs.host.mount_table import mount_table
-from scoutfs.tools.status import gather
+from scoutfs.tools.status import collector
 
 
 def main() -> int:
     """Run the command and return its exit status."""
     directory, *words = sys.argv[1:]
     own = [entry for entry in mount_table() if entry.target.startswith(f"{directory}/")]
-    with mock.patch.object(gather, "mount_table", return_value=own):
+    with mock.patch.object(collector, "mount_table", return_value=own):
         return cli.main(words)
