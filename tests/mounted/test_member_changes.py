@@ -106,7 +106,8 @@ def kill_at(hosts: Hosts, change: str, step: str, role: str, part: str) -> Write
         hosts.mounts[nr].note_pids()
         (hosts.directory / step).touch()
         command = in_background(hosts.scoutfs, asking, "member", *map(str, words))
-        wait_until(reached.exists, step)
+        wait_until(lambda: reached.exists() or command.done(), step)
+        assert reached.exists(), command.result().stderr
         if (role, step) == ("leaving", "after END"):
             wait_until(lambda: joining in hosts.slots(), "the next use of the slot")
         if part == "host":
