@@ -143,14 +143,10 @@ class Breakpoint:
 
 
 ALL_KILLS = [(change, victim, step) for change in STEPS for victim in VICTIMS[change] for step in STEPS[change]]
-SOME_KILLS = [
-    ("add", "leader host", "after preparation of addition"),
-    ("replace", "leaving member", "after END"),
-    ("remove the leader", "leader member", "before STOP"),
-]
+ONE_KILL = [("add", "leader host", "after preparation of addition")]
 
 
-@pytest.mark.parametrize(("change", "victim", "step"), budget(SOME_KILLS, ALL_KILLS))
+@pytest.mark.parametrize(("change", "victim", "step"), budget(ONE_KILL, ALL_KILLS))
 @simulated
 def test_change_survives_a_kill(world: World, change: str, victim: str, step: str) -> None:
     stop = Breakpoint(world)
