@@ -99,28 +99,12 @@ def test_one_command_unmounts_all_nodes_together(make_hosts: MakeHosts):
 @pytest.mark.slow
 def test_nodes_that_have_to_wait_before_they_leave(make_hosts: MakeHosts, scenarios: Scenarios):
     cases = (
-        a_client_outlasts_the_last_member,
         a_client_with_changes_waits_for_a_member,
         an_interrupted_umount_goes_on_in_the_background,
         the_leader_is_dead,
         it_is_asked_again_and_forced,
     )
     scenarios({case.__name__: partial(case, partial(make_hosts, case.__name__)) for case in cases})
-
-
-def a_client_outlasts_the_last_member(make: MakeHosts) -> None:
-    hosts, leader, _, (client,) = started(make, 1, 1, timeout=2)
-    (client.directory / "file").write_text("contents")
-    rid = client.rid
-    Umount(leader).leaves()
-    wait_until(lambda: "the lease has expired" in client.log(), "the end of the lease")
-    Umount(client).leaves()
-    # no daemon runs: the confirmation of the client takes the place of its fence
-    again = hosts.mount(0, "wait=20")
-    assert (again.directory / "file").read_text() == "contents"
-    assert f"fenced rid {rid}: it is confirmed" in again.log()
-    again.umount()
-    hosts.clusters[0].assert_all_have_left(hosts.volume)
 
 
 def a_client_with_changes_waits_for_a_member(make: MakeHosts) -> None:
@@ -200,21 +184,6 @@ def test_a_writing_client_outlives_the_last_member(make_hosts: MakeHosts):
     assert (again.directory / "file").read_bytes().startswith(acknowledged.read_bytes())
     again.umount()
     hosts.clusters[0].assert_all_have_left(hosts.volume)
-
-
-@pytest.mark.slow
-def test_a_writer_continues_with_the_next_member(make_hosts: MakeHosts):
-    hosts, leader, _, (client,) = started(partial(make_hosts, "hosts"), 1, 1, timeout=1)
-    acknowledged = hosts.directory / "acknowledged"
-    writer = client.cluster.start(sys.executable, "-c", WRITER, str(client.directory / "file"), str(acknowledged))
-    wait_until(lambda: acknowledged.stat().st_size, "the first write")
-    Umount(leader).leaves_in_time()
-    size = acknowledged.stat().st_size
-    again = hosts.mount(0, "wait=20")
-    wait_until(lambda: acknowledged.stat().st_size > size + 100, "further writes")
-    writer.kill()
-    writer.wait(LIMIT)
-    assert (again.directory / "file").read_bytes().startswith(acknowledged.read_bytes())
 
 
 def test_a_node_that_cannot_commit_reports_the_reason(cluster: Cluster):

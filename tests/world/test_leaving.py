@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
+import os
+
 import pytest
 
 from scoutfs.server import clients
@@ -45,6 +48,22 @@ def test_all_nodes_leave_together(world: World, monkeypatch: pytest.MonkeyPatch)
 
 
 @simulated
+def test_client_outlasts_the_last_member(world: World) -> None:
+    leader, client = start_without_timeouts(world, 1, 1)
+    client.run(SystemCalls.write_file, "file", b"contents")
+    rid = client.rid
+    steps.unmount(world, leader, timeout=LIMIT)
+    world.await_log(client, "the lease has expired")
+    steps.unmount(world, client, timeout=LIMIT)
+    steps.mount_all(leader)
+    assert steps.read(leader, "file") == b"contents"
+    # No daemon runs: the client's confirmation takes the place of its fence.
+    assert steps.count_in_logs(f"fenced rid {rid}: it is confirmed", leader)
+    steps.unmount(world, leader)
+    steps.assert_all_have_left(world)
+
+
+@simulated
 def test_members_do_not_wait_for_a_dead_client(world: World) -> None:
     """No server after the first one can recover the locks, so none opens a transaction."""
     leader, *followers, client = start_without_timeouts(world, 3, 1)
@@ -55,6 +74,29 @@ def test_members_do_not_wait_for_a_dead_client(world: World) -> None:
         steps.unmount(world, member, timeout=30.0)
     blocks = [steps.quorum_block(world, slot) for slot in range(3)]
     assert not any(block.may_be_running or block.leader for block in blocks)
+
+
+@simulated
+def test_writer_continues_with_the_next_member(world: World) -> None:
+    leader, client = start_without_timeouts(world, 1, 1)
+    acknowledged = bytearray()
+
+    def write_without_sync(calls: SystemCalls) -> None:
+        file = calls.open("file", os.O_WRONLY | os.O_CREAT)
+        for number in itertools.count():
+            line = b"%d\n" % number
+            calls.write(file, len(acknowledged), line)
+            acknowledged.extend(line)
+            world.sleep(0.05)
+
+    writer = client.start(write_without_sync)
+    world.wait_until(lambda: acknowledged, "the first write")
+    steps.unmount(world, leader, timeout=LIMIT)
+    size = len(acknowledged)
+    steps.mount_all(leader)
+    world.wait_until(lambda: len(acknowledged) > size + 100, "further writes", steps.DEADLINE)
+    writer.process.kill()
+    assert steps.read(leader, "file").startswith(acknowledged)
 
 
 @simulated

@@ -216,10 +216,12 @@ class ClientRecovery:
         requested = {view.rid for view in self._fences.pending()}
         for rid in (clients.refused & clients.recorded.keys()) - requested:
             self._give_up(rid, "was fenced, but not reclaimed")
+            self._changed()
         while True:
             for rid in self._disconnected():
                 if await self._fences.is_dead(rid) and rid in self._disconnected():
                     self._give_up(rid, "is dead")
+                    self._changed()
             late = self._locks.newly_late(trio.current_time())
             for client in [client for client in clients.clients.values() if client.rid in late]:
                 self._log(logging.WARNING, self._late_text(client))
@@ -269,15 +271,19 @@ class ClientRecovery:
             nursery.start_soon(self._test_storage)
         # Query all nodes, because their responses show whether messages are being lost at our end or the other.
         asks_all = any(node.is_blocked or (node.waits and decision.tests_storage) for node in nodes.values())
+        has_asked = False
         for rid in filter(self._reports, nodes):
             signs = self._signs[rid]
             is_quiet = rid in self._clients.recorded or now >= signs.heard + QUIET_TIME * pace
             if asks_all or is_quiet:
-                self._ask_for_progress(rid, signs, now)
+                has_asked |= self._ask_for_progress(rid, signs, now)
             if is_quiet and now >= signs.probed + QUESTION_INTERVAL * pace:
                 signs.probed = now
                 nursery.start_soon(self._probe_host, rid, self._address(rid))
-        self._fence(decision, now)
+        has_given_up = self._fence(decision, now)
+        if has_asked or has_given_up:
+            # This comes last because it may answer a farewell, and so forget a node that is in `nodes` and `decision`.
+            self._changed()
         others = (client for client in self._clients.clients.values() if client.rid != self._own_rid)
         if decision.step_down and any(client.member and _is_connected(client) for client in others):
             return "other nodes are blocked by this node, or by its storage or network"
@@ -354,7 +360,8 @@ class ClientRecovery:
     def _address(self, rid: int) -> SlotAddress:
         return (self._clients.clients.get(rid) or self._clients.recorded[rid]).address
 
-    def _ask_for_progress(self, rid: int, signs: _SignsOfLife, now: float) -> None:
+    def _ask_for_progress(self, rid: int, signs: _SignsOfLife, now: float) -> bool:
+        """Queue a PROGRESS request for a node if one is due, and return True in that case."""
         client = self._clients.clients.get(rid)
         session = None if client is None else client.session
         if session is not None and signs.question is not session and now >= signs.asked + QUESTION_INTERVAL:
@@ -362,7 +369,8 @@ class ClientRecovery:
             signs.question = session
             for _ in range(2):  # two requests fill a whole packet, as do their responses
                 session.request(Command.PROGRESS, bytes(MAX_DATA_LEN))
-            self._changed()
+            return True
+        return False
 
     async def _probe_host(self, rid: int, address: SlotAddress) -> None:
         if await self._surroundings.host_answers(address.address):
@@ -386,8 +394,12 @@ class ClientRecovery:
 
     # -- fence requests ----------------------------------------------------------------------------------------------
 
-    def _fence(self, decision: Decision, now: float) -> None:
-        """Request the fences in a decision.  A failed request is retried only if the decision still calls for it."""
+    def _fence(self, decision: Decision, now: float) -> bool:
+        """Request the fences in a decision, and return True if it gave up on a node.
+
+        A failed request is retried only if the decision still calls for it.
+        """
+        has_given_up = False
         for view in self._fences.pending():
             if view.error and now >= view.started + FENCE_RETRY_INTERVAL:
                 self._fences.remove(view.rid)
@@ -403,6 +415,7 @@ class ClientRecovery:
                 else:
                     awaited = "lock recovery"
                 self._give_up(rid, f"{awaited} timed out")
+                has_given_up = True
             elif rid not in requested:
                 # Keep serving the node until it is fenced.  If the fence fails and the node recovers, nothing is lost.
                 if rule is not EvictionRule.ABSENT:
@@ -410,9 +423,10 @@ class ClientRecovery:
                     self._log_fencing(rid, logging.WARNING, f"{text} while other nodes are waiting for it")
                 reason = FenceReason.CLIENT_RECOVERY if client is None else FenceReason.CLIENT_EVICTED
                 self._fences.start(rid, self._address(rid).address, self._given_up.get(rid, reason))
+        return has_given_up
 
     def _give_up(self, rid: int, text: str) -> None:
-        """Refuse a node's connections from now on, and request that it be fenced."""
+        """Refuse a node's connections from now on, and request that it be fenced.  Call `_changed` afterwards."""
         client = self._clients.clients.get(rid)
         is_parked = client is not None and client.parked_since is not None
         reason = FenceReason.CLIENT_RECONNECT if is_parked else FenceReason.CLIENT_RECOVERY
@@ -420,7 +434,6 @@ class ClientRecovery:
         self._log_fencing(rid, logging.INFO, text)
         self._clients.give_up(rid)
         self._fences.start(rid, self._address(rid).address, reason)
-        self._changed()
 
     def _log_fencing(self, rid: int, level: int, text: str) -> None:
         self._log(level, f"client {self._address(rid)} {text}, fencing rid {rid:016x}")
