@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 import re
@@ -10,6 +11,7 @@ from dataclasses import dataclass
 
 import trio
 
+from scoutfs.client.connection.renewals import NodeEnded
 from scoutfs.client.node_lifecycle import Departure
 from scoutfs.log import Log
 from scoutfs.mount.control.control_dentry import ControlDentry
@@ -95,8 +97,11 @@ class Startup:
     def _give_up(self, seconds: float) -> MountFailure:
         if self._steps.ending.is_set():
             return MountFailure(ExitCode.INTERRUPTED, "interrupted while waiting for a server; unmounted again")
-        reason = self._waiting_text().strip() or "no server is responding"
-        text = f"not usable within {seconds:.0f} s: {reason}"
+        if self._client.ended.is_set():
+            text = f"stopped while waiting for a server: {self._client.lease.ended}"
+        else:
+            reason = self._waiting_text().strip() or "no server is responding"
+            text = f"not usable within {seconds:.0f} s: {reason}"
         self._log(logging.ERROR, text)
         self._steps.request_end(Departure.ASKED)
         return MountFailure(ExitCode.FAILURE, f"{text}; unmounted again")
@@ -120,14 +125,15 @@ class Startup:
         return self._client.refusal or refusal
 
     async def _is_usable_within(self, seconds: float, say: Callable[[str], None]) -> bool:
-        """Return True if the node connects to a server within `seconds`, and before it is asked to shut down."""
+        """Return True if the node connects to a server within `seconds`, and before it is fenced or asked to leave."""
         is_usable = False
         with trio.move_on_after(seconds):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(cancel_on, self._steps.ending, nursery.cancel_scope)
                 nursery.start_soon(self._explain_wait, say)
-                await self._client.wait_usable()
-                is_usable = True
+                with contextlib.suppress(NodeEnded):
+                    await self._client.wait_usable()
+                    is_usable = True
                 nursery.cancel_scope.cancel()
         return is_usable
 

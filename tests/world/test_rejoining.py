@@ -10,6 +10,7 @@ from dataclasses import replace
 import pytest
 
 from scoutfs.format.quorum import Mark
+from scoutfs.mount.host.daemonize import ExitCode
 from scoutfs.storage.confirmations import confirm
 from scoutfs.storage.creation import NewVolume
 from tests.mount.requests import Failed
@@ -249,3 +250,15 @@ def test_changed_options_apply_and_survive_a_rejoin(world: World) -> None:
     assert len(client.run(inode_groups, "before")) == 3
     world.await_rejoin(client, fence(world, client))
     assert len(client.run(inode_groups, "after")) == 3
+
+
+@simulated
+def test_mount_command_reports_a_fence_during_its_wait(world: World) -> None:
+    host, _, _ = world.create(3)
+    command = host.start_mount("quorum_slot_nr=0,wait=60")
+    world.await_log(host, "mounted")
+    for disk in host.adapter.target.disks.values():
+        disk.keys.clear()
+    assert not command.wait()
+    assert command.exit_status == ExitCode.FAILURE
+    assert "this node was fenced; unmounted again" in command.refusal
