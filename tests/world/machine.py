@@ -317,6 +317,12 @@ class Machine:
 
     # -- faults --------------------------------------------------------------------------------------------------------
 
+    @property
+    def has_fault(self) -> bool:
+        """True while it is paused, or cut off from the network or the storage."""
+        is_cut = self.address not in self.world.network.cards_up
+        return is_cut or self._is_paused or self.adapter.is_hung or self.adapter.is_failing
+
     def cut(self) -> None:
         """Disconnect its network."""
         self.note("cut")

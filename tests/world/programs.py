@@ -27,6 +27,9 @@ NAMES = ("name", "a/name", "b/name")
 """Names that programs replace and remove."""
 LOCK = "a/lock"
 
+REJOIN_TIME = 8.0
+"""Seconds for which an idle program waits for a rejoin after the fault of its host has ended."""
+
 _RECORD = struct.Struct("=8sQ")
 _MAGIC = b"record: "
 
@@ -72,6 +75,8 @@ class Program:
         while goes_on() and self._calls.mount.is_attached and not self._calls.mount.connection.has_ended:
             self.attempt(self._random.choices(actions, weights)[0])
             self._world.sleep(self._random.expovariate(1 / pause))
+            if self._unsynced and self._sometimes_outlast_fault():
+                self.attempt(self.sync_later)
 
     def read_everything(self) -> None:
         """Read all registers; no call may fail."""
@@ -211,7 +216,8 @@ class Program:
         """Sync earlier changes as PostgreSQL does, through a new descriptor, or with syncfs(2)."""
         self._sometimes_idle()
         if self._unsynced and self._random.random() < 0.7:
-            path = self._random.choice(self._unsynced)[0]
+            # Older changes were probably committed anyway.
+            path = self._random.choice(self._unsynced[-2:])[0]
             if path in (*SPARSE_FILES, *LOGS):
                 with self._opened(path, os.O_RDONLY) as file:
                     self._sync(path, lambda: self._calls.fsync(file))
@@ -228,6 +234,7 @@ class Program:
             holder = self._model.lock_granted(self._node)
             try:
                 self._world.sleep(self._random.choice((0.01, 0.1, 1.0, 15.0)) * self._random.random())
+                self._sometimes_outlast_fault()
                 started = self._world.now
                 with self._opened("b/journal", os.O_WRONLY | os.O_CREAT) as journal:
                     self._calls.write(journal, 0, b"x")
@@ -286,3 +293,17 @@ class Program:
         """Idle now and then, so that faults find open files, mappings and unsynced changes."""
         if self._random.random() < 0.1:
             self._world.sleep(self._random.choice((0.1, 2.0, 10.0)) * self._random.random())
+        self._sometimes_outlast_fault()
+
+    def _sometimes_outlast_fault(self) -> bool:
+        """If the host has a fault, mostly stay idle until the node has rejoined.  Return True if it stayed idle.
+
+        A program that keeps working gets an error, and so learns of a fence.  The dangerous one notices nothing.
+        """
+        host = self._host
+        if not (host.has_fault or self._node.may_have_lost_changes) or self._random.random() < 0.3:
+            return False
+        while host.has_fault:
+            self._world.sleep(0.5)
+        self._world.sleep(REJOIN_TIME * self._random.uniform(0.3, 1.0))
+        return True
