@@ -145,12 +145,14 @@ class RootGuard:
             # The current permissions will never be known.  The handler gets the same error if it affects the request.
             pass
         except DeviceError:
-            self._spare_mounts(request)
-            raise
+            # The handler confirms such a name if it gets the same error, see `directory_names`.  EINTR would spare the
+            # mounts too, but programs would repeat the call for as long as the device fails.
+            if not self._may_detach_mounts(request):
+                raise
         else:
             if self.is_in_doubt() and not self._admits(root, request):
-                self._spare_mounts(request)
-                raise OSError(errno.EACCES, os.strerror(errno.EACCES))
+                number = errno.EINTR if self._may_detach_mounts(request) else errno.EACCES
+                raise OSError(number, os.strerror(number))
         result = handler()
         return await result if inspect.isawaitable(result) else result
 
@@ -174,13 +176,12 @@ class RootGuard:
         acl = parse_acl(root.acl, "root directory") if self._acl and root.acl is not None else None
         return may_access(root.inode, needed, caller.uid, caller.groups, acl, root=-1)
 
-    def _spare_mounts(self, request: Request) -> None:
-        """Raise OSError (EINTR) if the failing request is the lookup of a name that may have mounts below it.
+    def _may_detach_mounts(self, request: Request) -> bool:
+        """Return True if a request is the lookup of a name that may have mounts below it.
 
-        With any other error, most versions of Linux would detach those mounts (spec 05 §10.5).
+        If it fails with any error but EINTR, most versions of Linux detach those mounts (spec 05 §10.5).
         """
-        if request.name == "lookup" and self._may_lead_to_mounts(request.arguments[1]):
-            raise OSError(errno.EINTR, os.strerror(errno.EINTR))
+        return request.name == "lookup" and self._may_lead_to_mounts(request.arguments[1])
 
 
 def _needed(request: Request) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 
 import pytest
@@ -48,7 +49,8 @@ def test_read_error_does_not_detach_a_mount_below_the_volume(world: World, is_ro
     if is_root_changed:
         leader.run(SystemCalls.mkdir, "new")
     client.fail_storage()
-    with pytest.raises(Failed):
+    with pytest.raises(Failed) as failure:
         client.run(SystemCalls.open, "top/secrets/file", os.O_RDONLY)
+    assert failure.value.errno == errno.EIO
     client.heal()
     assert client.run(SystemCalls.read_file, "top/secrets/file") == b"data"
