@@ -331,6 +331,11 @@ class PageCacheInvalidator:
         """
         await self._drop_ranges(ino, [(start, end)])
 
+    async def drop_mappable(self) -> None:
+        """Write back and invalidate the pages of all files that may have a writable mapping."""
+        for ino in [ino for ino, found in self._inodes.items() if found.writers]:
+            await self.drop(ino)
+
     async def _drop_ranges(self, ino: int, ranges: Sequence[tuple[int, int]]) -> None:
         """Invalidate (start, end) ranges of a file, starting over whenever a request stalls on one of their pages."""
         found = self._inodes.get(ino)

@@ -32,6 +32,8 @@ from scoutfs.mount.readwrite.project_space import ProjectSpace
 from scoutfs.mount.session.kernel_connection import KernelConnection
 from scoutfs.mount.session.preflight import Prepared
 
+WRITE_BACK_REPORT_DELAY = 2.0
+"""Seconds after which a leaving node reports that it is still writing back memory-mapped files."""
 LOANS_TIMEOUT = 5.0
 """Seconds for which an unmount tries to free the blocks on loan.  Without a server, that could block forever."""
 COMMIT_INTERVAL = 2.0
@@ -145,6 +147,8 @@ class ReadWriteAccess:
         return ""
 
     async def leave(self, report_delay: Callable[[str], None], *, is_in_use: bool) -> None:
+        if is_in_use:
+            await self._write_back_mappings(report_delay)
         with trio.move_on_after(LOANS_TIMEOUT):
             await self.runner.backed.leave()
         if not is_in_use:
@@ -161,6 +165,18 @@ class ReadWriteAccess:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._report_failures, report_delay)
             await self._client.leave(report_unless_failing)
+            nursery.cancel_scope.cancel()
+
+    async def _write_back_mappings(self, report_delay: Callable[[str], None]) -> None:
+        """Write back the stores to mappings, which Linux does by itself only when the last mount goes away."""
+
+        async def report() -> None:
+            await trio.sleep(WRITE_BACK_REPORT_DELAY)
+            report_delay("memory-mapped files are being written back")
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(report)
+            await self.cache.pages.drop_mappable()
             nursery.cancel_scope.cancel()
 
     def record_losses(self, lost: LostChanges) -> int:

@@ -36,6 +36,17 @@ def test_file_that_is_open_during_an_unmount_is_never_read_stale(world: World) -
     assert not [line for line in client.log if "internal error" in line]
 
 
+@simulated
+def test_store_to_a_mapping_survives_an_unmount_of_a_busy_mount(world: World) -> None:
+    leader, client = world.start(1, 1)
+    leader.run(SystemCalls.write_file, "file", b"old", syncs=True)
+    program = client.shell()
+    file = program.call("open", "file", os.O_RDWR)
+    program.call("access_mapping", file, 0, ord("O"))
+    client.unmount()
+    assert leader.run(SystemCalls.read_file, "file") == b"Old"
+
+
 @pytest.mark.parametrize("is_root_changed", [False, True])
 @simulated
 def test_read_error_does_not_detach_a_mount_below_the_volume(world: World, is_root_changed: bool) -> None:
