@@ -134,12 +134,20 @@ class Leaving:
     async def _detach(self) -> None:
         self._detaching.set()
         if not self._session_over.is_set():
+            await self._detach_own_mount()
+        self._release_directory()
+
+    async def _detach_own_mount(self) -> None:
+        # umount(2) takes a path, at which there may be another filesystem by now.
+        if self._kernel.is_mounted():
             try:
                 await offload(self._kernel.detach, tier=Tier.REQUEST)
             except AttachError as error:
                 self._log(logging.WARNING, f"{error}: detaching it lazily, open files return errors from now on")
                 await self._detach_lazily()
-        self._release_directory()
+        elif self._kernel.may_be_shown():
+            text = f"the mount at {self._kernel.directory} was moved or covered"
+            self._log(logging.WARNING, f"{text}: it returns errors from now on; unmount it by hand")
 
     async def _detach_lazily(self) -> None:
         try:

@@ -245,6 +245,18 @@ def test_a_signal_detaches_a_busy_mount(cluster: Cluster):
         assert not mount.is_mounted()
 
 
+def test_a_signal_spares_another_filesystem_at_the_mount_point(cluster: Cluster):
+    mount = cluster.mount(cluster.volume(1, loop=False), 0, "wait=20")
+    subprocess.run(["mount", "-t", "tmpfs", "other", mount.directory], check=True, timeout=20)
+    try:
+        (mount.directory / "file").write_text("contents")
+        mount.kill(signal.SIGTERM, "mount")
+        wait_until(mount.processes_gone, "the end of the processes")
+        assert (mount.directory / "file").read_text() == "contents"
+    finally:
+        syscalls.detach(str(mount.directory), lazy=True)
+
+
 def quorum_events(device: str, slot: int) -> bytes:
     """Return the 4 KiB of a slot's quorum block, read with direct I/O."""
     fd = os.open(device, os.O_RDONLY | os.O_DIRECT)
