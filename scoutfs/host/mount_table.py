@@ -23,6 +23,7 @@ class MountEntry:
     root: directory of the filesystem that is visible at `target`
     target: mount point
     options: options of the filesystem, the same for all its mount points
+    parent_id: ID of the mount that contains `target`, or that this one covers
     """
 
     mount_id: int
@@ -32,6 +33,7 @@ class MountEntry:
     type: str
     source: str
     options: str = ""
+    parent_id: int = 0
 
     @property
     def is_scoutfs(self) -> bool:
@@ -54,14 +56,19 @@ def mount_table(text: str | None = None) -> list[MountEntry]:
             fields = left.split(" ")
             kind, source, *options = right.split(" ")
             root, target = map(unescaped, fields[3:5])
-            entries.append(MountEntry(int(fields[0]), fields[2], root, target, kind, unescaped(source), *options[:1]))
+            mount_id, parent_id = map(int, fields[:2])
+            given = options[0] if options else ""
+            entries.append(MountEntry(mount_id, fields[2], root, target, kind, unescaped(source), given, parent_id))
     return entries
 
 
 def mounted_at(target: str, table: list[MountEntry] | None = None) -> MountEntry | None:
     """Return the topmost mount at the absolute path `target`, None if there is none."""
     entries = mount_table() if table is None else table
-    return next((entry for entry in reversed(entries) if entry.target == target), None)
+    stack = [entry for entry in entries if entry.target == target]
+    # The order of the table is not enough, because an older mount can be moved onto a newer one.
+    covered = {entry.parent_id for entry in stack if entry.parent_id != entry.mount_id}
+    return next((entry for entry in reversed(stack) if entry.mount_id not in covered), None)
 
 
 def mount_of(path: str, table: list[MountEntry]) -> MountEntry | None:
@@ -71,7 +78,7 @@ def mount_of(path: str, table: list[MountEntry]) -> MountEntry | None:
         is_inside = path == mount.target or path.startswith(mount.target.rstrip("/") + "/")
         if is_inside and (best is None or len(mount.target) >= len(best.target)):
             best = mount
-    return best
+    return None if best is None else mounted_at(best.target, table)
 
 
 def recorded_options() -> dict[str, str]:

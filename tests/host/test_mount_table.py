@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from scoutfs.host.mount_table import MountEntry, metadata_path, mount_table, mounted_at
+from scoutfs.host.mount_table import MountEntry, metadata_path, mount_of, mount_table, mounted_at
 
 TABLE = """\
 22 28 0:21 / /proc rw,nosuid shared:12 - proc proc rw
@@ -21,8 +21,14 @@ TABLE = """\
 def test_table():
     entries = mount_table(TABLE)
     assert [entry.target for entry in entries] == ["/proc", "/", "/mnt/a b", "/mnt/a b", "/mnt/tab\tnew\nline\\040#"]
-    assert entries[2] == MountEntry(40, "0:52", "/", "/mnt/a b", "fuse.scoutfs", "/dev/loop 7", "rw,user_id=0")
+    assert entries[2] == MountEntry(40, "0:52", "/", "/mnt/a b", "fuse.scoutfs", "/dev/loop 7", "rw,user_id=0", 28)
     assert entries[1].type == "ext4"
+
+
+def test_an_older_mount_that_was_moved_on_top_is_the_topmost():
+    entries = mount_table("30 40 0:50 / /mnt rw - tmpfs none rw\n40 28 0:52 / /mnt rw - fuse.scoutfs /dev/loop7 rw\n")
+    assert mounted_at("/mnt", entries).type == "tmpfs"
+    assert mount_of("/mnt/file", entries).type == "tmpfs"
 
 
 def test_the_topmost_mount_is_returned():
