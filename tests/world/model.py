@@ -104,7 +104,7 @@ class Model:
         """Registers by any key.  The initial value of each one is None."""
         self.reads = 0
         self._world = world
-        self._lock_holders: list[LockHolder] = []
+        self.lock_holders: list[LockHolder] = []
         self._failures: list[tuple[NodeHistory, float, str]] = []
 
     # -- visibility and durability -------------------------------------------------------------------------------------
@@ -152,17 +152,17 @@ class Model:
         if node.may_have_lost_changes:
             # The program learns only now of a grant from before the fence.
             return holder
-        for other in self._lock_holders:
+        for other in self.lock_holders:
             assert other.node.may_have_lost_changes or other.node.fails_since < math.inf, (
                 f"{node.machine} was granted the lock that {other.node.machine} holds"
             )
             other.replaced_at = self._world.now
-        self._lock_holders = [holder]
+        self.lock_holders = [holder]
         return holder
 
     def lock_released(self, holder: LockHolder) -> None:
         """Record that a program is about to give up the lock."""
-        self._lock_holders = [other for other in self._lock_holders if other is not holder]
+        self.lock_holders = [other for other in self.lock_holders if other is not holder]
 
     def changed_under_lock(self, holder: LockHolder, started: float) -> None:
         """Judge a synced change, begun at a time, by a program that believes that it holds the lock."""

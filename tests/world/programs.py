@@ -27,8 +27,8 @@ NAMES = ("name", "a/name", "b/name")
 """Names that programs replace and remove."""
 LOCK = "a/lock"
 
-REJOIN_TIME = 8.0
-"""Seconds for which an idle program waits for a rejoin after the fault of its host has ended."""
+REJOIN_TIME = 15.0
+"""Seconds for which an idle program waits at most for a rejoin after the fault of its host has ended."""
 
 _RECORD = struct.Struct("=8sQ")
 _MAGIC = b"record: "
@@ -305,5 +305,7 @@ class Program:
             return False
         while host.has_fault:
             self._world.sleep(0.5)
-        self._world.sleep(REJOIN_TIME * self._random.uniform(0.3, 1.0))
+        deadline = self._world.now + REJOIN_TIME
+        while self._node.may_have_lost_changes and host.node is self._node and self._world.now < deadline:
+            self._world.sleep(0.5)
         return True

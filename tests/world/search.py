@@ -24,6 +24,8 @@ DURATION = 90.0
 """Virtual seconds for which faults are injected."""
 STATE_TIMEOUT = 10.0
 """Seconds in which `df` and `.scoutfs` have to answer."""
+FENCE_TIME = 20.0
+"""Seconds after which a node without a network has been fenced, if the others have a majority."""
 PROGRAMS = 2
 """Number of programs on each mount."""
 
@@ -60,6 +62,8 @@ class Search:
         events = [getattr(self, name) for name in dir(self) if name.startswith(("fault_", "admin_"))]
         weights = [self.random.random() ** 3 for _ in events]
         interval = self.random.choice((1.0, 3.0, 8.0))
+        # If most hosts have a fault most of the time, no node is ever fenced or rejoins.
+        overlap = self.random.choice((1, 1, 2, len(self.hosts) + 1))
         end = self.world.now + duration
         next_event = self.world.now + 1.0
         while self.world.now < end:
@@ -67,7 +71,7 @@ class Search:
             if self.world.now >= next_event:
                 [event] = self.random.choices(events, weights)
                 host = self.random.choice(self.hosts)
-                if host.is_on:
+                if host.is_on and len(self._heal_at) < overlap:
                     self.injected[event.__name__] += 1
                     event(host)
                     self.ask_for_state(self.random.choice(self.hosts))
@@ -162,6 +166,13 @@ class Search:
     def fault_cut(self, host: Machine) -> None:
         host.cut()
         self._lasts(host)
+
+    def fault_cut_until_fenced(self, host: Machine) -> None:
+        """Cut a host off for long enough to be fenced, preferably the one that holds the file lock."""
+        holders = [holder.node.machine for holder in self.model.lock_holders if holder.node.machine.is_on]
+        host = self.random.choice([host, *holders, *holders])
+        host.cut()
+        self._heal_at[host] = self.world.now + FENCE_TIME
 
     def fault_one_way_link(self, host: Machine) -> None:
         other = self.random.choice([other for other in self.hosts if other is not host])
