@@ -331,10 +331,13 @@ class PageCacheInvalidator:
         """
         await self._drop_ranges(ino, [(start, end)])
 
-    async def drop_mappable(self) -> None:
-        """Write back and invalidate the pages of all files that may have a writable mapping."""
-        for ino in [ino for ino, found in self._inodes.items() if found.writers]:
-            await self.drop(ino)
+    async def drop_mappable(self) -> list[int]:
+        """Write back and invalidate the pages of all files that may have a writable mapping.
+
+        Returns the files that may still have dirty pages, because their write-back is waiting for offline data.
+        """
+        inos = [ino for ino, found in self._inodes.items() if found.writers]
+        return [ino for ino in inos if not await self.write_back(ino, (0, SIZE_MAX))]
 
     async def _drop_ranges(self, ino: int, ranges: Sequence[tuple[int, int]]) -> None:
         """Invalidate (start, end) ranges of a file, starting over whenever a request stalls on one of their pages."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from typing import Any
@@ -64,6 +65,7 @@ class ReadWriteAccess:
     ) -> None:
         self._options = options
         self._kernel = kernel
+        self._log = log
         self._file_locks = None if options.given.local_lock else client.share_file_locks()
         self._client = VolumeClient(prepared.volume, client, log)
         self._background = Background(self._client, log)
@@ -172,11 +174,12 @@ class ReadWriteAccess:
 
         async def report() -> None:
             await trio.sleep(WRITE_BACK_REPORT_DELAY)
-            report_delay("memory-mapped files are being written back")
+            report_delay(self.waiting_for or "memory-mapped files are being written back")
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(report)
-            await self.cache.pages.drop_mappable()
+            for ino in await self.cache.pages.drop_mappable():
+                self._log(logging.ERROR, f"inode {ino} is waiting for offline data: stores to its mappings may be lost")
             nursery.cancel_scope.cancel()
 
     def record_losses(self, lost: LostChanges) -> int:
