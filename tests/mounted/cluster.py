@@ -6,6 +6,7 @@ All processes, mounts and loop devices are removed at the end, whatever the test
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import json
 import os
 import random
@@ -69,7 +70,22 @@ def in_mount_namespace(directory: Path, script: str) -> list[str]:
     """
     others = f"""$3 ~ /^fuse(blk)?[.]scoutfs$/ && index($2, "{directory}/") != 1 {{print $2}}"""
     detach = f"awk '{others}' /proc/self/mounts | xargs -r umount -i -n -c -l 2>/dev/null"
-    return ["unshare", "--mount", "--propagation", "private", "sh", "-c", f"{detach}\n{script}"]
+    locked = ["sh", "-c", 'exec 9<"$0" && flock --shared 9 && exec "$@"', __file__]
+    return [*locked, "unshare", "--mount", "--propagation", "private", "sh", "-c", f"{detach}\nexec 9<&-\n{script}"]
+
+
+@contextlib.contextmanager
+def no_copies_of_mounts() -> Iterator[None]:
+    """Return a context in which no `in_mount_namespace` command of another test has a copy of our mounts.
+
+    While such a copy exists, umount(2) returns without telling the node.
+    """
+    with open(__file__) as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        try:
+            yield
+        finally:
+            fcntl.flock(file, fcntl.LOCK_UN)
 
 
 Scenarios = Callable[[Mapping[str, Callable[[], object]]], None]

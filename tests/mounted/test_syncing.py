@@ -13,7 +13,7 @@ import pytest
 
 from scoutfs.mount.host import fuseblk, loop_devices
 from scoutfs.mount.session.writable import COMMIT_INTERVAL
-from tests.mounted.cluster import Cluster, Mount, Scenarios, in_mount_namespace, wait_until
+from tests.mounted.cluster import Cluster, Mount, Scenarios, in_mount_namespace, no_copies_of_mounts, wait_until
 
 needs_fuseblk = pytest.mark.skipif(
     not fuseblk.is_supported(), reason="the kernel passes on sync(2) only from Linux 6.18 on"
@@ -42,7 +42,8 @@ def assert_nothing_is_lost_after(command: str, cluster: Cluster) -> None:
     volume = cluster.volume(1, loop=False)
     mount = cluster.mount(volume, 0, "wait=20")
     change(mount.directory)
-    subprocess.run([*command.split(), *([] if command == "sync" else [mount.directory])], check=True, timeout=60)
+    with no_copies_of_mounts():
+        subprocess.run([*command.split(), *([] if command == "sync" else [mount.directory])], check=True, timeout=60)
     mount.kill(signal.SIGKILL)
     wait_until(mount.processes_gone, "the end of the processes")
     if mount.is_mounted():
