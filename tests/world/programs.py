@@ -273,8 +273,11 @@ class Program:
         file = self._calls.open(path, flags)
         try:
             yield file
-        finally:
+        except Failed:
             self._calls.close(file)
+            raise
+        # Not in a `finally` clause, where an error of close(2) would replace the verdict of the model.
+        self._calls.close(file)
 
     def _write(self, covered_by: str, key: object, value: object, call: Callable[..., object], *arguments: object):
         write = self._model.write(key, value, self._node, lambda: call(*arguments))
