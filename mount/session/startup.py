@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import math
 import re
@@ -84,8 +83,11 @@ class Startup:
             await self._control.cached.wait()
         if command is None:
             return None
-        if command.wait is not None and not await self._is_usable_within(command.wait, command.say):
-            return self._give_up(command.wait)
+        try:
+            if command.wait is not None and not await self._is_usable_within(command.wait, command.say):
+                return self._time_out(command.wait)
+        except NodeEnded as error:
+            return self._give_up(f"stopped while waiting for a server: {error}")
         if refusal := await self._refusal_within(command.wait or ADMISSION_TIMEOUT):
             self._steps.request_end(Departure.ASKED)
             return MountFailure(ExitCode.FAILURE, refusal)
@@ -94,14 +96,13 @@ class Startup:
         command.ready()
         return None
 
-    def _give_up(self, seconds: float) -> MountFailure:
+    def _time_out(self, seconds: float) -> MountFailure:
         if self._steps.ending.is_set():
             return MountFailure(ExitCode.INTERRUPTED, "interrupted while waiting for a server; unmounted again")
-        if self._client.ended.is_set():
-            text = f"stopped while waiting for a server: {self._client.lease.ended}"
-        else:
-            reason = self._waiting_text().strip() or "no server is responding"
-            text = f"not usable within {seconds:.0f} s: {reason}"
+        reason = self._waiting_text().strip() or "no server is responding"
+        return self._give_up(f"not usable within {seconds:.0f} s: {reason}")
+
+    def _give_up(self, text: str) -> MountFailure:
         self._log(logging.ERROR, text)
         self._steps.request_end(Departure.ASKED)
         return MountFailure(ExitCode.FAILURE, f"{text}; unmounted again")
@@ -125,16 +126,24 @@ class Startup:
         return self._client.refusal or refusal
 
     async def _is_usable_within(self, seconds: float, say: Callable[[str], None]) -> bool:
-        """Return True if the node connects to a server within `seconds`, and before it is fenced or asked to leave."""
+        """Return True if the node connects to a server within `seconds`, and before it is asked to leave.
+
+        Raises NodeEnded if it is fenced first.
+        """
         is_usable = False
+        ended = None
         with trio.move_on_after(seconds):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(cancel_on, self._steps.ending, nursery.cancel_scope)
                 nursery.start_soon(self._explain_wait, say)
-                with contextlib.suppress(NodeEnded):
+                try:
                     await self._client.wait_usable()
                     is_usable = True
+                except NodeEnded as error:
+                    ended = error  # the nursery would wrap it in an exception group
                 nursery.cancel_scope.cancel()
+        if ended is not None:
+            raise ended
         return is_usable
 
     async def _explain_wait(self, say: Callable[[str], None]) -> None:
