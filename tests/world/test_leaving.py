@@ -11,7 +11,7 @@ from scoutfs.server import clients
 from tests.world import steps
 from tests.world.machine import Machine
 from tests.world.system_calls import SystemCalls
-from tests.world.world import World, simulated
+from tests.world.world import World, simulate, simulated
 
 LIMIT = 10.0
 """Seconds in which every unmount ends, even if other nodes are dead or stay mounted."""
@@ -97,6 +97,13 @@ def test_writer_continues_with_the_next_member(world: World) -> None:
     world.wait_until(lambda: len(acknowledged) > size + 100, "further writes", steps.DEADLINE)
     writer.process.kill()
     assert steps.read(leader, "file").startswith(acknowledged)
+
+
+def test_farewell_of_the_last_member_may_coincide_with_an_eviction_step() -> None:
+    """The two meet with about every third seed."""
+    for seed in range(1, 9):
+        run = simulate(test_writer_continues_with_the_next_member.__wrapped__, seed)
+        assert not run.failure, run.report()
 
 
 @simulated
