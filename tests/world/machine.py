@@ -131,7 +131,7 @@ class MountCommand:
 
 
 class NodeHistory:
-    """What has happened to one node, as an observer of its host and of the storage sees it."""
+    """History of one node, as an observer of its host and of the storage sees it."""
 
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
