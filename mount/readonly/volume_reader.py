@@ -1,8 +1,8 @@
 """Asynchronous, lock-free queries of a volume's files, for read-only nodes.
 
 A query that the block cache can answer runs immediately in the event loop.  The others run in a worker thread, one at a
-time.  The tree roots come from the server, or from the superblock if there is no cluster.  They are polled at most once
-a second for queries, and again after each read of file data.
+time.  The tree roots come from the server, or from the superblock if there is no cluster.  They are polled at most
+twice a second for queries, and again after each read of file data.
 """
 
 from __future__ import annotations
@@ -22,8 +22,14 @@ from scoutfs.metadata.snapshot import Roots
 from scoutfs.storage.transfers import Transfer, Transfers
 from scoutfs.storage.volume import Volume
 
-LOOK_INTERVAL = 1.0
-"""Maximum age of the roots, in seconds.  It is also the timeout of replies while the volume may change."""
+MAX_LAG = 1.0
+"""Seconds by which a program's view may lag behind the commits (docs/guarantees.md)."""
+
+LOOK_INTERVAL = MAX_LAG / 2
+"""Maximum age of the roots, in seconds.  It is also the timeout of replies while the volume may change.
+
+The two add up: the kernel caches a reply for its whole timeout, even if the roots were about to expire.
+"""
 
 UNCHANGING_TIMEOUT = 3600.0
 """Timeout of replies, in seconds, if no node is expected to write to the volume."""

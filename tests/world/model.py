@@ -29,8 +29,8 @@ from tests.mount.requests import Failed
 from tests.world.machine import NodeHistory
 from tests.world.world import World
 
-READ_ONLY_DELAY = 2.1
-"""Seconds by which a read-only node may lag behind the commits: the age of its roots, plus the timeout of a reply."""
+READ_ONLY_DELAY = 1.1
+"""Seconds by which a read-only node may lag behind the commits."""
 NOTICE = 0.5
 """Seconds that a node gets for invalidating its caches after a pause, and for logging a fence."""
 
