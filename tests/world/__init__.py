@@ -10,9 +10,11 @@
 | `stdlib` | the standard library's clocks, threads, sockets and random numbers, in terms of the above |
 | `libc`, `descriptor_calls` | the file calls of unchanged programs, in terms of `system_calls` |
 | `commands` | the real `scoutfs archive`, `scoutfs quota` and `fsck.scoutfs`, and the archive service |
+| `inside` | nothing: it runs code of a test in the event loop of a real node |
 | `world` | the cluster, with the faults and the commands of an administrator |
 
 `steps` has the steps and checks that scenarios share, and `writers` has programs that run beside them.
+`operations` changes files below FUSE, through `inside`.
 
 `search` runs random programs, faults and commands, and `model` judges them by docs/guarantees.md.
 `archive_search` adds the archiver and a quota.

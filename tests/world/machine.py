@@ -20,13 +20,11 @@ from scoutfs.tools.cluster.network import SMALL_PACKET
 from tests.mount.requests import Failed
 from tests.world.descriptors import error
 from tests.world.host import DEVICE, SimulatedHost
+from tests.world.inside import PATIENCE, Inside
 from tests.world.linux import Mount
 from tests.world.scheduler import Process, Thread, WaitQueue
 from tests.world.storage import DATA, META, Adapter
 from tests.world.system_calls import SystemCalls
-
-PATIENCE = 300.0
-"""Virtual seconds after which a wait of the scenario counts as a hang."""
 
 _TCP_IP_HEADERS = 52
 _HEX_DEVICE = ":".join(f"{int(number):02x}" for number in DEVICE.split(":"))
@@ -200,7 +198,9 @@ class Machine:
         self.command: MountCommand | None = None
         """Latest run of mount.scoutfs."""
         self.node: NodeHistory | None = None
-        """Latest node of its mounts."""
+        """History of the latest node of its mounts."""
+        self.inside: Inside | None = None
+        """Objects and event loop of that node."""
         self.resumed_at = -math.inf
         """Time at which its last pause has ended; infinite during one."""
         self.storage_failed_until = -math.inf

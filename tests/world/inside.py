@@ -1,0 +1,109 @@
+"""Access to the inside of a running node, for tests of behavior that system calls cannot provoke or observe."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable
+from typing import Any, Generic, TypeVar
+
+import outcome
+import trio
+
+from scoutfs.client.background.worker import Background
+from scoutfs.client.connection.client import Client
+from scoutfs.client.volume.volume_client import VolumeClient
+from scoutfs.mount.session import setup, wiring
+from scoutfs.mount.session.node import Node
+from tests.world.scheduler import Scheduler, WaitQueue
+
+PATIENCE = 300.0
+"""Virtual seconds after which a wait of the scenario counts as a hang."""
+
+_Result = TypeVar("_Result")
+
+
+class TaskCancelled(Exception):
+    """End of a task without a result: the scenario has cancelled it, or its node has ended."""
+
+
+class Task(Generic[_Result]):
+    """Function that runs in the event loop of a node."""
+
+    def __init__(self, inside: Inside, function: Callable[..., Any], arguments: tuple[Any, ...]) -> None:
+        self._name = getattr(function, "__name__", "a task")
+        self._token = inside.token
+        self._scope = trio.CancelScope()
+        self._outcome: outcome.Outcome | None = None
+        self._ended = WaitQueue(inside.scheduler)
+        self._token.run_sync_soon(trio.lowlevel.spawn_system_task, self._run, function, arguments)
+
+    @property
+    def has_ended(self) -> bool:
+        return self._outcome is not None
+
+    def cancel(self) -> None:
+        self._token.run_sync_soon(self._scope.cancel)
+
+    def result(self, timeout: float = PATIENCE) -> _Result:
+        """Wait for the end, and return the result or raise the exception.  Call this only once."""
+        assert self._ended.wait_for(lambda: self.has_ended, timeout), f"{self._name} hangs"
+        return self._outcome.unwrap()
+
+    async def _run(self, function: Callable[..., Any], arguments: tuple[Any, ...]) -> None:
+        ending: outcome.Outcome = outcome.Error(TaskCancelled(self._name))
+        try:
+            with self._scope:
+                result = function(*arguments)
+                ending = outcome.Value(await result if inspect.isawaitable(result) else result)
+        except Exception as error:  # noqa: BLE001 - `result` raises it
+            ending = outcome.Error(error)
+        finally:
+            self._outcome = ending
+            self._ended.wake_all()
+
+
+class Inside:
+    """Real `Node` and its event loop.
+
+    A scenario may read its objects directly, since only one simulated thread runs at a time.  Anything that changes
+    them, or needs trio, goes through `call` or `start`.  Such changes bypass the caches of the simulated Linux.
+    """
+
+    def __init__(self, node: Node, scheduler: Scheduler) -> None:
+        self.node = node
+        self.scheduler = scheduler
+        self.token = trio.lowlevel.current_trio_token()
+
+    @property
+    def client(self) -> Client:
+        """Connection to the server."""
+        return self.node.participation.client
+
+    @property
+    def files(self) -> VolumeClient:
+        """Operations, locks and transactions of a read-write node."""
+        return self.node.access._client
+
+    @property
+    def background(self) -> Background:
+        """Background work of a read-write node."""
+        return self.node.access._background
+
+    def start(self, function: Callable[..., Awaitable[_Result] | _Result], *arguments: Any) -> Task[_Result]:
+        """Start a function, which may be asynchronous, in the node's event loop."""
+        return Task(self, function, arguments)
+
+    def call(self, function: Callable[..., Awaitable[_Result] | _Result], *arguments: Any) -> _Result:
+        """Run a function to its end, see `start`."""
+        return self.start(function, *arguments).result()
+
+
+def record_nodes(scheduler: Scheduler) -> None:
+    """Make each node that is built from now on available as `inside` of its `Machine`."""
+
+    def build_node(*arguments: Any) -> Node:
+        node = wiring.build_node(*arguments)
+        scheduler.current.process.machine.inside = Inside(node, scheduler)
+        return node
+
+    setup.build_node = build_node
