@@ -98,6 +98,12 @@ class VolumeAccess(Protocol):
     async def refusal(self) -> str:
         """Return an error message if the connected server has no room for this node, otherwise an empty string."""
 
+    async def write_back_mappings(self, report_delay: Callable[[str], None], /) -> list[int]:
+        """Write back the stores to mappings, which Linux does by itself only when the last mount goes away.
+
+        Returns the inode numbers of the files whose write-back is waiting for offline data.
+        """
+
     async def leave(self, report_delay: Callable[[str], None], /, *, is_in_use: bool) -> None:
         """Commit the last changes and send the farewell, after the directory is detached.
 

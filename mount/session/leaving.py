@@ -18,11 +18,12 @@ from scoutfs.host.workers import Tier, offload
 from scoutfs.log import Log
 from scoutfs.mount.control.control_dentry import ControlDentry
 from scoutfs.mount.control.listener import ControlListener
-from scoutfs.mount.host.daemonize import notify_service_manager
+from scoutfs.mount.host.daemonize import ExitCode, notify_service_manager
 from scoutfs.mount.host.syscalls import AttachError
 from scoutfs.mount.session.access import VolumeAccess
 from scoutfs.mount.session.kernel_connection import KernelConnection
 from scoutfs.mount.session.participation import Participation
+from scoutfs.mount.session.startup import MountFailure
 from scoutfs.mount.session.steps import StepFunction, StepRunner, cancel_on
 
 USE_TIMEOUT = 3.0
@@ -67,6 +68,8 @@ class Leaving:
         force = partial(steps.request_end, Departure.FORCED)
         self.commands = ControlListener(participation.obey, steps.ending, force, self._report_use)
         """Listener on the control socket."""
+        self.failure: MountFailure | None = None
+        """Exit status and message of the mount process if the node had to give up changes in order to leave."""
 
     def functions(self) -> dict[Step, StepFunction]:
         """Return the implementations of the steps."""
@@ -159,11 +162,26 @@ class Leaving:
         # The connection outlives the directory after a lazy detach, and also while a bind mount or a clone remains.
         is_in_use = not (self._session_over.is_set() or self._kernel.is_lost())
         try:
+            if is_in_use:
+                await self._write_back_mappings()
             await self._access.leave(self.report_delay, is_in_use=is_in_use)
         except* ScoutfsError:
             if not self._client.ended.is_set():
                 raise
         return not self._client.ended.is_set()
+
+    async def _write_back_mappings(self) -> None:
+        """Write back the stores to mappings, and report those that have to be given up.
+
+        A partly offline file cannot be written: its data version would change, so the rest could never be staged.
+        """
+        unwritten = await self._access.write_back_mappings(self.report_delay)
+        if not unwritten:
+            return
+        files = ", ".join(f"inode {ino}" for ino in unwritten)
+        text = f"stores to mappings may be lost, because their write-back is waiting for offline data: {files}"
+        self._log(logging.ERROR, text)
+        self.failure = MountFailure(ExitCode.FAILURE, text)
 
     async def _confirm_end(self) -> bool:
         await self._client.confirm_end()

@@ -87,15 +87,22 @@ class Node:
                 failure = await self.startup.run(command)
                 await self.steps.run(functions | self.leaving.functions() | self.rejoining.functions())
                 if self.steps.lifecycle.step is Step.ENDED:
-                    self.leaving.commands.warn(LOSS_TEXT, partial(has_unreported_loss, mount.carried.lost_changes))
+                    self._warn_commands()
                 nursery.cancel_scope.cancel()
         lifecycle = self.steps.lifecycle
         if lifecycle.step is Step.ENDED:
-            return MountOutcome(lifecycle.is_clean, failure)
+            return MountOutcome(lifecycle.is_clean, failure or self.leaving.failure)
         if lifecycle.successor_must_leave:
             mount.host.defer_signal(signal.SIGTERM)
         assert self.rejoining.successor is not None
         return self.rejoining.successor
+
+    def _warn_commands(self) -> None:
+        """Report lost changes to the umount commands that are waiting for the node."""
+        leaving = self.leaving
+        leaving.commands.warn(LOSS_TEXT, partial(has_unreported_loss, self.mount.carried.lost_changes))
+        if leaving.failure is not None:
+            leaving.commands.warn(leaving.failure.text, lambda pid: True)
 
     async def _start_tasks(self, nursery: trio.Nursery) -> None:
         await nursery.start(self.mount.host.watch_signals, self._signaled)

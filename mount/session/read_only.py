@@ -104,6 +104,9 @@ class ReadOnlyAccess:
     async def refusal(self) -> str:
         return ""
 
+    async def write_back_mappings(self, report_delay: Callable[[str], None]) -> list[int]:
+        return []
+
     async def leave(self, report_delay: Callable[[str], None], *, is_in_use: bool) -> None:
         await self._farewell(report_delay)
 

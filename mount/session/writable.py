@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from typing import Any
@@ -65,7 +64,6 @@ class ReadWriteAccess:
     ) -> None:
         self._options = options
         self._kernel = kernel
-        self._log = log
         self._file_locks = None if options.given.local_lock else client.share_file_locks()
         self._client = VolumeClient(prepared.volume, client, log)
         self._background = Background(self._client, log)
@@ -149,8 +147,6 @@ class ReadWriteAccess:
         return ""
 
     async def leave(self, report_delay: Callable[[str], None], *, is_in_use: bool) -> None:
-        if is_in_use:
-            await self._write_back_mappings(report_delay)
         with trio.move_on_after(LOANS_TIMEOUT):
             await self.runner.backed.leave()
         if not is_in_use:
@@ -169,18 +165,16 @@ class ReadWriteAccess:
             await self._client.leave(report_unless_failing)
             nursery.cancel_scope.cancel()
 
-    async def _write_back_mappings(self, report_delay: Callable[[str], None]) -> None:
-        """Write back the stores to mappings, which Linux does by itself only when the last mount goes away."""
-
+    async def write_back_mappings(self, report_delay: Callable[[str], None]) -> list[int]:
         async def report() -> None:
             await trio.sleep(WRITE_BACK_REPORT_DELAY)
             report_delay(self.waiting_for or "memory-mapped files are being written back")
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(report)
-            for ino in await self.cache.pages.drop_mappable():
-                self._log(logging.ERROR, f"inode {ino} is waiting for offline data: stores to its mappings may be lost")
+            unwritten = await self.cache.pages.drop_mappable()
             nursery.cancel_scope.cancel()
+        return unwritten
 
     def record_losses(self, lost: LostChanges) -> int:
         inos = self._client.unsynced_inodes()

@@ -8,7 +8,11 @@ import os
 
 import pytest
 
+from scoutfs.files.data.archive import release
+from scoutfs.files.inode import BLOCK_SIZE
+from scoutfs.mount.host.daemonize import ExitCode
 from tests.mount.requests import Failed
+from tests.world.operations import Operations
 from tests.world.system_calls import SystemCalls
 from tests.world.world import World, simulated
 
@@ -45,6 +49,24 @@ def test_store_to_a_mapping_survives_an_unmount_of_a_busy_mount(world: World) ->
     program.call("access_mapping", file, 0, ord("O"))
     client.unmount()
     assert leader.run(SystemCalls.read_file, "file") == b"Old"
+    assert client.command.exit_status == ExitCode.SUCCESS
+
+
+@simulated
+def test_mount_process_fails_if_it_cannot_write_back_a_mapping(world: World) -> None:
+    """A write would change the data version, after which the offline block could never be staged."""
+    leader, client = world.start(1, 1)
+    leader.run(SystemCalls.write_file, "file", b"o" * 2 * BLOCK_SIZE, syncs=True)
+    archiver = Operations(leader)
+    ino = archiver.lookup(b"file")
+    archiver.run(release, ino, BLOCK_SIZE, BLOCK_SIZE, archiver.inode(ino).data_version)
+    program = client.shell()
+    file = program.call("open", "file", os.O_RDWR)
+    assert program.call("access_mapping", file, 0, ord("O")) == b"O"
+    client.unmount()
+    assert client.command.exit_status == ExitCode.FAILURE
+    assert f"inode {ino}" in client.command.refusal
+    assert client.node.has_left
 
 
 @pytest.mark.parametrize("is_root_changed", [False, True])
