@@ -70,6 +70,8 @@ class Rejoining:
     ) -> None:
         self.successor: NodeResources | None = None
         """Resources of the next node, once the step REGISTER has succeeded."""
+        self._successor_turn = trio.CapacityLimiter(1)
+        """Limiter for the threads that set `successor`.  A thread keeps its token even if its step is cancelled."""
         self._mount = mount
         self._log = mount.log
         self._resources = resources
@@ -191,16 +193,19 @@ class Rejoining:
             self._waits("for its devices")
 
     async def _register(self) -> bool:
-        mount = self._mount
         try:
-            if not mount.kernel.may_be_shown():
+            if not self._mount.kernel.may_be_shown():
                 raise ScoutfsError(_DETACHED, errno.ENOENT)
-            self.successor = await offload(self._resources.successor, mount.options.given, mount.host.io, self._log)
+            await offload(self._register_successor, limiter=self._successor_turn)
         except (ScoutfsError, FormatError) as error:
             self._waits(f"for its devices: {error}")
             self._registration_errors.changed("rejoin", logging.INFO, f"cannot rejoin yet, retrying: {error}")
             return False
         return True
+
+    def _register_successor(self) -> None:
+        """Set `successor`.  Blocks.  A return value would be lost if an unmount cancelled the step."""
+        self.successor = self._resources.successor(self._mount.options.given, self._mount.host.io, self._log)
 
     async def _await_commands(self) -> None:
         await self._control.release()
@@ -221,9 +226,14 @@ class Rejoining:
         self._mount.carried.take_from(operations, self._access.cache, self._steps.lifecycle.pause)
 
     async def _withdraw(self) -> None:
+        """Withdraw the successor.  If an unmount cancelled REGISTER, first wait for the thread of that step."""
+        if self.successor is not None or self._successor_turn.borrowed_tokens:
+            await offload(self._withdraw_successor, limiter=self._successor_turn)
+
+    def _withdraw_successor(self) -> None:
         successor, self.successor = self.successor, None
         if successor is not None:
-            await offload(successor.withdraw)
+            successor.withdraw()
 
     def _waits(self, text: str) -> None:
         self._steps.rejoining_text = f"; it is waiting {text}"

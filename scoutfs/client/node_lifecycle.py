@@ -78,7 +78,7 @@ class Step(Enum):
     """Final state: the successor takes over the mount."""
 
     WITHDRAW = auto()
-    """Undo the successor's registration, if REGISTER has already succeeded."""
+    """Undo the successor's registration, if REGISTER has succeeded or is still in progress."""
     RELEASE_CONTROL = auto()
     """Close the node's own descriptor of `.scoutfs`, which would keep the mount alive."""
     DETACH = auto()

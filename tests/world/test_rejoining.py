@@ -9,13 +9,14 @@ from dataclasses import replace
 
 import pytest
 
+from scoutfs.client.node_lifecycle import Step
 from scoutfs.format.quorum import Mark
 from scoutfs.mount.host.daemonize import ExitCode
 from scoutfs.storage.confirmations import confirm
 from scoutfs.storage.creation import NewVolume
 from tests.mount.requests import Failed
 from tests.world.machine import Machine, Shell
-from tests.world.storage import DATA, META
+from tests.world.storage import DATA, LATENCY, META
 from tests.world.system_calls import SystemCalls
 from tests.world.world import World, simulated
 
@@ -194,6 +195,22 @@ def test_node_waits_for_its_devices_and_longer_after_each_fence(world: World) ->
     client.heal()
     world.await_rejoin(client, rid)
     assert client.metrics["fenced"]["count"] == 5
+
+
+@simulated
+def test_unmount_during_the_registration_of_the_successor_leaves_no_key(world: World) -> None:
+    _, client = world.start(1, 1)
+    [initiator] = client.adapter.paths
+    disks = world.storage.target.disks.values()
+    old_key = int(fence(world, client), 16)
+    deadline = world.now + LONG
+    while all(disk.keys.get(initiator) in (None, old_key) for disk in disks):
+        assert world.now < deadline
+        world.sleep(LATENCY)
+    client.adapter.delay_next("write", DATA, 1.0, "mount.scoutfs")
+    assert client.inside.node.steps.lifecycle.step is Step.REGISTER
+    client.unmount()
+    assert not [disk for disk in disks if initiator in disk.keys]
 
 
 def fenced_while_the_cluster_shuts_down(world: World) -> tuple[Machine, Machine, str]:
