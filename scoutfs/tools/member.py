@@ -148,7 +148,7 @@ def _send(mount: LocalNodeState, order: Order) -> None:
 
 
 def _report(target: str | None) -> StatusReport:
-    reports = read_reports(target, Thresholds(), _READ_TIMEOUT)
+    reports = read_reports(target, Thresholds(), _READ_TIMEOUT, may_guess=False)
     if len(reports) > 1:
         raise ScoutfsError("several volumes are mounted on this host: name a mount point", errno.EINVAL)
     _quorum(reports[0])

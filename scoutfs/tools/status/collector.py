@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import errno
 import os
+import stat
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
@@ -67,11 +68,14 @@ class StateCollector:
 
     start_read: by default each read runs in a child process, which can be abandoned if it hangs
     quorum_only: read only the election state, not the trees on the device or the metrics of the mounts
+    may_guess: any path below a mount point stands for that mount, unless it can be read as an image file.  Otherwise
+        only a directory does: a command that changes a volume must not mistake an unreadable image for the mount.
     """
 
-    def __init__(self, start_read: StartRead = Isolated, *, quorum_only: bool = False) -> None:
+    def __init__(self, start_read: StartRead = Isolated, *, quorum_only: bool = False, may_guess: bool = False) -> None:
         self._start_read = start_read
         self._quorum_only = quorum_only
+        self._may_guess = may_guess
 
     def collect(self, target: str | None, timeout: float) -> list[CollectedVolume]:
         """Return the volume of a mount or a metadata device, or every mounted volume if `target` is None.
@@ -131,12 +135,14 @@ class StateCollector:
         """Return the mount that `target` names, or None to treat it as a device.  Raises NotMounted and NoAnswer."""
         path = absolute(target)
         place = _containing(mounted, path)
-        # For the quorum commands a regular file is an image, even if it is stored on another ScoutFS volume.
-        may_be_image = self._quorum_only and place is not None and path != place.directory
-        if place is not None and not may_be_image:
+        if place is not None and path == place.directory:
             return place
+        # Below a mount point there may be a directory of that volume, or the image file of another one.
+        if place is not None and self._may_guess:
+            halfway = (time.monotonic() + deadline) / 2  # leave time to read the mount
+            return None if self._is_image(path, halfway) else place
         resolved: _Resolved = self._start_read(target, _resolve, path).result(deadline)
-        if self._quorum_only and resolved.is_file:
+        if resolved.is_device:
             return None
         place = _containing(mounted, resolved.path) or place
         if place is None and resolved.control:
@@ -144,6 +150,14 @@ class StateCollector:
         if place is None and resolved.is_directory:
             raise NotMounted(f"{target}: no ScoutFS volume is mounted here", errno.ENOENT)
         return place
+
+    def _is_image(self, path: str, deadline: float) -> bool:
+        """Return True if a ScoutFS superblock can be read from `path` before the deadline."""
+        try:
+            self._start_read(path, identify, path).result(deadline)
+        except ScoutfsError:
+            return False
+        return True
 
     def _by_volume(self, chosen: list[Place], first_deadline: float, deadline: float) -> list[CollectedVolume]:
         """Read some mounts, group them by volume, and then read the metadata device of each volume."""
@@ -252,11 +266,14 @@ def _candidates(fsid: int | None, device: str, mounted: list[Place], earlier: Se
 
 @dataclass(frozen=True, slots=True)
 class _Resolved:
-    """A path without symbolic links, its file type, and its control directory (empty if it has none)."""
+    """A path without symbolic links, its file type, and its control directory (empty if it has none).
+
+    is_device: the path is certainly not a directory, so it is meant as a device or an image file
+    """
 
     path: str
     is_directory: bool
-    is_file: bool
+    is_device: bool
     control: str
 
 
@@ -271,7 +288,12 @@ def _resolve(path: str) -> _Resolved:
         control = str(control_directory(Path(resolved)))
     except ScoutfsError:
         control = ""
-    return _Resolved(resolved, os.path.isdir(resolved), os.path.isfile(resolved), control)
+    try:
+        is_directory = stat.S_ISDIR(os.stat(resolved).st_mode)
+    except OSError as error:
+        is_missing = error.errno in (errno.ENOENT, errno.ENOTDIR)
+        return _Resolved(resolved, is_directory=False, is_device=is_missing, control=control)
+    return _Resolved(resolved, is_directory=is_directory, is_device=not is_directory, control=control)
 
 
 def _device_result(read: Read | None, deadline: float) -> tuple[VolumeState | None, ScoutfsError | None]:

@@ -19,19 +19,22 @@ _ON_THE_DEVICE = "members, log trees, and leaders of other hosts"
 """Parts of a report that come only from the metadata device."""
 
 
-def read_reports(target: str | None, thresholds: Thresholds, timeout: float) -> list[StatusReport]:
+def read_reports(
+    target: str | None, thresholds: Thresholds, timeout: float, *, may_guess: bool = True
+) -> list[StatusReport]:
     """Return a report for the volume of a mount or a metadata device, or for every mounted volume if `target` is None.
 
     A report covers all mounts of its volume on this host.  A target that does not respond, or a directory without a
     mount, gives a report with that problem.
 
     timeout: seconds for all reads together
+    may_guess: see `StateCollector`
 
     Raises ScoutfsError if the target is not a usable device, or if there is no target and nothing is mounted.
     """
     deadline = time.monotonic() + timeout
     try:
-        volumes = StateCollector().collect(target, timeout)
+        volumes = StateCollector(may_guess=may_guess).collect(target, timeout)
     except NoAnswer as error:
         return [unreachable(str(error), ProblemSeverity.UNKNOWN)]
     except NotMounted as error:
