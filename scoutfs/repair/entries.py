@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import struct
 from collections import Counter
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Container, Iterator
 from enum import IntEnum
 from itertools import groupby
 from typing import NamedTuple
@@ -67,7 +67,7 @@ class Entries:
         """Number of entries renamed because their name was illegal or a duplicate."""
         self.lost_found: int | None = None
         """The inode named lost+found in the root, if any.  It is not necessarily a directory."""
-        self._names_there: set[bytes] = set()  # the names in lost+found
+        self._taken: set[tuple[int, bytes]] = set()  # (directory, name) of the entries that `free_name` must avoid
 
     def add(self, directory: int, pos: int, copy: Copy, item: BlockItem) -> None:
         """Add one copy of a directory entry.  If the item's key and value disagree on a field, the key is trusted."""
@@ -123,14 +123,12 @@ class Entries:
                 found.append(ino)
         return found
 
-    def free_name(self, name: bytes) -> bytes:
-        """Return `name` if it is unused in lost+found, otherwise the first unused `name~N`."""
-        free = name
-        number = 0
-        while free in self._names_there:
-            number += 1
-            free = name + b"~%d" % number
-        return free
+    def free_name(self, directory: int, name: bytes) -> bytes:
+        """Return `name` if it is unused in `directory`, otherwise the first unused `name~N`.  Call `write` first.
+
+        Works only for the name `LOST_FOUND` in the root, and for the names in that directory.
+        """
+        return _unused(name, lambda candidate: (directory, candidate) in self._taken)
 
     def append(self, directory: int, ino: int, name: bytes) -> None:
         """Add an entry at the end of a directory."""
@@ -167,28 +165,32 @@ class Entries:
             self._named.add(entry.ino, Reason.CHANGED_NAME)
 
     def _resolve_directory(self, positions: Iterator[list[tuple[Copy, FoundEntry]]]) -> None:
-        names: set[int] = set()
+        """Keep the entries of one directory.  Illegal and duplicate names come last, so they displace no other name."""
+        name_hashes: set[int] = set()
+        misnamed = []
         for copies in positions:
             entry = self._chosen(copies)
             if entry is None:
                 self._drop(copies[0][1])
-                continue
-            name = entry.name
-            if not is_possible_name(name) or not name:
-                name = name.replace(b"/", b"_").replace(b"\0", b"_") if name.strip(b".") else b"_"
-            number = 0
-            while hash(name) in names:
-                number += 1
-                name = entry.name[: NAME_MAX - 8] + b"~%d" % number
-            names.add(hash(name))
-            if name != entry.name:
-                self.renamed += 1
-                self._named.add(entry.ino, Reason.CHANGED_NAME)
-            entry = entry._replace(name=name)
-            if FIRST_POS <= entry.pos < _POS_MAX:
-                self._entries.add(_RECORD.pack(entry.directory, _MASK - entry.pos, 0, entry.ino, entry.seq) + name)
+            elif entry.name != _legal(entry.name) or hash(entry.name) in name_hashes:
+                misnamed.append(entry)
             else:
-                self._displaced.append(entry)
+                name_hashes.add(hash(entry.name))
+                self._keep(entry)
+        for entry in misnamed:
+            name = _unused(_legal(entry.name), lambda candidate: hash(candidate) in name_hashes)
+            name_hashes.add(hash(name))
+            self.renamed += 1
+            self._named.add(entry.ino, Reason.CHANGED_NAME)
+            self._keep(entry._replace(name=name))
+
+    def _keep(self, entry: FoundEntry) -> None:
+        if entry.directory == ROOT and entry.name == LOST_FOUND:
+            self.lost_found = entry.ino
+        if FIRST_POS <= entry.pos < _POS_MAX:
+            self._entries.add(_RECORD.pack(entry.directory, _MASK - entry.pos, 0, entry.ino, entry.seq) + entry.name)
+        else:
+            self._displaced.append(entry)
 
     def _chosen(self, copies: list[tuple[Copy, FoundEntry]]) -> FoundEntry | None:
         """Return the version of a directory entry on which most copies agree, or None if no copy is usable.
@@ -223,10 +225,8 @@ class Entries:
             table.links[index] += 1
         table.sizes[parent] += len(entry.name)
         table.last_pos[parent] = max(table.last_pos[parent], entry.pos)
-        if entry.directory == ROOT and entry.name == LOST_FOUND:
-            self.lost_found = entry.ino
-        elif entry.directory == self.lost_found:
-            self._names_there.add(entry.name)
+        if entry.directory == self.lost_found or (entry.directory == ROOT and entry.name.startswith(LOST_FOUND)):
+            self._taken.add((entry.directory, entry.name))
         hash_ = dirent_name_hash(entry.name)
         value = _DIRENT.pack(entry.ino, hash_, entry.pos, kind) + entry.name
         for key in (
@@ -235,6 +235,23 @@ class Entries:
             Key(Zone.FS, entry.ino, FsType.LINK_BACKREF, entry.directory, entry.pos),
         ):
             self._output.item(key, value, entry.seq)
+
+
+def _legal(name: bytes) -> bytes:
+    """Return `name` if it is a legal file name, otherwise a similar name that is."""
+    if name and is_possible_name(name):
+        return name
+    return name.replace(b"/", b"_").replace(b"\0", b"_") if name.strip(b".") else b"_"
+
+
+def _unused(name: bytes, is_taken: Callable[[bytes], bool]) -> bytes:
+    """Return `name` if it is not taken, otherwise the first such `name~N`, with `name` shortened to make it fit."""
+    candidate = name
+    number = 0
+    while is_taken(candidate):
+        number += 1
+        candidate = name[: NAME_MAX - 8] + b"~%d" % number
+    return candidate
 
 
 def _unpacked(record: bytes) -> tuple[Copy, FoundEntry]:

@@ -193,14 +193,14 @@ def _name(found: list[int], table: InodeTable, entries: Entries, inodes: InodeMe
     directory = entries.lost_found
     is_new = 0
     if directory is None or not table.is_directory(directory):
-        name = LOST_FOUND if directory is None else LOST_FOUND + b"~1"
+        name = entries.free_name(ROOT, LOST_FOUND)
         directory = next_ino
         is_new = 1
         table.add(directory, DirentType.DIR)
         inodes.record(inodes.new_inode(directory, DirentType.DIR))
         entries.append(ROOT, directory, name)
     for ino in found:
-        entries.append(directory, ino, entries.free_name(b"#%d" % ino))
+        entries.append(directory, ino, entries.free_name(directory, b"#%d" % ino))
     return is_new
 
 
