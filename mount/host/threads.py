@@ -31,7 +31,12 @@ _TRUNCATE = {"x86_64": 76, "aarch64": 45, "riscv64": 45, "loongarch64": 45, "ppc
 """System call number of truncate(2), by architecture.  The next higher number is ftruncate(2)."""
 _SENDFILE = {"x86_64": 40, "aarch64": 71, "riscv64": 71, "loongarch64": 71, "ppc64le": 186, "s390x": 187}
 """System call number of sendfile(2), by architecture."""
-_WRITES = {"x86_64": (1, 18, 20, 40, 209, 275, 296, 326, 328), "aarch64": (2, 64, 66, 68, 70, 71, 76, 285, 287)}
+_WRITES = {
+    "x86_64": (1, 18, 20, 40, 209, 275, 296, 326, 328),
+    **dict.fromkeys(("aarch64", "riscv64", "loongarch64"), (2, 64, 66, 68, 70, 71, 76, 285, 287)),
+    "ppc64le": (4, 146, 180, 186, 230, 283, 321, 379, 381),
+    "s390x": (4, 146, 181, 187, 246, 306, 329, 375, 377),
+}
 """System call numbers of write(2) and its variants, io_submit(2), sendfile(2), splice(2) and copy_file_range(2)."""
 _SILENT_SYNCS = {
     "x86_64": (162, 165, 166, 431),

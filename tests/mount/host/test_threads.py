@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import threading
+from types import SimpleNamespace
+
+import pytest
 
 from scoutfs.mount.host import threads
 from scoutfs.mount.host.threads import Calls, SystemCall
@@ -26,3 +30,20 @@ async def test_an_unreadable_system_call_hides_no_other_thread_and_blocks_only_o
         assert reads.count(2) == 1
     finally:
         released.set()
+
+
+@pytest.mark.parametrize(
+    ("machine", "pwrite", "ftruncate"),
+    [
+        ("x86_64", 18, 77),
+        ("aarch64", 68, 46),
+        ("riscv64", 68, 46),
+        ("loongarch64", 68, 46),
+        ("ppc64le", 180, 93),
+        ("s390x", 181, 93),
+    ],
+)
+def test_a_write_is_told_from_a_truncate_on_each_architecture(monkeypatch, machine: str, pwrite: int, ftruncate: int):
+    monkeypatch.setattr(os, "uname", lambda: SimpleNamespace(machine=machine))
+    assert threads.is_write(b"%d 0x3 0x0 0x1000" % pwrite)
+    assert not threads.is_write(b"%d 0x3 0x0 0x0" % ftruncate)
