@@ -5,9 +5,7 @@ from __future__ import annotations
 import ast
 import errno
 import os
-import random
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -18,72 +16,18 @@ import trio
 from scoutfs import mount
 from scoutfs.files.attributes import NewAttributes, set_attributes
 from scoutfs.files.caller import ROOT
-from scoutfs.files.data.truncate import finish_truncate, set_size
+from scoutfs.files.data.truncate import set_size
 from scoutfs.files.data.writing import write
 from scoutfs.format.payloads import LockMode
 from scoutfs.mount.control.tree import FIRST_INO
 from scoutfs.mount.kernel_cache import growth
 from scoutfs.mount.kernel_cache.file_size import GRACE, LATE, OVERDUE, PATIENCE
 from scoutfs.mount.kernel_cache.kernel_size import Action, KernelSize, Need
-from tests.mount.kernel_cache.linux_model import PAGE, Linux, Thread, running
+from tests.mount.kernel_cache.linux_model import PAGE, Thread
+from tests.mount.kernel_cache.model_file import File
 from tests.mount.memory_client import Held
 from tests.mount.mounted_in_memory import CALLER
 from tests.mount.requests import Failed, caller, refused
-
-
-class File:
-    """File of 10,000 bytes that a thread has made, and has open for reading and for appending."""
-
-    def __init__(self, linux: Linux) -> None:
-        self.linux, self.thread, self.client = linux, Thread(linux), linux.mounted.client
-        self.reader = self.appender = 0
-
-    async def open(self, flags: int = os.O_RDONLY):
-        return await self.thread.request("open", self.linux.ino, flags)
-
-    async def append(self, data: bytes = b"log") -> None:
-        await self.linux.write_directly(self.thread, self.appender, data)
-
-    async def read(self) -> bytes:
-        return await self.linux.read(self.thread, self.reader, 0, 10 * PAGE)
-
-    def contents(self) -> bytes:
-        return bytes(self.linux.mounted.world.contents(self.linux.ino))
-
-    async def elsewhere(self, operation: Any, *arguments: Any) -> None:
-        await self.client.lose(self.linux.ino)
-        self.linux.mounted.other_mount(operation, self.linux.ino, *arguments, ROOT)
-        self.linux.mounted.world.steps(finish_truncate, self.linux.ino)
-        self.client.grant(self.linux.ino)
-
-    async def resize_elsewhere(self, size: int) -> None:
-        await self.elsewhere(set_size, size)
-
-    async def extend_elsewhere(self, size: int) -> None:
-        await self.resize_elsewhere(size)
-        await self.linux.mounted.cache.files_grown({self.linux.ino: size})
-
-    @asynccontextmanager
-    async def during(
-        self, stop: trio.Event, call: Callable[..., Awaitable[Any]], *arguments: Any
-    ) -> AsyncIterator[None]:
-        """Run the body once a concurrent call has led to a `Linux.stop`; then wait until all threads have ended."""
-        with trio.fail_after(3):
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(call, *arguments)
-                await stop.wait()
-                yield
-        await trio.sleep(0.5)
-
-
-@pytest.fixture
-async def file() -> AsyncIterator[File]:
-    async with running(random.Random(1)) as linux:
-        linux.stalls, found = 0, File(linux)
-        linux.ino, found.appender = await linux.mounted.new(flags=os.O_WRONLY | os.O_APPEND)
-        await found.append(b"x" * 10_000)
-        found.reader = (await found.open()).fh
-        yield found
 
 
 async def test_a_file_that_one_thread_uses_needs_no_step_and_no_announcement(file: File, autojump_clock):
