@@ -181,7 +181,7 @@ class FileInode:
             await self.fstat(thread)
         while (at := offset + len(data)) < min(self.size, end):
             batch = await self.get_pages(thread, handle, at // PAGE, (end - 1) // PAGE)
-            await thread.preempt()
+            await thread.preempt("copy")
             data += b"".join(page.data for page in batch)[at % PAGE :][: max(min(self.size, end) - at, 0)]
         return data
 
@@ -232,9 +232,11 @@ class FileInode:
                     break
                 page.lock.release()
             page.data[part] = data
+            if len(data) == PAGE:
+                page.is_uptodate = True
             if is_unlocked := page.is_uptodate:
                 page.lock.release()
-            await thread.preempt()
+            await thread.preempt("send")
             try:
                 sent = await thread.sleep(b"S", send())
             except Failed:

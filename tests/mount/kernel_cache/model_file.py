@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from typing import Any
+from unittest import mock
 
 import trio
 
@@ -45,6 +46,14 @@ class File:
     async def extend_elsewhere(self, size: int) -> None:
         await self.resize_elsewhere(size)
         await self.linux.mounted.cache.files_grown({self.linux.ino: size})
+
+    @contextmanager
+    def writes_held_up(self) -> Iterator[None]:
+        """Keep each WRITE that arrives waiting, without a cluster lock, until the end of the context."""
+        has_room = trio.Event()
+        with mock.patch.multiple(self.client, has_room=has_room.is_set, wait_for_room=has_room.wait):
+            yield
+        has_room.set()
 
     @asynccontextmanager
     async def during(

@@ -181,7 +181,7 @@ async def test_the_kernel_gets_the_mode_of_a_file_that_has_grown(file: File, req
     assert (file.linux.size, file.linux.access[0] & 0o777) == (20_000, 0o600)
 
 
-# -- one race for each rule of spec 05 §10.6; `test_kernel_size` has the others ---------------------------------------
+# -- one race for each rule of spec 05 §10.6; `test_shrinking` has the others -----------------------------------------
 
 
 async def test_an_append_from_a_stale_size_exposes_no_page_past_eof(file: File, autojump_clock):
@@ -478,37 +478,86 @@ async def test_a_lookup_does_not_change_the_size_of_an_open_file(file: File, aut
     assert file.linux.size == 10_000
 
 
-@pytest.mark.parametrize("call", ["truncate", "fallocate"])
-async def test_the_size_grows_before_the_reply_to_an_extending_call(file: File, call: str, autojump_clock):
-    """Otherwise the caller would clear the old last page after the reply, and block on any READ of it."""
-    linux, thread = file.linux, Thread(file.linux)
+async def test_a_read_of_the_last_page_succeeds_during_an_extending_truncate(file: File, autojump_clock):
+    """Rule 7.  If the reply raised the size, the caller would block on that page, and its READ would wait for it."""
+    linux = file.linux
+    async with file.during(linux.stop("program", "reply", 0.1), lambda: linux.setattr(Thread(linux), size=12_000)):
+        assert await linux.read(file.thread, file.reader, 9000, 100) == b"x" * 100
 
-    async def extend() -> None:
-        await (linux.setattr(thread, size=12_000) if call == "truncate" else linux.fallocate(thread, 12_000))
 
-    async with file.during(linux.stop("program", "reply", 0.1), extend):
-        assert linux.size == 12_000
+async def test_a_late_fallocate_does_not_extend_the_size_over_padding(file: File, autojump_clock):
+    """Rule 7.  The caller is preempted after the reply, and another node truncates the file to its old size.
+
+    If the caller raised the kernel's size only now, the node would not know that it has to shrink it.
+    """
+    linux = file.linux
+    async with file.during(linux.stop("program", "reply", 0.1), linux.fallocate, Thread(linux), 12_000):
+        await file.resize_elsewhere(10_000)
+        assert await linux.read(file.thread, file.reader, 9999, 1) == b"x"
+    assert await linux.read(file.thread, file.reader, 9999, 10) == b"x"
+
+
+async def test_write_back_does_not_clear_what_another_node_has_appended(file: File, autojump_clock):
+    """Rule 3.  Write-back clears the last page past the kernel's size, and the page stays in the cache."""
+    linux = file.linux
+    mapped = (await file.open(os.O_RDWR)).fh
+    await file.elsewhere(write, 10_000, b"y" * 1000)
+    for _ in range(2):
+        await linux.fault(file.thread, mapped, 9999, True)
+        await linux.unmap(file.thread)
+        await linux.fstat(file.thread)
+    assert file.contents()[10_000:] == b"y" * 1000
+
+
+async def test_a_late_chmod_does_not_clear_what_another_node_has_appended(file: File, nursery, autojump_clock):
+    """Rule 5.  The chmod is preempted with the old size in its reply, and will clear the last page from there on.
+
+    If the size grew before the chmod has returned, a reader would copy those zeros.
+    """
+    linux = file.linux
+    async with file.during(linux.stop("program", "reply", 0.1), lambda: linux.setattr(Thread(linux), mode=0o600)):
+        await file.elsewhere(write, 10_000, b"y" * 1000)
+        nursery.start_soon(linux.fault, Thread(linux), file.reader, 9000)
+        await trio.sleep(0.01)
+        linux.stop("program", "woken", 0.01)  # the reader gets the page before the chmod,
+        linux.stop("invalidate", "start", 0.05)
+        linux.stop("program", "copy", 0.02)  # and copies from it afterwards
+        assert await linux.read(file.thread, file.reader, 10_000, 100) == b"y" * 100
+
+
+async def test_a_read_during_an_append_returns_no_padding(file: File, autojump_clock):
+    """Rule 8.  The append is on the volume, but the old last page is still cached when a reader asks for the size."""
+    linux = file.linux
+    reader = Thread(linux)
+    async with file.during(linux.stop("program", "request", 0.1), file.append):
+        await linux.fault(reader, file.reader, 9999)
+        reader.state = b"S"
+        await linux.stop("invalidate", "start", 0.3).wait()
+        assert await linux.read(reader, file.reader, 9999, 10) in (b"x", b"xlog")
 
 
 async def test_a_cached_write_drops_a_page_that_was_read_after_its_own_was_invalidated(file: File, autojump_clock):
     """The writer fills its page and is preempted.  The lock moves, and a reader caches the old data again."""
     linux, writer = file.linux, (await file.open(os.O_RDWR)).fh
     await file.read()
-    async with file.during(linux.stop("writer", "", 0.1), linux.write, Thread(linux, "writer"), writer, 0, b"w"):
+    async with file.during(linux.stop("program", "send", 0.1), linux.write, Thread(linux), writer, 0, b"w"):
         await file.resize_elsewhere(10_000)
         assert (await file.read())[:1] == b"x"
     assert (await file.read())[:1] == b"w"
 
 
-async def test_growth_waits_for_a_reader_that_may_hold_the_old_last_page(file: File, autojump_clock):
-    """The reader is runnable but does not run.  With the new size, it would copy the padding of its page."""
+async def test_a_preempted_reader_does_not_copy_the_padding_of_the_old_last_page(file: File, autojump_clock):
+    """Rule 17.  The reader has taken the page, and reads the size only after another node has appended."""
     linux = file.linux
-    await linux.read(Thread(linux), file.reader, 0, 10 * PAGE)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(file.extend_elsewhere, 12_000)
-        await trio.sleep(GRACE / 2)
-        assert linux.size == 10_000
-    assert linux.size == 12_000
+
+    async def read() -> None:
+        reader = Thread(linux)
+        assert await linux.read(reader, file.reader, 9999, 4) in (b"x", b"xlog")
+        reader.state = b"S"
+
+    async with file.during(linux.stop("program", "copy", GRACE / 2), read):
+        await file.elsewhere(write, 10_000, b"log")
+        await linux.mounted.cache.files_grown({linux.ino: 10_003})
 
 
 async def test_a_truncate_does_not_extend_while_a_page_that_was_answered_early_is_cached(file: File, autojump_clock):
@@ -517,13 +566,3 @@ async def test_a_truncate_does_not_extend_while_a_page_that_was_answered_early_i
     linux.mounted.cache.known(linux.ino).size_state().count_pending_drop(1)
     await refused(errno.EINTR, linux.setattr(file.thread, size=12_000))
     assert len(file.contents()) == 10_000
-
-
-async def test_the_kernel_ignores_the_size_from_a_probe_after_a_lock_move(file: File, autojump_clock):
-    """The probe is preempted with the size 100 in its reply.  By the time it runs, the file has grown back."""
-    linux = file.linux
-    await file.resize_elsewhere(100)
-    async with file.during(linux.stop("probe", "reply", 0.1), file.open):
-        await file.elsewhere(write, 0, b"y" * 10_000)
-        await linux.stop("probe", "return", 0.1).wait()
-        assert linux.size == 10_000

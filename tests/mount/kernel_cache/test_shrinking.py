@@ -1,0 +1,113 @@
+"""Races in which the kernel's size shrinks, as programs see them.  Rule numbers refer to spec 05 §10.6."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+
+import trio
+
+from scoutfs.files.attributes import NewAttributes, set_attributes
+from scoutfs.files.data.writing import write
+from tests.mount.kernel_cache.linux_model import PAGE, Thread
+from tests.mount.kernel_cache.model_file import File
+from tests.mount.requests import Failed
+
+
+async def test_a_read_of_a_shrunk_file_returns_no_padding(file: File, autojump_clock):
+    """Rule 2.  A short READ lowers the size too, but not if the attributes were invalidated while it was in flight."""
+    linux = file.linux
+    await file.resize_elsewhere(100)
+
+    async def read() -> None:
+        assert await linux.read(Thread(linux), file.reader, 0, 200) == b"x" * 100
+
+    async with file.during(linux.stop("program", "request", 0.1), read):
+        await linux.lookup(file.thread)
+
+
+async def test_a_probe_does_not_clear_a_page_that_a_writer_has_just_filled(file: File, autojump_clock):
+    """Rule 9.  The kernel unlocks a full page before it sends the WRITE, which takes its data from that page."""
+    linux = file.linux
+    writer = (await file.open(os.O_RDWR)).fh
+    await file.resize_elsewhere(100)
+    async with file.during(linux.stop("program", "send", 0.01), linux.write, Thread(linux), writer, 0, b"w" * PAGE):
+        await linux.fstat(file.thread)
+    assert file.contents() == b"w" * PAGE
+
+
+async def test_lseek_finds_the_end_of_a_shrunk_file_that_is_open_for_writing(file: File, autojump_clock):
+    """Rule 10.  lseek(2) holds the inode lock while it waits for the size."""
+    await file.open(os.O_RDWR)
+    await file.resize_elsewhere(100)
+    assert await file.linux.seek_end(file.thread) == 100
+
+
+async def test_a_probe_does_not_clear_the_data_of_a_writer_that_waited_for_the_last_page(file: File, autojump_clock):
+    """Rule 10.  The writer holds the inode lock, and waits for a page whose READ waits for the size to shrink.
+
+    A probe without that lock would wait for the same page, and could get it just after the writer has filled it.
+    """
+    linux = file.linux
+    writer = (await file.open(os.O_RDWR)).fh
+    await file.resize_elsewhere(9000)
+
+    async def load() -> None:
+        with suppress(Failed):  # EINTR, one of the races that remain
+            await linux.fault(Thread(linux), file.reader, 8500)
+
+    linux.stop("probe", "woken", 0.01)
+    linux.stop("program", "send", 0.02)
+    async with file.during(linux.stop("program", "request", 0.1), load):
+        await linux.write(file.thread, writer, 9500, b"w")
+    assert file.contents()[9500:] == b"w"
+
+
+async def test_a_new_mode_takes_effect_while_a_write_is_held_up(file: File, autojump_clock):
+    """Rule 11.  A write can wait for offline data for hours, and holds the inode lock all that time."""
+    linux = file.linux
+    async with trio.open_nursery() as nursery:
+        with file.writes_held_up():
+            nursery.start_soon(file.append)
+            await trio.sleep(0.1)
+            await file.elsewhere(set_attributes, NewAttributes(mode=0o600))
+            await linux.fstat(Thread(linux))
+            assert linux.access[0] & 0o777 == 0o600
+
+
+async def test_lseek_does_not_return_the_size_from_a_late_append(file: File, autojump_clock):
+    """Rule 16.  The appender is preempted after its reply, and raises the size after a probe has shrunk it.
+
+    The lseek is next in line for the inode lock, so nothing shows the node that the append has returned.
+    """
+    linux = file.linux
+
+    async def seek() -> None:
+        assert await linux.seek_end(Thread(linux)) == 50
+
+    async with file.during(linux.stop("program", "reply", 0.3), file.append):
+        await file.resize_elsewhere(50)
+        async with file.during(linux.stop("program", "lock", 0), seek):
+            await trio.sleep(0.01)
+            assert await linux.fstat(Thread(linux)) == 50
+
+
+async def test_a_read_of_a_file_that_has_grown_again_succeeds_during_a_late_probe(file: File, autojump_clock):
+    """Rule 20.  The probe has set the size to 100, and is preempted before it clears the pages.
+
+    If the size grew now, the READ would have to wait for the probe, which blocks on the page of that READ.
+    """
+    linux = file.linux
+    await file.resize_elsewhere(100)
+    async with file.during(linux.stop("probe", "truncate_pages", 0.1), file.open):
+        await file.elsewhere(write, 0, b"y" * 200)
+        assert await linux.read(Thread(linux), file.reader, 0, 50) == b"y" * 50
+
+
+async def test_a_late_probe_does_not_cut_a_read_short(file: File, autojump_clock):
+    """Rule 27.  The probe is preempted with the size 100 in its reply.  By the time it runs, the file has regrown."""
+    linux = file.linux
+    await file.resize_elsewhere(100)
+    async with file.during(linux.stop("probe", "reply", 0.1), file.open):
+        await file.elsewhere(write, 0, b"y" * 10_000)
+        assert await linux.read(Thread(linux), file.reader, 9000, 100) == b"y" * 100
