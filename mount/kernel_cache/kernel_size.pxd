@@ -8,7 +8,7 @@ cdef long long _NEVER
 @cython.final
 cdef class KernelSize:
     cdef readonly long long size, setter
-    cdef readonly bint is_unreachable, has_access
+    cdef readonly bint is_unreachable, has_access, has_shrunk
     cdef long long _low, _high, _promised, _hidden_from, _write_end, _set_size, _set_cut, _growing
     cdef long long _writer, _failed_writer, _drops, _drops_awaited, _growth_kept, _owed
     cdef int _doomed, _hiding, _cached_writers, _writes, _lock_tries
@@ -27,7 +27,7 @@ cdef class KernelSize:
     cpdef thread_seen(self, long long thread)
     cpdef set_ended(self)
     cpdef write_arrived(self, long long thread)
-    cpdef written(self, long long size, long long end)
+    cpdef written(self, long long size, long long end, bint may_be_async)
     cpdef write_answered(self, bint has_hidden, bint has_failed)
     cdef _write_ended(self)
     cdef _may_fall_to(self, long long size)

@@ -6,7 +6,8 @@ clears (zeroes or removes) the cached pages past the new EOF.  It does not repor
 node knows the kernel's size only within bounds.  Four things change that size:
 
     write          raises it to the end of the request, some time after the reply.  A write through the page cache
-                   first clears the *gap* between the size that it found and its own offset.
+                   first clears the *gap* between the size that it found and its own offset.  A direct write within
+                   that size may be *asynchronous*: it holds no inode lock while in flight, and never raises the size.
     SETATTR, LINK  set it and clear the pages past it, some time after the reply
     attributes     do the same, except that the kernel ignores them after an invalidation, or during a write or truncate
     STORE          raises it immediately, and clears nothing
@@ -130,6 +131,8 @@ class KernelSize:
         """Number of unanswered direct writes that extended the file while its old last page may be cached."""
         self._hidden_from = _NEVER
         """Size of the file before the writes counted in `_hiding`.  Replies report no larger size (rule 8)."""
+        self.has_shrunk = False
+        """True if the kernel's size may have shrunk after an unanswered asynchronous write was submitted (rule 31)."""
 
         # The latest reply with a size that the kernel cannot ignore: SETATTR, or LINK or CREATE of an existing file.
         self.setter = -1
@@ -461,6 +464,9 @@ class KernelSize:
 
         is_setattr: the kernel always applies the size from a SETATTR, but may ignore the one from a LINK or CREATE
         """
+        # The caller holds the inode lock, so earlier writes have been sent, and any pending ones are asynchronous.
+        if self._writes > 0 and self.size < self._high:
+            self.has_shrunk = True
         self.attributes_answered(self.size)
         self.setter = thread
         self._set_cut = self._low
@@ -502,15 +508,22 @@ class KernelSize:
         self._writes += 1
         self._writer = thread
 
-    def written(self, size: int, end: int) -> None:
+    def written(self, size: int, end: int, may_be_async: bool) -> None:
         """Record that the data of a WRITE, or a part of it, is now in the file.
 
         size: new size of the file
         end: end of the data according to the kernel, whose offset for an append may be stale
+        may_be_async: the write is direct and is not an append
         """
         self.seen(size)
+        # Rule 31.  A program submits an asynchronous write within the kernel's size, and a truncate or a probe then
+        # lowers that size.  The write extends the file again, but the kernel's size stays where it is.
+        if may_be_async and self.setter >= 0:
+            # The setter took the inode lock while this write was pending, so the write is certainly asynchronous.
+            return
         self._write_end = max(self._write_end, end)
-        self._promised = max(self._promised, end)
+        if not (may_be_async and self.has_shrunk):
+            self._promised = max(self._promised, end)
         self._may_rise_to(end)
 
     def hide(self, old_size: int) -> None:
@@ -532,6 +545,8 @@ class KernelSize:
             self._hidden_from = _NEVER
         if has_failed:
             self._failed_writer = self._writer
+        if self.has_shrunk and not self._writes and not self.is_probe_clearing():
+            self.has_shrunk = False
 
     def _write_ended(self) -> None:
         """Record that all earlier write calls have returned, so the kernel has applied their sizes."""
@@ -594,6 +609,9 @@ class KernelSize:
             return self.size if self.is_exact() else None
 
         probe.cut = min(self.size, self._low)
+        # Even if no WRITE is pending, a program may be about to submit one that has found the old size.
+        if probe.cut < self._high:
+            self.has_shrunk = True
         self._may_fall_to(probe.cut)
         return probe.cut
 

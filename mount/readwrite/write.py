@@ -175,7 +175,11 @@ class Write:
         if self.pages:
             return
         actual_end = actual_offset + length
-        self.size.written(max(old_size, actual_end), offset + length)
+        may_be_async = self.direct and not self.appends
+        self.size.written(max(old_size, actual_end), offset + length, may_be_async)
+        if may_be_async and self.size.has_shrunk:
+            # Rule 31.  The kernel may not raise its size for this write, so make it ask for the size again.
+            self.cache.changed(self.ino)
         self._is_misplaced |= actual_offset != offset
         if actual_end > old_size:
             self._announces |= self.cache.growth.extended(self.ino, self.cache.was_taken(self.ino))

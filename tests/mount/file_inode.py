@@ -213,6 +213,20 @@ class FileInode:
             await self.invalidate(thread, start, end)
             self.write_update_attr(end)
 
+    async def write_asynchronously(self, thread: KernelThread, handle: int, data: bytes, offset: int) -> None:
+        """Submit an O_DIRECT write within the size, as io_submit(2) does, and wait for its completion.
+
+        `fuse_direct_IO` returns once the request is queued, so the inode lock is free while the write is in flight.
+        The completion does not raise the size.
+        """
+        async with thread.holding(self.inode_lock):
+            assert offset + len(data) <= self.size, "an extending write is synchronous"
+            await self.invalidate(thread, offset, offset + len(data))
+            await thread.preempt("submit")
+            self.has_attributes = False
+        await thread.sleep(b"S", self.requests.write(handle, offset, data, os.O_WRONLY | os.O_DIRECT, thread.who))
+        self.version += 1
+
     async def write(self, thread: KernelThread, handle: int, offset: int, data: bytes) -> bytes:
         """Write to one page of the cache; return the bytes that the mount has got."""
 

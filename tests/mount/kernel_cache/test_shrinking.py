@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
+import pytest
 import trio
 
 from scoutfs.files.attributes import NewAttributes, set_attributes
@@ -111,3 +112,47 @@ async def test_a_late_probe_does_not_cut_a_read_short(file: File, autojump_clock
     async with file.during(linux.stop("probe", "reply", 0.1), file.open):
         await file.elsewhere(write, 0, b"y" * 10_000)
         assert await linux.read(Thread(linux), file.reader, 9000, 100) == b"y" * 100
+
+
+@pytest.mark.parametrize("caller", ["returned", "preempted"])
+async def test_an_asynchronous_write_extends_a_file_after_a_truncate(file: File, caller: str, autojump_clock):
+    """Rule 31.  Linux lets the truncate overtake the write, and does not raise its size when the write completes."""
+    linux = file.linux
+    writer = (await file.open(os.O_WRONLY | os.O_DIRECT)).fh
+    async with trio.open_nursery() as nursery:
+        with file.writes_held_up():
+            nursery.start_soon(linux.write_asynchronously, Thread(linux), writer, b"w" * PAGE, PAGE)
+            await trio.sleep(0.1)
+            if caller == "preempted":
+                linux.stop("truncater", "reply", 0.2)
+            nursery.start_soon(lambda: linux.setattr(Thread(linux, "truncater"), size=100))
+            await trio.sleep(0.1)
+    assert await linux.fstat(file.thread) == len(file.contents()) == 2 * PAGE
+    assert await linux.fault(file.thread, file.reader, PAGE) == b"w"
+
+
+async def test_a_read_succeeds_while_a_truncate_overtakes_an_asynchronous_write(file: File, nursery, autojump_clock):
+    """Rule 31.  The truncate blocks on the page of the READ, which must not wait for the write to raise the size."""
+    linux = file.linux
+    writer = (await file.open(os.O_WRONLY | os.O_DIRECT)).fh
+    with file.writes_held_up():
+        nursery.start_soon(linux.write_asynchronously, Thread(linux), writer, b"w" * PAGE, PAGE)
+        await trio.sleep(0.1)
+        nursery.start_soon(lambda: linux.setattr(Thread(linux, "truncater"), size=100))
+        await linux.stop("truncater", "reply", 0.2).wait()
+    await trio.sleep(0.1)
+    linux.stop("truncater", "woken", 0.01)  # if readahead fails, the reader takes the page again before the truncate
+    linux.stop("truncater", "truncate_pages", 0.1)
+    assert await linux.read(file.thread, file.reader, 0, 50) == b"x" * 50
+
+
+async def test_an_asynchronous_write_extends_a_file_after_a_probe(file: File, autojump_clock):
+    """Rule 31.  The writer has found the old size, and is preempted before it sends the request."""
+    linux = file.linux
+    writer = (await file.open(os.O_WRONLY | os.O_DIRECT)).fh
+    stopped = linux.stop("program", "submit", 0.1)
+    async with file.during(stopped, linux.write_asynchronously, file.thread, writer, b"w" * PAGE, PAGE):
+        await file.resize_elsewhere(100)
+        assert await linux.fstat(Thread(linux)) == 100
+    mapped = (await file.open()).fh
+    assert await linux.fault(file.thread, mapped, PAGE) == b"w"
