@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Any
 
 import trio
 
@@ -15,32 +14,19 @@ from scoutfs.client.connection.proofs import Proofs
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.counters import Counters
 from scoutfs.format.quorum import Event, SlotAddress
-from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.btree import Root
 from scoutfs.metadata.free_space import Statfs, count_free
-from scoutfs.metadata.snapshot import Roots, Snapshot
+from scoutfs.metadata.snapshot import Roots
 from scoutfs.network.connection import Connected
-from scoutfs.storage import Device
 from scoutfs.storage.confirmations import is_confirmed
-from scoutfs.storage.creation import NewVolume, write_volume
 from scoutfs.storage.volume import Volume
-from tests.memory import Image, MemoryIO
+from tests.memory import MemoryIO
+from tests.memory_volume import new_images, snapshot  # noqa: F401
 from tests.server.fakes import RecordedLog
 from tests.server.world import World
 
-META_BYTES, DATA_BYTES = 1 << 30, 4 << 30
 LEADER = 0xFFFF
 """rid of the mount that leads."""
-
-
-def new_images(meta_bytes: int = META_BYTES, data_bytes: int = DATA_BYTES) -> dict[str, Image]:
-    """Return both devices of a new volume with one slot."""
-    images = {"meta": Image(meta_bytes), "data": Image(data_bytes)}
-    io = MemoryIO(images)
-    slots = {0: SlotAddress("127.0.0.1", 23450)}
-    with Device.open("meta", writable=True, io=io) as meta, Device.open("data", writable=True, io=io) as data:
-        write_volume(meta, data, NewVolume(0x5C0FF5, bytes(16), 0, 2, meta_bytes >> 16, data_bytes >> 12, slots))
-    return images
 
 
 class MemoryServer(World):
@@ -161,10 +147,3 @@ async def cluster_on(io: MemoryIO, deadline: float = 200.0) -> AsyncIterator[Mem
             await cluster.serve()
             yield cluster
             nursery.cancel_scope.cancel()
-
-
-def snapshot(volume: Volume) -> Snapshot:
-    """Return all committed items of the volume."""
-    raw: Any = volume.read_super().raw
-    roots = Roots(*(Root.of(raw[name]) for name in Roots._fields))
-    return Snapshot(BlockReader(volume.meta, volume.fsid), roots)
