@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable, Sequence
+from posixpath import basename
 from typing import Any, TypeVar
 
 import outcome
@@ -15,6 +16,7 @@ import outcome
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.storage.volume import SUPER_OFFSET
 from tests import reservation_model
+from tests.client.power_cuts import Flush, Write
 from tests.memory import PAGE, Image, MemoryIO
 from tests.world.descriptors import error
 from tests.world.scheduler import Scheduler, WaitQueue
@@ -37,6 +39,21 @@ class Storage:
         self.latency = LATENCY
         self._unflushed: dict[str, dict[int, bytes]] = {}
         """By path and page number, the durable contents of the pages that are only in the cache."""
+        self._log: list[Write | Flush] | None = None
+
+    def copy_volume(self) -> dict[str, Image]:
+        """Return copies of both devices as they are now, under the names "meta" and "data"."""
+        return {basename(path): self.images[path].copy() for path in (META, DATA)}
+
+    def load_volume(self, images: dict[str, Image]) -> None:
+        """Install copies of the devices "meta" and "data".  The quorum slots must have the addresses of hosts."""
+        for path in (META, DATA):
+            self.images[path] = images[basename(path)].copy()
+
+    def start_log(self) -> list[Write | Flush]:
+        """Return a list that receives each later write and flush as it takes effect, with names as in `copy_volume`."""
+        self._log = []
+        return self._log
 
     def snapshot(self, path: str) -> str:
         """Copy a device as it is now; return the path of the copy."""
@@ -65,10 +82,20 @@ class Storage:
             elif page not in unflushed:
                 unflushed[page] = image.read(page * PAGE, PAGE)
         image.write(offset, data)
+        if self._log is not None:
+            self._log.append(Write(basename(path), offset, data, is_durable))
+
+    def discard(self, path: str, offset: int, length: int) -> None:
+        """Overwrite the pages of a range with garbage, unless they contain only zeros."""
+        wanted = range(offset // PAGE, (offset + length) // PAGE)
+        for page in sorted(page for page in self.images[path].pages if page in wanted):
+            self.write(path, page * PAGE, b"discard!" * (PAGE // 8), is_durable=False)
 
     def flush(self, path: str) -> None:
         """Write the cache of a device to the medium."""
         self._unflushed.pop(path, None)
+        if self._log is not None:
+            self._log.append(Flush(basename(path)))
 
 
 class Adapter(MemoryIO):
@@ -86,6 +113,17 @@ class Adapter(MemoryIO):
         """True while commands fail with EIO."""
         self.write_error = 0
         """Errno with which writes, flushes and discards fail; 0 while they work."""
+        self.failing: set[tuple[str, str]] = set()
+        """Pairs of a path and "read", "write" or "flush" that fail with EIO.
+
+        A failed flush destroys this host's writes since its previous flush.  Durable writes fail with the flushes.
+        """
+        self.failures = 0
+        """Number of commands that `failing` has failed."""
+        self._unflushed: dict[str, list[tuple[int, int]]] = {}
+        """By path, the offset and length of each write since this host's last flush."""
+        self._sizes: dict[str, int] = {}
+        """By path, the sizes that this host sees after `freeze_sizes`."""
         self._delays: dict[tuple[str, str, str], float] = {}
         """Arguments of `delay_next`."""
         self._scheduler = storage.scheduler
@@ -108,6 +146,16 @@ class Adapter(MemoryIO):
     def _delay(self, kind: str, path: str) -> float:
         return self._delays.pop((kind, path, self._scheduler.current.process.name), 0.0)
 
+    def freeze_sizes(self) -> None:
+        """Keep reporting the present sizes of the devices until `rescan`, even if the devices grow."""
+        self._sizes = {path: image.size for path, image in self.images.items()}
+
+    def rescan(self) -> None:
+        self._sizes.clear()
+
+    def size(self, fd: int) -> int:
+        return self._sizes.get(self._opened[fd], super().size(fd))
+
     def reset(self) -> None:
         """Discard the commands that are on their way, as a new login after a reboot does."""
         self._resets += 1
@@ -127,6 +175,7 @@ class Adapter(MemoryIO):
     def pread(self, fd: int, buffer: memoryview, offset: int) -> int:
         image = self.images[self._opened[fd]]
         size = len(buffer)
+        self._fail_if_wanted(self._opened[fd], "read")
         data = self._command(lambda: image.read(offset, size), self._delay("read", self._opened[fd]))
         buffer[: len(data)] = data
         return len(data)
@@ -137,17 +186,33 @@ class Adapter(MemoryIO):
     def pwrite(self, fd: int, buffer: Any, offset: int, *, durable: bool = False) -> int:
         path = self._opened[fd]
         data = bytes(buffer)
+        self._fail_if_wanted(path, "write")
+        if durable:
+            self._fail_if_wanted(path, "flush")
         self._change(path, lambda: self.storage.write(path, offset, data, durable), self._delay("write", path))
+        if not durable:
+            self._unflushed.setdefault(path, []).append((offset, len(data)))
         return len(data)
 
     def discard(self, fd: int, offset: int, length: int) -> None:
-        pages = self.images[self._opened[fd]].pages
-        wanted = range(offset // PAGE, (offset + length) // PAGE)
-        self._change(self._opened[fd], lambda: [pages.pop(page) for page in list(pages) if page in wanted])
+        path = self._opened[fd]
+        self._change(path, lambda: self.storage.discard(path, offset, length))
 
     def flush(self, fd: int) -> None:
         path = self._opened[fd]
+        written = self._unflushed.pop(path, [])
+        if (path, "flush") in self.failing:
+            for offset, length in written:
+                self.storage.write(path, offset, b"\xee" * length, is_durable=True)
+        self._fail_if_wanted(path, "flush")
         self._change(path, lambda: self.storage.flush(path))
+
+    def _fail_if_wanted(self, path: str, kind: str) -> None:
+        """Spend the time of a command and raise EIO, if `failing` includes the command."""
+        if (path, kind) in self.failing:
+            self.failures += 1
+            self._command(lambda: None)
+            raise error(errno.EIO)
 
     def _change(self, path: str, execute: Callable[[], object], delay: float = 0.0) -> None:
         """Run a command that a reservation can refuse."""
