@@ -10,7 +10,7 @@
 | `stdlib` | the standard library's clocks, threads, sockets and random numbers, in terms of the above |
 | `libc`, `descriptor_calls` | the file calls of unchanged programs, in terms of `system_calls` |
 | `commands` | the real `scoutfs archive`, `scoutfs quota` and `fsck.scoutfs`, and the archive service |
-| `inside` | nothing: it runs code of a test in the event loop of a real node |
+| `inside` | nothing: it runs code of a test in the event loop of a real node or server |
 | `world` | the cluster, with the faults and the commands of an administrator |
 
 `steps` has the steps and checks that scenarios share, and `writers` has programs that run beside them.

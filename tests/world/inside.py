@@ -14,6 +14,9 @@ from scoutfs.client.connection.client import Client
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.mount.session import setup, wiring
 from scoutfs.mount.session.node import Node
+from scoutfs.server.lifecycle import ServerRun
+from scoutfs.server.service import Service
+from scoutfs.server.trees.group_commit import GroupCommit
 from tests.world.scheduler import Scheduler, WaitQueue
 
 PATIENCE = 300.0
@@ -23,18 +26,18 @@ _Result = TypeVar("_Result")
 
 
 class TaskCancelled(Exception):
-    """End of a task without a result: the scenario has cancelled it, or its node has ended."""
+    """End of a task without a result: the scenario has cancelled it, or its event loop has ended."""
 
 
 class Task(Generic[_Result]):
-    """Function that runs in the event loop of a node."""
+    """Function that runs in the event loop of a node or a server."""
 
-    def __init__(self, inside: Inside, function: Callable[..., Any], arguments: tuple[Any, ...]) -> None:
+    def __init__(self, loop: EventLoop, function: Callable[..., Any], arguments: tuple[Any, ...]) -> None:
         self._name = getattr(function, "__name__", "a task")
-        self._token = inside.token
+        self._token = loop.token
         self._scope = trio.CancelScope()
         self._outcome: outcome.Outcome | None = None
-        self._ended = WaitQueue(inside.scheduler)
+        self._ended = WaitQueue(loop.scheduler)
         self._token.run_sync_soon(trio.lowlevel.spawn_system_task, self._run, function, arguments)
 
     @property
@@ -62,7 +65,23 @@ class Task(Generic[_Result]):
             self._ended.wake_all()
 
 
-class Inside:
+class EventLoop:
+    """Event loop of the thread that creates this object."""
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        self.scheduler = scheduler
+        self.token = trio.lowlevel.current_trio_token()
+
+    def start(self, function: Callable[..., Awaitable[_Result] | _Result], *arguments: Any) -> Task[_Result]:
+        """Start a function, which may be asynchronous, in the event loop."""
+        return Task(self, function, arguments)
+
+    def call(self, function: Callable[..., Awaitable[_Result] | _Result], *arguments: Any) -> _Result:
+        """Run a function to its end, see `start`."""
+        return self.start(function, *arguments).result()
+
+
+class Inside(EventLoop):
     """Real `Node` and its event loop.
 
     A scenario may read its objects directly, since only one simulated thread runs at a time.  Anything that changes
@@ -70,9 +89,8 @@ class Inside:
     """
 
     def __init__(self, node: Node, scheduler: Scheduler) -> None:
+        super().__init__(scheduler)
         self.node = node
-        self.scheduler = scheduler
-        self.token = trio.lowlevel.current_trio_token()
 
     @property
     def client(self) -> Client:
@@ -89,13 +107,34 @@ class Inside:
         """Background work of a read-write node."""
         return self.node.access._background
 
-    def start(self, function: Callable[..., Awaitable[_Result] | _Result], *arguments: Any) -> Task[_Result]:
-        """Start a function, which may be asynchronous, in the node's event loop."""
-        return Task(self, function, arguments)
 
-    def call(self, function: Callable[..., Awaitable[_Result] | _Result], *arguments: Any) -> _Result:
-        """Run a function to its end, see `start`."""
-        return self.start(function, *arguments).result()
+class InsideServer(EventLoop):
+    """Real server of one term, and its event loop in the member process.  The rules of `Inside` apply."""
+
+    def __init__(self, run: ServerRun, scheduler: Scheduler) -> None:
+        super().__init__(scheduler)
+        self.run = run
+
+    @property
+    def service(self) -> Service | None:
+        """Connections, clients and locks; None until the server is ready."""
+        return self.run._service
+
+    @property
+    def commits(self) -> GroupCommit:
+        """Queue of the server's changes to the volume."""
+        return self.run._volume
+
+
+def record_servers(scheduler: Scheduler) -> None:
+    """Make each server that starts from now on available as `server` of its `Machine`."""
+    main = ServerRun.main
+
+    async def recorded_main(run: ServerRun) -> None:
+        scheduler.current.process.machine.server = InsideServer(run, scheduler)
+        await main(run)
+
+    ServerRun.main = recorded_main
 
 
 def record_nodes(scheduler: Scheduler) -> None:

@@ -20,7 +20,7 @@ from scoutfs.tools.cluster.network import SMALL_PACKET
 from tests.mount.requests import Failed
 from tests.world.descriptors import error
 from tests.world.host import DEVICE, SimulatedHost
-from tests.world.inside import PATIENCE, Inside
+from tests.world.inside import PATIENCE, Inside, InsideServer
 from tests.world.linux import Mount
 from tests.world.scheduler import Process, Thread, WaitQueue
 from tests.world.storage import DATA, META, Adapter
@@ -201,6 +201,8 @@ class Machine:
         """History of the latest node of its mounts."""
         self.inside: Inside | None = None
         """Objects and event loop of that node."""
+        self.server: InsideServer | None = None
+        """Latest server that has started on this host."""
         self.resumed_at = -math.inf
         """Time at which its last pause has ended; infinite during one."""
         self.storage_failed_until = -math.inf

@@ -32,7 +32,7 @@ from tests.budget import SEED, budget, soak
 from tests.memory import Image, MemoryIO
 from tests.world import stdlib
 from tests.world.descriptors import Descriptors
-from tests.world.inside import record_nodes
+from tests.world.inside import record_nodes, record_servers
 from tests.world.machine import PATIENCE, Machine
 from tests.world.network import Network
 from tests.world.scheduler import Scheduler
@@ -66,6 +66,7 @@ class World:
         self._lines_taken = 0
         stdlib.install(scheduler, self.table, self.network)
         record_nodes(scheduler)
+        record_servers(scheduler)
 
     @property
     def now(self) -> float:
