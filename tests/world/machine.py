@@ -9,6 +9,7 @@ import signal
 from collections import deque
 from collections.abc import Callable
 from pathlib import Path
+from syslog import LOG_ERR
 from typing import Any, Generic, TypeVar
 
 import outcome
@@ -188,6 +189,8 @@ class Machine:
         self.mount_point = directory / "mnt"
         self.mount_point.mkdir(parents=True)
         self.log: list[str] = []
+        self.errors: list[str] = []
+        """Lines of `log` that report errors."""
         self.local_locks: list[int] = []
         """Inode numbers of the files on which Linux itself keeps a lock."""
         self.boots = 0
@@ -412,6 +415,9 @@ class Machine:
     def syslog(self, data: bytes) -> None:
         line = data.decode().partition("]: scoutfs ")[2]
         self.log.append(line)
+        priority = int(data[1 : data.index(b">")])
+        if priority % 8 <= LOG_ERR:
+            self.errors.append(line)
         if self.node is not None:
             self.node.logged(line)
         self.note(line.partition(".r.")[2])
