@@ -85,18 +85,26 @@ class World:
     def sleep(self, seconds: float) -> None:
         self.scheduler.sleep(seconds)
 
-    def wait_until(self, condition: Callable[[], Any], what: str, timeout: float = PATIENCE) -> Any:
-        """Poll until a condition has a true value, and return that."""
+    def wait_until(
+        self, condition: Callable[[], Any], what: str, timeout: float = PATIENCE, *, interval: float = 0.25
+    ) -> Any:
+        """Poll every `interval` seconds until a condition has a true value, and return that."""
         deadline = self.now + timeout
         while not (value := condition()):
             assert self.now < deadline, f"waited {timeout:.0f} s for {what}"
-            self.sleep(0.25)
+            self.sleep(interval)
         return value
 
     # -- the volume ----------------------------------------------------------------------------------------------------
 
     def create(
-        self, members: int, clients: int = 0, *, data_blocks: int = 1 << 18, can_fence: bool = True
+        self,
+        members: int,
+        clients: int = 0,
+        *,
+        meta_blocks: int = 1 << 17,
+        data_blocks: int = 1 << 18,
+        can_fence: bool = True,
     ) -> list[Machine]:
         """Make a volume, and return the hosts for it, the members first.
 
@@ -105,7 +113,7 @@ class World:
         hosts = [self.add_host() for _ in range(members + clients)]
         slots = {host.nr: SlotAddress(host.address, PORT) for host in hosts[:members]}
         self.format(
-            NewVolume(0x5C0FF5 << 40, bytes(16), 0, 2, 1 << 17, data_blocks, slots, uses_reservations=can_fence)
+            NewVolume(0x5C0FF5 << 40, bytes(16), 0, 2, meta_blocks, data_blocks, slots, uses_reservations=can_fence)
         )
         return hosts
 
