@@ -14,7 +14,7 @@
 | `world` | the cluster, with the faults and the commands of an administrator |
 
 `steps` has the steps and checks that scenarios share, and `writers` has programs that run beside them.
-`operations` changes files below FUSE, through `inside`.
+`operations` changes files below FUSE, through `inside`.  `clients` has steps for clients of a read-only leader.
 
 `search` runs random programs, faults and commands, and `model` judges them by docs/guarantees.md.
 `archive_search` adds the archiver and a quota.
