@@ -1,152 +1,156 @@
-"""Announcements of extended files between clients and servers in memory (spec 07 §3.5)."""
+"""Announcements of extended files between nodes (spec 07 §3.5)."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import pytest
 import trio
-from trio.testing import wait_all_tasks_blocked
 
 from scoutfs.client.connection import client
 from scoutfs.client.connection.renewals import NodeEnded
 from scoutfs.client.volume.growth import WINDOW
 from scoutfs.client.volume.held_locks import NoKernel
-from scoutfs.fencing.requests import FenceReason
-from scoutfs.files.store import inode_request
 from scoutfs.format.block import FormatError
 from scoutfs.format.net import EXTENSIONS, Command, GreetingFlag
-from scoutfs.format.payloads import InoMap, LockMode
+from scoutfs.format.payloads import InoMap
 from scoutfs.network.session import PeerRequest, ServerSession
 from scoutfs.server import service
-from tests.client.memory_cluster import MemoryCluster, MemoryMount, cluster_on, new_images
-from tests.file_locks.test_cluster import fail_over
-from tests.memory import MemoryIO
+from tests.world import steps
+from tests.world.clients import add_client, crash_server, start_clients
+from tests.world.inside import Task
+from tests.world.machine import Machine
+from tests.world.operations import Operations
+from tests.world.world import World, simulated
 
 
 class Kernel(NoKernel):
-    """Kernel with open files, which answers while `may_answer` is set."""
+    """Kernel of a new client, with open files of any inode numbers.  It answers once `may_answer` is set."""
 
-    def __init__(self, mount: MemoryMount, opened: Collection[int]) -> None:
-        self.mount, self.opened = mount, opened
+    def __init__(self, world: World, *opened: int, answers: bool = True) -> None:
+        self.host = add_client(world)
+        self.inside = self.host.inside
+        self.opened = opened
         self.calls: list[list[int]] = []
-        self.called, self.may_answer = trio.Event(), trio.Event()
+        self.may_answer = trio.Event()
+        if answers:
+            self.may_answer.set()
+        self.inside.call(self.inside.files.serve_kernel, self)
 
     async def files_grown(self, sizes: Mapping[int, int]) -> list[int]:
         assert all(size == ino // 2 for ino, size in sizes.items())
         self.calls.append(list(sizes))
-        self.called.set()
         await self.may_answer.wait()
         return [ino for ino in sizes if ino in self.opened]
 
-
-async def mounted(cluster: MemoryCluster, rid: int, *opened: int, answers: bool = True) -> tuple[MemoryMount, Kernel]:
-    mount = await cluster.mount(rid, works=False)
-    mount.files.serve_kernel(kernel := Kernel(mount, opened))
-    if answers:
-        kernel.may_answer.set()
-    await mount.client.renewals.wait_valid()
-    return mount, kernel
+    def announce(self, *inos: int) -> Task[set[int]]:
+        """Start to announce that files have grown.  The result has those that may be open on other nodes."""
+        return self.inside.start(self.inside.files.announce_growth, {ino: ino // 2 for ino in inos})
 
 
-async def expect(mount: MemoryMount, inos: list[int], opened: set[int]) -> None:
-    assert await mount.files.announce_growth({ino: ino // 2 for ino in inos}) == opened
+def start_with_slow_node(world: World, *opened: int) -> tuple[Machine, Kernel, Kernel]:
+    """Return the leader, a client, and a client that has files open and does not answer yet."""
+    [leader] = start_clients(world, 0)
+    return leader, Kernel(world), Kernel(world, *opened, answers=False)
 
 
-async def test_the_result_is_the_union_of_the_responses_of_other_nodes():
+@simulated
+def test_the_result_is_the_union_of_the_responses_of_other_nodes(world: World) -> None:
     inos = [5, 6, *range(100, 400), 1023, *range(1024, 30 * 1024, 512), 2**63 - 1]
-    async with cluster_on(MemoryIO(new_images()), 20) as cluster:
-        first, own = await mounted(cluster, 1, 6)
-        await expect(first, inos, set())
-        (_, kernel), _ = await mounted(cluster, 2, 5, 7, 2048), await mounted(cluster, 3, 5, 1023, 2**63 - 1)
-        await (await cluster.mount(4, works=False)).client.wait_usable()
-        await expect(first, [], set())
-        await expect(first, inos, {5, 1023, 2048, 2**63 - 1})
-        assert sorted(ino for call in kernel.calls for ino in call) == inos
-        assert not own.calls
+    start_clients(world, 0)
+    first = Kernel(world, 6)
+    assert first.announce(*inos).result() == set()
+    second = Kernel(world, 5, 7, 2048)
+    Kernel(world, 5, 1023, 2**63 - 1)
+    add_client(world)
+    assert first.announce().result() == set()
+    assert first.announce(*inos).result() == {5, 1023, 2048, 2**63 - 1}
+    assert sorted(ino for call in second.calls for ino in call) == inos
+    assert not first.calls
 
 
 @pytest.mark.parametrize("end", ["farewell", "fence"])
-async def test_a_slow_node_releases_locks_and_is_awaited_until_it_is_gone(end: str):
-    async with cluster_on(MemoryIO(new_images()), 20) as cluster, trio.open_nursery() as nursery:
-        (first, _), (second, kernel) = await mounted(cluster, 1), await mounted(cluster, 2, 5, answers=False)
-        nursery.start_soon(expect, first, [5], set())
-        await kernel.called.wait()
-        for mount in (second, first):
-            async with mount.files.locked(inode_request(0, LockMode.WRITE)):
-                assert nursery.child_tasks
-        if end == "farewell":
-            await second.files.leave(print)
-        else:
-            second.kill()
-            cluster.server.fences.start(2, "127.0.0.1", FenceReason.CLIENT_RECONNECT)
-            cluster.server.fences.answer(2, "fenced")
+@simulated
+def test_a_slow_node_releases_locks_and_is_awaited_until_it_is_gone(world: World, end: str) -> None:
+    _, first, second = start_with_slow_node(world, 5)
+    announcement = first.announce(5)
+    world.wait_until(lambda: second.calls, "the announcement")
+    Operations(second.host).make(b"second")
+    Operations(first.host).make(b"first")
+    assert not announcement.has_ended
+    if end == "farewell":
+        steps.unmount(world, second.host)
+    else:
+        second.host.kill()
+    assert announcement.result() == set()
+    assert steps.fenced(world) == ([] if end == "farewell" else [second.host])
 
 
-async def test_a_new_server_gets_the_request_and_waits_for_a_late_node():
-    async def dial_late(*arguments):
-        await may_connect.wait()
-        return await cluster.dial(*arguments)
-
-    may_connect = trio.Event()
-    async with cluster_on(MemoryIO(new_images()), 20) as cluster, trio.open_nursery() as nursery:
-        (first, _), (second, kernel) = await mounted(cluster, 1), await mounted(cluster, 2, 5, answers=False)
-        nursery.start_soon(expect, first, [5, 6], {5})
-        await kernel.called.wait()
-        second.client._dial = dial_late
-        await fail_over(cluster, first)
-        await wait_all_tasks_blocked(0.02)
-        may_connect.set()
-        kernel.may_answer.set()
-    assert kernel.calls == [[5, 6]] * 2
+@simulated
+def test_a_new_server_gets_the_request_and_waits_for_a_late_node(world: World) -> None:
+    leader, first, second = start_with_slow_node(world, 5)
+    announcement = first.announce(5, 6)
+    world.wait_until(lambda: second.calls, "the announcement")
+    second.host.pause()
+    crash_server(world, leader, first.host)
+    world.sleep(1)
+    second.host.heal()
+    second.inside.call(second.may_answer.set)
+    assert announcement.result() == {5}
+    assert second.calls == [[5, 6]] * 2
 
 
-async def test_a_server_without_the_extension_is_sent_nothing(monkeypatch: pytest.MonkeyPatch):
-    async with cluster_on(MemoryIO(new_images()), 20) as cluster, trio.open_nursery() as nursery:
-        (first, _), (second, kernel) = await mounted(cluster, 1), await mounted(cluster, 2, answers=False)
-        nursery.start_soon(expect, first, [5], {5})
-        await kernel.called.wait()
-        monkeypatch.setattr(service, "EXTENSIONS", EXTENSIONS ^ GreetingFlag.GROWTH)
-        monkeypatch.setattr(service.LockAndOmapService, "open_ino_map", lambda *_: pytest.fail("it was sent"))
-        await fail_over(cluster, first, second)
-        await expect(first, [6, 5000], {6, 5000})
+@simulated
+def test_a_server_without_the_extension_is_sent_nothing(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    leader, first, second = start_with_slow_node(world)
+    announcement = first.announce(5)
+    world.wait_until(lambda: second.calls, "the announcement")
+    monkeypatch.setattr(service, "EXTENSIONS", EXTENSIONS ^ GreetingFlag.GROWTH)
+    monkeypatch.setattr(service.LockAndOmapService, "open_ino_map", lambda *_: pytest.fail("it was sent"))
+    crash_server(world, leader, first.host, second.host)
+    assert announcement.result() == {5}
+    assert first.announce(6, 5000).result() == {6, 5000}
 
 
-async def test_a_node_without_the_extension_is_sent_nothing(monkeypatch: pytest.MonkeyPatch):
-    async with cluster_on(MemoryIO(new_images()), 20) as cluster:
-        first, _ = await mounted(cluster, 1)
-        monkeypatch.setattr(client, "EXTENSIONS", EXTENSIONS ^ GreetingFlag.GROWTH)
-        await mounted(cluster, 2, 5)
-        await expect(first, [5], set())
+@simulated
+def test_a_node_without_the_extension_is_sent_nothing(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    start_clients(world, 0)
+    first = Kernel(world)
+    monkeypatch.setattr(client, "EXTENSIONS", EXTENSIONS ^ GreetingFlag.GROWTH)
+    Kernel(world, 5)
+    assert first.announce(5).result() == set()
 
 
-async def test_cancelled_announcements_do_not_pile_up():
-    async with cluster_on(MemoryIO(new_images()), 20) as cluster:
-        (first, _), (_, kernel) = await mounted(cluster, 1), await mounted(cluster, 2, 5, answers=False)
-        for _ in range(2 * WINDOW):
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(first.files.announce_growth, {5: 2})
-                await wait_all_tasks_blocked()
-                nursery.cancel_scope.cancel()
-        assert len(kernel.calls) == WINDOW
-        kernel.may_answer.set()
-        await expect(first, [5], {5})
+@simulated
+def test_cancelled_announcements_do_not_pile_up(world: World) -> None:
+    _, first, second = start_with_slow_node(world, 5)
+    for _ in range(2 * WINDOW):
+        announcement = first.announce(5)
+        world.sleep(0.05)
+        announcement.cancel()
+    assert len(second.calls) == WINDOW
+    second.inside.call(second.may_answer.set)
+    assert first.announce(5).result() == {5}
 
 
-async def test_errors(monkeypatch: pytest.MonkeyPatch):
+@simulated
+def test_errors(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     respond = ServerSession.respond
 
     def falsify(session: ServerSession, request: PeerRequest, *answer: Any) -> bool:
         return respond(session, request, *([b"invalid"] if request.command is Command.GROWTH else answer))
 
-    async with cluster_on(MemoryIO(new_images()), 20) as cluster:
-        (first, _), _ = await mounted(cluster, 1), await mounted(cluster, 2)
-        monkeypatch.setattr(ServerSession, "respond", falsify)
-        await expect(first, [6], {6})
-        first.client.abandon()
-        with pytest.raises(NodeEnded):
-            await first.files.announce_growth({5: 2})
+    async def announce_after_the_end() -> None:
+        first.inside.client.abandon()
+        await first.inside.files.announce_growth({5: 2})
+
+    start_clients(world, 1)
+    first = Kernel(world)
+    monkeypatch.setattr(ServerSession, "respond", falsify)
+    assert first.announce(6).result() == {6}
+    with pytest.raises(NodeEnded):
+        first.inside.call(announce_after_the_end)
 
 
 def test_the_payload():

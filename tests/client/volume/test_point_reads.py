@@ -1,4 +1,4 @@
-"""Reads of single items from the log trees of several mounts, each with many leaves, compared with a dictionary."""
+"""Reads of single items from the log trees of several nodes, each with many leaves, compared with a dictionary."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from scoutfs.files.namespace.directory import find_entry
 from scoutfs.files.namespace.linking import rmdir, unlink
 from scoutfs.files.store import inode_request
 from scoutfs.format.payloads import LockMode
-from tests.budget import SEED, budget, soak
-from tests.client.memory_cluster import cluster_on, new_images
-from tests.memory import MemoryIO
+from tests.world.inside import Inside
+from tests.world.operations import ROOT_INO
+from tests.world.world import World, simulated
 
 
 async def toggle(client: VolumeClient, dir_ino: int, names: list[bytes], inos: dict[bytes, int]) -> None:
@@ -31,40 +31,49 @@ async def toggle(client: VolumeClient, dir_ino: int, names: list[bytes], inos: d
             await client.run(create, dir_ino, name, inos[name], stat.S_IFREG | 0o644, ROOT)
 
 
-@soak
-@pytest.mark.parametrize("seed", range(SEED, SEED + budget(1, 20)))
-async def test_lookups_find_the_newest_entries(seed: int) -> None:
-    chance, inos = random.Random(seed), dict[bytes, int]()
+def start(world: World, count: int) -> list[Inside]:
+    """Return nodes that do not merge their log trees."""
+    nodes = [host.inside for host in world.start(1, count - 1)]
+    for node in nodes:
+        node.call(node.background.stop)
+    return nodes
+
+
+@simulated
+def test_lookups_find_the_newest_entries(world: World) -> None:
+    chance = random.Random(world.scheduler.random.random())
+    inos: dict[bytes, int] = {}
     names = [chance.randbytes(127).hex().encode() for _ in range(700)]
-    async with cluster_on(MemoryIO(new_images())) as cluster:
-        mounts = [await cluster.mount(number, works=False) for number in (1, 2, 3)]
-        for mount in (*mounts, mounts[1], mounts[0]):
-            await toggle(mount.files, 1, chance.sample(names, 400), inos)
-        client = mounts[0].files
+    first, second, third = start(world, 3)
+    for node in (first, second, third, second, first):
+        node.call(toggle, node.files, ROOT_INO, chance.sample(names, 400), inos)
+    client = first.files
 
-        async def check() -> None:
-            entries = {name: await client.ask(inode_request(0, LockMode.READ), find_entry, 1, name) for name in names}
-            assert {name: entry.ino for name, entry in entries.items() if entry is not None} == inos
+    async def check() -> None:
+        lock = inode_request(0, LockMode.READ)
+        entries = {name: await client.ask(lock, find_entry, ROOT_INO, name) for name in names}
+        assert {name: entry.ino for name, entry in entries.items() if entry is not None} == inos
 
-        await check()  # with dirty items
-        await client.sync()
-        await client._roots.renew(RootsNeeded())
-        await check()  # with the decoded leaves that this mount has written
-        client._reader.forget()
-        client._cache.outdated()
-        await check()  # with encoded leaves from the device
-        assert sum(tree.item_root.height > 1 for tree in client._cache._snapshot.log_trees) >= 3
+    first.call(check)  # with dirty items
+    first.call(client.sync)
+    first.call(client._roots.renew, RootsNeeded())
+    first.call(check)  # with the decoded leaves that this node has written
+    first.call(client._reader.forget)
+    first.call(client._cache.outdated)
+    first.call(check)  # with encoded leaves from the device
+    assert sum(tree.item_root.height > 1 for tree in client._cache._snapshot.log_trees) >= 3
 
 
 @pytest.mark.parametrize("count", [250, 400], ids=["two leaves", "too many to skip"])
-async def test_rmdir_finds_the_last_entry_after_deleted_ones(count: int) -> None:
-    names, inos = [b"%03d" % number * 85 for number in range(count)], dict[bytes, int]()
-    async with cluster_on(MemoryIO(new_images())) as cluster:
-        first, second = [await cluster.mount(number, works=False) for number in (1, 2)]
-        ino = await first.files.new_ino(directory=True)
-        await first.files.run(create, 1, b"directory", ino, stat.S_IFDIR | 0o755, ROOT)
-        await toggle(first.files, ino, [*names, b"\xff" * 255], inos)
-        await toggle(second.files, ino, names, inos)
-        for _ in ("takes the locks", "runs at once"):
-            with pytest.raises(NotEmpty):
-                await second.files.run(rmdir, 1, b"directory")
+@simulated
+def test_rmdir_finds_the_last_entry_after_deleted_ones(world: World, count: int) -> None:
+    names = [b"%03d" % number * 85 for number in range(count)]
+    inos: dict[bytes, int] = {}
+    first, second = start(world, 2)
+    ino = first.call(lambda: first.files.new_ino(directory=True))
+    first.call(first.files.run, create, ROOT_INO, b"directory", ino, stat.S_IFDIR | 0o755, ROOT)
+    first.call(toggle, first.files, ino, [*names, b"\xff" * 255], inos)
+    second.call(toggle, second.files, ino, names, inos)
+    for _ in ("takes the locks", "runs immediately"):
+        with pytest.raises(NotEmpty):
+            second.call(second.files.run, rmdir, ROOT_INO, b"directory")

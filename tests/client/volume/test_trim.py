@@ -4,12 +4,8 @@ from __future__ import annotations
 
 import errno
 import math
-import threading
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 
 import pytest
-import trio
 
 from scoutfs.client.volume import trim
 from scoutfs.errors import ScoutfsError
@@ -22,167 +18,199 @@ from scoutfs.format.block import DATA_START_BLKNO
 from scoutfs.format.net import EXTENSIONS, GreetingFlag
 from scoutfs.server import service
 from scoutfs.server.trees import data_recall, lending
-from tests.client.cut_checks import damage
-from tests.client.memory_cluster import LEADER, MemoryCluster, MemoryMount, cluster_on, snapshot
-from tests.client.volume.test_space import DATA, created, fill, small_images
-from tests.memory import MemoryIO
+from tests.client.volume.test_space import DATA_BLOCKS, META_BLOCKS, fill, free_blocks
+from tests.memory_volume import snapshot
+from tests.world.clients import add_client, crash_server, logged_errors, start_clients
+from tests.world.inside import Task, TaskCancelled
+from tests.world.operations import Operations
+from tests.world.scheduler import WaitQueue
+from tests.world.storage import DATA
+from tests.world.system_calls import SystemCalls
+from tests.world.world import World, simulated
 
-FREE = DATA - DATA_START_BLKNO
+FREE = DATA_BLOCKS - DATA_START_BLKNO
+EACH_ROLE = pytest.mark.parametrize("is_leader", [True, False], ids=["leader", "client"])
 
 
-class Discards(MemoryIO):
-    """Devices that record the discarded blocks; a discard stays in flight until `may_end` is set."""
+class Trimmer(Operations):
+    """Only read-write node of a new volume, with a record of its discards.
 
-    def __init__(self) -> None:
-        super().__init__(small_images())
+    blocks: discarded blocks, in order
+    commits: for each discard, the number of the node's commits before it
+    """
+
+    def __init__(self, world: World, *, is_leader: bool = False) -> None:
+        sizes = {"meta_blocks": META_BLOCKS, "data_blocks": DATA_BLOCKS}
+        hosts = world.start(1, **sizes) if is_leader else start_clients(world, 1, **sizes)
+        super().__init__(hosts[-1])
         self.blocks: list[int] = []
-        self.may_end, self.error = threading.Event(), 0
-        self.may_end.set()
+        self.commits: list[int] = []
+        self._world = world
+        self._is_held = False
+        self._released = WaitQueue(world.scheduler)
+        self._discard = self.host.adapter.discard
+        self.host.adapter.discard = self._record_discard
 
-    def discard(self, fd, offset, length):
-        assert self._opened[fd] == "data"
-        if self.error:
-            raise OSError(self.error, "")
+    def trim(self, first: int = 0, end: int = DATA_BLOCKS, least: int = 0) -> int:
+        return self.inside.call(self.files.trim, first, end, least)
+
+    def start_held_trim(self) -> Task[int]:
+        """Start a trim, and wait for its first discard, which stays in flight until `release`."""
+        self._is_held = True
+        task = self.inside.start(self.files.trim, 0, DATA_BLOCKS, 0)
+        self._world.wait_until(lambda: self.blocks, "the first discard")
+        return task
+
+    def release(self) -> None:
+        self._is_held = False
+        self._released.wake_all()
+
+    def _record_discard(self, fd: int, offset: int, length: int) -> None:
+        assert self.host.adapter.place(fd) == (DATA, 0)
         self.blocks += range(offset // BLOCK_SIZE, (offset + length) // BLOCK_SIZE)
-        self.may_end.wait()
-
-    @asynccontextmanager
-    async def in_flight(self, mount: MemoryMount) -> AsyncIterator[trio.Nursery]:
-        """Run the body during the first discard of a trim, and wait for the end of that trim."""
-        self.may_end.clear()
-        async with trio.open_nursery() as nursery:
-            try:
-                nursery.start_soon(mount.files.trim, 0, DATA, 0)
-                while not self.blocks:
-                    await trio.sleep(0.001)
-                yield nursery
-            finally:
-                self.may_end.set()
+        self.commits.append(self.files.transactions.commits)
+        self._released.wait_for(lambda: not self._is_held)
+        self._discard(fd, offset, length)
 
 
-async def blocks_of(mount: MemoryMount, ino: int) -> set[int]:
-    await mount.files.sync()
-    extents = read_extents(snapshot(mount.volume), ino, DATA)
+def committed_blocks(world: World, ino: int) -> set[int]:
+    extents = read_extents(snapshot(world.volume()), ino, DATA_BLOCKS)
     return {block for extent in extents for block in range(extent.blkno, extent.blkno + extent.length)}
 
 
-async def held_by(mount: MemoryMount) -> int:
-    return (await mount.files.transactions.wait_open()).space.available
+def blocks_of(world: World, node: Operations, ino: int) -> set[int]:
+    node.inside.call(node.files.sync)
+    return committed_blocks(world, ino)
 
 
-async def assert_nothing_is_lost(cluster: MemoryCluster, mount: MemoryMount, used: int = 0) -> None:
-    await mount.files.commit()
-    assert (await mount.client.statfs()).free_data_blocks == FREE - used
-    assert damage(cluster.io.images) == cluster.errors() == []
+def held_by(node: Operations) -> int:
+    """Return the number of free data blocks in a node's open transaction."""
+    return node.inside.call(node.files.transactions.wait_open).space.available
 
 
-@pytest.mark.parametrize("rid", [LEADER, 0xB000], ids=["leader", "client"])
-async def test_the_selected_free_blocks_are_discarded_once(rid: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def assert_nothing_is_lost(world: World, node: Operations, used: int = 0) -> None:
+    node.inside.call(node.files.commit)
+    assert free_blocks(node) == FREE - used
+    assert logged_errors(world) == []
+    world.check()
+
+
+@EACH_ROLE
+@simulated
+def test_the_selected_free_blocks_are_discarded_once(
+    world: World, is_leader: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(trim, "LENT_EXTENTS_MAX", 7)
     monkeypatch.setattr(lending, "SEARCHED_MAX", 11)
-    async with cluster_on(io := Discards()) as cluster:
-        mount = await cluster.mount(rid)
-        await fill(mount, ino := await created(mount, b"file"), 300 * BLOCK_SIZE)
-        before = await blocks_of(mount, ino)
-        for block in range(1, 100, 3):
-            await mount.files.run(zero, ino, block * BLOCK_SIZE, BLOCK_SIZE, ROOT)
-        await mount.files.run(zero, ino, 200 * BLOCK_SIZE, 5 * BLOCK_SIZE, ROOT)
-        first = min(before)
-        assert await mount.files.trim(0, first + 203, 2) == 3
-        assert io.blocks == [first + 200, first + 201, first + 202]
-        io.blocks.clear()
-        count, used = await mount.files.trim(0, 2**52, 0), await blocks_of(mount, ino)
-        assert count == len(io.blocks) == FREE - len(used) - await held_by(mount)
-        assert io.blocks == sorted(set(io.blocks) - used)
-        assert before - used <= set(io.blocks)
-        await assert_nothing_is_lost(cluster, mount, len(used))
+    node = Trimmer(world, is_leader=is_leader)
+    ino = node.make(b"file")
+    fill(node, ino, 300 * BLOCK_SIZE)
+    before = blocks_of(world, node, ino)
+    for block in range(1, 100, 3):
+        node.run(zero, ino, block * BLOCK_SIZE, BLOCK_SIZE, ROOT)
+    node.run(zero, ino, 200 * BLOCK_SIZE, 5 * BLOCK_SIZE, ROOT)
+    first = min(before)
+    assert node.trim(0, first + 203, 2) == 3
+    assert node.blocks == [first + 200, first + 201, first + 202]
+    node.blocks.clear()
+    count = node.trim(0, 2**52, 0)
+    used = blocks_of(world, node, ino)
+    assert count == len(node.blocks) == FREE - len(used) - held_by(node)
+    assert node.blocks == sorted(set(node.blocks) - used)
+    assert before - used <= set(node.blocks)
+    assert_nothing_is_lost(world, node, len(used))
 
 
-@pytest.mark.parametrize("rid", [LEADER, 0xB000], ids=["leader", "client"])
-async def test_no_node_gets_blocks_until_their_discard_completes(rid: int, monkeypatch: pytest.MonkeyPatch) -> None:
+@EACH_ROLE
+@simulated
+def test_no_node_gets_blocks_until_their_discard_completes(
+    world: World, is_leader: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fill_up(calls: SystemCalls) -> None:
+        with pytest.raises(NoSpace):
+            fill(writer, ino, DATA_BLOCKS * BLOCK_SIZE)
+
+    def is_recalling() -> bool:
+        return any(wait == "recall" for _, wait in leader.server.service._requests.waits())
+
     monkeypatch.setattr(data_recall, "RECALL_TIMEOUT", math.inf)
-    async with cluster_on(io := Discards()) as cluster:
-        trimmer, writer = await cluster.mount(rid), await cluster.mount(0xB001)
-        ino = await created(writer, b"file")
-
-        async def fill_up() -> None:
-            with pytest.raises(NoSpace):
-                await fill(writer, ino, DATA * BLOCK_SIZE)
-
-        async with io.in_flight(trimmer) as nursery:
-            trimmer.files.transactions.want_commit()
-            await cluster.kill_server()
-            await cluster.serve()
-            await writer.files.commit()
-            nursery.start_soon(fill_up)
-            while not any(wait == "recall" for _, wait in cluster.server.service._requests.waits()):
-                await trio.sleep(0.001)
-            extents = read_extents(snapshot(writer.volume), ino, DATA)
-            assert not [one for one in extents if one.blkno <= io.blocks[-1] and io.blocks[0] < one.blkno + one.length]
-        used = len(await blocks_of(writer, ino))
-        assert used > FREE - 100
-        await assert_nothing_is_lost(cluster, writer, used)
+    trimmer = Trimmer(world, is_leader=is_leader)
+    leader = world.hosts[0]
+    writer = Operations(add_client(world))
+    ino = writer.make(b"file")
+    trimming = trimmer.start_held_trim()
+    trimmer.inside.call(trimmer.files.transactions.want_commit)
+    crash_server(world, leader)
+    writer.inside.call(writer.files.commit)
+    filling = writer.host.start(fill_up)
+    world.wait_until(is_recalling, "the recall of the trimmer's blocks")
+    assert committed_blocks(world, ino).isdisjoint(trimmer.blocks)
+    trimmer.release()
+    trimming.result()
+    filling.result()
+    used = len(blocks_of(world, writer, ino))
+    assert used > FREE - 100
+    assert_nothing_is_lost(world, writer, used)
 
 
-async def test_a_commit_interrupts_a_trim_which_then_continues(monkeypatch: pytest.MonkeyPatch) -> None:
+@simulated
+def test_a_commit_interrupts_a_trim_which_then_continues(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trim, "DISCARD_MAX", 1000)
     monkeypatch.setattr(trim, "TURN", -1.0)
-    async with cluster_on(io := Discards()) as cluster:
-        mount = await cluster.mount(0xB000)
-        transactions, discard, commits = mount.files.transactions, io.discard, list[int]()
-        monkeypatch.setattr(io, "discard", lambda *given: (commits.append(transactions.commits), discard(*given)))
-        async with io.in_flight(mount):
-            transactions.want_commit()
-        assert commits[0] < commits[1] == commits[2]
-        assert io.blocks == list(range(DATA_START_BLKNO + await held_by(mount), DATA))
+    node = Trimmer(world)
+    trimming = node.start_held_trim()
+    node.inside.call(node.files.transactions.want_commit)
+    node.release()
+    trimming.result()
+    assert node.commits[0] < node.commits[1] == node.commits[2]
+    assert node.blocks == list(range(DATA_START_BLKNO + held_by(node), DATA_BLOCKS))
 
 
-async def test_a_cancelled_trim_returns_immediately_and_starts_no_more_discards(
-    monkeypatch: pytest.MonkeyPatch,
+@simulated
+def test_a_cancelled_trim_returns_immediately_and_starts_no_more_discards(
+    world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(trim, "DISCARD_MAX", 10)
-    async with cluster_on(io := Discards()) as cluster:
-        mount = await cluster.mount(0xB000)
-        io.may_end.clear()
-        try:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(mount.files.trim, 0, DATA, 0)
-                while not io.blocks:
-                    await trio.sleep(0.001)
-                nursery.cancel_scope.cancel()
-        finally:
-            io.may_end.set()
-        await assert_nothing_is_lost(cluster, mount)
-        assert len(io.blocks) == 10
+    node = Trimmer(world)
+    trimming = node.start_held_trim()
+    trimming.cancel()
+    with pytest.raises(TaskCancelled):
+        trimming.result(timeout=0.1)
+    node.release()
+    assert_nothing_is_lost(world, node)
+    assert len(node.blocks) == 10
 
 
-async def test_a_loan_is_returned_if_its_response_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with cluster_on(Discards()) as cluster:
-        mount = await cluster.mount(0xB000)
+@simulated
+def test_a_loan_is_returned_if_its_response_is_lost(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def lose_once(*arguments):
+        monkeypatch.undo()
+        await node.inside.client.ask_if_shared(*arguments)
+        raise ScoutfsError("the connection has ended", errno.ECONNABORTED)
 
-        async def lose_once(*arguments):
-            monkeypatch.undo()
-            await mount.client.ask_if_shared(*arguments)
-            raise ScoutfsError("the connection has ended", errno.ECONNABORTED)
-
-        monkeypatch.setattr(mount.client, "ask_if_shared", lose_once)
-        assert await mount.files.trim(0, DATA, 0) == FREE - await held_by(mount)
-        await assert_nothing_is_lost(cluster, mount)
-
-
-async def test_a_device_that_cannot_discard() -> None:
-    async with cluster_on(io := Discards()) as cluster:
-        mount, io.error = await cluster.mount(0xB000), errno.EOPNOTSUPP
-        with pytest.raises(ScoutfsError, match="discarding") as caught:
-            await mount.files.trim(0, DATA, 0)
-        assert caught.value.errno == errno.EOPNOTSUPP
-        await assert_nothing_is_lost(cluster, mount)
+    node = Trimmer(world)
+    monkeypatch.setattr(node.inside.client, "ask_if_shared", lose_once)
+    assert node.trim() == FREE - held_by(node)
+    assert_nothing_is_lost(world, node)
 
 
-async def test_a_server_without_the_extension(monkeypatch: pytest.MonkeyPatch) -> None:
+@simulated
+def test_a_device_that_cannot_discard(world: World) -> None:
+    def refuse(fd: int, offset: int, length: int) -> None:
+        raise OSError(errno.EOPNOTSUPP, "")
+
+    node = Trimmer(world)
+    node.host.adapter.discard = refuse
+    with pytest.raises(ScoutfsError, match="discarding") as caught:
+        node.trim()
+    assert caught.value.errno == errno.EOPNOTSUPP
+    assert_nothing_is_lost(world, node)
+
+
+@simulated
+def test_a_server_without_the_extension(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service, "EXTENSIONS", EXTENSIONS & ~GreetingFlag.TRIM)
-    async with cluster_on(io := Discards()) as cluster:
-        mount = await cluster.mount(0xB000)
-        with pytest.raises(Unsupported, match="kernel module"):
-            await mount.files.trim(0, DATA, 0)
-        assert io.blocks == []
+    node = Trimmer(world)
+    with pytest.raises(Unsupported, match="kernel module"):
+        node.trim()
+    assert node.blocks == []
