@@ -6,6 +6,8 @@ from bisect import bisect_right
 from collections import defaultdict
 from dataclasses import dataclass, field
 
+import trio
+
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.fsck.check import check_volume
 from scoutfs.fsck.kinds import Severity
@@ -13,9 +15,9 @@ from scoutfs.server.trees.mounted_clients import recorded_nodes
 from scoutfs.storage import Device
 from scoutfs.storage.volume import SUPER_OFFSET
 from tests.client.file_trees import ABSENT, Found, State, found_tree
-from tests.client.memory_cluster import snapshot
 from tests.client.power_cuts import SECTOR, Cut, TrackedImage
 from tests.memory import PAGE, Image, MemoryIO
+from tests.memory_volume import snapshot
 from tests.server.mounts import Server
 
 SUPER_PAGE = SUPER_OFFSET // PAGE
@@ -65,32 +67,32 @@ class Checker:
     """Checks the cuts of one run.
 
     The result of a recovery and a check depends only on the pages that they read.  If all these pages are the same as
-    after another cut, the result is the same.  So the volume is opened once for each super block; for other cuts only
-    the pages are compared.  Every `sample`-th cut is opened in any case.
+    after another cut, the result is the same.  So the volume is opened once for each pair of superblocks; for other
+    cuts only the pages are compared.  Every `sample`-th cut is opened in any case.
     """
 
     def __init__(self, histories: list[History], sample: int) -> None:
         self.histories, self.sample = histories, sample
-        self.known: dict[bytes, Opened] = {}
+        self.known: dict[tuple[bytes, bytes], Opened] = {}
         self.count = self.opened = 0
 
-    async def check(self, cut: Cut) -> Opened:
+    def check(self, cut: Cut) -> Opened:
         """Check the volume after a cut."""
         self.count += 1
-        super_page = cut.page("meta", SUPER_PAGE)
-        known = self.known.get(super_page)
+        superblocks = cut.page("meta", SUPER_PAGE), cut.page("data", SUPER_PAGE)
+        known = self.known.get(superblocks)
         where = self._where(cut)
         if known is None or self.count % self.sample == 0 or not self._same(cut, known):
             self.opened += 1
-            known = await self.reopened(cut)
-            self.known.setdefault(super_page, known)
+            known = self.reopened(cut)
+            self.known.setdefault(superblocks, known)
         for history in self.histories:
             self._check_tree(cut, history, known.found[history.name], where)
         return known
 
-    async def reopened(self, cut: Cut) -> Opened:
+    def reopened(self, cut: Cut) -> Opened:
         """Open the volume after a cut, on independent images."""
-        return await opened(cut.built(), [history.name for history in self.histories], self._where(cut))
+        return trio.run(opened, cut.built(), [history.name for history in self.histories], self._where(cut))
 
     def _where(self, cut: Cut) -> str:
         return f"cut {self.count} ({cut.kind} of what was pending) at {cut.place}"
@@ -160,7 +162,7 @@ def damage(images: dict[str, Image]) -> list[str]:
 
 
 async def opened(images: dict[str, Image], names: list[bytes], where: str) -> Opened:
-    """Recover a volume whose mounts are all dead; check it before and after the recovery."""
+    """Recover a volume whose nodes are all dead; check it before and after the recovery."""
     found_damage = damage(images)
     assert not found_damage, f"{where}: {found_damage}"
     meta = images["meta"]
@@ -168,8 +170,8 @@ async def opened(images: dict[str, Image], names: list[bytes], where: str) -> Op
     before = dict(meta.pages)
     server = Server(images)
     async with server.running():
-        for mount in await server.volume.change(recorded_nodes):
-            await server.requests.reclaim(mount.rid)
+        for node in await server.volume.change(recorded_nodes):
+            await server.requests.reclaim(node.rid)
         assert await server.volume.change(recorded_nodes) == []
     found = {}
     items = snapshot(server.device_volume)

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import random
-import threading
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from tests.memory import PAGE, Image, MemoryIO
+from tests.memory import PAGE, Image
 
 SECTOR = 512
 ZEROS = bytes(PAGE)
@@ -30,39 +29,6 @@ class Flush(NamedTuple):
     """Flush: all earlier completed writes to the device are on stable storage."""
 
     device: str
-
-
-class Recorded(MemoryIO):
-    """Devices in memory; `log` has the events of all threads in order."""
-
-    def __init__(self, images: dict[str, Image]) -> None:
-        super().__init__(images)
-        self.log: list[Write | Flush] = []
-        self._lock = threading.Lock()
-
-    def open(self, path, flags):
-        with self._lock:
-            return super().open(path, flags)
-
-    def pread(self, fd, buffer, offset):
-        with self._lock:
-            return super().pread(fd, buffer, offset)
-
-    def pwrite(self, fd, buffer, offset, *, durable=False):
-        with self._lock:
-            self.log.append(Write(self._opened[fd], offset, bytes(buffer), durable))
-            return super().pwrite(fd, buffer, offset)
-
-    def discard(self, fd, offset, length):
-        """Write garbage to those of the pages that have had contents."""
-        with self._lock:
-            pages = [page for page in self.images[self._opened[fd]].pages if offset <= page * PAGE < offset + length]
-        for page in sorted(pages):
-            self.pwrite(fd, b"discard!" * (PAGE // 8), page * PAGE)
-
-    def flush(self, fd):
-        with self._lock:
-            self.log.append(Flush(self._opened[fd]))
 
 
 class TrackedImage(Image):

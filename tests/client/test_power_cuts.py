@@ -6,47 +6,54 @@ existing blocks are overwritten in place: see `cut_checks.Checker`.
 
 from __future__ import annotations
 
-import stat
+import threading
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from zlib import crc32
 
 import pytest
-import trio
 
 from scoutfs.client.background import worker as background
 from scoutfs.client.volume.volume_client import VolumeClient
-from scoutfs.files.caller import ROOT
 from scoutfs.files.data.extents import read_data
 from scoutfs.files.data.move_blocks import Move, move_blocks
-from scoutfs.files.data.writing import write
 from scoutfs.files.inode import read_inode
-from scoutfs.files.namespace.create import create
 from scoutfs.format.net import Command
-from scoutfs.format.payloads import NetResizeDevices
 from scoutfs.format.superblock import VolumeOptions
 from scoutfs.server.trees import get_log_trees
 from scoutfs.server.trees.volume_options import ZONE_BLOCKS_MIN
 from tests.budget import SEED, budget, soak
 from tests.client.archive_trees import ArchiveTree
-from tests.client.cut_checks import SUPER_PAGE, Checker, History, Opened, damage
-from tests.client.file_trees import ROOT_INO, Tree, found_tree
-from tests.client.memory_cluster import LEADER, MemoryCluster, MemoryMount, cluster_on, new_images, snapshot
-from tests.client.power_cuts import Flush, Recorded, Write, cuts
-from tests.memory import Image, MemoryIO
+from tests.client.cut_checks import SUPER_PAGE, Checker, History, Opened
+from tests.client.file_trees import Tree, found_tree
+from tests.client.power_cuts import Flush, Write, cuts
+from tests.memory import Image
+from tests.memory_volume import snapshot
+from tests.world.clients import add_client, logged_errors, resize
+from tests.world.inside import Inside
+from tests.world.machine import Job, Machine
+from tests.world.operations import Operations
+from tests.world.steps import AUTO, DEADLINE
+from tests.world.system_calls import SystemCalls
+from tests.world.world import World, simulate, simulated
 
 CUTS = budget(1, 15_000)
 """Minimum number of cuts for each script; one run has more than a thousand."""
+META_BLOCKS = 1 << 14
+DATA_BLOCKS = 1 << 20
 FIRST_BLOCKS = 1 << 18
-"""Data blocks that two mounts get first, and so write to."""
+"""Data blocks that two nodes get first, and so write to."""
 ROOM_TO_GROW = 1 << 30
 """Bytes of each device that the volume does not use initially."""
+POLL = 0.001
+"""Seconds between polls: short enough for a fault to arrive in the middle of the work."""
 
-Script = Callable[[MemoryCluster, "list[Worker]", int], Awaitable[None]]
+Script = Callable[[World, "list[Worker]", int], None]
+"""Scenario on a new volume with one member, which makes about the given number of steps with three workers."""
 
 
 @dataclass
-class Run:
+class Recording:
     """Log of the writes to the devices, and the histories that caused them."""
 
     base: dict[str, Image]
@@ -55,217 +62,257 @@ class Run:
 
 
 class Worker:
-    """Tree with the mounts that change it, and its history."""
+    """Tree with the nodes that change it, and its history."""
 
-    def __init__(self, io: Recorded, tree: Tree) -> None:
-        self.io, self.tree, self.history = io, tree, History(tree.name)
+    def __init__(self, log: list[Write | Flush], tree: Tree) -> None:
+        self.log = log
+        self.tree = tree
+        self.history = History(tree.name)
+        self.done: dict[Inside, int] = {}
+        """By node, the number of operations that had ended after its last one."""
+        self._busy = threading.Lock()
+        self._last: Inside | None = None
         tree.between = self._between
-        self.busy = trio.Lock()
-        self.last: VolumeClient | None = None
-        self.done: dict[VolumeClient, int] = {}
 
-    async def step(self, files: VolumeClient) -> None:
+    def step(self, node: Inside) -> None:
         """Run an operation; operations on one tree do not overlap."""
-        async with self.busy:
+        with self._busy:
             if not self.tree.root:
-                await self._do(self.tree.begin, files)
-            elif self.last is not None and files is not self.last:
-                # both mounts need the lock of the directory: the other one must commit its changes here first
-                await self._do(self.tree.chmod_root, self.last)
-                await self._do(self.tree.chmod_root, files)
-            await self._do(self.tree.step, files)
-            self.last = files
-            self.done[files] = len(self.history.ended)
+                node.call(self._do, self.tree.begin, node.files)
+            elif self._last is not None and node is not self._last:
+                # Both nodes need the lock of the directory, so the other node must commit its changes here first.
+                self._last.call(self._do, self.tree.chmod_root, self._last.files)
+                node.call(self._do, self.tree.chmod_root, node.files)
+            node.call(self._do, self.tree.step, node.files)
+            self._last = node
+            self.done[node] = len(self.history.ended)
 
-    async def without(self, files: VolumeClient) -> None:
-        """Forget a mount before it leaves: the others need not wait for its changes any more."""
-        async with self.busy:
-            await files.sync()
-            self.tree.left(files)
-            if self.last is files:
-                self.last = None
+    def forget(self, node: Inside) -> None:
+        """Forget a node before it leaves: the others need not wait for its changes any more."""
+        with self._busy:
+            node.call(node.files.sync)
+            node.call(self.tree.left, node.files)
+            if self._last is node:
+                self._last = None
 
     async def _do(self, operation: Callable[[VolumeClient], Awaitable[None]], files: VolumeClient) -> None:
-        self.history.begun.append(len(self.io.log))
+        self.history.begun.append(len(self.log))
         await operation(files)
         self._has_ended()
 
     def _has_ended(self) -> None:
-        self.history.ended.append(len(self.io.log))
+        self.history.ended.append(len(self.log))
         self.history.states.append(self.tree.state())
 
     def _between(self) -> None:
         """Record the end of one step of an operation and the start of the next."""
         self._has_ended()
-        self.history.begun.append(len(self.io.log))
+        self.history.begun.append(len(self.log))
 
 
-async def one_mount(cluster: MemoryCluster, workers: list[Worker], steps: int) -> None:
-    """One mount."""
-    mount = await cluster.mount(0xA000)
-    await _work(mount, workers[0], workers[0], steps)
+def one_node(world: World, workers: list[Worker], steps: int) -> None:
+    """Work on one client."""
+    _mount_leader(world)
+    host = add_client(world)
+    host.run(_work, host.inside, workers[0], workers[0], steps)
 
 
-async def two_mounts(cluster: MemoryCluster, workers: list[Worker], steps: int) -> None:
-    """Two mounts, each with its own tree, and a third tree that both change."""
-    async with trio.open_nursery() as nursery:
-        for number in range(2):
-            mount = await cluster.mount(0xA000 + number)
-            nursery.start_soon(_work, mount, workers[number], workers[2], steps // 2)
+def two_nodes(world: World, workers: list[Worker], steps: int) -> None:
+    """Work on two clients."""
+    for job in _start_on_two_clients(world, workers, steps):
+        job.result()
 
 
-async def on_the_leader(cluster: MemoryCluster, workers: list[Worker], steps: int) -> None:
-    """The mount of the server and another one, with a crash of the server but not of its mount."""
-    async with trio.open_nursery() as nursery:
-        for number, rid in enumerate((LEADER, 0xA000)):
-            mount = await cluster.mount(rid)
-            nursery.start_soon(_work, mount, workers[number], workers[2], steps // 2)
-        while sum(len(worker.history.ended) for worker in workers) < steps // 2:
-            await trio.sleep(0.001)
-        await cluster.kill_server()
-        await cluster.serve()
+def on_the_leader(world: World, workers: list[Worker], steps: int) -> None:
+    """Work on the leader and on a client, with a crash of the server but not of its node."""
+    [leader] = world.hosts
+    leader.mount(AUTO)
+    jobs = _start_on([leader, add_client(world)], workers, steps)
+    _crash_server_after(world, workers, steps // 2)
+    for job in jobs:
+        job.result()
 
 
-async def another_server(cluster: MemoryCluster, workers: list[Worker], steps: int) -> None:
-    """Two mounts, with two crashes of the server."""
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(two_mounts, cluster, workers, steps)
-        for fraction in (3, 2):
-            while sum(len(worker.history.ended) for worker in workers) < steps // fraction:
-                await trio.sleep(0.001)
-            await cluster.kill_server()
-            await cluster.serve()
+def another_server(world: World, workers: list[Worker], steps: int) -> None:
+    """Work on two clients, with two crashes of the server."""
+    jobs = _start_on_two_clients(world, workers, steps)
+    for fraction in (3, 2):
+        _crash_server_after(world, workers, steps // fraction)
+    for job in jobs:
+        job.result()
 
 
-async def administered(cluster: MemoryCluster, workers: list[Worker], steps: int) -> None:
-    """Two mounts, while a third one mounts and unmounts, the volume grows, and its data is divided into zones."""
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(two_mounts, cluster, workers, steps)
-        for number in range(4):
-            while sum(len(worker.history.ended) for worker in workers) < steps * number // 5:
-                await trio.sleep(0.001)
-            guest = await cluster.mount(0xB000 + number)
-            for worker in workers * 2:
-                await worker.step(guest.files)
-            volume = guest.volume.read_super()
-            blocks = volume.total_meta_blocks + 100, volume.total_data_blocks + 10_000
-            sizes = dict(zip(("new_total_meta_blocks", "new_total_data_blocks"), blocks))
-            await guest.client.ask(Command.RESIZE_DEVICES, NetResizeDevices.build(sizes))
-            command = (Command.SET_VOLOPT, Command.CLEAR_VOLOPT)[number % 2]
-            options = {"set_bits": 1, "data_alloc_zone_blocks": ZONE_BLOCKS_MIN, "future_expansion": [0] * 63}
-            await guest.client.ask(command, VolumeOptions.build(options))
-            for worker in workers:
-                await worker.without(guest.files)
-            await guest.files.leave(lambda text: None)
+def administered(world: World, workers: list[Worker], steps: int) -> None:
+    """Work on two clients, while others join and leave, the volume grows, and its data is divided into zones."""
+    jobs = _start_on_two_clients(world, workers, steps)
+    for number in range(4):
+        _await_operations(world, workers, steps * number // 5)
+        host = add_client(world)
+        guest = host.inside
+        for worker in workers * 2:
+            worker.step(guest)
+        volume = world.volume().read_super()
+        resize(host, volume.total_meta_blocks + 100, volume.total_data_blocks + 10_000)
+        command = (Command.SET_VOLOPT, Command.CLEAR_VOLOPT)[number % 2]
+        options = {"set_bits": 1, "data_alloc_zone_blocks": ZONE_BLOCKS_MIN, "future_expansion": [0] * 63}
+        guest.call(guest.client.ask, command, VolumeOptions.build(options))
+        for worker in workers:
+            worker.forget(guest)
+        host.unmount()
+    for job in jobs:
+        job.result()
 
 
-async def _work(mount: MemoryMount, own: Worker, shared: Worker, steps: int) -> None:
+def _mount_leader(world: World) -> None:
+    world.hosts[0].mount(f"ro,{AUTO}")
+
+
+def _start_on_two_clients(world: World, workers: list[Worker], steps: int) -> list[Job[None]]:
+    _mount_leader(world)
+    return _start_on([add_client(world), add_client(world)], workers, steps)
+
+
+def _start_on(hosts: list[Machine], workers: list[Worker], steps: int) -> list[Job[None]]:
+    """Start work on two hosts: each has its own tree, and both change a third one."""
+    *own, shared = workers
+    return [host.start(_work, host.inside, worker, shared, steps // 2) for host, worker in zip(hosts, own)]
+
+
+def _crash_server_after(world: World, workers: list[Worker], count: int) -> None:
+    """Kill the member process when `count` operations have ended, and wait until the next server is ready."""
+    leader = world.hosts[0]
+    _await_operations(world, workers, count)
+    crashed = leader.server
+    leader.kill("scoutfs-member")
+    world.wait_until(lambda: leader.server is not crashed and leader.server.service, "the next server", interval=POLL)
+
+
+def _await_operations(world: World, workers: list[Worker], count: int) -> None:
+    def have_ended() -> bool:
+        return sum(len(worker.history.ended) for worker in workers) >= count
+
+    world.wait_until(have_ended, f"{count} operations", DEADLINE, interval=POLL)
+
+
+def _work(calls: SystemCalls, node: Inside, own: Worker, shared: Worker, steps: int) -> None:
+    async def sync() -> None:
+        done = {worker: worker.done.get(node, 0) for worker in (own, shared)}
+        await node.files.sync()
+        for worker, count in done.items():
+            worker.history.synced.append((len(worker.log), count))
+
     rng = own.tree.random
-    mount.background.orphan_scan_delay_ms = 20
     for _ in range(steps):
         worker = shared if rng.random() < 0.3 else own
-        await worker.step(mount.files)
+        worker.step(node)
         if rng.random() < 0.25:
-            done = {worker: worker.done.get(mount.files, 0) for worker in (own, shared)}
-            await mount.files.sync()
-            for worker, count in done.items():
-                worker.history.synced.append((len(worker.io.log), count))
+            node.call(sync)
         if rng.random() < 0.08:
-            await mount.files.trim(0, FIRST_BLOCKS, 0)
+            node.call(node.files.trim, 0, FIRST_BLOCKS, 0)
 
 
-async def recorded(script: Script, seed: int, steps: int, kind: type[Tree]) -> Run:
+def record(script: Script, seed: int, steps: int, kind: type[Tree]) -> Recording:
     """Run a script and return its log."""
-    images = new_images()
-    images["meta"].size += ROOM_TO_GROW
-    images["data"].size += ROOM_TO_GROW
-    io = Recorded(images)
-    async with cluster_on(io) as cluster:
-        base = {name: image.copy() for name, image in images.items()}
-        io.log.clear()
-        workers = [Worker(io, kind(name, seed + number)) for number, name in enumerate((b"a", b"b", b"s"))]
-        await script(cluster, workers, steps)
-        assert cluster.errors() == []
-        log = list(io.log)
-    return Run(base, log, [worker.history for worker in workers])
+
+    def scenario(world: World) -> Recording:
+        world.create(1, meta_blocks=META_BLOCKS, data_blocks=DATA_BLOCKS)
+        for image in world.storage.images.values():
+            image.size += ROOM_TO_GROW
+        base = world.storage.copy_volume()
+        log = world.storage.start_log()
+        workers = [Worker(log, kind(name, seed + number)) for number, name in enumerate((b"a", b"b", b"s"))]
+        script(world, workers, steps)
+        assert logged_errors(world) == []
+        return Recording(base, log, [worker.history for worker in workers])
+
+    run = simulate(scenario, seed)
+    assert not run.failure, run.report()
+    return run.value
 
 
 @pytest.fixture(autouse=True)
 def eager(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Run log merges and compactions continuously."""
+    """Run log merges, compactions and orphan scans continuously."""
     monkeypatch.setattr(get_log_trees, "LEVELS_OF_LARGE_TREE", 0)
     monkeypatch.setattr(background, "MERGE_INTERVAL", 0.01)
-    monkeypatch.setattr(background, "COMPACTION_INTERVAL", 0.02)
+    monkeypatch.setattr(background.Background, "_compact_delay", lambda self: 0.02)
+    monkeypatch.setattr(background.Background, "_scan_delay", lambda self: 0.02)
 
 
 @soak
 @pytest.mark.parametrize(
     ("script", "steps"),
     [
-        (one_mount, budget(30, 160)),
-        (two_mounts, budget(16, 80)),
+        (one_node, budget(30, 160)),
+        (two_nodes, budget(16, 80)),
         (on_the_leader, budget(16, 80)),
         (another_server, budget(16, 80)),
     ],
-    ids=["one_mount", "two_mounts", "on_the_leader", "another_server"],
+    ids=["one_node", "two_nodes", "on_the_leader", "another_server"],
 )
-async def test_power_cuts(script: Script, steps: int) -> None:
-    count, seed = 0, SEED - 1
+def test_power_cuts(script: Script, steps: int) -> None:
+    count = 0
+    seed = SEED
     while count < CUTS:  # the number of commits, and so of possible cuts, is random
-        seed += 1
-        run = await recorded(script, seed, steps, Tree)
-        checker = Checker(run.histories, sample=200)
-        for cut in cuts(run.base, run.log, seed=seed, random_cuts=5):
-            await checker.check(cut)
+        recording = record(script, seed, steps, Tree)
+        checker = Checker(recording.histories, sample=200)
+        for cut in cuts(recording.base, recording.log, seed=seed, random_cuts=5):
+            checker.check(cut)
             if checker.count % 200 == 0:
-                await goes_on(await checker.reopened(cut), checker.count, Tree)
+                assert_usable(checker.reopened(cut), checker.count, Tree)
         count += checker.count
+        seed += 1
 
 
 @pytest.mark.slow
-async def test_power_cuts_with_archive_operations() -> None:
-    """Opening volumes is slow: each run opens another selection of the super blocks."""
-    run = await recorded(administered, 1, 10, ArchiveTree)
-    checker = Checker(run.histories, sample=1000)
-    for cut in cuts(run.base, run.log, seed=1, random_cuts=5):
-        if crc32(cut.page("meta", SUPER_PAGE)) % 8 == 0 or cut.place == len(run.log):
-            last = await checker.check(cut)
-    await goes_on(last, 1, ArchiveTree)
+def test_power_cuts_with_archive_operations() -> None:
+    """Opening volumes is slow, so only a selection of the superblocks is checked."""
+    recording = record(administered, SEED, 10, ArchiveTree)
+    checker = Checker(recording.histories, sample=1000)
+    for cut in cuts(recording.base, recording.log, seed=SEED, random_cuts=5):
+        if crc32(cut.page("meta", SUPER_PAGE)) % 8 == 0 or cut.place == len(recording.log):
+            last = checker.check(cut)
+    assert_usable(last, SEED, ArchiveTree)
 
 
-async def test_writes_to_moved_blocks_do_not_change_the_old_file() -> None:
-    async with cluster_on(MemoryIO(new_images())) as cluster:
-        mount = await cluster.mount(0xA000)
-        files = mount.files
-        source, target = [await files.new_ino(directory=False) for _ in range(2)]
-        for name, ino in ((b"from", source), (b"to", target)):
-            await files.run(create, ROOT_INO, name, ino, stat.S_IFREG | 0o600, ROOT)
-        old = b"old" * 4096
-        await files.run(write, source, 0, old, ROOT)
-        await files.sync()
-        await files.run(move_blocks, Move(source, 0, 8192, target, 0))
-        await files.run(write, target, 0, b"new", ROOT)
-        await files.dirty_data.write_back()  # as the write-back in the background does
-        items = snapshot(mount.volume)
-        inode = read_inode(items, source, 2)
-        assert inode is not None
-        assert read_data(mount.volume, items, inode, 0, inode.size) in (
-            b"old" * 4096,
-            bytes(8192) + (b"old" * 4096)[8192:],
-        )
+@simulated
+def test_writes_to_moved_blocks_do_not_change_the_old_file(world: World) -> None:
+    [host] = world.start(1)
+    node = Operations(host)
+    old = b"old" * 4096
+    source = node.make(b"from", old)
+    target = node.make(b"to")
+    node.inside.call(node.files.sync)
+    node.run(move_blocks, Move(source, 0, 8192, target, 0))
+    node.write(target, 0, b"new")
+    node.inside.call(node.files.dirty_data.write_back)  # as the write-back in the background does
+    volume = world.volume()
+    items = snapshot(volume)
+    inode = read_inode(items, source, 2)
+    assert inode is not None
+    assert read_data(volume, items, inode, 0, inode.size) in (old, bytes(8192) + old[8192:])
 
 
-async def goes_on(after: Opened, seed: int, kind: type[Tree]) -> None:
-    """A recovered volume can be used again."""
-    async with cluster_on(MemoryIO(after.images)) as cluster:
-        mount = await cluster.mount(0xC000)
+def assert_usable(after: Opened, seed: int, kind: type[Tree]) -> None:
+    """Assert that a recovered volume can be mounted and changed again."""
+
+    def scenario(world: World) -> None:
+        world.storage.load_volume(after.images)
+        host = world.add_host()
+        host.mount(AUTO)
+        node = host.inside
         trees = [kind.of(name, seed, found.root, found.state) for name, found in after.found.items() if found.root]
         for tree in trees:
-            await tree.grow(mount.files)
+            node.call(tree.grow, node.files)
             for _ in range(5):
-                await tree.step(mount.files)
-        await mount.files.sync()
+                node.call(tree.step, node.files)
+        node.call(node.files.sync)
+        volume = world.volume()
         for tree in trees:
-            assert found_tree(mount.volume, snapshot(mount.volume), tree.name).state == tree.state()
-        assert cluster.errors() == []
-    assert damage(after.images) == []
+            assert found_tree(volume, snapshot(volume), tree.name).state == tree.state()
+        assert logged_errors(world) == []
+        world.check()
+
+    # Another seed gives the node another rid than those of the recording.
+    run = simulate(scenario, seed + 1_000_000)
+    assert not run.failure, run.report()

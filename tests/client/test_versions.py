@@ -20,37 +20,50 @@ from scoutfs.files.data.truncate import finish_truncate, set_size
 from scoutfs.files.data.writing import preallocate, write
 from scoutfs.files.errors import Stale
 from scoutfs.files.inode import BLOCK_SIZE, Inode, read_inode
-from scoutfs.files.namespace.create import create
 from scoutfs.files.versions import is_open
 from scoutfs.files.xattr.writing import CAPABILITIES, remove_xattr, set_xattr
 from scoutfs.format.inode import InodeFlag
+from scoutfs.storage.volume import Volume
 from tests.budget import SEED, budget, soak
 from tests.client.cut_checks import SUPER_PAGE
-from tests.client.file_trees import ROOT_INO
-from tests.client.memory_cluster import LEADER, MemoryMount, cluster_on, new_images, snapshot
-from tests.client.power_cuts import Cut, Flush, Recorded, Write, cuts
-from tests.memory import MemoryIO
-from tests.server.mounts import Server
+from tests.client.power_cuts import Cut, Flush, Write, cuts
+from tests.memory import Image, MemoryIO
+from tests.memory_volume import snapshot
+from tests.world.clients import start_clients
+from tests.world.operations import Operations
+from tests.world.world import World, simulate, simulated
 
 OLD, NEW = b"o" * BLOCK_SIZE, b"N" * BLOCK_SIZE
 USER = Caller(1000, 1000, frozenset({1000}), Capability(0))
 
 
-async def new_file(files: VolumeClient, name: bytes = b"file", mode: int = 0o666) -> int:
-    ino = await files.new_ino(directory=False)
-    await files.run(create, ROOT_INO, name, ino, stat.S_IFREG | mode, ROOT)
-    await files.run(write, ino, 0, OLD, ROOT)
-    await files.sync()
+def start(world: World) -> Operations:
+    """Return the only read-write node of a new volume."""
+    _, host = start_clients(world, 1)
+    return Operations(host)
+
+
+def sync(node: Operations) -> None:
+    node.inside.call(node.files.sync)
+
+
+def new_file(node: Operations, name: bytes = b"file") -> int:
+    ino = node.make(name, OLD, mode=stat.S_IFREG | 0o666)
+    sync(node)
     return ino
 
 
-async def told(files: VolumeClient, ino: int) -> int:
+async def reported_version(files: VolumeClient, ino: int) -> int:
     """Return the version as the ioctls do."""
     return (await files.with_durable_version(await files.run(WriteBatch.open, ino))).data_version
 
 
-def committed(mount: MemoryMount, ino: int) -> Inode:
-    inode = read_inode(snapshot(mount.volume), ino, 2)
+def version_of(node: Operations, ino: int) -> int:
+    return node.inside.call(reported_version, node.files, ino)
+
+
+def committed(world: World, ino: int) -> Inode:
+    inode = read_inode(snapshot(world.volume()), ino, 2)
     assert inode is not None
     return inode
 
@@ -59,7 +72,7 @@ def committed(mount: MemoryMount, ino: int) -> Inode:
 class Program:
     """Random calls on one file.  Times are lengths of the log of the devices."""
 
-    io: Recorded
+    log: list[Write | Flush]
     ino: int
     rng: random.Random
     states: list[tuple[int, bytes]] = field(default_factory=lambda: [(0, OLD)])
@@ -69,8 +82,11 @@ class Program:
     versions: dict[int, bytes] = field(default_factory=dict)
 
     async def step(self, files: VolumeClient) -> None:
-        rng, ino, begun, contents = self.rng, self.ino, len(self.io.log), self.states[-1][1]
-        kind = rng.choice(["overwrite"] * 6 + ["sync"] * 4 + ["write back"] * 2 + ["append", "size", "fill", "tell"])
+        rng = self.rng
+        ino = self.ino
+        begun = len(self.log)
+        _, contents = self.states[-1]
+        kind = rng.choice(["overwrite"] * 6 + ["sync"] * 4 + ["write back"] * 2 + ["append", "size", "fill", "report"])
         if kind in ("overwrite", "append"):
             at = len(contents) if kind == "append" else rng.randrange(len(contents) + 1)
             data = rng.choice((bytes, rng.randbytes))(rng.choice((1, 700, 700, BLOCK_SIZE)))
@@ -85,12 +101,12 @@ class Program:
             await files.run(preallocate, ino, 0, len(contents) + 9000, ROOT, keep_size=True)
         elif kind == "write back":
             await files.dirty_data.write_back()
-        elif kind == "tell":
-            assert self.versions.setdefault(await told(files, ino), contents) == contents
+        elif kind == "report":
+            assert self.versions.setdefault(await reported_version(files, ino), contents) == contents
         else:
-            await files.run(WriteBatch.open, ino)  # the other mount may have the lock
+            await files.run(WriteBatch.open, ino)  # the other node may have the lock
             await files.sync_data(ino)
-            self.synced.append((len(self.io.log), len(self.states) - 1))
+            self.synced.append((len(self.log), len(self.states) - 1))
 
     def check(self, cut: Cut, inode: Inode, contents: bytes) -> None:
         """Check the file as a reader without locks finds it, or any node after a crash."""
@@ -111,7 +127,7 @@ def found_after(cuts: Iterator[Cut], ino: int) -> Iterator[tuple[Cut, Inode, byt
     known: dict[bytes, tuple[Inode, list[DataExtent]]] = {}
     for cut in cuts:
         if (super_page := cut.page("meta", SUPER_PAGE)) not in known:
-            volume = Server(cut.built()).device_volume
+            volume = Volume.open("data", "meta", io=MemoryIO(cut.built()))
             inode = read_inode(items := snapshot(volume), ino, 2)
             assert inode is not None
             known[super_page] = inode, list(read_extents(items, ino, volume.data.size // BLOCK_SIZE))
@@ -124,179 +140,188 @@ def found_after(cuts: Iterator[Cut], ino: int) -> Iterator[tuple[Cut, Inode, byt
 
 @soak
 @pytest.mark.parametrize("seed", range(SEED, SEED + budget(6, 300)))
-async def test_a_closed_version_has_one_content_and_synced_data_survives(seed: int) -> None:
-    io, rng = Recorded(images := new_images()), random.Random(seed)
-    async with cluster_on(io) as cluster:
-        mounts = [(await cluster.mount(rid)).files for rid in (LEADER, 0xA000)]
-        program = Program(io, await new_file(mounts[0]), rng)
-        base = {name: image.copy() for name, image in images.items()}
-        io.log.clear()
+def test_a_closed_version_has_one_content_and_synced_data_survives(seed: int) -> None:
+    def scenario(world: World) -> tuple[dict[str, Image], Program]:
+        nodes = [Operations(host) for host in world.start(1, 1)]
+        ino = new_file(nodes[0])
+        base = world.storage.copy_volume()
+        program = Program(world.storage.start_log(), ino, random.Random(seed))
         for step in range(150):
-            await program.step(mounts[step // 40 % 2])
-        log = list(io.log)
-    for cut, inode, contents in found_after(cuts(base, log, seed, random_cuts=2), program.ino):
+            node = nodes[step // 40 % 2]
+            node.inside.call(program.step, node.files)
+        return base, program
+
+    run = simulate(scenario, seed)
+    assert not run.failure, run.report()
+    base, program = run.value
+    for cut, inode, contents in found_after(cuts(base, program.log, seed, random_cuts=2), program.ino):
         program.check(cut, inode, contents)
 
 
-async def test_fdatasync_of_an_overwrite_is_one_write_and_one_flush() -> None:
-    async with cluster_on(io := Recorded(new_images())) as cluster:
-        files = (await cluster.mount(0xA000)).files
-        ino = await new_file(files)
-        await files.run(write, ino, 0, OLD, ROOT)
-        commits = files.transactions.commits
-        for data in (NEW, OLD):
-            io.log.clear()
-            await files.run(write, ino, 0, data, ROOT)
-            await files.sync_data(ino)
-            log = [entry.data if isinstance(entry, Write) else entry for entry in io.log if entry.device == "data"]
-            assert log == [data, Flush("data")]
-        assert files.transactions.commits == commits
+@simulated
+def test_fdatasync_of_an_overwrite_is_one_write_and_one_flush(world: World) -> None:
+    node = start(world)
+    ino = new_file(node)
+    node.write(ino, 0, OLD)
+    commits = node.files.transactions.commits
+    for data in (NEW, OLD):
+        log = world.storage.start_log()
+        node.write(ino, 0, data)
+        node.inside.call(node.files.sync_data, ino)
+        entries = [entry.data if isinstance(entry, Write) else entry for entry in log if entry.device == "data"]
+        assert entries == [data, Flush("data")]
+    assert node.files.transactions.commits == commits
 
 
-async def test_a_file_that_is_not_committed_is_overwritten_without_a_commit() -> None:
-    async with cluster_on(MemoryIO(new_images())) as cluster:
-        files = (await cluster.mount(0xA000)).files
-        ino = await new_file(files)
-        commits = files.transactions.commits
-        for at in (BLOCK_SIZE, BLOCK_SIZE + 5):
-            await files.run(write, ino, at, NEW, ROOT)
-        assert files.transactions.commits == commits
+@simulated
+def test_a_file_that_is_not_committed_is_overwritten_without_a_commit(world: World) -> None:
+    node = start(world)
+    ino = new_file(node)
+    commits = node.files.transactions.commits
+    for at in (BLOCK_SIZE, BLOCK_SIZE + 5):
+        node.write(ino, at, NEW)
+    assert node.files.transactions.commits == commits
 
 
-async def test_a_version_is_committed_before_it_is_reported() -> None:
+@simulated
+def test_a_version_is_committed_before_it_is_reported(world: World) -> None:
     """Otherwise a write after a crash would get the same number."""
-    async with cluster_on(MemoryIO(new_images())) as cluster:
-        mount = await cluster.mount(0xA000)
-        ino = await new_file(mount.files)
-        await mount.files.run(write, ino, None, NEW, ROOT)
-        assert await told(mount.files, ino) == committed(mount, ino).data_version
+    node = start(world)
+    ino = new_file(node)
+    node.write(ino, None, NEW)
+    assert version_of(node, ino) == committed(world, ino).data_version
 
 
-async def test_an_append_after_a_truncation_leaves_committed_zeros_alone() -> None:
-    async with cluster_on(MemoryIO(new_images())) as cluster:
-        mount = await cluster.mount(0xA000)
-        ino = await new_file(files := mount.files)
-        await files.run(write, ino, None, bytes(100), ROOT)
-        await files.sync()
-        await files.run(set_size, ino, BLOCK_SIZE + 50, ROOT)
-        await files.run(finish_truncate, ino)
-        await files.run(write, ino, None, b"new", ROOT)
-        await files.dirty_data.write_back()
-        assert read_data(mount.volume, snapshot(mount.volume), committed(mount, ino), BLOCK_SIZE, 100) == bytes(100)
+@simulated
+def test_an_append_after_a_truncation_leaves_committed_zeros_alone(world: World) -> None:
+    node = start(world)
+    ino = new_file(node)
+    node.write(ino, None, bytes(100))
+    sync(node)
+    node.run(set_size, ino, BLOCK_SIZE + 50, ROOT)
+    node.run(finish_truncate, ino)
+    node.write(ino, None, b"new")
+    node.inside.call(node.files.dirty_data.write_back)
+    volume = world.volume()
+    assert read_data(volume, snapshot(volume), committed(world, ino), BLOCK_SIZE, 100) == bytes(100)
 
 
-async def test_a_version_seen_open_by_a_lockless_reader_is_never_accepted() -> None:
-    async with cluster_on(MemoryIO(new_images())) as cluster:
-        mount = await cluster.mount(0xA000)
-        ino = await new_file(files := mount.files)
-        await files.run(write, ino, 0, NEW, ROOT)
-        await files.sync()
-        seen = committed(mount, ino).data_version
-        with pytest.raises(Stale):
-            await files.run(release, ino, 0, BLOCK_SIZE, seen)
-        version = await told(files, ino)
-        assert version != seen
-        await files.run(release, ino, 0, BLOCK_SIZE, version)
+@simulated
+def test_a_version_seen_open_by_a_lockless_reader_is_never_accepted(world: World) -> None:
+    node = start(world)
+    ino = new_file(node)
+    node.write(ino, 0, NEW)
+    sync(node)
+    seen = committed(world, ino).data_version
+    with pytest.raises(Stale):
+        node.run(release, ino, 0, BLOCK_SIZE, seen)
+    version = version_of(node, ino)
+    assert version != seen
+    node.run(release, ino, 0, BLOCK_SIZE, version)
 
 
-async def test_the_version_is_kept_if_the_kernel_module_released_blocks_under_it() -> None:
-    def flagged(batch: WriteBatch) -> None:
-        (inode := batch.open(ino)).flags = InodeFlag.OPEN_VERSION
+@simulated
+def test_the_version_is_kept_if_the_kernel_module_released_blocks_under_it(world: World) -> None:
+    def mark_as_open(batch: WriteBatch) -> None:
+        inode = batch.open(ino)
+        inode.flags = InodeFlag.OPEN_VERSION
         batch.set(inode)
 
-    async with cluster_on(MemoryIO(new_images())) as cluster:
-        files = (await cluster.mount(0xA000)).files
-        version = await told(files, ino := await new_file(files))
-        await files.run(release, ino, 0, BLOCK_SIZE, version)
-        await files.run(flagged)
-        assert await told(files, ino) == version
-        await files.run(stage, ino, 0, OLD, version)
+    node = start(world)
+    ino = new_file(node)
+    version = version_of(node, ino)
+    node.run(release, ino, 0, BLOCK_SIZE, version)
+    node.run(mark_as_open)
+    assert version_of(node, ino) == version
+    node.run(stage, ino, 0, OLD, version)
 
 
-async def test_each_lock_grant_needs_a_new_version() -> None:
-    """The kernel module tells a version although it is open."""
-    async with cluster_on(MemoryIO(new_images())) as cluster:
-        mount, other = [await cluster.mount(rid) for rid in (0xA000, 0xB000)]
-        ino = await new_file(mount.files)
-        await mount.files.run(write, ino, 0, NEW, ROOT)
-        seen = await other.files.run(WriteBatch.open, ino)
-        await mount.files.run(write, ino, 0, OLD, ROOT)
-        found = committed(mount, ino)
-        assert (found.data_version > seen.data_version, found.data_seq > seen.data_seq) == (True, True)
+@simulated
+def test_each_lock_grant_needs_a_new_version(world: World) -> None:
+    """The kernel module reports a version even if it is open."""
+    other, node = map(Operations, world.start(1, 1))
+    ino = new_file(node)
+    node.write(ino, 0, NEW)
+    seen = other.run(WriteBatch.open, ino)
+    node.write(ino, 0, OLD)
+    found = committed(world, ino)
+    assert found.data_version > seen.data_version
+    assert found.data_seq > seen.data_seq
 
 
 @pytest.mark.parametrize("by", ["write", "truncate", "chmod", "chown"])
-async def test_set_id_bits_are_cleared_on_disk_before_a_user_overwrites(by: str) -> None:
-    async with cluster_on(MemoryIO(new_images())) as cluster:
-        mount = await cluster.mount(0xA000)
-        ino = await new_file(files := mount.files)
-        await files.run(write, ino, 0, OLD, ROOT)
-        await files.run(set_attributes, ino, NewAttributes(mode=0o4777), ROOT)
-        await files.sync()
-        if by == "truncate":
-            await files.run(set_size, ino, 2 * BLOCK_SIZE, USER)
-        elif by != "write":
-            await files.run(set_attributes, ino, NewAttributes(0o777) if by == "chmod" else NewAttributes(uid=1), ROOT)
-        await files.run(write, ino, 0, NEW, USER)
-        assert stat.S_IMODE(committed(mount, ino).mode) == 0o777
+@simulated
+def test_set_id_bits_are_cleared_on_disk_before_a_user_overwrites(world: World, by: str) -> None:
+    node = start(world)
+    ino = new_file(node)
+    node.write(ino, 0, OLD)
+    node.run(set_attributes, ino, NewAttributes(mode=0o4777), ROOT)
+    sync(node)
+    if by == "truncate":
+        node.run(set_size, ino, 2 * BLOCK_SIZE, USER)
+    elif by != "write":
+        node.run(set_attributes, ino, NewAttributes(0o777) if by == "chmod" else NewAttributes(uid=1), ROOT)
+    node.run(write, ino, 0, NEW, USER)
+    assert stat.S_IMODE(committed(world, ino).mode) == 0o777
 
 
-async def test_capabilities_removed_by_the_kernel_are_cleared_on_disk_before_an_overwrite() -> None:
-    async with cluster_on(MemoryIO(new_images())) as cluster:
-        mount = await cluster.mount(0xA000)
-        ino = await new_file(files := mount.files)
-        await files.run(write, ino, 0, OLD, ROOT)
-        await files.run(set_xattr, ino, CAPABILITIES, b"all", ROOT)
-        await files.sync()
-        await files.run(remove_xattr, ino, CAPABILITIES, ROOT)
-        await files.run(write, ino, 0, NEW, USER)
-        assert not has_privileges(snapshot(Server(cluster.io.images).device_volume), ino, 2)
+@simulated
+def test_capabilities_removed_by_the_kernel_are_cleared_on_disk_before_an_overwrite(world: World) -> None:
+    node = start(world)
+    ino = new_file(node)
+    node.write(ino, 0, OLD)
+    node.run(set_xattr, ino, CAPABILITIES, b"all", ROOT)
+    sync(node)
+    node.run(remove_xattr, ino, CAPABILITIES, ROOT)
+    node.run(write, ino, 0, NEW, USER)
+    assert not has_privileges(snapshot(world.volume()), ino, 2)
 
 
-async def test_versions_are_closed_when_idle_and_at_unmount() -> None:
-    async with cluster_on(MemoryIO(new_images())) as cluster:
-        mount = await cluster.mount(0xA000)
-        files = mount.files
-        inos = [await new_file(files, name) for name in (b"busy", b"idle")]
-        for written in (inos, inos[:1]):
-            for ino in written:
-                await files.run(write, ino, 0, NEW, ROOT)
-            await files.close_idle_versions()
-        await files.sync()
-        assert [is_open(committed(mount, ino)) for ino in inos] == [True, False]
-        await files.leave(lambda text: None)
-        assert read_inode(snapshot(Server(cluster.io.images).device_volume), inos[0], 2).flags == 0
+@simulated
+def test_versions_are_closed_when_idle_and_at_unmount(world: World) -> None:
+    node = start(world)
+    busy = new_file(node, b"busy")
+    idle = new_file(node, b"idle")
+    for written in ([busy, idle], [busy]):
+        for ino in written:
+            node.write(ino, 0, NEW)
+        node.inside.call(node.files.close_idle_versions)
+    sync(node)
+    assert is_open(committed(world, busy))
+    assert not is_open(committed(world, idle))
+    node.host.unmount()
+    assert committed(world, busy).flags == 0
 
 
-async def test_readers_of_the_version_do_not_starve_a_writer() -> None:
-    async def ask_for_ever() -> None:
+@simulated
+def test_readers_of_the_version_do_not_starve_a_writer(world: World) -> None:
+    async def read_forever() -> None:
         while True:
-            await told(files, ino)
+            await reported_version(node.files, ino)
             await trio.lowlevel.checkpoint()
 
-    async with cluster_on(MemoryIO(new_images())) as cluster, trio.open_nursery() as nursery:
-        files = (await cluster.mount(0xA000)).files
-        ino = await new_file(files)
-        for _ in range(20):
-            nursery.start_soon(ask_for_ever)
-        commits = files.transactions.commits
-        for _ in range(5):
-            await files.run(write, ino, 0, NEW, ROOT)
-        assert files.transactions.commits - commits <= 5 * 4
-        nursery.cancel_scope.cancel()
+    node = start(world)
+    ino = new_file(node)
+    for _ in range(20):
+        node.inside.start(read_forever)
+    commits = node.files.transactions.commits
+    for _ in range(5):
+        node.write(ino, 0, NEW)
+    assert node.files.transactions.commits - commits <= 5 * 4
 
 
-async def test_a_file_changed_only_by_upkeep_is_not_counted_as_unsynced() -> None:
-    async with cluster_on(MemoryIO(new_images())) as cluster:
-        files = (await cluster.mount(0xA000)).files
-        inos = before, after, _, closed = [await new_file(files, name) for name in (b"a", b"b", b"c", b"d")]
-        versions = {ino: await told(files, ino) for ino in inos[:3]}
-        await files.run(write, closed, 0, NEW, ROOT)
-        await files.sync()
-        await files.close_idle_versions(every=True)
-        await files.run(set_xattr, before, b"user.x", b"", ROOT)
-        for ino, version in versions.items():
-            await files.run(files.upkeep.run, release, ino, 0, BLOCK_SIZE, version)
-            await files.run(files.upkeep.run, stage, ino, 0, OLD, version)
-        await files.run(set_xattr, after, b"user.x", b"", ROOT)
-        assert files.unsynced_inodes() == {before, after}
+@simulated
+def test_a_file_changed_only_by_upkeep_is_not_counted_as_unsynced(world: World) -> None:
+    node = start(world)
+    files = node.files
+    before, after, only_staged, closed = [new_file(node, name) for name in (b"a", b"b", b"c", b"d")]
+    versions = {ino: version_of(node, ino) for ino in (before, after, only_staged)}
+    node.write(closed, 0, NEW)
+    sync(node)
+    node.inside.call(lambda: files.close_idle_versions(every=True))
+    node.run(set_xattr, before, b"user.x", b"", ROOT)
+    for ino, version in versions.items():
+        node.run(files.upkeep.run, release, ino, 0, BLOCK_SIZE, version)
+        node.run(files.upkeep.run, stage, ino, 0, OLD, version)
+    node.run(set_xattr, after, b"user.x", b"", ROOT)
+    assert files.unsynced_inodes() == {before, after}
