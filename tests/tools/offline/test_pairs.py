@@ -18,14 +18,11 @@ from tempfile import mkdtemp
 from unittest.mock import patch
 
 import pytest
-import trio
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.files.caller import ROOT
-from scoutfs.files.data.writing import write
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE, BlockError, Magic, seal
-from scoutfs.format.quorum import Event, SlotAddress
+from scoutfs.format.quorum import SlotAddress
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.fsck.check import check_volume
 from scoutfs.fsck.kinds import Kind, Severity
@@ -43,11 +40,13 @@ from scoutfs.tools.offline import (
     undo,
 )
 from tests.budget import budget, soak
-from tests.client.memory_cluster import LEADER, cluster_on
-from tests.client.volume.test_space import created
 from tests.memory import PAGE, Image, MemoryIO
+from tests.world.steps import AUTO, unmount, write
+from tests.world.world import PORT, World, simulate
 
 SIZE = 256 << 20
+ADDRESS = "10.0.0.1"
+"""Address of the first host of a simulated world."""
 BOTH = ["meta", "data"]
 _BTREE = Magic.BTREE.to_bytes(4, "little")
 
@@ -155,7 +154,7 @@ def _repair(devices: Devices, file: Path) -> int:
     return fsck.main(["-y", "--offline", "--undo", str(file), *BOTH], io=devices) & ~1
 
 
-_SLOT = ["-Q", "0,127.0.0.1,23451"]
+_SLOT = ["-Q", f"0,{ADDRESS},{PORT + 1}"]
 COMMANDS: dict[str, Callable[[Devices, Path], int]] = {
     "mkfs": lambda devices, file: mkfs.main(["-q", "-A", *_SLOT, *BOTH], io=devices),
     "repair free space": _repair,
@@ -213,25 +212,29 @@ def run(command: str, state: State, cut: int = -1) -> tuple[State, int | None]:
 
 
 def mounted(state: State, *, is_killed: bool = False, size: int = 8192) -> State:
-    """Return the state after a mount has written a file.  A volume with damage is not mounted."""
-    devices = state.devices()
+    """Return the state after a node has written a file.  A volume with damage is not mounted."""
 
-    async def use() -> None:
-        async with cluster_on(devices, 30) as cluster:
-            term = cluster.server.device_volume.read_quorum_block(0).event(Event.ELECT).term
-            number = cluster.server.volume.stable.generation.number
-            mount = await cluster.mount(0xB000 + number, works=False)
-            name = b"file %d" % number
-            await mount.files.run(write, await created(mount, name), 0, name.ljust(size, b".")[:size], ROOT)
-            await mount.files.sync()
-            if not is_killed:
-                await mount.files.leave(print)
-                for event in (Event.STOP, Event.END):
-                    mount.volume.write_quorum_block(mount.volume.read_quorum_block(0).updated(event, LEADER, term, 0))
+    def use(world: World) -> dict[str, Image]:
+        world.storage.load_volume({"meta": state.meta, "data": state.data})
+        host = world.add_host()
+        host.mount(AUTO)
+        name = f"file {generation(state)}"
+        write(host, name, name.encode().ljust(size, b".")[:size])
+        if not is_killed:
+            unmount(world, host)
+        return world.storage.copy_volume()
 
-    if not errors(state):
-        trio.run(use)
-    return replace(state, **devices.images)
+    if errors(state):
+        return state
+    # Different mounts must draw different random numbers, as real ones do.
+    result = simulate(use, seed=hash((generation(state), is_killed, size)))
+    assert not result.failure, result.report()
+    return replace(state, **result.value)
+
+
+def generation(state: State) -> int:
+    """Return the generation number of the metadata device."""
+    return SuperBlock.parse(state.meta.read(SUPER_OFFSET, SMALL_BLOCK_SIZE)).generation.number
 
 
 def after_steps(state: State, *steps: str) -> State:
@@ -251,7 +254,7 @@ def volumes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Stat
     """Volumes of format version 1 whose last change was a repair that can be taken back."""
     devices = Devices(Image(SIZE), Image(SIZE))
     with Device.open("meta", writable=True, io=devices) as meta, Device.open("data", writable=True, io=devices) as data:
-        slots = {0: SlotAddress("127.0.0.1", 23450)}
+        slots = {0: SlotAddress(ADDRESS, PORT)}
         write_volume(meta, data, NewVolume(0x5C0FF5, bytes(16), 0, 1, SIZE >> 16, SIZE >> 12, slots))
     new = State(**devices.images)
     with (
@@ -307,6 +310,7 @@ def test_a_copy_of_both_devices_that_was_mounted_too(volumes: dict[str, State], 
     """After "mount" both have counted equally far; otherwise the copy is one behind, as after a crash."""
     present = mounted(volumes["files"])
     copy = mounted(volumes["files"], is_killed=last != "mount", size=0)
+    assert generation(present) - generation(copy) == (0 if last == "mount" else 1)
     for mixed in (replace(present, meta=copy.meta), replace(present, data=copy.data)):
         with pytest.raises(VolumeError, match=r"cop(y|ies)"):
             Volume.open("data", "meta", io=mixed.devices()).close()

@@ -13,20 +13,18 @@ from scoutfs import cli
 from scoutfs.client.background.merge import merge_part
 from scoutfs.client.volume.volume_client import new_seq
 from scoutfs.errors import ScoutfsError
-from scoutfs.files.errors import Exists
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.format.net import Command
-from scoutfs.format.quorum import Event
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.storage import Device, SystemIO
 from scoutfs.tools.offline import trim
 from tests import kernel_images
-from tests.client.memory_cluster import LEADER, cluster_on, new_images
-from tests.client.volume.test_space import created
-from tests.memory import Image, MemoryIO
-from tests.server.servers import damage
+from tests.memory import Image
 from tests.sparse import data_segments
 from tests.tools.recorded import sparse
+from tests.world import steps
+from tests.world.clients import logged_errors
+from tests.world.world import World, simulate
 
 MIB = 1 << 20
 SUPER, QUORUM = 65536, 17 * 4096
@@ -104,20 +102,37 @@ def test_a_kernel_module_volume_shrinks_and_keeps_its_files(tmp_path, capsys):
     assert cli.main(["fsck", "-n", str(meta), str(data)]) == 0
 
 
-async def test_a_merge_that_was_in_progress_is_finished_afterwards():
+def test_a_merge_that_was_in_progress_is_finished_afterwards():
     """The result of a part is not in any tree yet, and the blocks that it has freed are still in use."""
-    images = new_images(256 * MIB, 256 * MIB)
-    async with cluster_on(MemoryIO(images)) as cluster:
-        gone, mount = [await cluster.mount(rid, works=False) for rid in (0xB000, 0xB001)]
-        await created(gone, b"file")
-        await gone.files.leave(print)
-        await mount.files.commit()
-        await mount.files.transactions.wait_open()
-        request, volume = await mount.client.ask(Command.GET_LOG_MERGE), mount.volume
-        await mount.client.ask(Command.COMMIT_LOG_MERGE, merge_part(volume.meta, volume.fsid, request, new_seq, print))
-        await mount.files.leave(print)
-        for event in (Event.STOP, Event.END):
-            volume.write_quorum_block(volume.read_quorum_block(0).updated(event, LEADER, 1, 0))
+
+    def leave_during_a_merge(world: World) -> dict[str, Image]:
+        host, gone = world.start(1, 1, meta_blocks=4096, data_blocks=65536, can_fence=False)
+        node = host.inside
+        node.call(node.background.stop)
+        steps.write(gone, "file")
+        steps.unmount(world, gone)
+        node.call(node.files.commit)
+        node.call(node.files.transactions.wait_open)
+        request = node.call(node.client.ask, Command.GET_LOG_MERGE)
+        volume = world.volume()
+        result = merge_part(volume.meta, volume.fsid, request, new_seq, print)
+        node.call(node.client.ask, Command.COMMIT_LOG_MERGE, result)
+        steps.unmount(world, host)
+        return world.storage.copy_volume()
+
+    def finish_the_merge(world: World) -> None:
+        world.storage.load_volume(trimmed)
+        host = world.add_host()
+        host.mount(steps.AUTO)
+        with pytest.raises(ScoutfsError, match="No such file"):
+            host.inside.call(host.inside.client.ask, Command.GET_LOG_MERGE)
+        assert steps.read(host, "file") == b"data"
+        assert logged_errors(world) == []
+        world.check()
+
+    before = simulate(leave_during_a_merge, seed=1)
+    assert not before.failure, before.report()
+    images = before.value
     for path, image in images.items():
         sparse(path, image.size)
         for page, data in image.pages.items():
@@ -125,14 +140,8 @@ async def test_a_merge_that_was_in_progress_is_finished_afterwards():
     assert cli.main(["trim", "meta", "data"]) == 0
     trimmed = {path: Image.of_file(Path(path)) for path in images}
     assert len(trimmed["meta"].pages) < len(images["meta"].pages)
-    async with cluster_on(MemoryIO(trimmed)) as cluster:
-        mount = await cluster.mount(0xB002, works=False)
-        with pytest.raises(ScoutfsError, match="No such file"):
-            await mount.client.ask(Command.GET_LOG_MERGE)
-        with pytest.raises(Exists):
-            await created(mount, b"file")
-        assert cluster.errors() == cluster.server.log.errors == []
-    assert damage(trimmed) == []
+    after = simulate(finish_the_merge, seed=2)
+    assert not after.failure, after.report()
 
 
 @pytest.mark.parametrize("paths", [["one"], ["meta", "data"]])
