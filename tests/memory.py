@@ -7,6 +7,7 @@ import os
 import stat
 from pathlib import Path
 
+from scoutfs.storage.logical_units import NoReservations
 from scoutfs.storage.system import SystemIO
 from tests.sparse import data_segments
 
@@ -101,6 +102,9 @@ class MemoryIO(SystemIO):
 
     def is_read_only(self, fd):
         return False
+
+    def logical_unit(self, fd, path):
+        raise NoReservations(path, "is a file")
 
     def pread(self, fd, buffer, offset):
         data = self.images[self._opened[fd]].read(offset, len(buffer))
