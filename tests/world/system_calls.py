@@ -81,6 +81,18 @@ class SystemCalls:
             inode.check()
             return run(inode.fstat(self._thread))
 
+    @_repeated_after_estale
+    def link_count(self, path: str) -> int:
+        """Return `st_nlink` of stat(2)."""
+        with self._walk(path) as inode:
+            inode.check()
+            if inode.has_attributes:
+                return inode.access[3]
+            version = inode.version
+            entry = run(self._thread.request("getattr", inode.ino))
+            run(inode.change_attributes(self._thread, entry, version))
+            return entry.st_nlink
+
     def exists(self, path: str) -> bool:
         try:
             self.size(path)
@@ -97,6 +109,16 @@ class SystemCalls:
                 raise failure(errno.EEXIST)
             entry = run(self._thread.request("mkdir", directory.ino, name, 0o755))
             self.mount.put(self.mount.instantiate(directory, name, entry, self.mount.attribute_version))
+            directory.directory_changed()
+
+    @_repeated_after_estale
+    def link(self, path: str, new_path: str) -> None:
+        with self._walk(path) as inode, self._locked_parent(new_path) as (directory, name, existing):
+            if existing is not None:
+                raise failure(errno.EEXIST)
+            with inode.inode_lock.exclusive():
+                entry = run(self._thread.request("link", inode.ino, directory.ino, name))
+                self.mount.put(self.mount.instantiate(directory, name, entry, self.mount.attribute_version))
             directory.directory_changed()
 
     @_repeated_after_estale
@@ -273,7 +295,7 @@ class SystemCalls:
     def read(self, file: File, offset: int = 0, size: int = 32 * PAGE) -> bytes:
         inode = file.inode
         inode.check()
-        if file.direct_io:
+        if file.direct_io or file.flags & os.O_DIRECT:
             self._write_dirty_pages(inode)
             return run(self._thread.request("read_direct", file.handle, offset, size))
         if self.mount.flags & init_flags.AUTO_INVAL_DATA and not inode.has_attributes:
