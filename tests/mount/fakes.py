@@ -1,4 +1,4 @@
-"""In-memory mount for tests: the values that the control directory shows are set by the test."""
+"""Stand-ins for the kernel, and for a mount whose values in the control directory are set by the test."""
 
 from __future__ import annotations
 
@@ -6,8 +6,20 @@ from dataclasses import dataclass, field
 
 from scoutfs.fencing.requests import FenceView
 from scoutfs.mount.control.tree import RunningOptions
+from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.options import parse_options
 from scoutfs.quorum.status import QuorumStatus
+
+
+class Kernel(Notifications):
+    """Kernel that supports all notifications, and ignores them."""
+
+    supports_prune = True
+
+    def __init__(self) -> None:
+        super().__init__(None)
+        self.supports_expiry = True
+        self.is_before_6_16 = False
 
 
 @dataclass

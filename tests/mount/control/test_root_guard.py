@@ -13,7 +13,7 @@ from scoutfs.files.attributes import NewAttributes, set_attributes
 from scoutfs.files.caller import ROOT
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.mount.control.root_guard import CHECKED_FOR, FIRST_TIMEOUT, NEXT_TIMEOUT
-from tests.mount.client_mount import Kernel
+from tests.mount.fakes import Kernel
 from tests.mount.mounted_in_memory import CALLER, Mounted
 from tests.mount.requests import caller, refused
 
