@@ -6,7 +6,6 @@ import errno
 import math
 import os
 import socket
-import stat
 import struct
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -29,11 +28,10 @@ from scoutfs.storage import Device, transfers
 from scoutfs.storage.device import Health
 from scoutfs.storage.lease import Lease
 from scoutfs.storage.transfers import Transfer, Transfers
-from tests.client.memory_cluster import cluster_on, new_images
-from tests.deadlines import until
-from tests.memory import MemoryIO
 from tests.mount import requests as op
-from tests.mount.client_mount import ClientMount
+from tests.world.descriptors import Condition
+from tests.world.operations import Operations
+from tests.world.world import World, simulated
 
 LONG_TURN = 100.0
 """Seconds of a turn that no load of the machine can exhaust."""
@@ -70,13 +68,34 @@ class Queue:
     def completed(self) -> list[tuple[Transfer, int]]:
         if not self._pending:
             return []
-        os.eventfd_read(self.fd)
+        self._acknowledge()
         self.before_completion()
         ended, self._pending = self._pending, []
         for transfer in ended:
             for span in transfer.spans:
                 self.read_into(*span)
         return [(transfer, 0) for transfer in ended]
+
+    def _acknowledge(self) -> None:
+        os.eventfd_read(self.fd)
+
+
+class SimulatedQueue(Queue):
+    """Queue with a descriptor that a simulated node can poll."""
+
+    def __init__(self, world: World) -> None:
+        super().__init__()
+        os.close(self.fd)
+        self._has_responded = False
+        self._descriptor = Condition(world.table, lambda: self._has_responded)
+        self.fd = self._descriptor.number
+
+    def respond(self) -> None:
+        self._has_responded = True
+        self._descriptor.notify()
+
+    def _acknowledge(self) -> None:
+        self._has_responded = False
 
 
 @pytest.fixture
@@ -309,38 +328,44 @@ async def test_a_read_needs_the_lease(mount: Mount, expires: str) -> None:
     assert mount.replies() == data(1) | data(2, 3, version=100)
 
 
-async def test_a_lock_is_handed_over_only_after_a_parked_read_completes(queue: Queue) -> None:
-    async with cluster_on(MemoryIO(new_images())) as cluster:
-        mount = ClientMount(await cluster.mount(1, works=False))
-        other, requests = (await cluster.mount(2, works=False)).files, mount.operations
-        info, entry = await requests.create(1, b"file", stat.S_IFREG | 0o644, os.O_CREAT | os.O_RDWR, op.ROOT)
-        await requests.write(info.fh, 0, b"data")
-        await mount.client.sync()
-        # its extents are known afterwards
-        assert await requests.read_direct(info.fh, 0, 4, op.ROOT) == b"data"
-        with mock.patch.object(Device, "aio_descriptor", 0):
-            mount.client.dirty_data._transfers = Transfers(mount.client.volume.data)
-        queue.read_into, queue.hangs, requests.dispatcher.turn = mount.client.volume.data.read_into, True, 0
-        granted = trio.Event()
+@simulated
+def test_a_lock_is_handed_over_only_after_a_parked_read_completes(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host, other = world.start(1, 1)
+    files = host.inside.files
+    handlers = host.inside.node.operations
+    ino = Operations(host).make(b"file", b"data")
+    host.inside.call(files.sync)
+    reader = host.shell()
+    file = reader.call("open", "file", os.O_RDONLY | os.O_DIRECT)
+    # The first read caches the extents, so that the second one suspends only for the device.
+    assert reader.call("read", file) == b"data"
 
-        async def park() -> None:
-            assert await requests.read_direct(info.fh, 0, 4, op.ROOT) is None, "another task replies"
+    queue = SimulatedQueue(world)
+    queue.read_into = files.volume.data.read_into
+    queue.hangs = True
+    monkeypatch.setattr(transfers, "Context", lambda: queue)
+    with mock.patch.object(Device, "aio_descriptor", 0):
+        files.dirty_data._transfers = Transfers(files.volume.data)
+    handlers.raw_handler.turn = 0
+    handlers.raw_handler.parks_from = 0
+    read_result = reader.start("read", file)
+    world.wait_until(lambda: queue.calls, "the submission")
+    assert handlers.raw_handler.parks_from > 0, "a turn has ended with the read still parked"
 
-        async def take_lock() -> None:
-            async with other.locked(inode_request(entry.st_ino // LOCK_GROUP, LockMode.WRITE)):
-                assert requests.inflight.pending() == []
-                granted.set()
+    async def take_lock() -> None:
+        async with other.inside.files.locked(inode_request(ino // LOCK_GROUP, LockMode.WRITE)):
+            assert handlers.inflight.pending() == []
 
-        requests.dispatcher.parks_from = 0
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(park)
-            await wait_all_tasks_blocked()
-            nursery.start_soon(take_lock)
-            await until(lambda: mount.client._locking.revocations, 0.01)
-            await wait_all_tasks_blocked()
-            assert not granted.is_set()
-            queue.respond()
-        assert os.pread(requests.fd, 100, 16).startswith(b"data")
+    revocations = files._locking.revocations
+    locking = other.inside.start(take_lock)
+    world.sleep(1.0)
+    assert files._locking.revocations > revocations
+    assert not locking.has_ended
+    queue.respond()
+    locking.result()
+    assert read_result() == b"data"
 
 
 async def test_reads_are_not_parked_soon_after_a_slow_one_or_another_request(mount: Mount) -> None:

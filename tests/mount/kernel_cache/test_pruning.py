@@ -2,24 +2,22 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 import trio
 
 from scoutfs.files.caller import ROOT
 from scoutfs.files.namespace.create import create
 from scoutfs.files.namespace.linking import unlink
-from scoutfs.files.store import inode_request
-from scoutfs.format.payloads import LockMode
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.locks.ranges import LOCK_GROUP
-from scoutfs.mount.kernel_cache.inodes import KNOWN_MAX, KernelInodeCache
+from scoutfs.mount.kernel_cache.inodes import KNOWN_MAX
 from scoutfs.mount.kernel_cache.pruning import PAUSE
-from tests import from_thread
-from tests.client.cluster import DEADLINE, mounted
 from tests.deadlines import until
-from tests.mount.kernel_world import Kernel, World
+from tests.mount.kernel_world import World
+from tests.world.operations import Operations
+from tests.world.system_calls import SystemCalls
+from tests.world.world import World as SimulatedWorld
+from tests.world.world import simulated
 
 EVERYTHING = ("all unused",)
 
@@ -45,7 +43,7 @@ async def until_everything_is_forgotten(world: World) -> None:
 
 
 async def want_deletion(world: World, ino: int, seconds: float) -> int:
-    """Let another mount request the deletion of an inode repeatedly; return the number of complete evictions."""
+    """Let another node request the deletion of an inode repeatedly; return the number of complete evictions."""
     world.kernel.told.clear()
     end = trio.current_time() + seconds
     while trio.current_time() < end:
@@ -80,26 +78,17 @@ async def test_a_kernel_with_prune_keeps_all_other_inodes(nursery, autojump_cloc
     assert await want_deletion(world, ino, 3 * PAUSE) == 0
 
 
-async def test_a_file_cached_by_an_older_kernel_on_another_node_is_deleted(tmp_path: Path):
-    async with mounted(tmp_path) as cluster, trio.open_nursery() as nursery:
-        one, other = cluster.mounts
-        ino = await one.make(b"file", b"contents")
-
-        class OlderKernel(Kernel):
-            def prune_all(self) -> None:
-                from_thread.run_sync(cache.forget, ino, 1)
-
-        kernel = OlderKernel()
-        kernel.supports_prune = False
-        cache = KernelInodeCache(other.files, kernel)
-        nursery.start_soon(cache.run)
-        async with other.files.locked(inode_request(ino // LOCK_GROUP, LockMode.READ)):
-            cache.remember(ino)
-        await one.remove(b"file")
-        with trio.fail_after(DEADLINE):
-            while await one.inode(ino) is not None:
-                await trio.sleep(0.05)
-        nursery.cancel_scope.cancel()
+@simulated
+def test_a_file_cached_by_an_older_kernel_on_another_node_is_deleted(world: SimulatedWorld):
+    one, other = world.start(1, 1)
+    other.inside.node.mount.kernel.notifications.supports_prune = False
+    operations = Operations(one)
+    ino = operations.make(b"file", b"contents")
+    assert other.run(SystemCalls.read_file, "file") == b"contents"
+    world.sleep(1.0)
+    assert ino in other.inside.files.open_inodes
+    one.run(SystemCalls.unlink, "file")
+    world.wait_until(lambda: operations.inode(ino) is None, "the deletion")
 
 
 async def test_eviction_waits_for_a_forget_that_the_kernel_has_queued(nursery):
