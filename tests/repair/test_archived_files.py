@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-import trio
 
 from scoutfs.archive import marks
 from scoutfs.archive.marks import RECORD, REPAIRED, ArchiveState
@@ -35,13 +34,14 @@ from scoutfs.repair.suspect_inodes import Reason
 from scoutfs.server.trees import get_log_trees
 from scoutfs.storage.volume import Volume
 from scoutfs.tools.fsck.output import repair_lines
-from tests.client.memory_cluster import cluster_on, new_images
 from tests.fsck.corruption import LARGE, Corruption
 from tests.memory import Image, MemoryIO
 from tests.repair.random_damage import leaves_of_inodes
 from tests.repair.test_damage import repair
+from tests.world.storage import DATA, META
+from tests.world.world import World, simulate
 
-ARCHIVE, FSID = "a" * 16, f"{0x5C0FF5:016x}"
+ARCHIVE = "a" * 16
 SIZE = 2 * BLOCK_SIZE + 100
 """Size of each file.  Its second block is a hole."""
 LIVES = (
@@ -92,11 +92,12 @@ def contents(ino: int) -> list[bytes]:
 
 
 async def live(files: VolumeClient, ino: int, steps: str) -> None:
+    fsid = f"{files.volume.fsid:016x}"
     for step in steps.split():
         inode = await files.with_durable_version(await files.run(WriteBatch.open, ino))
         if step in ("copy", "foreign"):
             numbers = 0, BLOCK_SIZE + 100, 0, 2, SIZE, inode.data_version, inode.data_seq, 0
-            record = CopyRecord(ARCHIVE, "b" * 32, "c" * 64, *numbers, FSID, ino + (step == "foreign"))
+            record = CopyRecord(ARCHIVE, "b" * 32, "c" * 64, *numbers, fsid, ino + (step == "foreign"))
             await files.run(set_xattr, ino, RECORD, record.build(), ROOT)
         elif step == "release":
             await files.run(release, ino, 0, 3 * BLOCK_SIZE, inode.data_version)
@@ -109,43 +110,55 @@ async def live(files: VolumeClient, ino: int, steps: str) -> None:
             await files.run(write, ino, SIZE if step == "append" else 0, b"changed", ROOT)
 
 
-async def build(io: MemoryIO) -> dict[int, str]:
+async def create_files(files: VolumeClient) -> dict[int, str]:
+    """Create the files, and run the steps before the bar.  Return their lives by inode number."""
     lives = {}
-    async with cluster_on(io) as cluster:
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(get_log_trees, "LEVELS_OF_LARGE_TREE", 0)
-            patch.setattr(worker, "MERGE_INTERVAL", 0.01)
-            mount = await cluster.mount(1)
-            files = mount.files
-            await files.run(set_xattr, 1, XATTR, Policy(ARCHIVE, "/target", fsid=FSID).build(), ROOT)
-            for number, life in enumerate(LIVES * FILES_PER_LIFE):
-                ino = await files.new_ino(directory=False)
-                lives[ino] = life
-                await files.run(create, 1, b"%d" % number, ino, stat.S_IFREG | 0o644, ROOT)
-                await files.run(set_xattr, ino, b"user.padding", bytes(500 + number), ROOT)
-                for block in (0, 2):
-                    await files.run(write, ino, block * BLOCK_SIZE, contents(ino)[block], ROOT)
-                await live(files, ino, life.partition("|")[0])
-            await files.sync()
-            while (raw := mount.volume.read_super().raw).fs_root.height < 2 or raw.log_merge.height:
-                await trio.sleep(0.01)
-        for ino, life in lives.items():
-            await live(files, ino, life.partition("|")[2])
-        await files.sync()
+    policy = Policy(ARCHIVE, "/target", fsid=f"{files.volume.fsid:016x}")
+    await files.run(set_xattr, 1, XATTR, policy.build(), ROOT)
+    for number, life in enumerate(LIVES * FILES_PER_LIFE):
+        ino = await files.new_ino(directory=False)
+        lives[ino] = life
+        await files.run(create, 1, b"%d" % number, ino, stat.S_IFREG | 0o644, ROOT)
+        await files.run(set_xattr, ino, b"user.padding", bytes(500 + number), ROOT)
+        for block in (0, 2):
+            await files.run(write, ino, block * BLOCK_SIZE, contents(ino)[block], ROOT)
+        await live(files, ino, life.partition("|")[0])
+    await files.sync()
     return lives
+
+
+def build(world: World) -> tuple[dict[int, str], dict[str, Image]]:
+    """Return the lives by inode number, and the devices of a volume whose node has not left."""
+
+    def is_merged() -> bool:
+        raw = world.volume().read_super().raw
+        return raw.fs_root.height >= 2 and not raw.log_merge.height
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(get_log_trees, "LEVELS_OF_LARGE_TREE", 0)
+        patch.setattr(worker, "MERGE_INTERVAL", 0.01)
+        [host] = world.start(1, meta_blocks=1 << 14, can_fence=False)
+        files = host.inside.files
+        lives = host.inside.call(create_files, files)
+        world.wait_until(is_merged, "the log merge")
+    for ino, life in lives.items():
+        host.inside.call(live, files, ino, life.partition("|")[2])
+    host.inside.call(files.sync)
+    return lives, world.storage.images
 
 
 @pytest.fixture(scope="module")
 def archived(tmp_path_factory: pytest.TempPathFactory) -> Archived:
-    io = MemoryIO(new_images())
-    lives = trio.run(build, io)
+    built = simulate(build)
+    assert not built.failure, built.report()
+    lives, images = built.value
     directory: Path = tmp_path_factory.mktemp("archived")
     with (directory / "meta").open("wb") as file:
-        file.truncate(io.images["meta"].size)
-        for number, page in io.images["meta"].pages.items():
+        file.truncate(images[META].size)
+        for number, page in images[META].pages.items():
             file.seek(number * len(page))
             file.write(page)
-    return Archived(str(directory), io.images["data"], lives)
+    return Archived(str(directory), images[DATA], lives)
 
 
 def files_of(c: Corruption, inos: list[int]) -> dict[int, Found]:

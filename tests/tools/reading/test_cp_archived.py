@@ -7,18 +7,18 @@ import stat
 from pathlib import Path
 
 import pytest
-import trio
 
 from scoutfs.files.attr_x import NewAttrX, set_attr_x
 from scoutfs.files.caller import ROOT
 from scoutfs.files.filesystem import Filesystem
-from scoutfs.files.namespace.create import create
 from scoutfs.files.xattr.writing import set_xattr
 from scoutfs.storage.volume import Volume
 from scoutfs.tools.reading.cp.copier import Copier, Settings
 from scoutfs.tools.reading.cp.report import CopyReport
-from tests.client.memory_cluster import cluster_on, new_images
-from tests.memory import MemoryIO
+from tests.memory import Image, MemoryIO
+from tests.world.operations import Operations
+from tests.world.storage import DATA, META
+from tests.world.world import World, simulate
 
 LEFT = (
     b"scoutfs.hide.archive.policy",
@@ -31,31 +31,31 @@ LEFT = (
 COPIED = (b"scoutfs.hide.archive.rule", b"scoutfs.hide.other", b"user.name")
 
 
-async def build(io: MemoryIO) -> None:
-    async def make(parent: int, name: bytes, kind: int) -> int:
-        ino = await files.new_ino(directory=kind == stat.S_IFDIR)
-        await files.run(create, parent, name, ino, kind | 0o700, ROOT)
-        return ino
-
-    async with cluster_on(io) as cluster:
-        files = (await cluster.mount(1)).files
-        await make(await make(1, b".scoutfs-archive", stat.S_IFDIR), b"records", stat.S_IFREG)
-        await make(await make(1, b"directory", stat.S_IFDIR), b".scoutfs-archive", stat.S_IFDIR)
-        offline = NewAttrX(data_version=1, size=10, size_offline=True)
-        await files.run(set_attr_x, await make(1, b"offline", stat.S_IFREG), offline, ROOT)
-        ino = await make(1, b"file", stat.S_IFREG)
-        for name in (*LEFT, *COPIED):
-            await files.run(set_xattr, ino, name, b"" if b"indx" in name else b"1", ROOT)
-        await files.sync()
+def build(world: World) -> dict[str, Image]:
+    """Return the devices of a volume with the archiver's state, and with names that only resemble it."""
+    [host] = world.start(1)
+    operations = Operations(host)
+    directory_mode = stat.S_IFDIR | 0o700
+    operations.make(b"records", at=operations.make(b".scoutfs-archive", mode=directory_mode))
+    operations.make(b".scoutfs-archive", at=operations.make(b"directory", mode=directory_mode), mode=directory_mode)
+    offline = NewAttrX(data_version=1, size=10, size_offline=True)
+    operations.run(set_attr_x, operations.make(b"offline"), offline, ROOT)
+    ino = operations.make(b"file")
+    for name in (*LEFT, *COPIED):
+        operations.run(set_xattr, ino, name, b"" if b"indx" in name else b"1", ROOT)
+    host.inside.call(operations.files.sync)
+    return world.storage.images
 
 
 def test_the_state_of_the_archiver_is_not_copied(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    io, report, names = MemoryIO(new_images()), CopyReport(None), []
-    trio.run(build, io)
+    built = simulate(build)
+    assert not built.failure, built.report()
+    report = CopyReport(None)
+    names = []
     monkeypatch.setattr(os, "setxattr", lambda path, name, value, follow_symlinks: names.append(name))
-    with Volume.open("data", "meta", writable=False, io=io) as volume:
+    with Volume.open(DATA, META, writable=False, io=MemoryIO(built.value)) as volume:
         files = Filesystem(volume)
         copier = Copier(files, Settings(with_owner=False), report, lambda count, size: None)
         copier.copy(files.inode(1), b"/", os.fsencode(tmp_path), b"")
