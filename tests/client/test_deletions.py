@@ -1,60 +1,61 @@
-"""Deletions that a sync waits for, with mounts that use the inode or do not answer (spec 05 §6)."""
+"""Deletions that a sync waits for, with nodes that use the inode or do not answer (spec 05 §6)."""
 
 from __future__ import annotations
 
-import trio
-
-from scoutfs.client.volume.held_locks import NoKernel
-from scoutfs.files.inode import read_inode
 from scoutfs.files.namespace.linking import unlink
-from scoutfs.files.store import inode_request
-from scoutfs.format.net import Command
-from scoutfs.format.payloads import LockMode
-from tests.client.memory_cluster import MemoryMount, cluster_on, new_images
-from tests.client.volume.test_space import created
-from tests.memory import MemoryIO
+from tests.world.machine import Machine, Shell
+from tests.world.operations import ROOT_INO, Operations
+from tests.world.system_calls import File
+from tests.world.world import World, simulated
 
 
-async def remove(mount: MemoryMount, name: bytes) -> None:
-    inode = await mount.files.run(unlink, 1, name)
-    mount.files.drop_inode(inode.ino, unlinked=True)
+def start_without_background(world: World) -> list[Machine]:
+    """Start two nodes that delete inodes only when the test asks for it."""
+    hosts = world.start(1, 1)
+    for host in hosts:
+        host.inside.call(host.inside.background.stop)
+    return hosts
 
 
-async def exists(mount: MemoryMount, ino: int) -> bool:
-    return await mount.files.ask(inode_request(ino >> 10, LockMode.READ), read_inode, ino, 2) is not None
+def close(world: World, program: Shell, file: File) -> None:
+    program.call("close", file)
+    world.sleep(0.1)  # Linux sends RELEASE in the background
 
 
-async def test_a_node_omits_inodes_that_its_kernel_evicts_from_its_response() -> None:
-    async with cluster_on(MemoryIO(new_images())) as cluster:
-        one, other = [await cluster.mount(rid, works=False) for rid in (0xB000, 0xB001)]
-        cached, used = await created(one, b"cached"), await created(one, b"used")
+@simulated
+def test_a_node_omits_inodes_that_its_kernel_evicts_from_its_response(world: World) -> None:
+    one, other = start_without_background(world)
+    operations = Operations(one)
+    cached = operations.make(b"cached")
+    used = operations.make(b"used")
+    program = other.shell()
+    cached_file = program.call("open", "cached")
+    used_file = program.call("open", "used")
+    for name in (b"cached", b"used"):
+        operations.run(unlink, ROOT_INO, name)
+    # If the file had been closed earlier, the revocation of its lock would have evicted it.
+    close(world, program, cached_file)
+    assert cached in other.inside.files.open_inodes
 
-        class Kernel(NoKernel):
-            async def deletion_wanted(self, group: int) -> None:
-                await trio.lowlevel.checkpoint()
-                other.files.drop_inode(cached, unlinked=False)
+    assert one.inside.call(one.inside.background.deletions.delete, cached, used) == 1
+    one.inside.call(operations.files.finish_deletions)
+    assert operations.inode(cached) is None
+    assert operations.inode(used) is not None
 
-        other.files.serve_kernel(Kernel())
-        for ino, name in ((cached, b"cached"), (used, b"used")):
-            other.files.keep_inode(ino)
-            await remove(one, name)
-        assert await one.background.deletions.delete(cached, used) == 1
-        await one.files.finish_deletions()
-        assert (await exists(one, cached), await exists(one, used)) == (False, True)
-        other.files.drop_inode(used, unlinked=False)
-        await one.files.finish_deletions()
-        assert not await exists(one, used)
+    close(world, program, used_file)
+    one.inside.call(operations.files.finish_deletions)
+    assert operations.inode(used) is None
 
 
-async def test_deletions_delayed_by_a_paused_node_are_finished_later() -> None:
-    async with cluster_on(MemoryIO(new_images())) as cluster:
-        one, paused = [await cluster.mount(rid, works=False) for rid in (0xB000, 0xB001)]
-        await paused.files.transactions.wait_open()
-        ino, asked = await created(one, b"file"), paused.files.asked
-        paused.files.asked = lambda request: None if request.command is Command.OPEN_INO_MAP else asked(request)
-        await remove(one, b"file")
-        await one.files.finish_deletions(0.05)
-        assert await exists(one, ino)
-        paused.files.asked = asked
-        await one.files.finish_deletions()
-        assert not await exists(one, ino)
+@simulated
+def test_deletions_delayed_by_a_paused_node_are_finished_later(world: World) -> None:
+    one, paused = start_without_background(world)
+    operations = Operations(one)
+    ino = operations.make(b"file")
+    paused.pause()
+    operations.remove(b"file")
+    one.inside.call(operations.files.finish_deletions, 0.05)
+    assert operations.inode(ino) is not None
+    paused.heal()
+    one.inside.call(operations.files.finish_deletions)
+    assert operations.inode(ino) is None

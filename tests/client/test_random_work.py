@@ -1,11 +1,10 @@
-"""Random operations of several mounts on the same files during server crashes; all mounts must see all changes."""
+"""Random operations of several nodes on the same files during server crashes; all nodes must see all changes."""
 
 from __future__ import annotations
 
 import random
 import stat
 from collections.abc import Awaitable, Callable
-from pathlib import Path
 
 import pytest
 import trio
@@ -14,18 +13,22 @@ from scoutfs.files.acl import set_attribute
 from scoutfs.files.caller import ROOT
 from scoutfs.files.data.truncate import finish_truncate, set_size
 from scoutfs.files.errors import TruncatePending
-from scoutfs.files.namespace.linking import link
 from scoutfs.files.namespace.rename import Names
 from scoutfs.files.xattr.reading import find_xattr
-from tests.budget import budget, soak
-from tests.client.cluster import ROOT_INO, Cluster, Mount, mounted
+from tests.world import steps
+from tests.world.operations import ROOT_INO, AsyncOperations, Operations
+from tests.world.system_calls import SystemCalls
+from tests.world.world import World, simulated
+
+CRASHES = 3
+STEPS_PER_TERM = 40
+"""Minimum number of operations under each server."""
 
 
 class Table:
     """Expected contents of the volume: files by (directory, name), contents and attributes by inode number."""
 
-    def __init__(self, cluster: Cluster, seed: int) -> None:
-        self.cluster = cluster
+    def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
         self.directories: list[int] = []
         self.names: dict[tuple[int, bytes], int] = {}
@@ -33,10 +36,6 @@ class Table:
         self.attributes: dict[int, bytes] = {}
         self.busy: set[tuple[int, bytes]] = set()
         self.done = 0
-
-    def mount(self) -> Mount:
-        """Return a random running mount."""
-        return self.random.choice([mount for mount in self.cluster.mounts if not mount.client.abandoned])
 
     def free(self) -> tuple[int, bytes]:
         """Reserve a random name that no other task uses."""
@@ -46,144 +45,143 @@ class Table:
                 self.busy.add(name)
                 return name
 
-    async def step(self, mount: Mount) -> None:
+    async def step(self, node: AsyncOperations) -> None:
         """Run a random operation on a file."""
         name = self.free()
         try:
             ino = self.names.get(name)
             if ino is None:
-                await self.create(mount, name)
+                await self.create(node, name)
             else:
                 action = self.random.choice(
                     (self.write, self.write, self.append, self.truncate, self.remove, self.move, self.name, self.look)
                 )
-                await action(mount, name, ino)
+                await action(node, name, ino)
             self.done += 1
         finally:
             self.busy.discard(name)
 
-    async def create(self, mount: Mount, name: tuple[int, bytes]) -> None:
+    async def create(self, node: AsyncOperations, name: tuple[int, bytes]) -> None:
         data = self.random.randbytes(self.random.choice((0, 10, 5000, 20_000)))
-        ino = await mount.make(name[1], data, at=name[0])
+        ino = await node.make(name[1], data, at=name[0])
         self.names[name], self.contents[ino] = ino, bytearray(data)
 
-    async def write(self, mount: Mount, name: tuple[int, bytes], ino: int) -> None:
+    async def write(self, node: AsyncOperations, name: tuple[int, bytes], ino: int) -> None:
         offset, data = self.random.randrange(15_000), self.random.randbytes(self.random.randrange(9000))
-        await untruncated(mount, ino, lambda: mount.write(ino, offset, data))
+        await untruncated(node, ino, lambda: node.write(ino, offset, data))
         contents = self.contents[ino]
         if data:
             contents.extend(bytes(max(0, offset - len(contents))))
             contents[offset : offset + len(data)] = data
 
-    async def append(self, mount: Mount, name: tuple[int, bytes], ino: int) -> None:
+    async def append(self, node: AsyncOperations, name: tuple[int, bytes], ino: int) -> None:
         data = self.random.randbytes(100)
-        await untruncated(mount, ino, lambda: mount.write(ino, None, data))
+        await untruncated(node, ino, lambda: node.write(ino, None, data))
         self.contents[ino] += data
 
-    async def truncate(self, mount: Mount, name: tuple[int, bytes], ino: int) -> None:
+    async def truncate(self, node: AsyncOperations, name: tuple[int, bytes], ino: int) -> None:
         size = self.random.randrange(20_000)
-        await untruncated(mount, ino, lambda: mount.files.run(set_size, ino, size, ROOT))
+        await untruncated(node, ino, lambda: node.files.run(set_size, ino, size, ROOT))
         contents = self.contents[ino]
         del contents[size:]
         contents.extend(bytes(size - len(contents)))
 
-    async def remove(self, mount: Mount, name: tuple[int, bytes], ino: int) -> None:
-        await mount.remove(name[1], at=name[0])
+    async def remove(self, node: AsyncOperations, name: tuple[int, bytes], ino: int) -> None:
+        await node.remove(name[1], at=name[0])
         del self.names[name]
 
-    async def move(self, mount: Mount, name: tuple[int, bytes], ino: int) -> None:
+    async def move(self, node: AsyncOperations, name: tuple[int, bytes], ino: int) -> None:
         other = self.free()
         try:
-            await mount.files.rename(Names(*name, *other), 0)
+            await node.files.rename(Names(*name, *other), 0)
             del self.names[name]
             self.names[other] = ino
         finally:
             self.busy.discard(other)
 
-    async def name(self, mount: Mount, name: tuple[int, bytes], ino: int) -> None:
+    async def name(self, node: AsyncOperations, name: tuple[int, bytes], ino: int) -> None:
         value = b"%d" % self.random.randrange(1000)
         tag = self.random.choice((b"user.a", b"scoutfs.totl.t.1.2.3", b"scoutfs.srch.s", b"scoutfs.indx.1.7"))
-        await mount.files.run(set_attribute, ino, tag, b"" if b"indx" in tag else value, ROOT)
-        self.attributes[ino] = await mount.ask(ino, find_xattr, ino, tag)
+        await node.files.run(set_attribute, ino, tag, b"" if b"indx" in tag else value, ROOT)
+        self.attributes[ino] = await node.ask(ino, find_xattr, ino, tag)
 
-    async def look(self, mount: Mount, name: tuple[int, bytes], ino: int) -> None:
-        assert await mount.lookup(name[1], at=name[0]) == ino
-        assert await mount.contents(ino) == bytes(self.contents[ino])
+    async def look(self, node: AsyncOperations, name: tuple[int, bytes], ino: int) -> None:
+        assert await node.lookup(name[1], at=name[0]) == ino
+        assert await node.contents(ino) == bytes(self.contents[ino])
 
-    async def check(self, mount: Mount) -> None:
+    async def check(self, node: AsyncOperations) -> None:
         """Compare all files with the expected state, while no operation runs."""
         for directory in self.directories:
             names = {name[1] for name in self.names if name[0] == directory}
-            assert {name for name in await mount.names(directory) if name.startswith(b"f")} == names
+            assert {name for name in await node.names(directory) if name.startswith(b"f")} == names
         for name, ino in self.names.items():
-            await self.look(mount, name, ino)
+            await self.look(node, name, ino)
 
 
-async def untruncated(mount: Mount, ino: int, work: Callable[[], Awaitable[object]]) -> None:
+async def untruncated(node: AsyncOperations, ino: int, work: Callable[[], Awaitable[object]]) -> None:
     """Run an operation; finish a pending truncation first if necessary."""
     while True:
         try:
             await work()
             return
         except TruncatePending:
-            while not await mount.files.run(finish_truncate, ino):
+            while not await node.files.run(finish_truncate, ino):
                 pass
 
 
-async def prepared(cluster: Cluster, seed: int) -> Table:
-    table = Table(cluster, seed)
+@pytest.mark.parametrize("releases_locks", [False, True], ids=["cached locks", "released locks"])
+@simulated
+def test_random_operations_during_server_crashes(world: World, releases_locks: bool) -> None:
+    hosts = steps.start(world, 3, options=f"{steps.FAST},orphan_scan_delay_ms=100")
+    table = Table(world.scheduler.random.getrandbits(32))
     for number in range(2):
-        table.directories.append(await cluster.mounts[0].make(b"d%d" % number, mode=stat.S_IFDIR | 0o755))
+        table.directories.append(Operations(hosts[0]).make(b"d%d" % number, mode=stat.S_IFDIR | 0o755))
     table.directories.append(ROOT_INO)
-    return table
+    if releases_locks:
+        for host in hosts:
+            host.inside.files.locks.idle_count = 2
+    is_working = True
+
+    async def work(node: AsyncOperations) -> None:
+        while is_working:
+            await table.step(node)
+            await trio.lowlevel.checkpoint()
+
+    def has_failure() -> bool:
+        return any(task.has_ended for task in tasks)
+
+    def await_steps() -> None:
+        enough = table.done + STEPS_PER_TERM
+        world.wait_until(lambda: table.done >= enough or has_failure(), "the operations", interval=0.005)
+        for task in tasks:
+            if task.has_ended:
+                task.result()
+
+    tasks = [host.inside.start(work, Operations(host).asynchronous) for host in hosts * 2]
+    for _ in range(CRASHES):
+        await_steps()
+        world.await_leader().kill("scoutfs-member")
+    await_steps()
+    is_working = False
+    for task in tasks:
+        task.result()
+    for host in hosts:
+        host.inside.call(table.check, Operations(host).asynchronous)
+    steps.unmount(world, *hosts)
+    errors = [error for host in hosts for error in host.errors]
+    assert ["exited unexpectedly (killed by signal 9)" in error for error in errors] == [True] * CRASHES, errors
+    world.check()
 
 
-@soak
-@pytest.mark.parametrize("seed", range(budget(1, 3)))
-@pytest.mark.slow
-async def test_random_operations_during_server_crashes(seed: int, tmp_path: Path) -> None:
-    async with mounted(tmp_path, 3) as cluster:
-        table = await prepared(cluster, seed)
-        working = True
-        if seed % 2:
-            for mount in cluster.mounts:
-                mount.files.locks.idle_count = 2  # the mount releases unused locks continuously
-
-        async def work(mount: Mount) -> None:
-            while working:
-                await table.step(mount)
-
-        async with trio.open_nursery() as nursery:
-            for mount in cluster.mounts * 2:
-                nursery.start_soon(work, mount)
-            for leader in (1, 2, 0):
-                enough = table.done + 40
-                while table.done < enough:
-                    await trio.sleep(0.005)
-                await cluster.kill()
-                await cluster.elect(leader)
-            enough = table.done + 40
-            while table.done < enough:
-                await trio.sleep(0.005)
-            working = False
-        for mount in cluster.mounts:
-            await table.check(mount)
-        await cluster.leave()
-        assert cluster.errors() == []
-    assert cluster.problems() == []
-
-
-async def test_hard_links_between_all_directories(tmp_path: Path) -> None:
-    async with mounted(tmp_path, 3) as cluster:
-        ino = await cluster.mounts[0].make(b"file", b"x")
-        for number in range(9):
-            await cluster.mounts[number % 3].files.run(link, ino, ROOT_INO, b"link%d" % number)
-        for mount in cluster.mounts:
-            inode = await mount.inode(ino)
-            assert inode is not None
-            assert inode.nlink == 10
-        for number in range(9):
-            await cluster.mounts[-number % 3].remove(b"link%d" % number)
-        assert [await mount.names() for mount in cluster.mounts] == [[b"file"]] * 3
-        await cluster.leave()
-    assert cluster.problems() == []
+@simulated
+def test_hard_links_from_all_nodes(world: World) -> None:
+    hosts = world.start(1, 2)
+    hosts[0].run(SystemCalls.write_file, "file", b"x")
+    for number in range(9):
+        hosts[number % 3].run(SystemCalls.link, "file", f"link{number}")
+    assert [host.run(SystemCalls.link_count, "file") for host in hosts] == [10] * 3
+    for number in range(9):
+        hosts[-number % 3].run(SystemCalls.unlink, f"link{number}")
+    assert [host.run(SystemCalls.listdir, "") for host in hosts] == [["file"]] * 3
+    steps.unmount(world, *hosts)
+    world.check()
