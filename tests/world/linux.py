@@ -334,6 +334,8 @@ class Mount:
         self.inodes = {1: self.root}
         self.flags = 0
         """Features that the node has enabled."""
+        self.supports_prune = True
+        """False to reject PRUNE notifications, as Linux did before 6.18."""
         self._kernel = kernel
         self._is_initialized = False
         self._initialized = WaitQueue(self.scheduler)
@@ -513,6 +515,8 @@ class Mount:
     def _notified(self, code: int, payload: bytes) -> None:
         """Handle a notification in the thread of the node that sends it.  Raises OSError."""
         if code == _PRUNE:
+            if not self.supports_prune:
+                raise error(errno.EINVAL)
             nodes = struct.unpack_from(f"={struct.unpack_from('=I', payload)[0]}Q", payload, 16)
             self.drop_unused(lambda inode: inode is not None and requests.node_id(inode.ino) in nodes)
             return

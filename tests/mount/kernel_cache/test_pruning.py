@@ -81,7 +81,8 @@ async def test_a_kernel_with_prune_keeps_all_other_inodes(nursery, autojump_cloc
 @simulated
 def test_a_file_cached_by_an_older_kernel_on_another_node_is_deleted(world: SimulatedWorld):
     one, other = world.start(1, 1)
-    other.inside.node.mount.kernel.notifications.supports_prune = False
+    other.linux.supports_prune = False
+    assert not other.inside.node.mount.kernel.notifications.supports_prune
     operations = Operations(one)
     ino = operations.make(b"file", b"contents")
     assert other.run(SystemCalls.read_file, "file") == b"contents"
