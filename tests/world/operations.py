@@ -90,9 +90,9 @@ class Operations:
         self.files = self.inside.files
         self.asynchronous = AsyncOperations(self.files, self.inside.node.resources.prepared.volume.fmt_vers)
 
-    def run(self, operation: Callable[..., Any], *arguments: Any) -> Any:
+    def run(self, operation: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
         """Run an operation of `scoutfs.files`."""
-        return self.inside.call(self.files.run, operation, *arguments)
+        return self.inside.call(lambda: self.files.run(operation, *arguments, **keywords))
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         method = getattr(self.asynchronous, name)

@@ -133,6 +133,14 @@ def assert_all_have_left(world: World) -> None:
     world.check()
 
 
+def finish(world: World) -> None:
+    """Unmount all nodes.  Assert that no host has logged an error, and that fsck finds none."""
+    unmount(world, *(host for host in world.hosts if host.has_mount))
+    errors = [line for host in world.hosts for line in host.errors]
+    assert not errors, errors
+    world.check()
+
+
 def assert_nothing_is_left(world: World) -> None:
     """Assert that all nodes have left the volume, and have removed their mounts and their files on the hosts."""
     assert_all_have_left(world)
