@@ -1,12 +1,10 @@
-"""Quotas on mounts: changed rules apply immediately on all mounts, changed totals after a few seconds."""
+"""Quotas on nodes: changed rules apply immediately on all nodes, changed totals after a few seconds."""
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 
-from scoutfs.client.volume import quotas as mount_quotas
+from scoutfs.client.volume import quotas as node_quotas
 from scoutfs.client.volume.quotas import TOTALS_AGE, NodeQuotas, TotalsNeeded
 from scoutfs.files.acl import set_attribute
 from scoutfs.files.caller import ROOT, Caller, Capability
@@ -18,9 +16,11 @@ from scoutfs.files.quota_rules import Rule, RuleName
 from scoutfs.format.keys import Key, Zone
 from scoutfs.format.quota import QuotaOp, QuotaRuleFlag, QuotaSource
 from scoutfs.metadata.snapshot import Roots, Snapshot
-from tests.client.cluster import ROOT_INO, Mount, mounted
 from tests.format.blocks import Given
 from tests.metadata.building import Blocks
+from tests.world import steps
+from tests.world.operations import ROOT_INO, Operations
+from tests.world.world import World, simulated
 
 USER = Caller(1000, 1000, frozenset({1000}), Capability(0))
 NAMES = tuple(RuleName(number, QuotaSource.LITERAL, False) for number in (1, 2, 3))
@@ -42,7 +42,7 @@ def test_totals_in_reused_blocks_are_read_again(monkeypatch: pytest.MonkeyPatch)
     assert quotas.total((1, 2, 2)) is None
     with monkeypatch.context() as patch:
         # each write needs the same totals, and each lookup reads whole leaves
-        patch.setattr(mount_quotas, "read_totals", None)
+        patch.setattr(node_quotas, "read_totals", None)
         assert (quotas.total((1, 2, 3)), quotas.total((1, 2, 2))) == (total, None)
     now += TOTALS_AGE + 1
     with pytest.raises(TotalsNeeded):
@@ -53,24 +53,22 @@ def test_totals_in_reused_blocks_are_read_again(monkeypatch: pytest.MonkeyPatch)
         quotas.total((1, 2, 3))
 
 
-async def make(mount: Mount, name: bytes) -> None:
-    ino = await mount.files.new_ino(directory=False)
-    await mount.files.run(create, ROOT_INO, name, ino, 0o100644, USER)
+def make(node: Operations, name: bytes) -> None:
+    ino = node.inside.call(lambda: node.files.new_ino(directory=False))
+    node.run(create, ROOT_INO, name, ino, 0o100644, USER)
 
 
-async def test_a_rule_set_on_one_node_is_enforced_on_the_other(tmp_path: Path) -> None:
-    async with mounted(tmp_path) as cluster:
-        one, other = cluster.mounts
-        await make(other, b"before")
-        ino = await one.make(b"counted")
-        await one.files.run(set_attribute, ino, b"scoutfs.totl.t.1.2.3", b"5", ROOT)
-        await one.files.sync()
-        await one.files.run(add_rule, RULE, ROOT)
-        with pytest.raises(QuotaExceeded):
-            await make(other, b"too many")
-        await one.files.run(delete_rule, RULE, ROOT)
-        await make(other, b"after")
-        assert sorted(await one.names()) == [b"after", b"before", b"counted"]
-        await cluster.leave()
-        assert cluster.errors() == []
-    assert cluster.problems() == []
+@simulated
+def test_a_rule_set_on_one_node_is_enforced_on_the_other(world: World) -> None:
+    one, other = map(Operations, world.start(1, 1))
+    make(other, b"before")
+    ino = one.make(b"counted")
+    one.run(set_attribute, ino, b"scoutfs.totl.t.1.2.3", b"5", ROOT)
+    one.inside.call(one.files.sync)
+    one.run(add_rule, RULE, ROOT)
+    with pytest.raises(QuotaExceeded):
+        make(other, b"too many")
+    one.run(delete_rule, RULE, ROOT)
+    make(other, b"after")
+    assert sorted(one.names()) == [b"after", b"before", b"counted"]
+    steps.finish(world)

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import stat
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from itertools import count
-from pathlib import Path
 
 import pytest
 import trio
 
-from scoutfs.client.volume import quotas as mount_quotas
+from scoutfs.client.volume.quotas import TOTALS_AGE
 from scoutfs.files.acl import set_attribute
 from scoutfs.files.attr_x import NewAttrX, set_attr_x
 from scoutfs.files.attributes import NewAttributes, set_attributes
@@ -27,7 +26,9 @@ from scoutfs.files.quota import add_rule
 from scoutfs.files.quota_ledger import Account, QuotaOwner, limit_rule
 from scoutfs.files.quota_rules import parse_rule
 from scoutfs.format.quota import QuotaOp, QuotaSource
-from tests.client.cluster import ROOT_INO, Mount, mounted
+from tests.world import steps
+from tests.world.operations import ROOT_INO, Operations
+from tests.world.world import World, simulated
 
 BLOCK = 4096
 LIMIT = 100
@@ -43,207 +44,231 @@ ANN, STAFF, APOLLO = (
 class Tenant:
     """User with a directory of the project `APOLLO`.  Sizes are in blocks."""
 
-    def __init__(self, node: Mount, other_node: Mount, top: int) -> None:
-        self.node, self.other_node, self.top, self.run = node, other_node, top, node.files.run
+    def __init__(self, node: Operations, other_node: Operations, top: int) -> None:
+        self.node = node
+        self.other_node = other_node
+        self.top = top
+        self.run = node.run
         self.names: dict[int, bytes] = {}
 
-    async def limit(self, owner: QuotaOwner, limit: int, op: QuotaOp = QuotaOp.DATA) -> None:
-        await self.run(add_rule, limit_rule(owner, op, limit * (BLOCK if op == QuotaOp.DATA else 1)), ROOT)
+    def limit(self, owner: QuotaOwner, limit: int, op: QuotaOp = QuotaOp.DATA) -> None:
+        self.run(add_rule, limit_rule(owner, op, limit * (BLOCK if op == QuotaOp.DATA else 1)), ROOT)
 
-    async def file(self, blocks: int = 0) -> int:
-        ino = await self.node.files.new_ino(directory=False)
-        await self.run(create, self.top, b"%d" % ino, ino, 0o100644, USER)
+    def new_ino(self) -> int:
+        return self.node.inside.call(lambda: self.node.files.new_ino(directory=False))
+
+    def rename(self, names: Names, flags: int = 0) -> None:
+        self.node.inside.call(self.node.files.rename, names, flags)
+
+    def file(self, blocks: int = 0) -> int:
+        ino = self.new_ino()
+        self.run(create, self.top, b"%d" % ino, ino, 0o100644, USER)
         self.names[ino] = b"%d" % ino
-        await self.append(ino, blocks)
+        self.append(ino, blocks)
         return ino
 
-    async def append(self, ino: int, blocks: int) -> None:
-        await self.node.write(ino, None, bytes(blocks * BLOCK))
+    def append(self, ino: int, blocks: int) -> None:
+        self.node.write(ino, None, bytes(blocks * BLOCK))
 
-    async def mark(self, ino: int, blocks: int) -> None:
-        await self.other_node.files.run(set_attribute, ino, ANN.mark, b"%d" % (blocks * BLOCK), ROOT)
-        await self.other_node.files.sync()
+    def mark(self, ino: int, blocks: int) -> None:
+        self.other_node.run(set_attribute, ino, ANN.mark, b"%d" % (blocks * BLOCK), ROOT)
+        self.other_node.inside.call(self.other_node.files.sync)
 
-    async def room(self) -> int:
+    def room(self) -> int:
         """Use up the room that is left, and return it."""
-        ino = await self.file()
-        return await until_refused(lambda done: self.run(preallocate, ino, done * BLOCK, BLOCK, USER))
+        ino = self.file()
+        return until_refused(lambda done: self.run(preallocate, ino, done * BLOCK, BLOCK, USER))
 
 
-async def until_refused(step: Callable[[int], Awaitable[object]]) -> int:
+def until_refused(step: Callable[[int], object]) -> int:
     """Return the number of steps that succeed."""
     for done in count():
         assert done <= 3 * LIMIT, "nothing is refused"
         try:
-            await step(done)
+            step(done)
         except QuotaExceeded:
             break
     return done
 
 
-@asynccontextmanager
-async def tenant_of(directory: Path, *owners: QuotaOwner) -> AsyncIterator[Tenant]:
-    async with mounted(directory) as cluster:
-        node, other_node = cluster.mounts
-        tenant = Tenant(node, other_node, await node.make(b"top", mode=stat.S_IFDIR | 0o777))
-        await tenant.run(set_attr_x, tenant.top, NewAttrX(project_id=APOLLO.id), ROOT)
-        for owner in owners:
-            await tenant.limit(owner, LIMIT)
-        yield tenant
-        await cluster.leave()
-        assert cluster.errors() == []
+@contextmanager
+def tenant_of(world: World, *owners: QuotaOwner) -> Iterator[Tenant]:
+    """Start two nodes, and yield a tenant on the first, with a limit for each of `owners`."""
+    node, other_node = map(Operations, world.start(1, 1))
+    tenant = Tenant(node, other_node, node.make(b"top", mode=stat.S_IFDIR | 0o777))
+    tenant.run(set_attr_x, tenant.top, NewAttrX(project_id=APOLLO.id), ROOT)
+    for owner in owners:
+        tenant.limit(owner, LIMIT)
+    yield tenant
+    steps.finish(world)
 
 
 @pytest.mark.parametrize("owner", [ANN, STAFF, APOLLO])
-async def test_the_current_request_and_earlier_ones_count_against_the_quota(tmp_path: Path, owner: QuotaOwner) -> None:
-    async with tenant_of(tmp_path, owner) as tenant:
+@simulated
+def test_the_current_request_and_earlier_ones_count_against_the_quota(world: World, owner: QuotaOwner) -> None:
+    with tenant_of(world, owner) as tenant:
         for other in {ANN, STAFF, APOLLO} - {owner}:
-            await tenant.limit(other, 10 * LIMIT)
-        ino = await tenant.file(10)
+            tenant.limit(other, 10 * LIMIT)
+        ino = tenant.file(10)
         for keep_size in (False, True):
             with pytest.raises(QuotaExceeded):
-                await tenant.run(preallocate, ino, 0, (LIMIT + 1) * BLOCK, USER, keep_size=keep_size)
-        await tenant.run(preallocate, await tenant.file(), 0, 20 * BLOCK, USER, keep_size=True)
-        assert await until_refused(lambda done: tenant.file(1)) == LIMIT - 30
+                tenant.run(preallocate, ino, 0, (LIMIT + 1) * BLOCK, USER, keep_size=keep_size)
+        tenant.run(preallocate, tenant.file(), 0, 20 * BLOCK, USER, keep_size=True)
+        assert until_refused(lambda done: tenant.file(1)) == LIMIT - 30
 
 
-async def test_appending_streams_reach_the_limit_regardless_of_preallocation(tmp_path: Path) -> None:
-    async with tenant_of(tmp_path, ANN) as tenant:
-        inos = [await tenant.file() for _ in range(3)]
-        assert await until_refused(lambda done: tenant.append(inos[done % 3], 1)) == LIMIT
+@simulated
+def test_appending_streams_reach_the_limit_regardless_of_preallocation(world: World) -> None:
+    with tenant_of(world, ANN) as tenant:
+        inos = [tenant.file() for _ in range(3)]
+        assert until_refused(lambda done: tenant.append(inos[done % 3], 1)) == LIMIT
 
 
-async def test_preallocation_ends_at_the_limit(tmp_path: Path) -> None:
-    async with tenant_of(tmp_path, ANN) as tenant:
-        ino = await tenant.file()
-        assert await until_refused(lambda done: tenant.append(ino, 1)) == LIMIT
-        extents = await tenant.node.ask(ino, lambda items: list(read_extents(items, ino, 1 << 40)))
+@simulated
+def test_preallocation_ends_at_the_limit(world: World) -> None:
+    with tenant_of(world, ANN) as tenant:
+        ino = tenant.file()
+        assert until_refused(lambda done: tenant.append(ino, 1)) == LIMIT
+        extents = tenant.node.ask(ino, lambda items: list(read_extents(items, ino, 1 << 40)))
         assert extents[-1].end == LIMIT
 
 
-async def test_already_charged_blocks_can_be_written_at_the_limit(tmp_path: Path) -> None:
-    async with tenant_of(tmp_path, ANN) as tenant:
-        written, reserved = await tenant.file(LIMIT // 2), await tenant.file()
-        await tenant.run(preallocate, reserved, 0, LIMIT // 2 * BLOCK, USER, keep_size=True)
-        assert await tenant.room() == 0
-        await tenant.node.write(written, 0, bytes(LIMIT // 2 * BLOCK))
-        await tenant.append(reserved, LIMIT // 2)
+@simulated
+def test_already_charged_blocks_can_be_written_at_the_limit(world: World) -> None:
+    with tenant_of(world, ANN) as tenant:
+        written, reserved = tenant.file(LIMIT // 2), tenant.file()
+        tenant.run(preallocate, reserved, 0, LIMIT // 2 * BLOCK, USER, keep_size=True)
+        assert tenant.room() == 0
+        tenant.node.write(written, 0, bytes(LIMIT // 2 * BLOCK))
+        tenant.append(reserved, LIMIT // 2)
 
 
-async def test_freed_quota_is_usable_immediately(tmp_path: Path) -> None:
-    async with tenant_of(tmp_path, ANN) as tenant:
+@simulated
+def test_freed_quota_is_usable_immediately(world: World) -> None:
+    with tenant_of(world, ANN) as tenant:
         for is_marked in (False, True, False, True):
-            ino = await tenant.file(LIMIT - 1)
+            ino = tenant.file(LIMIT - 1)
             if is_marked:
-                await tenant.mark(ino, LIMIT - 1)
-            await tenant.node.remove(tenant.names[ino], tenant.top)
-        ino = await tenant.file(LIMIT)
-        await tenant.mark(ino, LIMIT)
-        assert await tenant.room() == 0
-        await tenant.run(set_size, ino, 40 * BLOCK, USER)
-        await tenant.run(finish_truncate, ino)
-        assert await tenant.room() == LIMIT - 40
+                tenant.mark(ino, LIMIT - 1)
+            tenant.node.remove(tenant.names[ino], tenant.top)
+        ino = tenant.file(LIMIT)
+        tenant.mark(ino, LIMIT)
+        assert tenant.room() == 0
+        tenant.run(set_size, ino, 40 * BLOCK, USER)
+        tenant.run(finish_truncate, ino)
+        assert tenant.room() == LIMIT - 40
 
 
-async def test_a_request_at_the_limit_holds_no_lock_while_files_are_deleted(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@simulated
+def test_a_request_at_the_limit_holds_no_lock_while_files_are_deleted(
+    world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A deletion needs the same lock, and waits behind the request of another node, such as the archive service."""
-    async with tenant_of(tmp_path, ANN) as tenant:
-        old, new = await tenant.file(LIMIT), await tenant.file()
-        recounts = tenant.node.files.recounts
-        commit = recounts.commit
+    with tenant_of(world, ANN) as tenant:
+        old, new = tenant.file(LIMIT), tenant.file()
+        node = tenant.node
+        commit = node.files.recounts.commit
+        at_limit, marked = trio.Event(), trio.Event()
 
         async def commit_after_other_node(account: Account) -> None:
             monkeypatch.undo()
-            with trio.fail_after(20):
-                await tenant.mark(new, 0)
-            await tenant.node.remove(tenant.names[old], tenant.top)
+            at_limit.set()
+            with trio.fail_after(steps.DEADLINE):
+                await marked.wait()
+            await node.asynchronous.remove(tenant.names[old], tenant.top)
             await commit(account)
 
-        monkeypatch.setattr(recounts, "commit", commit_after_other_node)
-        await tenant.append(new, LIMIT)
+        monkeypatch.setattr(node.files.recounts, "commit", commit_after_other_node)
+        appending = node.inside.start(node.asynchronous.write, new, None, bytes(LIMIT * BLOCK))
+        node.inside.call(at_limit.wait)
+        tenant.mark(new, 0)
+        node.inside.call(marked.set)
+        appending.result()
 
 
-async def test_a_new_total_neither_resets_nor_doubles_the_count(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(mount_quotas, "TOTALS_AGE", 0.05)
-    async with tenant_of(tmp_path, ANN) as tenant:
-        marked, _ = await tenant.file(30), await tenant.file(20)
-        await tenant.mark(marked, 30)
-        assert await tenant.room() == LIMIT - 50
+@simulated
+def test_a_new_total_neither_resets_nor_doubles_the_count(world: World) -> None:
+    with tenant_of(world, ANN) as tenant:
+        marked, _ = tenant.file(30), tenant.file(20)
+        tenant.mark(marked, 30)
+        world.sleep(TOTALS_AGE + 1)
+        assert tenant.room() == LIMIT - 50
 
 
-async def test_the_total_includes_writes_by_other_nodes(tmp_path: Path) -> None:
-    async with tenant_of(tmp_path, ANN) as tenant:
-        await tenant.mark(await Tenant(tenant.other_node, tenant.node, tenant.top).file(60), 60)
-        assert await tenant.room() == LIMIT - 60
+@simulated
+def test_the_total_includes_writes_by_other_nodes(world: World) -> None:
+    with tenant_of(world, ANN) as tenant:
+        tenant.mark(Tenant(tenant.other_node, tenant.node, tenant.top).file(60), 60)
+        assert tenant.room() == LIMIT - 60
 
 
-async def test_unlinked_files_and_mapped_pages_count_against_the_quota(tmp_path: Path) -> None:
-    async with tenant_of(tmp_path, ANN) as tenant:
-        ino = await tenant.node.files.new_ino(directory=False)
-        tenant.node.files.keep_inode(ino)
-        await tenant.run(create_unlinked, tenant.top, ino, 0o600, USER)
-        await tenant.run(write, ino, 0, bytes(70 * BLOCK), None, pages=True)
-        assert await tenant.room() == LIMIT - 70
+@simulated
+def test_unlinked_files_and_mapped_pages_count_against_the_quota(world: World) -> None:
+    with tenant_of(world, ANN) as tenant:
+        ino = tenant.new_ino()
+        tenant.node.inside.call(tenant.node.files.keep_inode, ino)
+        tenant.run(create_unlinked, tenant.top, ino, 0o600, USER)
+        tenant.run(write, ino, 0, bytes(70 * BLOCK), None, pages=True)
+        assert tenant.room() == LIMIT - 70
 
 
-async def test_inodes_count_against_the_quota(tmp_path: Path) -> None:
-    async with tenant_of(tmp_path) as tenant:
-        await tenant.limit(ANN, 40, QuotaOp.INODE)
-        assert await until_refused(lambda done: tenant.file()) == 40
-        await tenant.node.remove(tenant.names.popitem()[1], tenant.top)
-        assert await until_refused(lambda done: tenant.file()) == 1
+@simulated
+def test_inodes_count_against_the_quota(world: World) -> None:
+    with tenant_of(world) as tenant:
+        tenant.limit(ANN, 40, QuotaOp.INODE)
+        assert until_refused(lambda done: tenant.file()) == 40
+        tenant.node.remove(tenant.names.popitem()[1], tenant.top)
+        assert until_refused(lambda done: tenant.file()) == 1
 
 
-async def test_chgrp_moves_the_charge(tmp_path: Path) -> None:
-    async with tenant_of(tmp_path, STAFF, QuotaOwner(QuotaSource.GID, 51)) as tenant:
-        await tenant.run(set_attributes, await tenant.file(60), NewAttributes(gid=51), USER)
-        second = await tenant.file(60)
+@simulated
+def test_chgrp_moves_the_charge(world: World) -> None:
+    with tenant_of(world, STAFF, QuotaOwner(QuotaSource.GID, 51)) as tenant:
+        tenant.run(set_attributes, tenant.file(60), NewAttributes(gid=51), USER)
+        second = tenant.file(60)
         with pytest.raises(QuotaExceeded):
-            await tenant.run(set_attributes, second, NewAttributes(gid=51), USER)
-        await tenant.run(set_attributes, second, NewAttributes(gid=51), ROOT)
+            tenant.run(set_attributes, second, NewAttributes(gid=51), USER)
+        tenant.run(set_attributes, second, NewAttributes(gid=51), ROOT)
 
 
-async def test_a_rule_of_higher_rank_replaces_the_limits(tmp_path: Path) -> None:
+@simulated
+def test_a_rule_of_higher_rank_replaces_the_limits(world: World) -> None:
     """Spec 06 §9.3."""
-    async with tenant_of(tmp_path, ANN) as tenant:
-        await tenant.run(add_rule, parse_rule("1 1,L,- 2,L,- 3,L,- D 1 -"), ROOT)
-        assert await tenant.room() == LIMIT
-        await tenant.run(add_rule, parse_rule("200 1,L,- 1000,U,S 3,L,- D 1 -"), ROOT)
-        await tenant.file(2 * LIMIT)
+    with tenant_of(world, ANN) as tenant:
+        tenant.run(add_rule, parse_rule("1 1,L,- 2,L,- 3,L,- D 1 -"), ROOT)
+        assert tenant.room() == LIMIT
+        tenant.run(add_rule, parse_rule("200 1,L,- 1000,U,S 3,L,- D 1 -"), ROOT)
+        tenant.file(2 * LIMIT)
 
 
-async def test_the_attributes_of_a_limited_inode_are_bounded(tmp_path: Path) -> None:
-    async with tenant_of(tmp_path) as tenant:
-        old, new = await tenant.file(), await tenant.file()
+@simulated
+def test_the_attributes_of_a_limited_inode_are_bounded(world: World) -> None:
+    with tenant_of(world) as tenant:
+        old, new = tenant.file(), tenant.file()
         for name in (b"user.a", b"user.b"):
-            await tenant.run(set_attribute, old, name, bytes(65535), USER)
-        await tenant.limit(ANN, LIMIT)
-        await tenant.run(set_attribute, old, b"user.a", bytes(60000), USER)
-        await tenant.run(set_attribute, old, b"user.restored", bytes(60000), ROOT)
+            tenant.run(set_attribute, old, name, bytes(65535), USER)
+        tenant.limit(ANN, LIMIT)
+        tenant.run(set_attribute, old, b"user.a", bytes(60000), USER)
+        tenant.run(set_attribute, old, b"user.restored", bytes(60000), ROOT)
         with pytest.raises(QuotaExceeded):
-            await tenant.run(set_attribute, old, b"user.a", bytes(60001), USER)
-        assert (
-            await until_refused(lambda done: tenant.run(set_attribute, new, b"user.%d" % done, bytes(4096), USER)) == 15
-        )
+            tenant.run(set_attribute, old, b"user.a", bytes(60001), USER)
+        assert until_refused(lambda done: tenant.run(set_attribute, new, b"user.%d" % done, bytes(4096), USER)) == 15
 
 
-async def test_link_and_rename_into_a_limited_project_are_refused(tmp_path: Path) -> None:
-    async with tenant_of(tmp_path) as tenant:
-        outside, inside = await tenant.node.make(b"outside"), await tenant.file()
-        await tenant.run(link, outside, tenant.top, b"before the limit")
-        await tenant.limit(APOLLO, LIMIT)
+@simulated
+def test_link_and_rename_into_a_limited_project_are_refused(world: World) -> None:
+    with tenant_of(world) as tenant:
+        outside, inside = tenant.node.make(b"outside"), tenant.file()
+        tenant.run(link, outside, tenant.top, b"before the limit")
+        tenant.limit(APOLLO, LIMIT)
         with pytest.raises(OtherProject):
-            await tenant.run(link, outside, tenant.top, b"link")
+            tenant.run(link, outside, tenant.top, b"link")
         with pytest.raises(OtherProject):
-            await tenant.node.files.rename(Names(ROOT_INO, b"outside", tenant.top, b"moved"), 0)
+            tenant.rename(Names(ROOT_INO, b"outside", tenant.top, b"moved"))
         old, new = (tenant.top, b"before the limit"), (tenant.top, tenant.names[inside])
         for names, flags in ((Names(*old, tenant.top, b"renamed"), 0), (Names(*new, *old), RenameFlag.EXCHANGE)):
             with pytest.raises(OtherProject):
-                await tenant.node.files.rename(names, flags)
-        await tenant.node.files.rename(Names(tenant.top, tenant.names[inside], ROOT_INO, b"still charged"), 0)
-        await tenant.append(inside, 10)
-        assert await tenant.room() == LIMIT - 10
+                tenant.rename(names, flags)
+        tenant.rename(Names(tenant.top, tenant.names[inside], ROOT_INO, b"still charged"))
+        tenant.append(inside, 10)
+        assert tenant.room() == LIMIT - 10

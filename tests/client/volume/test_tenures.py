@@ -1,9 +1,8 @@
-"""Tenures of locks that other mounts request (spec 05 §2.4)."""
+"""Tenures of locks that other nodes request (spec 05 §2.4)."""
 
 from __future__ import annotations
 
-from pathlib import Path
-from typing import ClassVar
+import itertools
 
 import pytest
 import trio
@@ -11,12 +10,17 @@ import trio
 from scoutfs.client.volume import locking, tenures
 from scoutfs.client.volume.held_locks import NoKernel
 from scoutfs.client.volume.tenures import COSTS, LONGEST, LONGEST_PAUSE, PAUSE, SHORTEST, TENURES_MAX, Tenures
+from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.files.store import LockRequest, inode_request
 from scoutfs.format.net import Command
 from scoutfs.format.payloads import LockMode
 from scoutfs.locks.messages import LockMessage
 from scoutfs.network.session import PeerRequest
-from tests.client.cluster import ROOT_INO, Mount, mounted
+from tests.world import steps
+from tests.world.machine import Machine
+from tests.world.operations import ROOT_INO, Operations
+from tests.world.system_calls import SystemCalls
+from tests.world.world import World, simulated
 
 LOCK = b"lock"
 
@@ -92,79 +96,75 @@ def test_the_oldest_tenures_are_forgotten() -> None:
     assert tenures.end(b"0") > 0
 
 
-def grants(mount: Mount) -> int:
-    """Return how often a mount was granted a lock for reading."""
-    return mount.files.locks.last_gen
+def grants(host: Machine) -> int:
+    """Return how often a node was granted a lock for reading."""
+    return host.inside.files.locks.last_gen
 
 
-async def test_nodes_that_create_files_in_one_directory_keep_its_lock_for_a_while(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # long enough for a busy machine
-    monkeypatch.setattr(tenures, "SHORTEST", 1.0)
-    monkeypatch.setattr(tenures, "LONGEST", 1.0)
-    monkeypatch.setattr(tenures, "PAUSE", 0.2)
-    async with mounted(tmp_path) as cluster:
-        names = set()
+@simulated
+def test_nodes_that_create_files_in_one_directory_keep_its_lock_for_a_while(world: World) -> None:
+    hosts = world.start(1, 1)
+    names = {host: [f"{number} of {host}" for number in range(100)] for host in hosts}
 
-        async def work(mount: Mount) -> None:
-            for number in range(100):
-                names.add(name := b"%d of %d" % (number, mount.slot))
-                await mount.make(name)
+    def create_files(calls: SystemCalls, host: Machine) -> None:
+        for name in names[host]:
+            calls.write_file(name, b"")
 
-        async with trio.open_nursery() as nursery:
-            for mount in cluster.mounts:
-                nursery.start_soon(work, mount)
-        assert sum(map(grants, cluster.mounts)) < 50, "for 200 files"
-        assert [set(await mount.names()) for mount in cluster.mounts] == [names, names]
-        await cluster.leave()
-        assert cluster.errors() == []
-    assert cluster.problems() == []
+    for job in [host.start(create_files, host) for host in hosts]:
+        job.result()
+    assert sum(map(grants, hosts)) < 50, "for 200 files"
+    for host in hosts:
+        assert host.run(SystemCalls.listdir, "") == sorted(names[hosts[0]] + names[hosts[1]])
+    steps.finish(world)
 
 
-async def test_a_reader_keeps_the_lock_for_several_requests(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tenures, "SHORTEST", 1.0)
-    monkeypatch.setattr(tenures, "LONGEST", 1.0)
-    monkeypatch.setattr(tenures, "PAUSE", 0.2)
-    async with mounted(tmp_path) as cluster:
-        writer, reader = cluster.mounts
-        before = grants(reader)
+@simulated
+def test_a_reader_keeps_the_lock_for_several_requests(world: World) -> None:
+    writer, reader = map(Operations, world.start(1, 1))
+    # Moving the lock must cost more than the pauses of the writer.
+    world.storage.latency = 0.005
+    before = grants(reader.host)
 
-        async def write(until: trio.Event) -> None:
-            number = 0
-            while not until.is_set():
-                await writer.make(b"%d" % number)
-                number += 1
+    async def write() -> None:
+        for number in itertools.count():
+            await writer.asynchronous.make(b"%d" % number)
+            await trio.sleep(PAUSE / 2)
 
-        listed = trio.Event()
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(write, listed)
-            for _ in range(20):
-                await reader.names()
-                await trio.sleep(0.01)
-            listed.set()
-        assert grants(reader) - before < 10, "for 20 listings"
+    writer.make(b"first")
+    writer.inside.start(write)
+    for _ in range(20):
+        reader.names()
+        world.sleep(PAUSE / 2)
+    assert grants(reader.host) - before < 10, "for 20 listings"
 
 
-async def test_an_invalidation_of_the_previous_server_is_dropped(tmp_path: Path) -> None:
-    async with mounted(tmp_path) as cluster:
-        files = cluster.mounts[0].files
-        ino = await cluster.mounts[0].make(b"file")
-        directory, file = inode_request(ROOT_INO >> 10), inode_request(ino >> 10)
+def request_back(files: VolumeClient, lock: LockRequest) -> None:
+    """Revoke a lock on a connection that does not exist, so that no server waits for the response."""
+    files.asked(PeerRequest(Command.LOCK, 1, LockMessage(lock.start, LockMode.WRITE, LockMode.NULL).build(), -1))
 
-        def want_back(lock: LockRequest) -> None:
-            files._locking._tenures.granted(lock.start, trio.current_time())
-            message = LockMessage(lock.start, LockMode.WRITE, LockMode.NULL)
-            # the connection does not exist, so no server waits for the response
-            files.asked(PeerRequest(Command.LOCK, 1, message.build(), -1))
 
-        want_back(directory)
+@simulated
+def test_an_invalidation_of_the_previous_server_is_dropped(world: World) -> None:
+    [node] = map(Operations, world.start(1))
+    files = node.files
+    ino = node.make(b"file")
+    directory, file = inode_request(ROOT_INO >> 10), inode_request(ino >> 10)
+
+    def revoke_after_grant(lock: LockRequest) -> None:
+        files._locking._tenures.granted(lock.start, trio.current_time())
+        request_back(files, lock)
+
+    async def check() -> None:
+        revoke_after_grant(directory)
         files.server_changed()
-        want_back(file)
+        revoke_after_grant(file)
         assert files.locks.is_free(file), "it has just been granted"
         while files.locks.is_free(file):
             await trio.sleep(PAUSE)
+        await trio.sleep(LONGEST)
         assert files.locks.is_free(directory)
+
+    node.inside.call(check)
 
 
 @pytest.fixture
@@ -173,63 +173,70 @@ def endless_tenures(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(tenures, name, 1e6)
 
 
-def request_back(mount: Mount, lock: LockRequest) -> None:
-    """Revoke a lock on a connection that does not exist, so that no server waits for the response."""
-    mount.files.asked(PeerRequest(Command.LOCK, 1, LockMessage(lock.start, LockMode.WRITE, LockMode.NULL).build(), -1))
-
-
 UNUSED = inode_request(1 << 30, LockMode.WRITE)
 """Lock that no background work takes."""
 
 
 @pytest.mark.usefixtures("endless_tenures")
-async def test_a_lock_no_longer_in_use_is_released_immediately(tmp_path: Path) -> None:
-    async with mounted(tmp_path) as cluster:
-        mount = cluster.mounts[0]
-        async with mount.files.locked(UNUSED):
+@simulated
+def test_a_lock_no_longer_in_use_is_released_immediately(world: World) -> None:
+    [host] = world.start(1)
+    files = host.inside.files
+
+    async def check() -> None:
+        async with files.locked(UNUSED):
             pass
-        assert mount.files.locks.is_free(UNUSED)
-        request_back(mount, UNUSED)
-        assert not mount.files.locks.is_free(UNUSED)
+        assert files.locks.is_free(UNUSED)
+        request_back(files, UNUSED)
+        assert not files.locks.is_free(UNUSED)
+
+    host.inside.call(check)
 
 
 @pytest.mark.usefixtures("endless_tenures")
-async def test_a_lock_in_use_is_kept_while_its_dentries_expire(tmp_path: Path) -> None:
+@simulated
+def test_a_lock_in_use_is_kept_while_its_dentries_expire(world: World) -> None:
+    [host] = world.start(1)
+    files = host.inside.files
     expiring = trio.Event()
 
     class Kernel(NoKernel):
         async def forget_names(self, start: bytes) -> None:
             expiring.set()
 
-    async with mounted(tmp_path) as cluster:
-        mount = cluster.mounts[0]
-        mount.files.serve_kernel(Kernel())
-        async with mount.files.locked(UNUSED):
+    async def check() -> None:
+        files.serve_kernel(Kernel())
+        async with files.locked(UNUSED):
             pass
-        async with mount.files.locked(UNUSED):
-            request_back(mount, UNUSED)
+        async with files.locked(UNUSED):
+            request_back(files, UNUSED)
         await expiring.wait()
-        assert mount.files.locks.is_free(UNUSED)
+        assert files.locks.is_free(UNUSED)
+
+    host.inside.call(check)
 
 
-async def test_the_kernel_side_is_notified_that_a_lock_was_contended(tmp_path: Path) -> None:
+@simulated
+def test_the_kernel_side_is_notified_that_a_lock_was_contended(world: World) -> None:
+    user, other = (host.inside for host in world.start(1, 1))
+    contended: list[bytes] = []
+    request = inode_request(ROOT_INO >> 10, LockMode.WRITE)
+    taken = trio.Event()
+
     class Kernel(NoKernel):
-        told: ClassVar[list[bytes]] = []
-
         def contended(self, start: bytes) -> None:
-            self.told.append(start)
+            contended.append(start)
 
-    async with mounted(tmp_path) as cluster:
-        user, other = (mount.files for mount in cluster.mounts)
-        other.serve_kernel(Kernel())
-        request = inode_request(ROOT_INO >> 10, LockMode.WRITE)
+    async def use() -> None:
+        async with user.files.locked(request):
+            taken.set()
+            await trio.sleep(2 * locking.SLOW_GRANT)
 
-        async def use(task_status: trio.TaskStatus[None]) -> None:
-            async with user.locked(request):
-                task_status.started()
-                await trio.sleep(2 * locking.SLOW_GRANT)
+    async def check() -> None:
+        other.files.serve_kernel(Kernel())
+        async with other.files.locked(request):
+            assert contended == [request.start]
 
-        async with trio.open_nursery() as nursery:
-            await nursery.start(use)
-            async with other.locked(request):
-                assert Kernel.told == [request.start]
+    user.start(use)
+    user.call(taken.wait)
+    other.call(check)

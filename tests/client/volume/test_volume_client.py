@@ -1,17 +1,16 @@
-"""Mounts that change one volume through a server, and through other servers after a failover."""
+"""Nodes that change one volume through a server, and through other servers after a failover."""
 
 from __future__ import annotations
 
 import mmap
-import threading
-from pathlib import Path
+import os
+from collections.abc import Callable
 from unittest import mock
 
 import pytest
 import trio
 
 from scoutfs.client.background.worker import ORPHAN_SCAN_DEFAULT_MS
-from scoutfs.client.volume.held_locks import NoKernel, RevokedLock
 from scoutfs.client.volume.transactions import COMMIT_INTERVAL
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.errors import ScoutfsError
@@ -25,473 +24,463 @@ from scoutfs.files.inode import read_inode
 from scoutfs.files.namespace.linking import link, unlink
 from scoutfs.files.namespace.rename import Names
 from scoutfs.files.store import inode_request
-from scoutfs.format.net import Command
 from scoutfs.format.payloads import LockMode
+from scoutfs.member.orders import Order, Verb
 from scoutfs.metadata.snapshot import Roots
-from scoutfs.network.session import PeerRequest
-from scoutfs.quorum.led_server import ServerStatus
-from scoutfs.storage import Device
-from tests.client.cluster import Mount, mounted
+from tests.world import steps
+from tests.world.machine import Machine
+from tests.world.operations import ROOT_INO, Operations
+from tests.world.storage import DATA
+from tests.world.system_calls import SystemCalls
+from tests.world.world import World, simulated
 
 
-async def test_a_node_reads_the_writes_of_another(tmp_path: Path) -> None:
-    async with mounted(tmp_path) as cluster:
-        one, other = cluster.mounts
-        ino = await one.make(b"file", b"contents" * 2000)
-        assert await other.lookup(b"file") == ino
-        assert await other.contents(ino) == b"contents" * 2000
-        await other.write(ino, None, b"more")
-        assert await one.contents(ino) == b"contents" * 2000 + b"more"
-        assert await one.names() == await other.names() == [b"file"]
-        await cluster.leave()
-        assert cluster.errors() == []
-    assert cluster.problems() == []
+def start(world: World, count: int) -> list[Operations]:
+    """Start a leader and `count - 1` clients."""
+    return [Operations(host) for host in world.start(1, count - 1)]
 
 
-async def test_write_back_during_a_revocation_is_visible_to_the_next_holder(tmp_path: Path) -> None:
-    class Kernel(NoKernel):
-        """Kernel with a change that it has not reported yet, like a dirty page of a mapping."""
-
-        async def give_up(self, lock: RevokedLock) -> None:
-            if lock.old_mode == LockMode.WRITE and lock.serves(inode_request(ino >> 10, LockMode.WRITE)):
-                await lock.run(set_attributes, ino, NewAttributes(mode=0o604), ROOT)
-
-    async with mounted(tmp_path) as cluster:
-        one, other = cluster.mounts
-        ino = await one.make(b"file")
-        one.files.serve_kernel(Kernel())
-        assert (await other.inode(ino)).mode & 0o777 == 0o604
+def sync(node: Operations) -> None:
+    """Commit all changes, and wait for the next transaction."""
+    node.inside.call(node.files.sync)
+    node.inside.call(node.files.transactions.wait_open)
 
 
-async def test_items_from_before_a_revocation_do_not_hide_later_changes(tmp_path: Path) -> None:
+def append(calls: SystemCalls, path: str, data: bytes) -> None:
+    with calls.opened(path, os.O_WRONLY | os.O_APPEND) as file:
+        calls.write(file, 0, data)
+
+
+@simulated
+def test_a_node_reads_the_writes_of_another(world: World) -> None:
+    one, other = world.start(1, 1)
+    one.run(SystemCalls.write_file, "file", b"contents" * 2000)
+    assert steps.read(other, "file") == b"contents" * 2000
+    other.run(append, "file", b"more")
+    assert steps.read(one, "file") == b"contents" * 2000 + b"more"
+    assert one.run(SystemCalls.listdir, "") == other.run(SystemCalls.listdir, "") == ["file"]
+    steps.finish(world)
+
+
+@simulated
+def test_write_back_during_a_revocation_is_visible_to_the_next_holder(world: World) -> None:
+    """Linux does not report a store to a mapping until it writes back the page."""
+    one, other = world.start(1, 1)
+    one.run(SystemCalls.write_file, "file", b"old")
+    shell = one.shell()
+    file = shell.call("open", "file", os.O_RDWR)
+    shell.call("access_mapping", file, 2, ord("e"))
+    assert steps.read(other, "file") == b"ole"
+
+
+@simulated
+def test_items_from_before_a_revocation_do_not_hide_later_changes(world: World) -> None:
     """New roots replace committed items too, but not if the node commits while it fetches them."""
-    async with mounted(tmp_path) as cluster:
-        one, other = cluster.mounts
-        ino = await one.make(b"file")
-        await other.files.run(set_attributes, ino, NewAttributes(mode=0o604), ROOT)
-        fetch = one.files._roots._fetch
+    one, other = start(world, 2)
+    ino = one.make(b"file")
+    other.run(set_attributes, ino, NewAttributes(mode=0o604), ROOT)
+    fetch = one.files._roots._fetch
 
-        async def fetch_beside_a_commit() -> Roots:
-            await one.files.transactions.wait_open()
-            await one.files.transactions.commit()
-            return await fetch()
+    async def fetch_beside_a_commit() -> Roots:
+        await one.files.transactions.wait_open()
+        await one.files.transactions.commit()
+        return await fetch()
 
-        one.files._roots._fetch = fetch_beside_a_commit
-        assert (await one.inode(ino)).mode & 0o777 == 0o604
+    one.files._roots._fetch = fetch_beside_a_commit
+    assert one.inode(ino).mode & 0o777 == 0o604
 
 
-async def test_operations_that_need_not_wait_do_not_suspend(tmp_path: Path) -> None:
-    async with mounted(tmp_path) as cluster:
-        one, other = (mount.files for mount in cluster.mounts)
-        ino = await cluster.mounts[0].make(b"file", b"contents")
-        # a write may use so much of the mount's share of a small volume that a commit is due
-        await one.sync()
-        await one.transactions.wait_open()
-        lock = inode_request(ino >> 10, LockMode.READ)
-        private, public = NewAttributes(mode=0o600), NewAttributes(mode=0o644)
+@simulated
+def test_operations_that_need_not_wait_do_not_suspend(world: World) -> None:
+    one, other = start(world, 2)
+    ino = one.make(b"file", b"contents")
+    # A write may use so much of the node's share of a small volume that a commit is due.
+    sync(one)
+    lock = inode_request(ino >> 10, LockMode.READ)
 
-        def mode(files: VolumeClient) -> int:
-            """Return the mode without blocking.  Raises WouldBlock."""
-            with mock.patch.object(files, "locked", side_effect=trio.WouldBlock), pytest.raises(StopIteration) as end:
-                files.ask(lock, read_inode, ino, 2).send(None)
-            return end.value.value.mode & 0o777
+    def try_get_mode(files: VolumeClient) -> int:
+        """Return the mode without blocking.  Raises WouldBlock."""
+        with mock.patch.object(files, "locked", side_effect=trio.WouldBlock), pytest.raises(StopIteration) as end:
+            files.ask(lock, read_inode, ino, 2).send(None)
+        return end.value.value.mode & 0o777
 
-        assert one.try_run(set_attributes, ino, private, ROOT).mode & 0o777 == mode(one) == 0o600
-        for needs_a_lock in (
-            lambda: mode(other),
-            lambda: other.try_run(set_attributes, ino, public, ROOT),
-        ):
+    def try_set_mode(files: VolumeClient, mode: int) -> int:
+        """Change the mode without blocking, and return the new one.  Raises WouldBlock."""
+        return files.try_run(set_attributes, ino, NewAttributes(mode=mode), ROOT).mode & 0o777
+
+    def get_mode(node: Operations) -> int:
+        return node.inside.call(try_get_mode, node.files)
+
+    def set_mode(node: Operations, mode: int) -> int:
+        return node.inside.call(try_set_mode, node.files, mode)
+
+    async def check_mutex_and_commit(files: VolumeClient) -> None:
+        async with files.transactions._mutex.lock():
             with pytest.raises(trio.WouldBlock):
-                needs_a_lock()
-        await cluster.mounts[1].inode(ino)
-        assert mode(other) == mode(one) == 0o600
-        with pytest.raises(trio.WouldBlock):
-            one.try_run(set_attributes, ino, public, ROOT)
-        assert (await one.run(set_attributes, ino, public, ROOT)).mode & 0o777 == mode(one) == 0o644
-        with pytest.raises(trio.WouldBlock):
-            mode(other)
-        async with one.transactions._mutex.lock():
-            with pytest.raises(trio.WouldBlock):
-                mode(one)
+                try_get_mode(files)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(one.sync)
-            while one.transactions.is_open:
+            nursery.start_soon(files.sync)
+            while files.transactions.is_open:
                 await trio.sleep(0)
             with pytest.raises(trio.WouldBlock):
-                one.try_run(set_attributes, ino, private, ROOT)
-        assert mode(one) == 0o644
-        await cluster.leave()
-        assert cluster.errors() == []
-    assert cluster.problems() == []
+                try_set_mode(files, 0o600)
+
+    assert set_mode(one, 0o600) == get_mode(one) == 0o600
+    with pytest.raises(trio.WouldBlock):
+        get_mode(other)
+    with pytest.raises(trio.WouldBlock):
+        set_mode(other, 0o644)
+    other.inode(ino)
+    assert get_mode(other) == get_mode(one) == 0o600
+    with pytest.raises(trio.WouldBlock):
+        set_mode(one, 0o644)
+    assert one.run(set_attributes, ino, NewAttributes(mode=0o644), ROOT).mode & 0o777 == get_mode(one) == 0o644
+    with pytest.raises(trio.WouldBlock):
+        get_mode(other)
+    one.inside.call(check_mutex_and_commit, one.files)
+    assert get_mode(one) == 0o644
+    steps.finish(world)
 
 
-async def test_a_sync_without_changes_does_not_commit(tmp_path: Path) -> None:
-    async with mounted(tmp_path) as cluster:
-        mount = cluster.mounts[0]
-        ino = await mount.make(b"file", b"x" * 8192)
-        await mount.files.sync()
-        commits = mount.files.transactions.commits
-        for _ in range(20):
-            await mount.files.transactions.wait_open()
-            await mount.files.sync()
-        # a commit may have been due in any case
-        assert mount.files.transactions.commits <= commits + 1
-        for _ in range(3):
-            await mount.write(ino, 0, b"y" * 4096)
-            before = mount.files.transactions.commits
-            await mount.files.sync()
-            assert mount.files.transactions.commits > before
-        await cluster.leave()
-        assert cluster.errors() == []
-    assert cluster.problems() == []
+@simulated
+def test_a_sync_without_changes_does_not_commit(world: World) -> None:
+    [node] = start(world, 1)
+    transactions = node.files.transactions
+    ino = node.make(b"file", b"x" * 8192)
+    sync(node)
+    commits = transactions.commits
+    for _ in range(20):
+        sync(node)
+    # A commit may have been due in any case.
+    assert transactions.commits <= commits + 1
+    for _ in range(3):
+        node.write(ino, 0, b"y" * 4096)
+        before = transactions.commits
+        node.inside.call(node.files.sync)
+        assert transactions.commits > before
+    steps.finish(world)
 
 
 @pytest.mark.parametrize("has_changes", [False, True])
-async def test_only_a_commit_with_changes_needs_its_response(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_changes: bool
+@simulated
+def test_only_a_commit_with_changes_needs_its_response(
+    world: World, monkeypatch: pytest.MonkeyPatch, has_changes: bool
 ) -> None:
-    async with mounted(tmp_path) as cluster:
-        mount, sent = cluster.mounts[1], trio.Event()
-        transactions = mount.files.transactions
+    _, node = start(world, 2)
+    transactions = node.files.transactions
+    sent = trio.Event()
 
-        async def never_answered(*_: object) -> None:
-            sent.set()
-            await trio.sleep_forever()
+    async def never_answered(*_: object) -> None:
+        sent.set()
+        await trio.sleep_forever()
 
-        await transactions.wait_open()
-        if has_changes:
-            await mount.make(b"file")
-        monkeypatch.setattr(transactions._server, "ask", never_answered)
-        transactions.want_commit()
-        await sent.wait()
-        assert transactions.has_nothing_to_lose != has_changes
-
-
-async def test_fsync_commits_only_changed_inodes(tmp_path: Path) -> None:
-    async with mounted(tmp_path) as cluster:
-        mount = cluster.mounts[0]
-        files, top = mount.files, 1
-        file, other = await mount.make(b"file", b"x"), await mount.make(b"other", b"x")
-        await files.sync()
-
-        async def commits(ino: int) -> bool:
-            await files.transactions.wait_open()
-            before = files.transactions.commits
-            await files.sync(ino)
-            return files.transactions.commits > before
-
-        assert not await commits(file)
-        for change in (
-            lambda: mount.write(file, 0, b"y"),
-            lambda: files.run(set_attributes, file, NewAttributes(mode=0o600), ROOT),
-            lambda: files.run(set_attribute, file, b"user.a", b"v", ROOT),
-            lambda: files.rename(Names(top, b"file", top, b"renamed"), 0),
-            lambda: files.run(link, file, top, b"second"),
-            lambda: files.run(unlink, top, b"second"),
-        ):
-            await change()
-            assert not await commits(other)
-            assert await commits(file)
-        await mount.make(b"new", b"")
-        assert await commits(top)
-        await cluster.leave()
-        assert cluster.errors() == []
+    node.inside.call(transactions.wait_open)
+    if has_changes:
+        node.make(b"file")
+    monkeypatch.setattr(transactions._server, "ask", never_answered)
+    node.inside.call(transactions.want_commit)
+    node.inside.call(sent.wait)
+    assert transactions.has_nothing_to_lose != has_changes
 
 
-async def test_blocks_are_not_reused_while_they_are_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with mounted(tmp_path) as cluster:
-        mount = cluster.mounts[0]
-        files, read_into = mount.files, Device.read_into
-        ino = await mount.make(b"file", b"x" * 4096)
-        await files.sync()
-        begun, go_on = threading.Event(), threading.Event()
+@simulated
+def test_fsync_commits_only_changed_inodes(world: World) -> None:
+    [node] = start(world, 1)
+    files = node.files
+    file, other = node.make(b"file", b"x"), node.make(b"other", b"x")
+    sync(node)
 
-        def slow(device: Device, offset: int, buffer: memoryview) -> None:
-            begun.set()
-            assert go_on.wait(30)
-            read_into(device, offset, buffer)
+    def commits(ino: int) -> bool:
+        node.inside.call(files.transactions.wait_open)
+        before = files.transactions.commits
+        node.inside.call(files.sync, ino)
+        return files.transactions.commits > before
 
-        async def read() -> None:
-            async with files.locked(inode_request(ino >> 10, LockMode.READ)) as held:
-                found = await held.ask(read_map, ino, files.total_data_blocks, 0, 0)
-                await held.read_blocks(found.pieces(0, 0), memoryview(mmap.mmap(-1, 4096)))
+    assert not commits(file)
+    for change in (
+        lambda: node.write(file, 0, b"y"),
+        lambda: node.run(set_attributes, file, NewAttributes(mode=0o600), ROOT),
+        lambda: node.run(set_attribute, file, b"user.a", b"v", ROOT),
+        lambda: node.inside.call(files.rename, Names(ROOT_INO, b"file", ROOT_INO, b"renamed"), 0),
+        lambda: node.run(link, file, ROOT_INO, b"second"),
+        lambda: node.run(unlink, ROOT_INO, b"second"),
+    ):
+        change()
+        assert not commits(other)
+        assert commits(file)
+    node.make(b"new", b"")
+    assert commits(ROOT_INO)
+    steps.finish(world)
 
-        monkeypatch.setattr(Device, "read_into", slow)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(read)
-            await trio.to_thread.run_sync(begun.wait)
-            await files.run(set_size, ino, 0, ROOT)
-            assert await files.run(finish_truncate, ino)
-            with trio.move_on_after(0.5) as scope:
-                await files.sync()
-            go_on.set()
-            assert scope.cancelled_caught
-        await files.sync()
+
+@simulated
+def test_blocks_are_not_reused_while_they_are_read(world: World) -> None:
+    [node] = start(world, 1)
+    ino = node.make(b"file", b"x" * 4096)
+    sync(node)
+    node.host.adapter.delay_next("read", DATA, 1.0, "mount.scoutfs")
+    reading = node.inside.start(node.asynchronous.contents, ino)
+    world.sleep(0.1)
+    node.run(set_size, ino, 0, ROOT)
+    assert node.run(finish_truncate, ino)
+    syncing = node.inside.start(node.files.sync)
+    world.sleep(0.5)
+    assert not reading.has_ended
+    assert not syncing.has_ended
+    reading.result()
+    syncing.result()
 
 
-async def test_blocks_freed_during_a_read_are_not_returned(tmp_path: Path) -> None:
+@simulated
+def test_blocks_freed_during_a_read_are_not_returned(world: World) -> None:
     """Data that was only in memory is never written, and the device has other data in its blocks."""
-    async with mounted(tmp_path) as cluster:
-        mount = cluster.mounts[0]
-        files = mount.files
-        one, other = await mount.make(b"one", b"x" * 8192), await mount.make(b"other", b"y" * 8192)
+    [node] = start(world, 1)
+    files = node.files
+    one, other = node.make(b"one", b"x" * 8192), node.make(b"other", b"y" * 8192)
 
-        async def contents(ino: int, truncated: int) -> bytes | None:
-            """Read a file; a file is truncated as soon as its extents are known."""
-            buffer = mmap.mmap(-1, 8192)
-            async with files.locked(inode_request(ino >> 10, LockMode.READ)) as held:
-                found = await held.ask(read_map, ino, files.total_data_blocks, 0, 1)
-                await files.run(set_size, truncated, 4096, ROOT)
-                await files.run(finish_truncate, truncated)
-                return buffer[:] if await held.read_blocks(found.pieces(0, 1), memoryview(buffer)) else None
+    async def read_during_truncation(ino: int, truncated: int) -> bytes | None:
+        """Read the file `ino`, and truncate the file `truncated` as soon as the extents are known."""
+        buffer = mmap.mmap(-1, 8192)
+        async with files.locked(inode_request(ino >> 10, LockMode.READ)) as held:
+            found = await held.ask(read_map, ino, files.total_data_blocks, 0, 1)
+            await files.run(set_size, truncated, 4096, ROOT)
+            await files.run(finish_truncate, truncated)
+            return buffer[:] if await held.read_blocks(found.pieces(0, 1), memoryview(buffer)) else None
 
-        assert await contents(other, truncated=one) == b"y" * 8192
-        assert await contents(other, truncated=other) is None
-        await cluster.leave()
-        assert cluster.errors() == []
+    assert node.inside.call(read_during_truncation, other, one) == b"y" * 8192
+    assert node.inside.call(read_during_truncation, other, other) is None
+    steps.finish(world)
 
 
-async def test_blocks_moved_during_a_read_are_not_returned(tmp_path: Path) -> None:
+@simulated
+def test_blocks_moved_during_a_read_are_not_returned(world: World) -> None:
     """The other file may have overwritten them by the time that the device is read."""
-    async with mounted(tmp_path) as cluster:
-        mount = cluster.mounts[0]
-        files = mount.files
-        source, target = await mount.make(b"source", b"x" * 4096), await mount.make(b"target", b"")
+    [node] = start(world, 1)
+    files = node.files
+    source, target = node.make(b"source", b"x" * 4096), node.make(b"target", b"")
+
+    async def read_during_move() -> bool:
         async with files.locked(inode_request(source >> 10, LockMode.READ)) as held:
             found = await held.ask(read_map, source, files.total_data_blocks, 0, 0)
             await files.run(move_blocks, Move(source, 0, 4096, target, 0))
-            assert not await held.read_blocks(found.pieces(0, 0), memoryview(mmap.mmap(-1, 4096)))
-        await cluster.leave()
-        assert cluster.errors() == []
+            return await held.read_blocks(found.pieces(0, 0), memoryview(mmap.mmap(-1, 4096)))
+
+    assert not node.inside.call(read_during_move)
+    steps.finish(world)
 
 
-async def test_concurrent_writes_of_the_same_files(tmp_path: Path) -> None:
+@simulated
+def test_concurrent_writes_of_the_same_files(world: World) -> None:
     """Spec 05 §9.2: appends do not overlap, and each name exists once."""
-    async with mounted(tmp_path, 3) as cluster:
-        ino = await cluster.mounts[0].make(b"shared")
+    hosts = world.start(1, 2)
+    hosts[0].run(SystemCalls.write_file, "shared", b"")
 
-        async def work(mount: Mount) -> None:
-            for number in range(15):
-                await mount.write(ino, None, bytes([mount.slot + 1]) * 1000)
-                await mount.make(b"%d of %d" % (number, mount.slot), b"x" * 10)
+    def work(calls: SystemCalls, nr: int) -> None:
+        for number in range(15):
+            append(calls, "shared", bytes([nr + 1]) * 1000)
+            calls.write_file(f"{number} of {nr}", b"x" * 10)
 
-        async with trio.open_nursery() as nursery:
-            for mount in cluster.mounts:
-                nursery.start_soon(work, mount)
-        for mount in cluster.mounts:
-            contents = await mount.contents(ino)
-            blocks = [contents[start : start + 1000] for start in range(0, len(contents), 1000)]
-            assert sorted(block[0] for block in blocks) == sorted([1, 2, 3] * 15)
-            assert all(len(set(block)) == 1 for block in blocks)
-            assert sorted(await mount.names()) == sorted(
-                [b"shared", *(b"%d of %d" % (number, slot) for number in range(15) for slot in range(3))]
-            )
-        await cluster.leave()
-        assert cluster.errors() == []
-    assert cluster.problems() == []
+    for job in [host.start(work, host.nr) for host in hosts]:
+        job.result()
+    names = ["shared", *(f"{number} of {nr}" for number in range(15) for nr in range(3))]
+    for host in hosts:
+        contents = steps.read(host, "shared")
+        blocks = [contents[offset : offset + 1000] for offset in range(0, len(contents), 1000)]
+        assert sorted(block[0] for block in blocks) == sorted([1, 2, 3] * 15)
+        assert all(len(set(block)) == 1 for block in blocks)
+        assert host.run(SystemCalls.listdir, "") == sorted(names)
+    steps.finish(world)
 
 
-async def test_operations_continue_during_a_failover(tmp_path: Path) -> None:
-    async with mounted(tmp_path, 3) as cluster:
-        done = dict.fromkeys(range(3), 0)
-        working = True
+@simulated
+def test_operations_continue_during_a_failover(world: World) -> None:
+    hosts = steps.start(world, 3)
+    # Slow storage limits the number of operations, and keeps some in flight at all times.
+    world.storage.latency = 0.01
+    done = dict.fromkeys(hosts, 0)
+    is_working = True
 
-        async def work(mount: Mount) -> None:
-            while working:
-                name = b"%d of %d" % (done[mount.slot], mount.slot)
-                ino = await mount.make(name, b"x" * 6000)
-                other = cluster.mounts[(mount.slot + 1) % 3]
-                assert await other.lookup(name) == ino
-                assert await other.contents(ino) == b"x" * 6000
-                done[mount.slot] += 1
+    def work(calls: SystemCalls, host: Machine, other: Machine) -> None:
+        while is_working:
+            name = f"{done[host]} of {host}"
+            calls.write_file(name, b"x" * 6000)
+            assert steps.read(other, name) == b"x" * 6000
+            done[host] += 1
 
-        async def until_all_went_on() -> None:
-            before = dict(done)
-            while any(done[slot] < before[slot] + 2 for slot in done):
-                await trio.sleep(0.01)
+    def await_progress() -> None:
+        before = dict(done)
+        world.wait_until(lambda: all(done[host] >= before[host] + 2 for host in hosts), "progress", steps.DEADLINE)
 
-        async with trio.open_nursery() as nursery:
-            for mount in cluster.mounts:
-                nursery.start_soon(work, mount)
-            await until_all_went_on()
-            for leader in (1, 2, 0):
-                await cluster.stop()
-                await trio.sleep(0.1)  # without a server
-                await cluster.elect(leader)
-                await until_all_went_on()
-            working = False
-        names = {b"%d of %d" % (number, slot) for slot, count in done.items() for number in range(count)}
-        for mount in cluster.mounts:
-            assert set(await mount.names()) == names
-        await cluster.leave()
-        assert cluster.errors() == []
-    assert cluster.problems() == []
+    successors = [*hosts[1:], hosts[0]]
+    jobs = [host.start(work, host, other) for host, other in zip(hosts, successors)]
+    await_progress()
+    for leader in successors:
+        steps.carry_out(world, leader, Order(Verb.LEAD, leader.nr))
+        await_progress()
+    is_working = False
+    for job in jobs:
+        job.result()
+    names = sorted(f"{number} of {host}" for host, count in done.items() for number in range(count))
+    for host in hosts:
+        assert host.run(SystemCalls.listdir, "") == names
+    steps.finish(world)
 
 
-async def until_gone(mount: Mount, ino: int) -> None:
-    while await mount.inode(ino) is not None:
-        await trio.sleep(0.05)
+def keep(node: Operations, ino: int) -> None:
+    node.inside.call(node.files.keep_inode, ino)
 
 
-async def test_a_file_is_deleted_by_its_last_user(tmp_path: Path) -> None:
+def drop(node: Operations, ino: int, *, unlinked: bool) -> None:
+    node.inside.call(lambda: node.files.drop_inode(ino, unlinked=unlinked))
+
+
+def try_delete(node: Operations, ino: int) -> bool:
+    return node.inside.call(node.inside.background.deletions.delete, ino)
+
+
+def await_deletion(world: World, node: Operations, ino: int, timeout: float = steps.DEADLINE) -> None:
+    world.wait_until(lambda: node.inode(ino) is None, f"the deletion of inode {ino}", timeout)
+
+
+@simulated
+def test_a_file_is_deleted_by_its_last_user(world: World) -> None:
     """Spec 05 §9.2, 14 to 17."""
-    async with mounted(tmp_path) as cluster:
-        one, other = cluster.mounts
-        ino = await one.make(b"file", b"contents")
-        other.files.keep_inode(ino)
-        await one.remove(b"file")
-        assert await other.lookup(b"file") is None
-        assert not await one.background.deletions.delete(ino)
-        assert await other.contents(ino) == b"contents"
-        other.files.drop_inode(ino, unlinked=True)
-        await until_gone(one, ino)
-        ino = await one.make(b"another")
-        one.files.keep_inode(ino)
-        await one.remove(b"another")
-        assert not await other.background.deletions.delete(ino)
-        assert not await one.background.deletions.delete(ino)
-        one.files.drop_inode(ino, unlinked=True)
-        await until_gone(other, ino)
-        await cluster.leave()
-        assert cluster.errors() == []
-    assert cluster.problems() == []
+    one, other = start(world, 2)
+    ino = one.make(b"file", b"contents")
+    keep(other, ino)
+    one.remove(b"file")
+    assert other.lookup(b"file") is None
+    assert not try_delete(one, ino)
+    assert other.contents(ino) == b"contents"
+    drop(other, ino, unlinked=True)
+    await_deletion(world, one, ino)
+
+    ino = one.make(b"another")
+    keep(one, ino)
+    one.remove(b"another")
+    assert not try_delete(other, ino)
+    assert not try_delete(one, ino)
+    drop(one, ino, unlinked=True)
+    await_deletion(world, other, ino)
+    steps.finish(world)
 
 
-async def test_a_paused_node_does_not_block_access_to_neighbours_of_a_deleted_file(tmp_path: Path) -> None:
-    """The mount is paused and no lock of it is needed; but a deletion needs to know its inodes in use."""
-    async with mounted(tmp_path, 3) as cluster:
-        one, other, paused = cluster.mounts
-        ino = await one.make(b"file")
-        neighbour = await one.make(b"neighbour")
-        asked, answer = trio.Event(), paused.files.asked
-
-        def pause(request: PeerRequest) -> bytes | None:
-            if request.command is Command.OPEN_INO_MAP:
-                asked.set()
-                return None
-            return answer(request)
-
-        paused.files.asked = pause  # type: ignore[method-assign]
-        await one.remove(b"file")
-        await asked.wait()
-        assert await other.inode(neighbour) is not None
-        assert await one.inode(ino) is not None
-        paused.files.asked = answer  # type: ignore[method-assign]
+@simulated
+def test_a_paused_node_does_not_block_access_to_neighbours_of_a_deleted_file(world: World) -> None:
+    """The paused node has none of the locks, but a deletion needs to know which inodes it uses."""
+    one, other, paused = map(Operations, world.start(1, 2, can_fence=False))
+    ino = one.make(b"file")
+    neighbour = one.make(b"neighbour")
+    paused.host.pause()
+    one.remove(b"file")
+    world.sleep(0.5)
+    assert other.inode(neighbour) is not None
+    assert one.inode(ino) is not None
+    paused.host.heal()
+    await_deletion(world, one, ino)
 
 
-async def test_the_last_unlinked_files_are_deleted_before_a_node_leaves(tmp_path: Path) -> None:
-    async with mounted(tmp_path) as cluster:
-        one, other = cluster.mounts
-        inos = [await one.make(b"file%d" % number) for number in range(3)]
-        for number, ino in enumerate(inos):
-            one.files.keep_inode(ino)
-            await one.remove(b"file%d" % number)
+@simulated
+def test_the_last_unlinked_files_are_deleted_before_a_node_leaves(world: World) -> None:
+    other, leaving = start(world, 2)
+    inos = [leaving.make(b"file%d" % number) for number in range(3)]
+    for number, ino in enumerate(inos):
+        keep(leaving, ino)
+        leaving.remove(b"file%d" % number)
+
+    leave = leaving.files.leave
+
+    async def drop_and_leave(report_delay: Callable[[str], None]) -> None:
         for ino in inos:
-            one.files.drop_inode(ino, unlinked=True)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(one.files.leave, lambda text: None)
-            for ino in inos:
-                await until_gone(other, ino)
-            nursery.start_soon(other.files.leave, lambda text: None)
-        assert cluster.errors() == []
-    assert cluster.problems() == []
+            leaving.files.drop_inode(ino, unlinked=True)
+        await leave(report_delay)
+
+    leaving.files.leave = drop_and_leave
+    steps.unmount(world, leaving.host)
+    assert [other.inode(ino) for ino in inos] == [None] * 3
+    steps.finish(world)
 
 
-async def test_blocks_of_a_file_that_another_node_unlinked_are_freed_within_seconds(tmp_path: Path) -> None:
+@simulated
+def test_blocks_of_a_file_that_another_node_unlinked_are_freed_within_seconds(world: World) -> None:
     """On a quiet volume, there may be no merge for days."""
-    async with mounted(tmp_path) as cluster:
-        one, other = cluster.mounts
-        ino = await one.make(b"file", b"contents")
-        other.files.keep_inode(ino)
-        await one.remove(b"file")
-        assert not await one.background.deletions.delete(ino)
-        other.files.drop_inode(ino, unlinked=False)
-        with trio.fail_after(2 * ORPHAN_SCAN_DEFAULT_MS / 1000):
-            # the other mount must keep its lock, as on a quiet volume
-            await until_gone(one, ino)
-        await cluster.leave()
-        assert cluster.errors() == []
-    assert cluster.problems() == []
+    one, other = start(world, 2)
+    ino = one.make(b"file", b"contents")
+    keep(other, ino)
+    one.remove(b"file")
+    assert not try_delete(one, ino)
+    drop(other, ino, unlinked=False)
+    # Only the unlinking node is asked, so that no lock moves, as on a quiet volume.
+    await_deletion(world, one, ino, 2 * ORPHAN_SCAN_DEFAULT_MS / 1000)
+    steps.finish(world)
 
 
-async def test_orphans_of_a_dead_node_are_found_after_a_merge(tmp_path: Path) -> None:
-    async with mounted(tmp_path, 3) as cluster:
-        one, other, third = cluster.mounts
-        ino = await one.make(b"file", b"contents")
-        other.files.keep_inode(ino)
-        await third.remove(b"file")
-        other.files.drop_inode(ino, unlinked=False)  # as if the mount did not know of the unlink
-        await third.make(b"in the log of the third", b"x")
-        await third.files.leave(lambda text: None)
-        one.files.transactions.want_commit()  # the next transaction begins the merge of the third mount's log tree
-        await until_gone(other, ino)
-        assert await one.lookup(b"in the log of the third") is not None
-        async with trio.open_nursery() as nursery:
-            for mount in (one, other):
-                nursery.start_soon(mount.files.leave, lambda text: None)
-        assert cluster.errors() == []
-    assert cluster.problems() == []
+@simulated
+def test_orphans_of_a_dead_node_are_found_after_a_merge(world: World) -> None:
+    one, other, third = start(world, 3)
+    ino = one.make(b"file", b"contents")
+    keep(other, ino)
+    third.remove(b"file")
+    third.make(b"in the log of the third", b"x")
+    steps.unmount(world, third.host)
+    drop(other, ino, unlinked=False)  # as if the node did not know of the unlink
+    one.inside.call(one.files.transactions.want_commit)  # the next transaction begins the merge of the third log tree
+    await_deletion(world, other, ino, 6 * ORPHAN_SCAN_DEFAULT_MS / 1000)
+    assert one.lookup(b"in the log of the third") is not None
+    steps.finish(world)
 
 
-async def test_other_nodes_continue_when_the_leader_dies(tmp_path: Path) -> None:
-    """Spec 05 §8: committed changes stay, and no other mount has seen the rest."""
-    async with mounted(tmp_path, 3) as cluster:
-        dead, one, other = cluster.mounts
-        kept = await dead.make(b"kept", b"committed")
-        for _ in range(5):
-            # the mount gets its share of the data blocks first: otherwise it would commit early to get more
-            await dead.files.transactions.commit()
-            await dead.files.transactions.wait_open()
-        await dead.make(b"lost", b"not committed")
-        dead.client.abandon()
-        await cluster.kill(record=False)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(cluster.elect, 1)
-            while one.server.status is ServerStatus.DOWN or not one.server_fences():
-                await trio.sleep(0.01)
-            assert one.server_fences() == [dead.rid]
-            one.server.answer_fence(dead.rid, "fenced")
-        assert await one.lookup(b"lost") is None
-        assert await other.contents(kept) == b"committed"
-        await other.make(b"new", b"x")
-        assert sorted(await one.names()) == [b"kept", b"new"]
-        with pytest.raises(ScoutfsError):
-            await dead.make(b"more")
-        async with trio.open_nursery() as nursery:
-            for mount in (one, other):
-                nursery.start_soon(mount.files.leave, lambda text: None)
-        assert one.log.errors == other.log.errors == []
-    assert cluster.problems() == []
+@simulated
+def test_other_nodes_continue_when_the_leader_dies(world: World) -> None:
+    """Spec 05 §8: committed changes stay, and no other node has seen the rest."""
+    dead, one, other = map(Operations, steps.start(world, 3))
+    kept = dead.make(b"kept", b"committed")
+    for _ in range(5):
+        # The node gets its share of the data blocks first.  Otherwise it would commit early to get more.
+        dead.inside.call(dead.files.transactions.commit)
+        dead.inside.call(dead.files.transactions.wait_open)
+    dead.make(b"lost", b"not committed")
+    dead.host.freeze()
+    assert one.lookup(b"lost") is None
+    assert steps.fenced(world) == [dead.host]
+    assert other.contents(kept) == b"committed"
+    other.make(b"new", b"x")
+    assert sorted(one.names()) == [b"kept", b"new"]
+    late = dead.inside.start(dead.asynchronous.make, b"more")
+    dead.host.heal()
+    with pytest.raises(ScoutfsError):
+        late.result()
+    steps.unmount(world, one.host, other.host)
+    assert one.host.errors == other.host.errors == []
+    world.check()
 
 
-async def test_an_attribute_removed_by_another_node_leaves_the_index(tmp_path: Path) -> None:
-    """The deletion must be newer than the item, even if transaction and index lock of the mount are old."""
+@simulated
+def test_an_attribute_removed_by_another_node_leaves_the_index(world: World) -> None:
+    """The deletion must be newer than the item, even if the node's transaction and index lock are old."""
     name = b"scoutfs.indx.1.7"
-    async with mounted(tmp_path) as cluster:
-        one, other = cluster.mounts
-        mine = await other.make(b"mine")
-        await other.files.run(set_attribute, mine, name, b"", ROOT)
-        for number in range(3):
-            # each commit opens a newer transaction
-            await one.make(b"%d" % number)
-            await one.files.sync()
-        theirs = await one.make(b"theirs")
-        await one.files.run(set_attribute, theirs, name, b"", ROOT)
-        await other.files.run(remove_attribute, theirs, name, ROOT)
-        await cluster.leave()
-    assert cluster.problems() == []
+    one, other = start(world, 2)
+    mine = other.make(b"mine")
+    other.run(set_attribute, mine, name, b"", ROOT)
+    for number in range(3):
+        # Each commit opens a newer transaction.
+        one.make(b"%d" % number)
+        sync(one)
+    theirs = one.make(b"theirs")
+    one.run(set_attribute, theirs, name, b"", ROOT)
+    other.run(remove_attribute, theirs, name, ROOT)
+    steps.finish(world)
 
 
-async def test_many_changes_are_committed_early(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@simulated
+def test_many_changes_are_committed_early(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("scoutfs.client.volume.attempts.MANY_ITEMS", 100)
-    async with mounted(tmp_path, 1) as cluster:
-        mount = cluster.mounts[0]
-        begun, before = trio.current_time(), mount.files.transactions.commits
-        for number in range(100):
-            await mount.make(b"%d" % number)
-            await trio.lowlevel.checkpoint()
-        commits = mount.files.transactions.commits - before
-        # a file needs about seven items
-        assert 4 <= commits - (trio.current_time() - begun) // COMMIT_INTERVAL <= 10
-        await cluster.leave()
-    assert cluster.problems() == []
+    [node] = start(world, 1)
+    begun = world.now
+    before = node.files.transactions.commits
+    for number in range(100):
+        node.make(b"%d" % number)
+    commits = node.files.transactions.commits - before
+    # A file needs about seven items.
+    assert 4 <= commits - (world.now - begun) // COMMIT_INTERVAL <= 10
+    steps.finish(world)
