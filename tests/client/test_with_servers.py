@@ -1,158 +1,99 @@
-"""Clients and servers with real threads, real sockets of 127.0.1.x, and quorum blocks in memory."""
+"""Clients and servers of real nodes: changes of the leader, and farewells under the kernel module's rules."""
 
 from __future__ import annotations
 
-import queue
-from collections.abc import AsyncIterator, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from types import SimpleNamespace
 
-import trio
+import pytest
 
-from scoutfs.client.connection.client import Client
-from scoutfs.counters import Counters
-from scoutfs.fencing.requests import FenceRequests
-from scoutfs.format.quorum import Event
-from scoutfs.metadata.free_space import read_statfs
-from scoutfs.quorum.led_server import ServerStatus
-from scoutfs.server.lifecycle import ServerThread
-from tests.server.fakes import FakeVolume, RecordedLog, quorum_config
-
-DEADLINE = 15.0
-RIDS = (0xA000, 0xB000, 0xC000)
+from scoutfs.client.connection import client
+from scoutfs.format.net import EXTENSIONS, GreetingFlag
+from scoutfs.format.quorum import MemberFeature, SlotAddress
+from scoutfs.member.orders import Order, Verb
+from scoutfs.metadata.free_space import Statfs, read_statfs
+from scoutfs.quorum import election
+from scoutfs.server.lifecycle import ClientInfo
+from tests.world import steps
+from tests.world.machine import Machine
+from tests.world.world import PORT, World, simulated
 
 
-class Cluster:
-    """Three members of one volume; the test takes the role of the election."""
-
-    def __init__(self) -> None:
-        self.config = quorum_config(3)
-        self.volume = FakeVolume(self.config)
-        self.logs = [RecordedLog() for _ in RIDS]
-        self.statuses: list[queue.Queue[ServerStatus]] = [queue.Queue() for _ in RIDS]
-        self.fences: dict[int, FenceRequests] = {}
-        self.servers = [self._server(slot) for slot in range(3)]
-        self.clients = [
-            Client(self.volume, rid, member=True, keepalive_ms=24000, log=self.logs[slot], counters=Counters())
-            for slot, rid in enumerate(RIDS)
-        ]
-        for slot, rid in enumerate(RIDS):
-            self.volume.record(slot, Event.BEGIN, rid, 0)
-
-    def _server(self, slot: int) -> ServerThread:
-        def fences(nursery: trio.Nursery) -> FenceRequests:
-            self.fences[slot] = FenceRequests(nursery, self.logs[slot])
-            return self.fences[slot]
-
-        return ServerThread(
-            self.volume,
-            self.config,
-            slot,
-            RIDS[slot],
-            2,
-            fences_factory=fences,
-            log=self.logs[slot],
-            counters=Counters(),
-            on_status=self.statuses[slot].put,
-        )
-
-    async def elect(self, slot: int, term: int) -> None:
-        self.volume.record(slot, Event.TERM, RIDS[slot], term)
-        self.volume.record(slot, Event.ELECT, RIDS[slot], term)
-        self.servers[slot].start(term)
-        await self.reaches(slot, ServerStatus.UP)
-        self.volume.record(slot, Event.FENCE, RIDS[slot], term)
-
-    async def resign(self, slot: int, term: int) -> None:
-        self.servers[slot].stop()
-        await self.reaches(slot, ServerStatus.DOWN)
-        self.volume.record(slot, Event.STOP, RIDS[slot], term)
-
-    async def reaches(self, slot: int, status: ServerStatus) -> None:
-        await until(lambda: self.servers[slot].status is status)
+def await_server(world: World, leader: Machine, *hosts: Machine) -> None:
+    """Wait until some hosts are connected to the server of a leader, in its current term."""
+    server = (SlotAddress(leader.address, PORT), steps.term(leader))
+    world.wait_until(lambda: all(host.inside.client.server == server for host in hosts), "the greetings")
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    """Wait for a condition; the cluster has the deadline."""
-    while not condition():
-        await trio.sleep(0.005)
+def checked_statfs(world: World, host: Machine) -> Statfs:
+    """Return the server's count of the free space, which must be that of the devices."""
+    while True:
+        before = world.volume().read_super().raw.hdr.seq
+        free = host.inside.call(host.inside.client.statfs)
+        volume = world.volume()
+        if volume.read_super().raw.hdr.seq == before:
+            assert free == read_statfs(volume)
+            return free
 
 
-@asynccontextmanager
-async def mounted() -> AsyncIterator[Cluster]:
-    async with AsyncExitStack() as stack:
-        cluster = Cluster()
-        stack.callback(lambda: [server.stop() for server in cluster.servers])
-        with trio.fail_after(DEADLINE):
-            async with trio.open_nursery() as nursery:
-                for client in cluster.clients:
-                    await nursery.start(client.run)
-                yield cluster
-                nursery.cancel_scope.cancel()
-            for slot, server in enumerate(cluster.servers):
-                server.stop()
-                await cluster.reaches(slot, ServerStatus.DOWN)
+def held_back(leader: Machine) -> list[ClientInfo]:
+    """Return the nodes whose farewells the server has not answered."""
+    return [node for node in leader.server.run.info.clients if node.farewell]
 
 
-async def test_all_members_follow_each_new_leader() -> None:
-    async with mounted() as cluster:
-        for slot, term in ((0, 1), (2, 2), (1, 3), (0, 4)):
-            await cluster.elect(slot, term)
-            # each greeting is a commit of the server, which changes the free lists
-            await until(lambda term=term: all(client.server and client.server[1] == term for client in cluster.clients))
-            for client in cluster.clients:
-                assert client.server == (cluster.config.slots[slot], term)
-                free = await client.statfs()
-                assert free == read_statfs(cluster.volume.volume)
-                assert free.inode_count == 1
-            assert [client.rid for client in cluster.servers[slot].info().clients] == list(RIDS)
-            await cluster.resign(slot, term)
-        assert all(not log.errors for log in cluster.logs)
+@pytest.fixture
+def without_hand_over(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make all members lack hand-over, like the kernel module, so that a majority of the slots must stay mounted."""
+    features = SimpleNamespace(**{**MemberFeature.__members__, "HAND_OVER": MemberFeature.NONE})
+    monkeypatch.setattr(election, "MemberFeature", features)
+    monkeypatch.setattr(client, "EXTENSIONS", EXTENSIONS ^ GreetingFlag.HAND_OVER)
 
 
-async def test_the_last_majority_leaves_together_and_all_farewells_are_answered() -> None:
-    async with mounted() as cluster:
-        await cluster.elect(0, 1)
-        for client in cluster.clients:
-            await client.wait_usable()
-        held_back: list[str] = []
-        left: list[int] = []
-
-        async def leave(slot: int) -> None:
-            await cluster.clients[slot].farewell(held_back.append)
-            left.append(slot)
-
-        await leave(2)
-        assert left == [2], "the first of three leaves at once"
-        cluster.volume.record(2, Event.END, RIDS[2], 1)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(leave, 1)
-            await until(lambda: bool(held_back))
-            assert left == [2]
-            (waiting,) = [client for client in cluster.servers[0].info().clients if client.farewell]
-            assert waiting.rid == RIDS[1]
-            nursery.start_soon(leave, 0)
-        assert sorted(left) == [0, 1, 2]
-        await cluster.resign(0, 1)
-        assert "unmount slot 0 at" in held_back[0]
-        assert cluster.fences[0].pending() == ()
+@simulated
+def test_all_members_follow_each_new_leader(world: World) -> None:
+    hosts = steps.start(world, 3)
+    rids = sorted(host.inside.client.rid for host in hosts)
+    for leader in (hosts[0], hosts[2], hosts[1], hosts[0]):
+        if not leader.is_leader:
+            steps.carry_out(world, leader, Order(Verb.LEAD, leader.nr))
+        await_server(world, leader, *hosts)
+        for host in hosts:
+            assert checked_statfs(world, host).inode_count == 1
+        assert [node.rid for node in leader.server.run.info.clients] == rids
+    steps.finish(world)
 
 
-async def test_after_a_failover_a_missing_member_delays_the_others() -> None:
-    async with mounted() as cluster:
-        await cluster.elect(0, 1)
-        for client in cluster.clients:
-            await client.wait_usable()
-        cluster.clients[2].abandon()  # dead, but its quorum block says BEGIN
-        await cluster.resign(0, 1)
-        await cluster.elect(1, 2)
-        await until(lambda: all(client.server is not None and client.server[1] == 2 for client in cluster.clients[:2]))
-        async with trio.open_nursery() as nursery:
-            for client in cluster.clients[:2]:
-                nursery.start_soon(client.farewell, lambda text: None)
-            await until(lambda: len([c for c in cluster.servers[1].info().clients if c.farewell]) == 2)
-            info = cluster.servers[1].info()
-            assert info.awaited_slots == (2,)
-            assert {client.farewell for client in info.clients} == {
-                "members of slots 2 may be mounted and have not reconnected yet"
-            }
-            nursery.cancel_scope.cancel()
+@pytest.mark.usefixtures("without_hand_over")
+@simulated
+def test_the_last_majority_leaves_together_and_all_farewells_are_answered(world: World) -> None:
+    leader, second, third = steps.start(world, 3, can_fence=False)
+    steps.unmount(world, third)
+    assert not steps.count_in_logs("cannot leave yet", third), "the first of three leaves immediately"
+    second.start_unmount()
+    world.await_log(second, "cannot leave yet")
+    assert [node.rid for node in held_back(leader)] == [second.inside.client.rid]
+    steps.unmount(world, leader)
+    world.wait_until(lambda: not second.has_mount, "the other unmount", steps.DEADLINE)
+    assert not any(host.inside.client.stays_recorded for host in world.hosts)
+    assert steps.count_in_logs(f"unmount slot {leader.nr} at", second)
+    assert not steps.count_in_logs("fenc", *world.hosts)
+    steps.assert_all_have_left(world)
+
+
+@pytest.mark.usefixtures("without_hand_over")
+@simulated
+def test_after_a_failover_a_missing_member_delays_the_others(world: World) -> None:
+    first, second, dead = steps.start(world, 3, can_fence=False)
+    dead.power_off()
+    term = steps.term(first)
+    first.kill("scoutfs-member")
+    world.wait_until(lambda: (second.inside.client.server or (None, 0))[1] > term, "the next server")
+    leader = first if first.is_leader else second
+    await_server(world, leader, first, second)
+    for host in (first, second):
+        host.inside.start(host.inside.client.farewell, lambda text: None)
+    world.wait_until(lambda: len(held_back(leader)) == 2, "both farewells")
+    info = leader.server.run.info
+    assert info.awaited_slots == (dead.nr,)
+    assert {node.farewell for node in info.clients} == {
+        f"members of slots {dead.nr} may be mounted and have not reconnected yet"
+    }
