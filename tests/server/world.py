@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from unittest.mock import Mock
 
@@ -27,7 +27,7 @@ from scoutfs.server.fencing.client_recovery import Surroundings
 from scoutfs.server.fencing.eviction import Limits
 from scoutfs.server.membership import MembersHandler
 from scoutfs.server.service import Service
-from scoutfs.server.trees.group_commit import GroupCommit, OpenTransactions, RunInThread
+from scoutfs.server.trees.group_commit import GroupCommit, OpenTransactions
 from scoutfs.server.trees.mounted_clients import RecordedNode, record, recorded_nodes
 from scoutfs.storage.volume import Volume
 from tests.network.peer import Peer
@@ -73,7 +73,6 @@ class World:
 
     hosts_answer = True
     predecessor: int | None = None
-    is_confirmed: Callable[[int], bool] | None = None
     lease_length = LENGTH
     is_doubted = False
 
@@ -85,14 +84,12 @@ class World:
         term: int,
         volume: Volume | None = None,
         refused: set[int] | None = None,
-        own_rid: int | None = None,
-        run_in_thread: RunInThread = run_here,
     ) -> None:
         self.log, self.counters, self.door = RecordedLog(), Counters(), Door()
-        self.fsid, self.own_rid = fsid, own_rid
+        self.fsid = fsid
         self.device_volume = volume or memory_volume()
         transactions = OpenTransactions(self.device_volume)
-        self.volume = GroupCommit(transactions, run_in_thread)
+        self.volume = GroupCommit(transactions, run_here)
         recorded = {mount.rid: mount for mount in recorded_nodes(transactions.current)}
         self.clients = Clients(
             fsid, 2, term, votes_needed, trio.current_time(), expected, refused or set(), recorded=recorded
@@ -117,7 +114,7 @@ class World:
         self.service: Service
 
     async def run(self, nursery: trio.Nursery) -> None:
-        self.fences = FenceRequests(nursery, self.log, is_confirmed=self.is_confirmed)
+        self.fences = FenceRequests(nursery, self.log)
         await self.authority.confirm()
         nursery.start_soon(self.authority.run)
         self.service = Service(
@@ -141,7 +138,7 @@ class World:
             log=self.log,
             counters=self.counters,
             changed=lambda: None,
-            own_rid=self.own_rid,
+            own_rid=None,
         )
         try:
             await self.service.run(self.stopped)
