@@ -13,7 +13,7 @@ import sys
 import time
 from collections import Counter
 
-from tests.world.archive_search import search
+from tests.world.search_kinds import search
 from tests.world.world import HISTORY_LINES, simulate
 
 

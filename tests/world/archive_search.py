@@ -7,23 +7,21 @@ import os
 from collections import Counter
 
 from tests.mount.requests import Failed
-from tests.world import search as plain
 from tests.world.commands import EAGER, SERVICE, ArchiveService, init_archive, run_command, start_command
 from tests.world.machine import Machine, NodeHistory
 from tests.world.programs import LOGS, SPARSE_FILES
+from tests.world.search import Search
 from tests.world.system_calls import SystemCalls
 from tests.world.world import World
 
 USER = 1000
 LIMIT = 256 << 10
 CHUNK = 16 << 10
-ONE_IN = 4
-"""One seed in this many has an archive."""
 DURATION = 30.0
 """Virtual seconds for which faults are injected.  With the service, each one takes about a second of processor time."""
 
 
-class ArchiveSearch(plain.Search):
+class ArchiveSearch(Search):
     """Run in which the programs' reads and writes need recalls, which the `Model` judges like any others."""
 
     def __init__(self, world: World) -> None:
@@ -78,10 +76,3 @@ class ArchiveSearch(plain.Search):
         except Failed as failed:
             if failed.errno != errno.EDQUOT:
                 self.model.call_failed(node, started, failed, "a write under a quota")
-
-
-def search(world: World) -> Counter[str]:
-    """Run one search in a world, with an archive for some seeds."""
-    if world.scheduler.seed % ONE_IN:
-        return plain.search(world)
-    return ArchiveSearch(world).run(DURATION)

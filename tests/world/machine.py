@@ -140,6 +140,14 @@ class NodeHistory:
         """Time from which it may fail requests: it has reported a fence, or is being unmounted."""
         self.was_stopped_uncleanly = False
         """True once it has reported a fence or a forced unmount."""
+        self.was_fenced_by_daemon = False
+        """True once a fence daemon has stopped its host."""
+        self.has_connected = False
+        """True once a server has accepted it, and so has recorded it on the volume."""
+        self.reclaimed_at = math.inf
+        """Time at which a search has noticed that the volume no longer records it after a fence."""
+        self.renewed_at = -math.inf
+        """Time at which it has last reported a new lease after an expired one."""
         self.has_left = False
         """True after a clean unmount."""
         self.needs_new_mount = False
@@ -156,7 +164,8 @@ class NodeHistory:
         """True once its unsynced changes may be gone, even if it has not noticed that yet."""
         if self.has_left:
             return False
-        return self.was_stopped_uncleanly or self.is_dead or self._registered_key() != self._key
+        is_fenced = self.was_fenced_by_daemon or self._registered_key() != self._key
+        return self.was_stopped_uncleanly or self.is_dead or is_fenced
 
     def logged(self, line: str) -> None:
         if "all requests fail" in line or "forcing unmount" in line:
@@ -164,6 +173,10 @@ class NodeHistory:
             self.fails_since = min(self.fails_since, self.machine.scheduler.now)
         elif line.endswith(": unmounted") and not self.was_stopped_uncleanly:
             self.has_left = True
+        if "client connected" in line:
+            self.has_connected = True
+        if "the lease was renewed" in line:
+            self.renewed_at = self.machine.scheduler.now
         if "unmount it, and mount again" in line:
             self.needs_new_mount = True
 

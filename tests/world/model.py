@@ -11,7 +11,9 @@ may have lost it.
 | Mounts below the volume | `linux.Mount.set_dentry` |
 | File locks | `Model.lock_granted` and `Model.changed_under_lock` |
 | Waits are not errors | `Model.call_failed`; the deadlines in `search.Search.finish` |
-| No split brain, No I/O after a fence | `storage`; fsck at the end; `search.Search.admin_repair` |
+| No split brain | `storage`; fsck at the end; `search.Search.admin_repair` |
+| No I/O after a fence | `storage`; `Model.write` and `Model.judge_lease` |
+| Files that were open at a fence (docs/design.md#rejoining) | `Model.used_file` |
 | Archive | `Register`, for the files that the service of `archive_search` releases |
 | Quotas | `archive_search.ArchiveSearch._write_to_limit` |
 """
@@ -109,9 +111,9 @@ class Model:
 
     # -- visibility and durability -------------------------------------------------------------------------------------
 
-    def write(self, key: Any, value: Any, node: NodeHistory, call: Callable[[], object]) -> Write:
-        """Run a call that changes a register."""
-        write = Write(value, node, self._world.now)
+    def write(self, key: Any, value: Any, node: NodeHistory, call: Callable[[], object], *, is_store: bool) -> Write:
+        """Run a call that changes a register.  It must fail on a node that has been reclaimed."""
+        write = Write(value, node, self._world.now, is_store=is_store)
         self.registers[key].writes.append(write)
         process = self._world.scheduler.current.process
         process.at_exit[write] = lambda: setattr(write, "ended", self._world.now)
@@ -119,6 +121,10 @@ class Model:
             call()
         finally:
             process.at_exit.pop(write)()
+        # A store only changes a page of Linux, and a successor may have served the call.
+        assert is_store or node.machine.node is not node or write.started < node.reclaimed_at, (
+            f"{node.machine} has changed {key} at {write.started:.3f}, although its node had been reclaimed"
+        )
         write.has_succeeded = True
         return write
 
@@ -143,6 +149,18 @@ class Model:
             f"{node.machine} has read {seen!r} from {key} between {started:.3f} and {self._world.now:.3f}, "
             f"after these writes:\n  {history}"
         )
+
+    # -- fenced nodes --------------------------------------------------------------------------------------------------
+
+    def judge_lease(self, node: NodeHistory) -> None:
+        """Judge the latest lease of a node, which lets it use the volume and its caches."""
+        assert node.renewed_at <= node.reclaimed_at, (
+            f"{node.machine} got a lease at {node.renewed_at:.3f}, although its node had been reclaimed"
+        )
+
+    def used_file(self, opener: NodeHistory, node: NodeHistory, path: str) -> None:
+        """Judge a successful call with an open file, given the nodes at the end of its open and before the call."""
+        assert opener is node, f"a program on {node.machine} has used {path}, which it had opened before a fence"
 
     # -- file locks ----------------------------------------------------------------------------------------------------
 

@@ -10,10 +10,11 @@ import os
 import random
 import struct
 from collections.abc import Callable, Iterator
+from typing import NamedTuple
 
 from tests.mount.file_inode import PAGE
 from tests.mount.requests import Failed
-from tests.world.machine import Machine
+from tests.world.machine import Machine, NodeHistory
 from tests.world.model import Model, Write
 from tests.world.system_calls import File, SystemCalls
 
@@ -44,6 +45,14 @@ def create_files(calls: SystemCalls) -> None:
     calls.syncfs()
 
 
+class KeptFile(NamedTuple):
+    """File that a program keeps open between its actions.  `opener` is the node at the end of the open."""
+
+    file: File
+    path: str
+    opener: NodeHistory
+
+
 class Program:
     """One process on one mount.
 
@@ -61,13 +70,20 @@ class Program:
         """Its changes since its last error, each with the path whose sync covers it."""
         self._node = host.node
         """Node at the start of the current action."""
+        self._kept: KeptFile | None = None
 
-    def run(self, goes_on: Callable[[], bool], pause: float) -> None:
-        """Do random actions with an average pause in seconds, until `goes_on` is false or the mount has ended."""
+    def run(self, goes_on: Callable[[], bool], pause: float, *, locks: bool) -> None:
+        """Do random actions with an average pause in seconds, until `goes_on` is false or the mount has ended.
+
+        locks: False if the cluster has no file locks
+        """
         actions = [self.read_cells, self.read_log, self.read_name, self.list_names, self.read_mapping]
+        actions.append(self.use_kept_file)
         if not self._node.is_read_only:
             actions += [self.write_cells, self.store_to_mapping, self.append, self.replace_name, self.remove_name]
-            actions += [self.sync_later, self.work_under_lock]
+            actions.append(self.sync_later)
+            if locks:
+                actions.append(self.work_under_lock)
         else:
             actions.remove(self.read_mapping)
         # Each program has its own mix, so that rare combinations occur.
@@ -77,6 +93,7 @@ class Program:
             self._world.sleep(self._random.expovariate(1 / pause))
             if self._unsynced and self._sometimes_outlast_fault():
                 self.attempt(self.sync_later)
+        self._close_kept_file()
 
     def read_everything(self) -> None:
         """Read all registers; no call may fail."""
@@ -90,8 +107,7 @@ class Program:
 
     def attempt(self, action: Callable[[], None]) -> None:
         """Run an action, and report its failure."""
-        if self._host.linux is self._calls.mount:
-            self._node = self._host.node or self._node
+        self._node = self._current_node()
         started = self._world.now
         try:
             action()
@@ -111,16 +127,11 @@ class Program:
             self._sometimes_sync(path, file)
 
     def store_to_mapping(self) -> None:
-        def store(offset: int, value: int) -> None:
-            if not self._calls.access_mapping(file, offset, value):
-                raise Failed(errno.EFAULT, "SIGBUS")
-
         path = self._random.choice(SPARSE_FILES)
         with self._opened(path, os.O_RDWR) as file:
             for offset in self._some_cells():
                 value = self._new_byte()
-                self._write(path, (path, offset), value, store, offset, value)
-                self._unsynced[-1][1].is_store = True
+                self._write(path, (path, offset), value, self._access_mapping, file, offset, value, is_store=True)
                 self._sometimes_idle()
             self._sometimes_sync(path, file)
 
@@ -142,10 +153,50 @@ class Program:
         with self._opened(path, os.O_RDWR) as file:
             for offset in self._some_cells():
                 started = self._world.now
-                if not (byte := self._calls.access_mapping(file, offset)):
-                    raise Failed(errno.EFAULT, "SIGBUS")
+                byte = self._access_mapping(file, offset)
                 self._read((path, offset), byte[0] or None, started)
                 self._sometimes_idle()
+
+    def use_kept_file(self) -> None:
+        """Use a descriptor and a mapping that stay open until they fail, as those of a server do."""
+        if self._kept is None:
+            path = self._random.choice(SPARSE_FILES)
+            is_writable = not self._node.is_read_only and self._random.random() < 0.5
+            file = self._calls.open(path, os.O_RDWR if is_writable else os.O_RDONLY)
+            self._kept = KeptFile(file, path, self._current_node())
+        self._sometimes_outlast_fault()
+        file, path, opener = self._kept
+        if self._random.random() < 0.5:
+            # The old descriptor may then find pages that a new one has cached.
+            self._node = self._current_node()
+            self.read_cells(path)
+        node = self._current_node()
+        self._node = opener
+        offset = self._random.choice(CELLS)
+        started = self._world.now
+        try:
+            if self._random.random() < 0.5 and not opener.is_read_only:
+                byte = self._access_mapping(file, offset)
+            else:
+                byte = self._calls.read(file, offset, 1)
+        except Failed:
+            self._close_kept_file()
+            raise
+        self._model.used_file(opener, node, path)
+        self._read((path, offset), byte[0] or None, started)
+
+    def _close_kept_file(self) -> None:
+        if self._kept is not None:
+            with contextlib.suppress(Failed):
+                self._calls.close(self._kept.file)
+            self._kept = None
+
+    def _access_mapping(self, file: File, offset: int, store: int = 0) -> bytes:
+        """Return a byte of a mapping, after storing a nonzero one.  Raises Failed for SIGBUS."""
+        byte = self._calls.access_mapping(file, offset, store)
+        if not byte:
+            raise Failed(errno.EFAULT, "SIGBUS")
+        return byte
 
     # -- logs ----------------------------------------------------------------------------------------------------------
 
@@ -267,6 +318,12 @@ class Program:
 
     # -- helpers -------------------------------------------------------------------------------------------------------
 
+    def _current_node(self) -> NodeHistory:
+        """Return the latest node of the program's mount."""
+        if self._host.linux is self._calls.mount and self._host.node is not None:
+            return self._host.node
+        return self._node
+
     @contextlib.contextmanager
     def _opened(self, path: str, flags: int) -> Iterator[File]:
         """Yield an open file; unlike most programs, this one checks the result of close(2)."""
@@ -279,8 +336,16 @@ class Program:
         # Not in a `finally` clause, where an error of close(2) would replace the verdict of the model.
         self._calls.close(file)
 
-    def _write(self, covered_by: str, key: object, value: object, call: Callable[..., object], *arguments: object):
-        write = self._model.write(key, value, self._node, lambda: call(*arguments))
+    def _write(
+        self,
+        covered_by: str,
+        key: object,
+        value: object,
+        call: Callable[..., object],
+        *arguments: object,
+        is_store: bool = False,
+    ) -> None:
+        write = self._model.write(key, value, self._node, lambda: call(*arguments), is_store=is_store)
         self._unsynced.append((covered_by, write))
 
     def _read(self, key: object, seen: object, started: float) -> None:
@@ -299,7 +364,7 @@ class Program:
         self._sometimes_outlast_fault()
 
     def _sometimes_outlast_fault(self) -> bool:
-        """If the host has a fault, mostly stay idle until the node has rejoined.  Return True if it stayed idle.
+        """If the host has a fault, mostly stay idle until it ends or the node has rejoined.  Return True if so.
 
         A program that keeps working gets an error, and so learns of a fence.  The dangerous one notices nothing.
         """
@@ -308,7 +373,7 @@ class Program:
             return False
         while host.has_fault:
             self._world.sleep(0.5)
-        deadline = self._world.now + REJOIN_TIME
+        deadline = self._world.now + self._random.choice((1.0, REJOIN_TIME, REJOIN_TIME))
         while self._node.may_have_lost_changes and host.node is self._node and self._world.now < deadline:
             self._world.sleep(0.5)
         return True

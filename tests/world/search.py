@@ -4,16 +4,21 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 import os
 from collections import Counter
 from collections.abc import Callable
 
+from scoutfs.client.connection.discovery import has_left
+from scoutfs.fencing.leases import LENGTH
 from scoutfs.format import ioctl as abi
 from scoutfs.format.quorum import QuorumConfig, SlotAddress
 from scoutfs.member.orders import Order, Verb
+from scoutfs.metadata.btree import tree_of
+from scoutfs.metadata.mounts import node_addresses
 from tests.mount.requests import Failed
 from tests.world.commands import start_repair
-from tests.world.machine import Job, Machine
+from tests.world.machine import Job, Machine, NodeHistory
 from tests.world.model import Model
 from tests.world.programs import Program, create_files
 from tests.world.storage import DATA, META
@@ -26,12 +31,17 @@ STATE_TIMEOUT = 10.0
 """Seconds in which `df` and `.scoutfs` have to answer."""
 FENCE_TIME = 20.0
 """Seconds after which a node without a network has been fenced, if the others have a majority."""
+LONGEST_FAULT = 40.0
+"""Seconds for which a fault lasts at most."""
 PROGRAMS = 2
 """Number of programs on each mount."""
 
 
 class Search:
     """One run.  The seed of the world decides the cluster, the load, and which faults are frequent."""
+
+    uses_reservations = True
+    has_file_locks = True
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -42,14 +52,25 @@ class Search:
         self._is_running = True
         self._jobs: list[Job] = []
         self._heal_at: dict[Machine, float] = {}
+        self._heals_after_fence: dict[Machine, NodeHistory] = {}
+        """By host, the node whose fence ends the host's fault early."""
+        self._repaired_at = -math.inf
+        """Latest time at which a repair was running."""
         self._has_programs: set[object] = set()
         """Mount commands whose programs were started."""
         self._pause = self.random.choice((0.2, 0.5, 2.0))
+        self._fence_rate = self.random.choice((0.0, 0.3, 0.8))
+        """Fraction of the faults that last until their node is fenced."""
+        self._slow_rate = self.random.choice((0.0, 0.7))
+        """Fraction of the faults that coincide with a slow write of the same host."""
+        self._leader_rate = self.random.choice((0.0, 0.5, 0.8))
+        """Fraction of the events that are aimed at the leader, rather than at any host."""
         world.scheduler.stall_rate = self.random.choice((0.0, 0.001, 0.02))
         world.storage.latency *= self.random.choice((1, 1, 10))
         world.options += f",evict_timeout_ms={self.random.choice((9000, 15000))}"
         members = self.random.choice((1, 2, 2, 3, 3, 3))
-        self.hosts = world.start(members, self.random.randint(1 if members == 1 else 0, 1))
+        clients = self.random.randint(1 if members == 1 else 0, 1)
+        self.hosts = world.start(members, clients, can_fence=self.uses_reservations)
         self.hosts[0].run(create_files)
         self._read_only_host = world.add_host() if self.random.random() < 0.2 else None
         self._spare_host = world.add_host()
@@ -59,9 +80,11 @@ class Search:
 
     def run(self, duration: float = DURATION) -> Counter[str]:
         """Inject faults, then end them, and check the result; return the numbers of faults and commands by kind."""
-        events = [getattr(self, name) for name in dir(self) if name.startswith(("fault_", "admin_"))]
+        events = self._choose_events()
         weights = [self.random.random() ** 3 for _ in events]
-        interval = self.random.choice((1.0, 3.0, 8.0))
+        # Most other faults end without a fence, which leaves rejoining untested.
+        weights[events.index(self.fault_isolate_until_fenced)] += sum(weights) * self.random.choice((0.0, 0.3, 1.0))
+        interval = self.random.choice((1.0, 2.0, 5.0))
         # If most hosts have a fault most of the time, no node is ever fenced or rejoins.
         overlap = self.random.choice((1, 1, 2, len(self.hosts) + 1))
         end = self.world.now + duration
@@ -70,9 +93,12 @@ class Search:
             self.tend_hosts()
             if self.world.now >= next_event:
                 [event] = self.random.choices(events, weights)
-                host = self.random.choice(self.hosts)
+                host = self._choose_host()
                 if host.is_on and len(self._heal_at) < overlap:
                     self.injected[event.__name__] += 1
+                    if event.__name__.startswith("fault_") and self.random.random() < self._slow_rate:
+                        self._delay_command(host, "write")
+                        self.world.sleep(2.0 * self.random.random())
                     event(host)
                     self.ask_for_state(self.random.choice(self.hosts))
                 next_event = self.world.now + self.random.expovariate(1 / interval)
@@ -80,12 +106,23 @@ class Search:
         self.finish()
         return self.injected
 
+    def events(self) -> list[Callable[[Machine], None]]:
+        """Return the faults and commands that the run may use."""
+        return [getattr(self, name) for name in dir(self) if name.startswith(("fault_", "admin_"))]
+
     def tend_hosts(self) -> None:
         """End the faults that are due, mount again where a mount has ended, and start programs on new mounts."""
         self.model.judge_failures()
+        if self._spare_host.has_process("scoutfs fsck"):
+            self._repaired_at = self.world.now
         for host in self.hosts:
+            self._watch_fenced_node(host)
+            if host in self._heals_after_fence and self._heals_after_fence[host].may_have_lost_changes:
+                del self._heals_after_fence[host]
+                self._heal_at[host] = min(self._heal_at[host], self.world.now + 6.0 * self.random.random())
             if self._heal_at.get(host, self.world.now + 1) <= self.world.now:
                 del self._heal_at[host]
+                self._heals_after_fence.pop(host, None)
                 self.world.network.broken -= {link for link in self.world.network.broken if host.address in link}
                 self.world.network.loss_rate = 0.0
                 host.heal()
@@ -129,7 +166,8 @@ class Search:
         def has_healed() -> bool:
             self.tend_hosts()
             is_staying = all(host.can_answer and host.node.fails_since > world.now for host in self.hosts)
-            return is_staying and all(job.has_ended for job in self._jobs) and all(map(self._is_usable, self.hosts))
+            is_idle = all(job.has_ended for job in self._jobs)
+            return is_staying and is_idle and self._are_lost_nodes_reclaimed() and all(map(self._is_usable, self.hosts))
 
         world.wait_until(has_healed, "the cluster to heal", 600.0)
         world.sleep(2.0)
@@ -143,6 +181,43 @@ class Search:
         self.model.judge_failures()
         world.check()
 
+    def _choose_events(self) -> list[Callable[[Machine], None]]:
+        """Return the events of this run, which may lack all crashes or all commands.
+
+        A crash ends the programs of its host with their open files and locks, so it hides the faults of rejoining.
+        """
+        events = self.events()
+        if self.random.random() < 0.5:
+            crashes = (self.fault_power_off, self.fault_blackout, self.fault_kill)
+            events = [event for event in events if event not in crashes]
+        if self.random.random() < 0.4:
+            events = [event for event in events if not event.__name__.startswith("admin_")]
+        return events
+
+    def _choose_host(self) -> Machine:
+        running = [host for host in self.hosts if host.can_answer]
+        leaders = [host for host in running if host.inside.client.has_own_server]
+        is_aimed = self.random.random() < self._leader_rate
+        return self.random.choice(leaders if leaders and is_aimed else self.hosts)
+
+    def _watch_fenced_node(self, host: Machine) -> None:
+        """Record when a fenced node that still exists is reclaimed, and judge its lease."""
+        node = host.node
+        if node is None or node.is_dead or not node.has_connected or not node.may_have_lost_changes:
+            return
+        self.model.judge_lease(node)
+        # A repair that was assured that no node is running removes their records without waiting for their leases.
+        if self.uses_reservations and self.world.now < self._repaired_at + LENGTH:
+            return
+        if node.reclaimed_at == math.inf and has_left(self.world.volume(), host.inside.client.rid):
+            node.reclaimed_at = self.world.now
+
+    def _are_lost_nodes_reclaimed(self) -> bool:
+        """Return True if the volume records only the current nodes of the hosts."""
+        volume = self.world.volume()
+        recorded = node_addresses(tree_of(volume, volume.read_super().raw.mounted_clients))
+        return recorded.keys() <= {host.inside.client.rid for host in self.hosts}
+
     @staticmethod
     def _is_usable(host: Machine) -> bool:
         with contextlib.suppress(Failed):
@@ -150,7 +225,8 @@ class Search:
         return False
 
     def _program(self, calls: SystemCalls, host: Machine) -> None:
-        Program(calls, host, self.model, self._serials).run(lambda: self._is_running, self._pause)
+        program = Program(calls, host, self.model, self._serials)
+        program.run(lambda: self._is_running, self._pause, locks=self.has_file_locks)
 
     def _start(self, host: Machine, program: Callable[..., object], *arguments: object) -> None:
         """Start a program that has to end some time, but may fail."""
@@ -158,8 +234,17 @@ class Search:
 
     def _lasts(self, host: Machine) -> None:
         """Schedule the end of a fault: before the heartbeat timeout, around the fence, or long after it."""
-        seconds = self.random.choice((1.0, 5.0, 15.0, 40.0)) * self.random.random()
+        if self.random.random() < self._fence_rate:
+            self._lasts_until_fenced(host)
+            return
+        seconds = self.random.choice((1.0, 5.0, 15.0, LONGEST_FAULT)) * self.random.random()
         self._heal_at[host] = self.world.now + seconds
+
+    def _lasts_until_fenced(self, host: Machine) -> None:
+        """Schedule the end of a fault for shortly after the fence, or for `FENCE_TIME` if there is none."""
+        self._heal_at[host] = self.world.now + FENCE_TIME
+        if host.node is not None:
+            self._heals_after_fence[host] = host.node
 
     # -- faults --------------------------------------------------------------------------------------------------------
 
@@ -167,12 +252,12 @@ class Search:
         host.cut()
         self._lasts(host)
 
-    def fault_cut_until_fenced(self, host: Machine) -> None:
-        """Cut a host off for long enough to be fenced, preferably the one that holds the file lock."""
+    def fault_isolate_until_fenced(self, host: Machine) -> None:
+        """Cut off or freeze a host for long enough to be fenced, preferably the one that holds the file lock."""
         holders = [holder.node.machine for holder in self.model.lock_holders if holder.node.machine.is_on]
         host = self.random.choice([host, *holders, *holders])
-        host.cut()
-        self._heal_at[host] = self.world.now + FENCE_TIME
+        self.random.choice((host.cut, host.freeze))()
+        self._lasts_until_fenced(host)
 
     def fault_one_way_link(self, host: Machine) -> None:
         other = self.random.choice([other for other in self.hosts if other is not host])
@@ -216,12 +301,14 @@ class Search:
         self._lasts(host)
 
     def fault_slow_command(self, host: Machine) -> None:
-        kind = self.random.choice(("read", "write", "write"))
+        self._delay_command(host, self.random.choice(("read", "write")))
+
+    def _delay_command(self, host: Machine, kind: str) -> None:
         device = self.random.choice((META, DATA))
-        process = self.random.choice(("mount.scoutfs", "scoutfs-member"))
-        seconds = 40.0 * self.random.random()
-        host.note(f"the next {kind} of {device} by {process} takes {seconds:.1f} s")
-        host.adapter.delay_next(kind, device, seconds, process)
+        for process in self.random.sample(("mount.scoutfs", "scoutfs-member"), self.random.randint(1, 2)):
+            seconds = LONGEST_FAULT * self.random.random()
+            host.note(f"the next {kind} of {device} by {process} takes {seconds:.1f} s")
+            host.adapter.delay_next(kind, device, seconds, process)
 
     def fault_memory_pressure(self, host: Machine) -> None:
         if host.linux is not None:
@@ -274,10 +361,14 @@ class Search:
         self._jobs.append(Job(spare.new_process("mount"), assert_refusal))
 
     def admin_repair(self, host: Machine) -> None:
-        """Run `fsck.scoutfs -y` by mistake, sometimes with the false assurance that no node is running."""
+        """Run `fsck.scoutfs -y` by mistake, sometimes with the false assurance that no node is running.
+
+        Only reservations protect the volume from that assurance.
+        """
         if not self._spare_host.has_process("scoutfs fsck"):
-            options = self.random.choice(((), ("--offline",)))
+            options = self.random.choice(((), ("--offline",))) if self.uses_reservations else ()
             self._jobs.append(start_repair(self._spare_host, *options))
+            self._repaired_at = self.world.now
 
     def _order(self, host: Machine, order: Order) -> None:
         def give_order(calls: SystemCalls) -> None:
@@ -296,8 +387,3 @@ class Search:
 
         if host.can_answer:
             self._start(host, call)
-
-
-def search(world: World) -> Counter[str]:
-    """Run one search in a world."""
-    return Search(world).run()

@@ -7,8 +7,10 @@ from functools import partial
 import pytest
 
 from tests.budget import SEED, budget, soak
-from tests.world.archive_search import ArchiveSearch, search
+from tests.world.archive_search import ArchiveSearch
+from tests.world.daemon_search import ModuleSearch
 from tests.world.search import Search
+from tests.world.search_kinds import search
 from tests.world.world import World, simulate
 
 
@@ -24,7 +26,7 @@ def short_search(world: World, kind: type[Search], seconds: float, garbage: int)
     kind(world).run(seconds)
 
 
-@pytest.mark.parametrize(("kind", "seconds"), [(Search, 10.0), (ArchiveSearch, 3.0)])
+@pytest.mark.parametrize(("kind", "seconds"), [(Search, 10.0), (ArchiveSearch, 3.0), (ModuleSearch, 10.0)])
 def test_seed_determines_the_whole_run(kind: type[Search], seconds: float) -> None:
     first, second = (
         simulate(partial(short_search, kind=kind, seconds=seconds, garbage=garbage), SEED) for garbage in (0, 1001)

@@ -108,7 +108,7 @@ class World:
     ) -> list[Machine]:
         """Make a volume, and return the hosts for it, the members first.
 
-        can_fence: use persistent reservations; otherwise the volume needs a fence daemon, which no host runs
+        can_fence: use persistent reservations; otherwise the volume needs a fence daemon, as in `daemon_search`
         """
         hosts = [self.add_host() for _ in range(members + clients)]
         slots = {host.nr: SlotAddress(host.address, PORT) for host in hosts[:members]}
