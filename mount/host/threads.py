@@ -51,6 +51,16 @@ _POPULATING = {
     "s390x": (90, 163, 150, 152, 374, 267),
 }
 """Numbers of the system calls that can prefault pages: mmap, mremap, mlock, mlockall, mlock2 and remap_file_pages."""
+_UNDER_INODE_LOCK = {
+    "x86_64": (8, 188, 189, 190, 197, 198, 199, 280, 463, 466),
+    **dict.fromkeys(("aarch64", "riscv64", "loongarch64"), (62, 5, 6, 7, 14, 15, 16, 88, 463, 466)),
+    "ppc64le": (19, 140, 209, 210, 211, 218, 219, 220, 304, 463, 466),
+    "s390x": (19, 224, 225, 226, 233, 234, 235, 315, 463, 466),
+}
+"""Numbers of the system calls that request the attributes of a regular file only while they hold its inode lock.
+
+lseek(2) needs the size for SEEK_END.  utimensat(2) and the variants of setxattr(2) and removexattr(2) need the mode.
+"""
 _LIBC = ctypes.CDLL(None)
 _AT_STATX_DONT_SYNC = 0x4000
 _STATX_INO = 0x100
@@ -140,6 +150,23 @@ async def system_call(tid: int) -> bytes:
         await trio.sleep(pause)
         pause = min(2 * pause, 0.05)
     return call
+
+
+async def holds_inode_lock(tid: int) -> bool:
+    """Return True if a thread that is waiting for the GETATTR of a regular file is known to hold its inode lock.
+
+    The result is False if /proc does not show the thread's system call within `PATIENCE` seconds.
+    """
+    call = b""
+    with trio.move_on_after(PATIENCE):
+        call = await system_call(tid)
+    if not call[:1].isdigit() or not _has_own_proc():
+        return False
+    number, *_, stack_pointer, _ = call.split()
+    # A 32-bit program numbers its calls differently: its fstat64(2) would pass for removexattr(2).  Kernel threads and
+    # the workers of io_uring are not in a system call at all, and have no stack pointer.
+    is_native = int(stack_pointer, 16) >= 1 << 32
+    return is_native and int(number) in _UNDER_INODE_LOCK.get(os.uname().machine, ())
 
 
 def maps_writably(tid: int, device: str, ino: int) -> bool | None:

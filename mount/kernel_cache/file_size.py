@@ -25,6 +25,7 @@ from scoutfs.format.payloads import LockMode
 from scoutfs.host.scheduling import ThreadProgress, is_blocked
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.fuse.notify import BlockingNotifications
+from scoutfs.mount.host.threads import holds_inode_lock
 from scoutfs.mount.kernel_cache.inode_state import CachedInode, Locked
 from scoutfs.mount.kernel_cache.kernel_size import Action, Need, Probe
 from scoutfs.mount.kernel_cache.pages import PageCacheInvalidator
@@ -118,24 +119,43 @@ class FileSizes:
 
     # -- requests of programs ------------------------------------------------------------------------------------------
 
-    async def give(self, inode: InodeItem) -> tuple[InodeItem, int]:
+    async def give(self, inode: InodeItem, pid: int = 0) -> tuple[InodeItem, int]:
         """Bring the kernel's size and permissions of an open file up to date with `inode`, which was just read.
 
         Returns the inode and the size to put in the reply.  They are newer than `inode` if the file shrank meanwhile.
+
+        pid: the calling thread if the request is a GETATTR, whose caller may hold the inode lock (rule 10)
         """
         found = self._known(inode.ino)
         wait = _Wait(inode.ino, found)
         found.replied(inode, True)
-        wanted = found.size_state().size_requested()
+        size = found.size_state()
+        wanted = size.size_requested()
         latest = inode
-        while (action := self._action(wait, Need.SIZE, wanted)) is not Action.ANSWER:
-            if not await self._step(wait, action):
-                break
-            latest = await self.inode(inode.ino)
-            found.replied(latest, True)
+        may_hold_lock = pid > 0
+        holds_lock = False
+        try:
+            while (action := self._action(wait, Need.SIZE, wanted)) is not Action.ANSWER:
+                if may_hold_lock and size.is_lock_busy:
+                    # Rule 10.  The lock may be held by this very caller, or by a writer that was preempted after it
+                    # filled the last page.  Waiting cannot distinguish the two, but the caller's system call can.
+                    may_hold_lock = False
+                    holds_lock = await holds_inode_lock(pid)
+                    if holds_lock:
+                        size.inode_locked()
+                        self._wake()
+                elif not await self._step(wait, action):
+                    break
+                latest = await self.inode(inode.ino)
+                found.replied(latest, True)
+        finally:
+            if holds_lock:
+                # The reply lets the next writer in, so no probe may still be about to clear pages.
+                await self.prepare(inode.ino, Need.SET)
+                size.inode_unlocked(None)
         if wanted <= latest.size:
             return inode, wanted
-        return latest, found.size_state().shown()
+        return latest, size.shown()
 
     async def set(self, ino: int, pid: int, is_setattr: bool) -> int:
         """Return the size to put in the reply to a SETATTR, LINK or CREATE of a regular file (rules 7 and 20).
@@ -363,7 +383,7 @@ class FileSizes:
             found.replied(inode, True)
         size = None
         if not prober.locks_inode:
-            size = found.size_state().probe_arrived(prober.probe, found.pages().is_read_at(inode.size))
+            size = found.size_state().probe_arrived(prober.probe)
         if size is None:
             self._notifications.invalidate_attributes(prober.ino)
             return inode, inode.size

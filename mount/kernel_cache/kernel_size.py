@@ -24,8 +24,6 @@ from enum import Enum, Flag, auto
 
 _NEVER = 2**63 - 1
 """Offset that stands for "none": it is past the end of every file."""
-_LOCK_TRIES = 3
-"""Number of failed attempts to get the inode lock after which a probe proceeds without it (rule 10)."""
 
 
 class Need(Enum):
@@ -164,10 +162,10 @@ class KernelSize:
         """True if the latest probe found no path to the mount."""
         self._locker: Probe | None = None
         """The current attempt to take the inode lock, whether pending or successful; None if there is none."""
-        self._lock_tries = 0
-        """Number of blocked or abandoned attempts to take the inode lock since the node last held it."""
+        self.is_lock_busy = False
+        """True if an attempt to take the inode lock has blocked or failed, and the node has not held the lock since."""
         self._is_inode_locked = False
-        """True while the node holds the inode lock, by delaying the reply to a SETATTR or LINK."""
+        """True while the node holds the inode lock, by delaying the reply to a caller that has taken it."""
         self._is_changing = False
         """True while a SETATTR or FALLOCATE is pending.  Its caller holds the inode lock (rule 12)."""
 
@@ -280,8 +278,9 @@ class KernelSize:
         needs_lock = has_writer or self._set_size > limit
         action = self._lock_inode() if needs_lock else Action.WAIT
 
-        # Rule 10.  If the lock does not come, its holder may be an lseek(2) that is waiting for this reply.
-        may_probe = not needs_lock or self._is_inode_locked or self._lock_tries > 0
+        # A write can hold the lock for hours.  Without the lock, a probe can still read the size back, and
+        # `probe_arrived` decides whether it may also give one.
+        may_probe = not needs_lock or self._is_inode_locked or self.is_lock_busy
         is_useful = self._high > limit or not self.has_access
         if may_probe and is_useful and not self._growing and all(probe.is_blocked for probe in self._probes):
             action |= Action.PROBE
@@ -586,21 +585,13 @@ class KernelSize:
             self._probes += (probe,)
         return probe
 
-    def probe_arrived(self, probe: Probe, is_eof_read: bool) -> int | None:
+    def probe_arrived(self, probe: Probe) -> int | None:
         """Record the LOOKUP of a probe, and return the size to reply with.
 
         None means that no size is safe.  The kernel must then ignore the reply, and the probe only reads the size back.
-
-        is_eof_read: a READ of the last page is pending
         """
-        if self._locker is not None and not self._is_inode_locked:
-            self._lock_tries += 1
-
-        # Rule 10.  If the inode lock has not come after several tries, its holder is probably an lseek(2) that waits
-        # for us.  But while the last page is being read, the holder may be a writer that waits for that page.
-        is_holder_harmless = self._lock_tries > _LOCK_TRIES and not is_eof_read
         # Rule 9.  Without the lock, the kernel would also clear bytes that a writer has just copied into the last page.
-        has_no_writer = (not self._cached_writers or is_holder_harmless) and not self._writes
+        has_no_writer = not self._cached_writers and not self._writes
         is_safe = self._is_inode_locked or has_no_writer
         # Rule 23.  The probe can give no more than `_low`.  That would undo a write that has raised the kernel's size.
         may_undo_write = self._low < min(self.size, self._ceiling())
@@ -619,22 +610,21 @@ class KernelSize:
         """Record that the thread of a probe, or of an attempt to take the inode lock, is asleep on a kernel lock."""
         probe.is_blocked = True
         if probe is self._locker and not self._is_inode_locked:
-            self._lock_tries += 1
+            self.is_lock_busy = True
 
     def inode_locked(self) -> None:
         """Record that the caller of a pending request holds the inode lock, and keeps it until `inode_unlocked`."""
         self.inode_lock_seen()
         self._is_inode_locked = True
-        self._lock_tries = 0
+        self.is_lock_busy = False
 
     def inode_unlocked(self, probe: Probe | None) -> None:
         """Record that a reply has released the inode lock.  `probe` is None if the lock holder was a user's program."""
         if probe is self._locker:
             self._locker = None
         self._is_inode_locked = False
-        # Rule 10.  The lock may now pass to an lseek(2) that is ahead of our blocked locker, so that try still counts.
-        is_locker_waiting = self._locker is not None and self._locker.is_blocked
-        self._lock_tries = 1 if is_locker_waiting else 0
+        # Rule 10.  The lock may now pass to an lseek(2) that is ahead of our blocked locker, so it may still be busy.
+        self.is_lock_busy = self._locker is not None and self._locker.is_blocked
 
     def probe_returned(self, probe: Probe, found: tuple[int, int, int, int, int] | None, has_arrived: bool) -> None:
         """Record that the thread of a probe, or of an attempt to take the inode lock, has finished.
@@ -645,7 +635,7 @@ class KernelSize:
         self.is_unreachable = not has_arrived
         if probe is self._locker:
             self._locker = None
-            self._lock_tries += 1
+            self.is_lock_busy = True
         elif probe in self._probes:
             self._probes = tuple([other for other in self._probes if other is not probe])
             if probe.cut < _NEVER:

@@ -185,7 +185,7 @@ class FileLookup:
             found.pages().add_reader(request.pid, request.uid)
             found.size_state().thread_seen(request.pid)
             if not found.replied(inode, True):
-                inode, size = await self._cache.sizes.give(inode)
+                inode, size = await self._cache.sizes.give(inode, request.pid)
                 self._cache.uncached(ino)
                 if found.lacks_access():
                     raise _stale()  # otherwise the kernel would check permissions against the old mode

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from scoutfs.mount.kernel_cache.file_size import PATIENCE
 from tests.mounted.cluster import wait_until
 from tests.mounted.memory import MemoryMount, memory_mount
 
@@ -77,6 +78,20 @@ def test_a_blocked_read_of_a_truncated_range_returns_no_zeros(mount: MemoryMount
             assert answers.pop() == b"x" * size
             # the next reader has to ask again
             other_mount(mount, ino, "chmod", ino, 0o600)
+
+
+@pytest.mark.parametrize("call", ["lseek", "setxattr"])
+def test_a_call_that_holds_the_inode_lock_gets_the_size_of_a_shrunk_file_promptly(mount: MemoryMount, call: str):
+    """Spec 05 §10.6, rule 10.  The node must recognize these calls in /proc, or it waits for their own inode lock."""
+    path, ino = make(mount, "file", "x" * 20_000)
+    with open(path, "r+b", buffering=0) as file:
+        for size in (15_000, 4096, 100):
+            other_mount(mount, ino, "truncate", ino, size)
+            begun = time.monotonic()
+            if call == "setxattr":
+                os.setxattr(file.fileno(), "user.name", b"value")
+            assert file.seek(0, os.SEEK_END) == size
+            assert time.monotonic() - begun < PATIENCE
 
 
 def test_a_read_during_an_append_elsewhere_returns_the_old_data(mount: MemoryMount):

@@ -47,3 +47,20 @@ def test_a_write_is_told_from_a_truncate_on_each_architecture(monkeypatch, machi
     monkeypatch.setattr(os, "uname", lambda: SimpleNamespace(machine=machine))
     assert threads.is_write(b"%d 0x3 0x0 0x1000" % pwrite)
     assert not threads.is_write(b"%d 0x3 0x0 0x0" % ftruncate)
+
+
+@pytest.mark.parametrize(
+    ("call", "holds"),
+    [
+        (b"8 0x3 0x0 0x2 0x0 0x0 0x0 0x7ffc12345678 0x7f0012345678\n", True),
+        (b"0 0x3 0x0 0x2 0x0 0x0 0x0 0x7ffc12345678 0x7f0012345678\n", False),
+        (b"197 0x3 0xffd01234 0x0 0x0 0x0 0x0 0xffd01200 0xf7f01234\n", False),
+        (b"-1 0x7ffc12345678 0x7f0012345678\n", False),
+        (b"", False),
+    ],
+    ids=["lseek", "read", "32-bit fstat", "page fault", "hidden"],
+)
+async def test_only_a_recognized_system_call_counts_as_holding_the_inode_lock(call: bytes, holds: bool, monkeypatch):
+    monkeypatch.setattr(threads, "_read", lambda tid, name: call)
+    monkeypatch.setattr(os, "uname", lambda: SimpleNamespace(machine="x86_64"))
+    assert await threads.holds_inode_lock(1) is holds

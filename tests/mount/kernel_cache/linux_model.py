@@ -17,7 +17,7 @@ import trio
 
 from scoutfs.host import scheduling
 from scoutfs.mount.control.tree import FIRST_INO
-from scoutfs.mount.kernel_cache import inodes, pruning
+from scoutfs.mount.kernel_cache import file_size, inodes, pruning
 from scoutfs.mount.readwrite import files
 from tests.mount.file_inode import PAGE, FileInode
 from tests.mount.kernel_world import Kernel
@@ -35,6 +35,10 @@ class Thread:
         self.linux, self.tid, self.state, self.nanoseconds = linux, next(linux.tids), b"R", 0
         self.who = caller(pid=self.tid)
         self.blocked: Callable[[], None] = lambda: None
+        self.is_seeking = False
+        """True while the thread is in lseek(2)."""
+        self.is_hidden = False
+        """True if /proc does not show the thread's system call."""
         linux.threads[self.tid] = self
 
     async def preempt(self, step: str = "") -> None:
@@ -110,6 +114,19 @@ class Linux(FileInode):
         if thread is None:
             return b""
         return b"\nState:\t" + thread.state if name == "status" else b"%d" % thread.nanoseconds
+
+    async def holds_inode_lock(self, tid: int) -> bool:
+        """Return True if /proc shows that a thread is in lseek(2)."""
+        thread = self.threads[tid]
+        await thread.preempt()
+        return thread.is_seeking and not thread.is_hidden
+
+    async def seek_end(self, thread: Thread) -> int:
+        thread.is_seeking = True
+        try:
+            return await super().seek_end(thread)
+        finally:
+            thread.is_seeking = False
 
     # -- notifications, as `BlockingNotifications` has them ------------------------------------------------------------
 
@@ -194,6 +211,7 @@ async def running(choices: random.Random) -> AsyncIterator[Linux]:
         with (
             mock.patch.multiple(scheduling, _read=linux.proc, read_status=lambda tid: linux.proc(tid, "status")),
             mock.patch.object(files, "system_call", unseen),
+            mock.patch.object(file_size, "holds_inode_lock", linux.holds_inode_lock),
         ):
             yield linux
         background.cancel_scope.cancel()

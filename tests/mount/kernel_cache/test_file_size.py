@@ -22,7 +22,6 @@ from scoutfs.format.payloads import LockMode
 from scoutfs.mount.control.tree import FIRST_INO
 from scoutfs.mount.kernel_cache import growth
 from scoutfs.mount.kernel_cache.file_size import GRACE, LATE, OVERDUE, PATIENCE
-from scoutfs.mount.kernel_cache.kernel_size import Action, KernelSize, Need
 from tests.mount.kernel_cache.linux_model import PAGE, Thread
 from tests.mount.kernel_cache.model_file import File
 from tests.mount.memory_client import Held
@@ -358,6 +357,7 @@ async def test_readers_of_the_last_page_do_not_hide_the_new_size_from_lseek(file
     linux = file.linux
     await file.open(os.O_RDWR)
     await file.resize_elsewhere(11_000)
+    file.thread.is_hidden = True
 
     async def load(thread: Thread) -> None:
         while linux.size < 11_000:
@@ -375,16 +375,6 @@ async def test_readers_of_the_last_page_do_not_hide_the_new_size_from_lseek(file
     with trio.move_on_after(OVERDUE):
         await linux.seek_end(file.thread)
     assert linux.size == 11_000
-
-
-def test_a_probe_proceeds_without_the_inode_lock_if_it_passes_from_chmod_to_lseek():
-    size = KernelSize(10_000, (0o644, 0, 0, 1))
-    size.handles_counted(1, 1)
-    size.probe_blocked(size.probe_begun(True))
-    size.inode_locked()
-    size.inode_unlocked(None)
-    size.seen(100)
-    assert size.action(Need.SIZE, 100) is Action.PROBE
 
 
 async def test_a_late_chmod_does_not_cut_a_read_short(file: File, autojump_clock):

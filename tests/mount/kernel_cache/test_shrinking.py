@@ -10,6 +10,7 @@ import trio
 
 from scoutfs.files.attributes import NewAttributes, set_attributes
 from scoutfs.files.data.writing import write
+from scoutfs.mount.kernel_cache.file_size import PATIENCE
 from tests.mount.kernel_cache.linux_model import PAGE, Thread
 from tests.mount.kernel_cache.model_file import File
 from tests.mount.requests import Failed
@@ -27,12 +28,13 @@ async def test_a_read_of_a_shrunk_file_returns_no_padding(file: File, autojump_c
         await linux.lookup(file.thread)
 
 
-async def test_a_probe_does_not_clear_a_page_that_a_writer_has_just_filled(file: File, autojump_clock):
+@pytest.mark.parametrize("seconds", [0.01, 0.08, 2])
+async def test_a_probe_does_not_clear_a_page_that_a_writer_has_just_filled(file: File, seconds: float, autojump_clock):
     """Rule 9.  The kernel unlocks a full page before it sends the WRITE, which takes its data from that page."""
     linux = file.linux
     writer = (await file.open(os.O_RDWR)).fh
     await file.resize_elsewhere(100)
-    async with file.during(linux.stop("program", "send", 0.01), linux.write, Thread(linux), writer, 0, b"w" * PAGE):
+    async with file.during(linux.stop("program", "send", seconds), linux.write, Thread(linux), writer, 0, b"w" * PAGE):
         await linux.fstat(file.thread)
     assert file.contents() == b"w" * PAGE
 
@@ -44,8 +46,56 @@ async def test_lseek_finds_the_end_of_a_shrunk_file_that_is_open_for_writing(fil
     assert await file.linux.seek_end(file.thread) == 100
 
 
+async def test_lseek_finds_the_end_if_it_gets_the_inode_lock_from_a_chmod(file: File, autojump_clock):
+    """Rule 10.  The lock passes from the chmod to the lseek, while the node's own attempt to take it stays blocked."""
+    linux = file.linux
+    await file.open(os.O_RDWR)
+    await file.resize_elsewhere(100)
+
+    async def seek() -> None:
+        assert await linux.seek_end(Thread(linux, "seeker")) == 50
+
+    linux.stop("seeker", "request", 0.5)
+    async with (
+        file.during(linux.stop("program", "request", 0.1), lambda: linux.setattr(Thread(linux), mode=0o600)),
+        file.during(linux.stop("seeker", "lock", 0), seek),
+    ):
+        await trio.sleep(0.01)
+        assert await linux.fstat(file.thread) == 100
+        await trio.sleep(0.1)
+        await file.resize_elsewhere(50)
+
+
+async def test_lseek_keeps_writers_out_until_its_probe_has_cleared_the_last_page(file: File, autojump_clock):
+    """Rule 10.  The probe blocks on the page of a READ, and is preempted when that READ has been answered.
+
+    The writer is next in line for the inode lock, and would fill that page before the probe clears it.
+    """
+    linux = file.linux
+    writer = (await file.open(os.O_RDWR)).fh
+    await file.resize_elsewhere(9000)
+    linux.stop("probe", "woken", 0.1)
+    linux.stop("writer", "send", 0.2)
+    async with (
+        file.during(linux.stop("seeker", "request", 0.05), linux.seek_end, Thread(linux, "seeker")),
+        file.during(linux.stop("writer", "lock", 0), linux.write, Thread(linux, "writer"), writer, 9000, b"w"),
+    ):
+        await linux.fault(file.thread, file.reader, 8500)
+    assert file.contents()[9000:] == b"w"
+
+
+async def test_an_lseek_that_proc_does_not_show_gets_the_old_size_once(file: File, autojump_clock):
+    """Rule 10.  The node cannot rule out that a writer holds the inode lock, so it leaves the size alone."""
+    await file.open(os.O_RDWR)
+    await file.resize_elsewhere(100)
+    file.thread.is_hidden = True
+    with trio.fail_after(2 * PATIENCE):
+        assert await file.linux.seek_end(file.thread) == 10_000
+        assert await file.linux.seek_end(file.thread) == 100
+
+
 async def test_a_probe_does_not_clear_the_data_of_a_writer_that_waited_for_the_last_page(file: File, autojump_clock):
-    """Rule 10.  The writer holds the inode lock, and waits for a page whose READ waits for the size to shrink.
+    """Rule 9.  The writer holds the inode lock, and waits for a page whose READ waits for the size to shrink.
 
     A probe without that lock would wait for the same page, and could get it just after the writer has filled it.
     """
