@@ -551,8 +551,21 @@ async def test_a_preempted_reader_does_not_copy_the_padding_of_the_old_last_page
 
 
 async def test_a_truncate_does_not_extend_while_a_page_that_was_answered_early_is_cached(file: File, autojump_clock):
-    """The kernel may have cleared that page past its size, and the new size would expose those zeros."""
+    """Rule 19.  A mapping dirties that page.  Its write-back clears it past the old size, and waits for the truncate.
+
+    If the truncate raised the size, the write-back would include those zeros.
+    """
     linux = file.linux
-    linux.mounted.cache.known(linux.ino).size_state().count_pending_drop(1)
-    await refused(errno.EINTR, linux.setattr(file.thread, size=12_000))
-    assert len(file.contents()) == 10_000
+    mapped = (await file.open(os.O_RDWR)).fh
+    await file.elsewhere(write, 10_000, b"y" * 1000)
+
+    async def extend() -> None:
+        with suppress(Failed):  # EINTR, one of the races that remain
+            await linux.setattr(Thread(linux), size=12_000)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(extend)
+        await linux.stop("program", "request", 0.1).wait()
+        await linux.fault(file.thread, mapped, 9999, True)
+    await linux.unmap(file.thread)
+    assert file.contents()[10_000:11_000] == b"y" * 1000
