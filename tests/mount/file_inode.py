@@ -217,11 +217,16 @@ class FileInode:
         """Submit an O_DIRECT write within the size, as io_submit(2) does, and wait for its completion.
 
         `fuse_direct_IO` returns once the request is queued, so the inode lock is free while the write is in flight.
-        The completion does not raise the size.
+        The completion does not raise the size.  A write that turns out to end past the size is synchronous.
         """
         async with thread.holding(self.inode_lock):
-            assert offset + len(data) <= self.size, "an extending write is synchronous"
-            await self.invalidate(thread, offset, offset + len(data))
+            end = offset + len(data)
+            await self.invalidate(thread, offset, end)
+            if end > self.size:
+                await thread.request("write", handle, offset, data, os.O_WRONLY | os.O_DIRECT)
+                await self.invalidate(thread, offset, end)
+                self.write_update_attr(end)
+                return
             await thread.preempt("submit")
             self.has_attributes = False
         await thread.sleep(b"S", self.requests.write(handle, offset, data, os.O_WRONLY | os.O_DIRECT, thread.who))

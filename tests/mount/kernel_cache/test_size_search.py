@@ -57,6 +57,7 @@ class Run:
         await operations.release(handle)
         needed = {os.O_RDONLY: True, os.O_WRONLY | os.O_APPEND: "append" in programs}
         needed[os.O_RDWR] = not {"write", "store", "allocate", "punch"}.isdisjoint(programs)
+        needed[os.O_WRONLY | os.O_DIRECT] = "submit" in programs
         for flags in filter(needed.get, needed):
             self.handles[flags] = (await operations.open(linux.ino, flags, CALLER)).fh
         attempt = client._attempt
@@ -189,6 +190,13 @@ class Run:
             data = self.data(PAGE - offset % PAGE)
             assert await self.linux.write(thread, self.handles[os.O_RDWR], offset, data) == data, "a write was cleared"
 
+    async def submit(self, thread: Thread) -> None:
+        """Overwrite the last bytes of the file with an asynchronous direct write."""
+        data = self.data(self.linux.size)
+        handle = self.handles[os.O_WRONLY | os.O_DIRECT]
+        with self.change():
+            await self.linux.write_asynchronously(thread, handle, data, self.linux.size - len(data))
+
     async def extend(self, thread: Thread) -> None:
         await self._resize(thread, len(self.versions[-1][1]) + self.length())
 
@@ -249,6 +257,7 @@ async def search(seed: int) -> None:
     choices = random.Random(seed)
     programs = choices.choices(READERS, [3, 3, 2, 1, 1], k=2) + choices.sample(WRITERS, choices.randint(0, 2))
     programs += choices.sample(REMOTE, choices.randint(0, 2)) + ["punch"] * (seed % 4 == 3)
+    programs += ["submit"] * (seed % 4 == 2)
     async with running(choices) as linux:
         # a reader of the model can be preempted for longer than the mount would wait
         with mock.patch.object(file_size, "GRACE", 9), trio.fail_after(300):
