@@ -421,13 +421,17 @@ class PageCacheInvalidator:
         may hold newer data from another node.  So they are invalidated once the system call has returned.
         """
         edges = {at - at % PAGESIZE for at in (start, end) if at % PAGESIZE}
-        pages = self._known(ino).pages()
+        found = self._known(ino)
+        pages = found.pages()
 
         async def drop_edges() -> None:
             caller = ThreadProgress(pid)
             while not caller.has_returned(pages.is_pending(Locked.UNREAD | Locked.UNWRITTEN, start, end)):
                 await trio.sleep(INVALIDATION_TIMEOUT)
             for at in edges:
+                # Spec 05 §10.6, rule 15.  By now a cached writer may have filled the page, and not sent its WRITE yet.
+                if found.cached_writers:
+                    pages.suspect(found.size_state().low())
                 await self.drop(ino, at, at + PAGESIZE)
 
         if edges:
