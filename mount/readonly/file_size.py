@@ -30,15 +30,29 @@ class KernelFileSize:
     """Tracker of the sizes, in bytes, that the kernel may have for one regular file.  Use it from a single event loop.
 
     in_flight: largest size that the kernel may still receive or keep, even after a short READ
+    has_pages: True if the kernel may have received a page since the last `drop_pages` began
+    is_dropping: True during `drop_pages`
     """
 
-    __slots__ = ("_ino", "_largest", "_last_byte", "_notifications", "_padded", "_replied", "in_flight")
+    __slots__ = (
+        "_ino",
+        "_largest",
+        "_last_byte",
+        "_notifications",
+        "_padded",
+        "_replied",
+        "has_pages",
+        "in_flight",
+        "is_dropping",
+    )
 
     def __init__(self, ino: int, size: int, last_byte: LastByte, notifications: Notifications) -> None:
         self._ino = ino
         self._last_byte = last_byte
         self._notifications = notifications
         self.in_flight = size
+        self.has_pages = False
+        self.is_dropping = False
         self._largest = size
         """Largest size that the kernel may have, taking into account that short READs lower it."""
         self._replied: int | None = size
@@ -72,6 +86,20 @@ class KernelFileSize:
             self._may_have(size)
             self._padded[size] = object()
             await offload(self._notifications.store, self._ino, size - 1, byte, tier=Tier.INVALIDATION)
+            self.has_pages = True
+
+    async def drop_pages(self) -> None:
+        """Drop all cached pages, because the file has changed.  Blocks on pending READs.
+
+        This also invalidates the attributes, so the kernel ignores the EOF of any READ that is pending at that moment.
+        """
+        self.has_pages = False
+        self.is_dropping = True
+        self._may_have(self._largest)
+        try:
+            await offload(self._notifications.invalidate_pages, self._ino, 0, 0, tier=Tier.INVALIDATION)
+        finally:
+            self.is_dropping = False
 
     def before_pages(self, size: int, offset: int, length: int, in_flight: int) -> None:
         """Prepare the kernel for the reply to a READ into the page cache.  Reply without passing a checkpoint.
@@ -91,8 +119,10 @@ class KernelFileSize:
             self._notifications.invalidate_attributes(self._ino)
             self._may_have(self._largest)
         if fails:
-            self.in_flight = size
+            if not self.is_dropping:
+                self.in_flight = size
             raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
+        self.has_pages = True
         if is_short:
             self._padded[size] = object()
             self._largest = min(self._largest, max(size, offset))

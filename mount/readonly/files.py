@@ -7,12 +7,12 @@ import os
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import closing, suppress
+from functools import partial
 from itertools import islice
 from stat import S_IFDIR
 
 from scoutfs.client.connection.renewals import NodeEnded
 from scoutfs.errors import ScoutfsError
-from scoutfs.files import versions
 from scoutfs.files.errors import DamagedItem, NoAttribute, NotFound
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.inode import BLOCK_SIZE, Inode
@@ -33,6 +33,7 @@ from scoutfs.mount.kernel_cache.directory_names import DirectoryNames
 from scoutfs.mount.readonly.erofs import RefusingChanges
 from scoutfs.mount.readonly.file_size import KernelFileSize
 from scoutfs.mount.readonly.open_file import OpenFile
+from scoutfs.mount.readonly.stale_pages import StalePages
 from scoutfs.mount.readonly.volume_reader import VolumeReader
 from scoutfs.mount.readwrite.staging_waiters import DataWaiters
 from scoutfs.storage.device import DeviceError
@@ -80,9 +81,8 @@ class ReadOnlyFiles(RefusingChanges):
         self.buffers = ReplyBuffers()
         self._prefetcher = Prefetcher(self.buffers, reader.read)
         self.waiters = DataWaiters()
-        self._versions: dict[int, tuple[int, int, int]] = {}
-        """(data version, mtime, size) of each file when it was last opened, by inode number."""
         self._sizes: dict[int, KernelFileSize] = {}
+        self.stale_pages = StalePages(reader, self._sizes)
 
     @property
     def keeps_listings(self) -> bool:
@@ -123,7 +123,7 @@ class ReadOnlyFiles(RefusingChanges):
 
     def forget(self, ino: int, count: int) -> None:
         """Drop the state of an inode that the kernel has evicted together with its pages."""
-        self._versions.pop(ino, None)
+        self.stale_pages.forget(ino)
         self._sizes.pop(ino, None)
         self.directory_names.remove(ino)
 
@@ -165,8 +165,9 @@ class ReadOnlyFiles(RefusingChanges):
         kernel_size = self._sizes.get(ino)
         if kernel_size is not None:
             await kernel_size.drop_padding(inode.size)
-        file = OpenFile(self._reader, self.buffers, self._prefetcher, ino, kernel_size, self.waiters)
-        return file, OpenReply(keep_cache=self._is_unchanged(inode))
+        closed = partial(self.stale_pages.closed, ino)
+        file = OpenFile(self._reader, self.buffers, self._prefetcher, ino, kernel_size, self.waiters, closed)
+        return file, OpenReply(keep_cache=self.stale_pages.opened(inode))
 
     async def find_data(self, ino: int, offset: int, request: Request) -> int | None:
         return await self._reader.ask(self._reader.files.find_data, ino, offset)
@@ -210,15 +211,6 @@ class ReadOnlyFiles(RefusingChanges):
             rest = bytes(await file.read(size - 1, 2 * BLOCK_SIZE, pages=True))
             return rest if len(rest) == 1 else None
         return None
-
-    def _is_unchanged(self, inode: Inode) -> bool:
-        """Return True if the file has not changed since the last open, so that its cached pages are valid."""
-        if self._reader.unchanging:
-            return True
-        version = inode.data_version, inode.mtime, inode.size
-        known = self._versions.get(inode.ino)
-        self._versions[inode.ino] = version
-        return version == known and not versions.is_open(inode)
 
 
 class _Chunk:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -37,6 +38,7 @@ class OpenFile:
     """Handle of an open regular file, which caches its size and the extents read so far.
 
     kernel_size: tracker of the kernel's size, or None if no node is expected to change the file
+    on_close: called when the handle is closed
     """
 
     def __init__(
@@ -47,6 +49,7 @@ class OpenFile:
         ino: int,
         kernel_size: KernelFileSize | None,
         waiters: DataWaiters,
+        on_close: Callable[[], None] = lambda: None,
     ) -> None:
         self._reader = reader
         self._buffers = buffers
@@ -54,6 +57,7 @@ class OpenFile:
         self.ino = ino
         self._kernel_size = kernel_size
         self._waiters = waiters
+        self._on_close = on_close
         self._version = _Version(-1, 0, KnownExtents())
 
     async def read(self, offset: int, size: int, *, pages: bool = False, pid: int = 0, uid: int = 0) -> Buffer:
@@ -112,6 +116,7 @@ class OpenFile:
     def close(self) -> None:
         """Close the handle, and drop its prefetched data."""
         self._prefetcher.forget(self)
+        self._on_close()
 
     async def _wait_for_staging(self, error: OfflineError, locks: KernelLocks) -> None:
         """Poll until the block in `error` is no longer offline.  Raises OSError if an archiver reports a failure."""

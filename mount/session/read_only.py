@@ -100,6 +100,7 @@ class ReadOnlyAccess:
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         task_status.started()
+        await self.files.stale_pages.run()
 
     async def refusal(self) -> str:
         return ""

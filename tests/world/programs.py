@@ -84,8 +84,6 @@ class Program:
             actions.append(self.sync_later)
             if locks:
                 actions.append(self.work_under_lock)
-        else:
-            actions.remove(self.read_mapping)
         # Each program has its own mix, so that rare combinations occur.
         weights = [self._random.random() ** 2 for _ in actions]
         while goes_on() and self._calls.mount.is_attached and not self._calls.mount.connection.has_ended:
@@ -150,7 +148,7 @@ class Program:
 
     def read_mapping(self) -> None:
         path = self._random.choice(SPARSE_FILES)
-        with self._opened(path, os.O_RDWR) as file:
+        with self._opened(path, os.O_RDONLY if self._node.is_read_only else os.O_RDWR) as file:
             for offset in self._some_cells():
                 started = self._world.now
                 byte = self._access_mapping(file, offset)

@@ -133,7 +133,7 @@ async def test_pages_stay_cached_until_the_contents_change(volume, autojump_cloc
     await operations.forget([(ino, 1)])
     assert [await kept(), await kept()] == [False, True]
     # another version of the file
-    operations.files._versions[ino] = (1, 2, 3)
+    operations.files.stale_pages._versions[ino] = (1, 2, 3)
     assert [await kept(), await kept()] == [False, True]
     always = make(volume).operations
     assert (await always.open(ino, os.O_RDONLY, CALLER)).keep_cache
