@@ -183,6 +183,7 @@ class FileSizes:
             yield
             return
         found.size_state().changing(True)
+        found.pages().writes_received()
         try:
             wait: _Wait | None = None
             while found.size_state().would_expose(new_size):  # rule 19
@@ -235,7 +236,8 @@ class FileSizes:
                 return False
             if Action.DROP_PAGES in action:
                 found.pages().suspect(size.low())
-            found.pages().filled(start, end, pid)
+            if found.cached_writers:
+                found.pages().filled(start, end, pid)
             return True
 
         found.pages().request_arrived(Locked.UNREAD, start, end)

@@ -14,9 +14,10 @@ cdef class Pages:
     cdef readonly double last_page_read_at
     cdef readonly unsigned long long additions, last_page_reads
     cdef object _start, _gap_from
-    cdef list _refills
+    cdef int _invalidations
+    cdef bint _may_miss_write
     cdef unsigned long long _bypasses
-    cdef tuple _pending
+    cdef tuple _pending, _refills
     cdef dict _readers
 
     cpdef add_reader(self, pid, uid)

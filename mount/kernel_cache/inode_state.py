@@ -18,6 +18,10 @@ CHANGES, CACHES, MAPS = 1, 2, 4
 """Capabilities of an open handle: it has write access; it writes through the page cache; it allows writable mmap."""
 READERS_MAX = 64
 """Maximum number of threads that are remembered as readers of one file."""
+REFILLS_MAX = 256
+"""Number of recent READs that a cached write can check for pages that it has left wrong."""
+_NO_GAP = 2**63 - 1
+"""Offset that is past the end of every file."""
 
 
 class CachedInode:
@@ -151,6 +155,11 @@ class CachedInode:
         if self._size is not None:
             self._size.inode_lock_seen()
 
+    def count_invalidation(self, change: int) -> None:
+        """Record the start (1) or the end (-1) of an invalidation of the file's pages."""
+        self.size_state().pages_dropped()
+        self.pages().count_invalidation(change, self.cached_writers > 0)
+
     def lock_revoked(self) -> None:
         """Record that the node has lost the cluster lock, and that the kernel has dropped all pages of the file."""
         if self._size is not None:
@@ -197,10 +206,14 @@ class Pages:
         """(reason, start, end) of each request that keeps pages locked."""
         self._readers: dict[int, int] | None = None
         """User ID of each recent reader, by thread ID, oldest first."""
-        self._refills: list[tuple[int, int, int]] | None = None
-        """(start, end, thread ID) of each READ answered since the call to `suspect`; None if not recording."""
-        self._gap_from = 0
-        """Smallest file size passed to `suspect`.  A cached write may have zeroed pages from this offset on."""
+        self._refills: tuple[tuple[int, int, int, int], ...] = ()
+        """(start, end, thread ID, `additions`) of the READs that `filled` has recorded, oldest first."""
+        self._gap_from = _NO_GAP
+        """Smallest size passed to `suspect` since the last cached write; the next may clear pages from there on."""
+        self._invalidations = 0
+        """Number of invalidations in flight."""
+        self._may_miss_write = False
+        """True if an invalidation may have dropped a page that a writer had filled, since the last cached write."""
 
     def add(self, start: int, end: int) -> None:
         """Record that the kernel may have cached a byte range."""
@@ -269,36 +282,62 @@ class Pages:
         """Return True if a READ or a stalled request has locked the partial last page of a file of this size."""
         return self.is_pending(Locked.UNREAD | Locked.STALLED, size, size)
 
-    def suspect(self, size: int) -> None:
-        """Start recording READs, because a cached write that the node has not received yet may corrupt their pages.
+    # Spec 05 §10.6, rule 15.  A cached write changes pages before it sends its WRITE, so a READ that is answered in
+    # between can leave a wrong page in the cache.  Such *refills* are recorded while either of two things is possible:
+    # the writer has copied its data into a page that was then dropped, or it has found a stale size and clears the gap.
 
-        The writer may have copied its data into a page that has since been dropped, so the new page lacks that data.
-        Or it may have found the stale `size`, and will clear the new pages from there on (spec 05 §10.6, rule 15).
-        """
-        if self._refills is None:
-            self._refills = []
-            self._gap_from = size
+    def count_invalidation(self, change: int, has_cached_writer: bool) -> None:
+        """Record the start (1) or the end (-1) of an invalidation, which may drop a page that a writer has filled."""
+        self._invalidations += change
+        assert self._invalidations >= 0
+        if has_cached_writer:
+            self._may_miss_write = True
+
+    def suspect(self, size: int) -> None:
+        """Record that a cached writer may have found the stale `size`, and may clear new pages from there on."""
         self._gap_from = min(self._gap_from, size)
 
     def filled(self, start: int, end: int, pid: int) -> None:
-        """Record that a READ by the thread `pid` was answered.  Does nothing unless `suspect` has started recording."""
-        if self._refills is not None and len(self._refills) < READERS_MAX:
-            self._refills.append((start, end, pid))
+        """Record that a READ by the thread `pid` was answered, if a cached write may leave its pages wrong."""
+        if self._invalidations or self._may_miss_write or self._gap_from < _NO_GAP:
+            self._refills = (*self._refills[1 - REFILLS_MAX :], (start, end, pid, self.additions))
+
+    def forget_refills(self, start: int, end: int, additions: int) -> None:
+        """Forget the refills that an invalidation of a byte range has dropped again.
+
+        additions: value of that attribute when the invalidation began
+        """
+        refills = []
+        for read_start, read_end, reader, read_additions in self._refills:
+            dropped = [(start, end)] if read_additions <= additions else []
+            for at, length in outside(read_start, read_end, dropped):
+                refills.append((at, at + length, reader, read_additions))
+        self._refills = tuple(refills)
 
     def take_suspects(self, start: int, end: int, pid: int) -> list[tuple[int, int]]:
-        """Stop recording READs, and return the (start, end) ranges that a cached write may have left wrong.
+        """Forget all refills, and return the (start, end) ranges that a cached write may have left wrong.
 
-        A range is included if a thread other than `pid` has read it since `suspect`, and it lies within the write or
-        between the old EOF and the write.
+        A range is included if a thread other than `pid` has refilled it, and it lies within the write or between the
+        old EOF and the write.
         """
-        refills = self._refills or []
-        self._refills = None
+        refills = self._refills
         first = min(start, self._gap_from)
+        self._refills = ()
+        self._gap_from = _NO_GAP
         return [
             (max(read_start, first), min(read_end, end))
-            for read_start, read_end, reader in refills
+            for read_start, read_end, reader, _ in refills
             if read_start < end and first < read_end and not 0 < reader == pid
         ]
+
+    def writes_received(self) -> None:
+        """Record that no cached writer has filled a page without sending it, so past invalidations no longer matter.
+
+        This holds while the caller of a pending request has the inode lock, and will not fill pages before the reply.
+        """
+        self._may_miss_write = False
+        if self._gap_from == _NO_GAP:
+            self._refills = ()
 
     def add_reader(self, pid: int, uid: int) -> None:
         """Remember a thread that may be reading cached pages.  Only the latest `READERS_MAX` are kept."""

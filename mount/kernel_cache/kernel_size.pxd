@@ -12,7 +12,7 @@ cdef class KernelSize:
     cdef long long _low, _high, _promised, _hidden_from, _write_end, _set_size, _set_cut, _growing
     cdef long long _writer, _failed_writer, _drops, _drops_awaited, _growth_kept, _owed
     cdef int _doomed, _hiding, _cached_writers, _writes
-    cdef bint _has_lock, _is_inode_locked, _is_changing
+    cdef bint _has_lock, _is_inode_locked, _is_changing, _may_drop_pages
     cdef tuple _probes
     cdef object _locker, _access
 
@@ -26,7 +26,7 @@ cdef class KernelSize:
     cpdef attributes_answered(self, long long size)
     cpdef thread_seen(self, long long thread)
     cpdef set_ended(self)
-    cpdef write_arrived(self, long long thread)
+    cpdef write_arrived(self, long long thread, bint is_direct)
     cpdef written(self, long long size, long long end, bint may_be_async)
     cpdef write_answered(self, bint has_hidden, bint has_failed)
     cdef _write_ended(self)

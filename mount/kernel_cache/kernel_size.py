@@ -154,6 +154,11 @@ class KernelSize:
         """Counter that advances whenever the kernel may drop or clear pages that a reader still holds."""
         self._drops_awaited = 0
         """Value of `_drops` at the start of the latest completed grace period (rule 17)."""
+        self._may_drop_pages = False
+        """True if a direct write or a punch has arrived since the last cached write.
+
+        The kernel removes the pages in the range of such a call by itself, at any time until the call returns.
+        """
 
         # Probes and the kernel's inode lock.
         self._probes: tuple[Probe, ...] = ()
@@ -416,6 +421,10 @@ class KernelSize:
         """Record the start or the end of an invalidation of pages.  The next growth then needs a grace period."""
         self._drops += 1
 
+    def punched(self) -> None:
+        """Record the reply to a punch or a zeroed range, after which the kernel removes the pages in that range."""
+        self._may_drop_pages = True
+
     def readers_ran(self, grace_period: int) -> None:
         """Record the end of a grace period, given its token: no reader still holds a page that was dropped earlier."""
         self._drops_awaited = max(self._drops_awaited, grace_period)
@@ -493,8 +502,8 @@ class KernelSize:
         self._set_size = 0
         self._set_cut = _NEVER
 
-    def write_arrived(self, thread: int) -> None:
-        """Record the arrival of a program's WRITE.
+    def write_arrived(self, thread: int, is_direct: bool) -> None:
+        """Record the arrival of a program's WRITE, which is either direct or cached.
 
         The kernel splits a large call into several requests, and raises its size only after the last one.  So only a
         WRITE from a different thread proves that the previous call has finished.
@@ -506,6 +515,11 @@ class KernelSize:
             self._failed_writer = 0
         self._writes += 1
         self._writer = thread
+        # Rule 17.  A reader takes the padded last page, and the kernel removes that page at the end of a direct write.
+        # A cached write would extend the file in a new page.  It holds the inode lock, so the removal is complete.
+        if self._may_drop_pages and not is_direct:
+            self._drops += 1
+        self._may_drop_pages = is_direct
 
     def written(self, size: int, end: int, may_be_async: bool) -> None:
         """Record that the data of a WRITE, or a part of it, is now in the file.

@@ -423,15 +423,13 @@ class PageCacheInvalidator:
         edges = {at - at % PAGESIZE for at in (start, end) if at % PAGESIZE}
         found = self._known(ino)
         pages = found.pages()
+        found.size_state().punched()
 
         async def drop_edges() -> None:
             caller = ThreadProgress(pid)
             while not caller.has_returned(pages.is_pending(Locked.UNREAD | Locked.UNWRITTEN, start, end)):
                 await trio.sleep(INVALIDATION_TIMEOUT)
             for at in edges:
-                # Spec 05 §10.6, rule 15.  By now a cached writer may have filled the page, and not sent its WRITE yet.
-                if found.cached_writers:
-                    pages.suspect(found.size_state().low())
                 await self.drop(ino, at, at + PAGESIZE)
 
         if edges:
@@ -607,14 +605,18 @@ class PageCacheInvalidator:
             group.admits_programs = admits_programs
 
     async def _drop(self, pages: _Pieces, dropped: trio.Event) -> None:
+        """Invalidate the ranges, and set `dropped`.  Spec 05 §10.6, rules 15 and 17, rely on these records."""
+        additions = [found.pages().additions for found, *_ in pages]
         for found, *_ in pages:
-            found.size_state().pages_dropped()
+            found.count_invalidation(1)
         try:
             mappable = {ino for found, ino, *_ in pages if found.writers}
             await self.bulk.invalidate([piece[1:] for piece in pages], mappable)
+            for (found, _, start, length), before in zip(pages, additions):
+                found.pages().forget_refills(start, start + length, before)
         finally:
             for found, *_ in pages:
-                found.size_state().pages_dropped()
+                found.count_invalidation(-1)
             dropped.set()
             self._wake()
 

@@ -78,7 +78,7 @@ class Write:
             return 0
         if self.pages:
             return await self._write_back()
-        self.size.write_arrived(request.pid)
+        self.size.write_arrived(request.pid, self.direct)
         try:
             if self.direct and request.flags & os.O_DSYNC:
                 # A synchronous cached write is followed by an FSYNC, which reports lost changes.  A direct one is not,
@@ -104,6 +104,8 @@ class Write:
         finally:
             has_failed = not done and request.flags & os.O_DIRECT != 0
             self.size.write_answered(self._has_hidden, has_failed)
+            if not self.direct:
+                self.cached.writes_received()
             if self._answered is not None:
                 self._answered.set()
 

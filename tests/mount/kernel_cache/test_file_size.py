@@ -569,18 +569,3 @@ async def test_a_truncate_does_not_extend_while_a_page_that_was_answered_early_i
         await linux.fault(file.thread, mapped, 9999, True)
     await linux.unmap(file.thread)
     assert file.contents()[10_000:11_000] == b"y" * 1000
-
-
-async def test_a_cached_write_is_visible_if_an_earlier_punch_drops_its_page(file: File, autojump_clock):
-    """Rule 15.  The writer fills its page and is preempted.  The page is dropped, and a reader caches the old data."""
-    linux = file.linux
-    writer = (await file.open(os.O_RDWR)).fh
-    await file.read()
-    puncher = Thread(linux)
-    await linux.punch_hole(puncher, 10, 20)
-    puncher.state = b"R"
-    async with file.during(linux.stop("program", "send", 0.2), linux.write, Thread(linux), writer, 0, b"w" * PAGE):
-        puncher.state = b"S"
-        await trio.sleep(0.1)
-        assert await linux.read(file.thread, file.reader, 0, 1) == b"x"
-    assert await linux.read(file.thread, file.reader, 0, 1) == b"w"

@@ -291,6 +291,10 @@ def test_a_late_probe_does_not_end_a_read_of_a_file_that_has_grown_again(seed: i
     run_seed(seed, monkeypatch)
 
 
+def test_a_cached_write_after_an_append_exposes_no_padding(monkeypatch: pytest.MonkeyPatch):
+    run_seed(465, monkeypatch)
+
+
 @soak
 @pytest.mark.parametrize("first", range(0, budget(400, 100_000), 100))
 @pytest.mark.slow
