@@ -131,6 +131,8 @@ class KernelSize:
         """Size of the file before the writes counted in `_hiding`.  Replies report no larger size (rule 8)."""
         self.has_shrunk = False
         """True if the kernel's size may have shrunk after an unanswered asynchronous write was submitted (rule 31)."""
+        self._shrunk_from = 0
+        """Size that an asynchronous write may have found before a probe, if more of its requests may follow; or 0."""
 
         # The latest reply with a size that the kernel cannot ignore: SETATTR, or LINK or CREATE of an existing file.
         self.setter = -1
@@ -529,6 +531,9 @@ class KernelSize:
         may_be_async: the write is direct and is not an append
         """
         self.seen(size)
+        # A synchronous write holds the inode lock, so all requests of earlier asynchronous ones have arrived.
+        if self._shrunk_from and (end > self._shrunk_from or not may_be_async) and not self.is_probe_clearing():
+            self._shrunk_from = 0
         # Rule 31.  A program submits an asynchronous write within the kernel's size, and a truncate or a probe then
         # lowers that size.  The write extends the file again, but the kernel's size stays where it is.
         if may_be_async and self.setter >= 0:
@@ -558,7 +563,7 @@ class KernelSize:
             self._hidden_from = _NEVER
         if has_failed:
             self._failed_writer = self._writer
-        if self.has_shrunk and not self._writes and not self.is_probe_clearing():
+        if self.has_shrunk and not self._writes and not self._shrunk_from and not self.is_probe_clearing():
             self.has_shrunk = False
 
     def _write_ended(self) -> None:
@@ -617,6 +622,8 @@ class KernelSize:
         # Even if no WRITE is pending, a program may be about to submit one that has found the old size.
         if probe.cut < self._high:
             self.has_shrunk = True
+            if not self._is_inode_locked:
+                self._shrunk_from = max(self._shrunk_from, self._ceiling())
         self._may_fall_to(probe.cut)
         return probe.cut
 

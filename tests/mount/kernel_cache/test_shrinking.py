@@ -206,3 +206,16 @@ async def test_an_asynchronous_write_extends_a_file_after_a_probe(file: File, au
         assert await linux.fstat(Thread(linux)) == 100
     mapped = (await file.open()).fh
     assert await linux.fault(file.thread, mapped, PAGE) == b"w"
+
+
+async def test_a_large_asynchronous_write_extends_a_file_after_a_probe(file: File, autojump_clock):
+    """Rule 31.  Linux splits the write, and the node answers the first request before it receives the second."""
+    linux = file.linux
+    flags = os.O_WRONLY | os.O_DIRECT
+    writer = (await file.open(flags)).fh
+    await file.resize_elsewhere(100)
+    assert await linux.fstat(Thread(linux)) == 100
+    for offset in (0, PAGE):
+        await file.thread.request("write", writer, offset, b"w" * PAGE, flags)
+    mapped = (await file.open()).fh
+    assert await linux.fault(file.thread, mapped, PAGE) == b"w"
