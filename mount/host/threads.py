@@ -52,15 +52,17 @@ _POPULATING = {
 }
 """Numbers of the system calls that can prefault pages: mmap, mremap, mlock, mlockall, mlock2 and remap_file_pages."""
 _UNDER_INODE_LOCK = {
-    "x86_64": (8, 188, 189, 190, 197, 198, 199, 280, 463, 466),
-    **dict.fromkeys(("aarch64", "riscv64", "loongarch64"), (62, 5, 6, 7, 14, 15, 16, 88, 463, 466)),
-    "ppc64le": (19, 140, 209, 210, 211, 218, 219, 220, 304, 463, 466),
-    "s390x": (19, 224, 225, 226, 233, 234, 235, 315, 463, 466),
+    "x86_64": (8, 190, 199),
+    **dict.fromkeys(("aarch64", "riscv64", "loongarch64"), (62, 7, 16)),
+    "ppc64le": (19, 140, 211, 220),
+    "s390x": (19, 226, 235),
 }
-"""Numbers of the system calls that request the attributes of a regular file only while they hold its inode lock.
+"""Numbers of the system calls that request the attributes of their descriptor's file only under its inode lock.
 
-lseek(2) needs the size for SEEK_END.  utimensat(2) and the variants of setxattr(2) and removexattr(2) need the mode.
+lseek(2) needs the size for SEEK_END.  fsetxattr(2) and fremovexattr(2) need the mode.
 """
+_UTIMENSAT = {"x86_64": 280, "aarch64": 88, "riscv64": 88, "loongarch64": 88, "ppc64le": 304, "s390x": 315}
+"""System call number of utimensat(2), by architecture.  Without a path, it is like those in `_UNDER_INODE_LOCK`."""
 _LIBC = ctypes.CDLL(None)
 _AT_STATX_DONT_SYNC = 0x4000
 _STATX_INO = 0x100
@@ -152,21 +154,37 @@ async def system_call(tid: int) -> bytes:
     return call
 
 
-async def holds_inode_lock(tid: int) -> bool:
-    """Return True if a thread that is waiting for the GETATTR of a regular file is known to hold its inode lock.
+async def holds_inode_lock(tid: int, device: str, ino: int) -> bool:
+    """Return True if a thread that waits for a GETATTR of file `ino` on `device` is known to hold its inode lock.
 
     The result is False if /proc does not show the thread's system call within `PATIENCE` seconds.
     """
-    call = b""
     with trio.move_on_after(PATIENCE):
         call = await system_call(tid)
+        return await in_own_thread(lambda: _locks_file(tid, call, device, ino))
+    return False
+
+
+def _locks_file(tid: int, call: bytes, device: str, ino: int) -> bool:
+    """Return True if `call`, a result of `system_call`, requests a file's attributes only under its lock.  Blocks.
+
+    The call must name the file by a descriptor.  A path or another descriptor may lead to a stacked filesystem such as
+    overlayfs, which locks its own inode, and then checks permissions on the underlying file or copies it up.
+    """
     if not call[:1].isdigit() or not _has_own_proc():
         return False
-    number, *_, stack_pointer, _ = call.split()
-    # A 32-bit program numbers its calls differently: its fstat64(2) would pass for removexattr(2).  Kernel threads and
-    # the workers of io_uring are not in a system call at all, and have no stack pointer.
-    is_native = int(stack_pointer, 16) >= 1 << 32
-    return is_native and int(number) in _UNDER_INODE_LOCK.get(os.uname().machine, ())
+    number, descriptor, path, *_, stack_pointer, _ = call.split()
+    # A 32-bit program numbers its calls differently.  Kernel threads and the workers of io_uring are not in a system
+    # call at all, and have no stack pointer.
+    if int(stack_pointer, 16) < 1 << 32:
+        return False
+    machine = os.uname().machine
+    is_futimens = int(number) == _UTIMENSAT.get(machine) and int(path, 16) == 0
+    if is_futimens or int(number) in _UNDER_INODE_LOCK.get(machine, ()):
+        with suppress(OSError):
+            file = _file(tid, int(descriptor, 16))
+            return (f"{file.major}:{file.minor}", file.ino) == (device, ino)
+    return False
 
 
 def maps_writably(tid: int, device: str, ino: int) -> bool | None:

@@ -98,6 +98,7 @@ class FileSizes:
     """Synchronizer that keeps the kernel's sizes of open files correct.  Use it from a single event loop.
 
     known: returns the state of an inode, creating it if necessary
+    device: MAJOR:MINOR of the mount
     """
 
     def __init__(
@@ -106,11 +107,13 @@ class FileSizes:
         known: Callable[[int], CachedInode],
         pages: PageCacheInvalidator,
         notifications: BlockingNotifications,
+        device: str,
     ) -> None:
         self._client = client
         self._known = known
         self._pages = pages
         self._notifications = notifications
+        self._device = device
         self._probers: dict[int, _Prober] = {}
         """Running probes, by thread ID."""
         self._slow_users: dict[int, float] = {}
@@ -140,7 +143,7 @@ class FileSizes:
                     # Rule 10.  The lock may be held by this very caller, or by a writer that was preempted after it
                     # filled the last page.  Waiting cannot distinguish the two, but the caller's system call can.
                     may_hold_lock = False
-                    holds_lock = await holds_inode_lock(pid)
+                    holds_lock = await holds_inode_lock(pid, self._device, inode.ino)
                     if holds_lock:
                         size.inode_locked()
                         self._wake()

@@ -106,12 +106,13 @@ class KernelInodeCache:
 
     Use it from a single event loop.
 
+    device: MAJOR:MINOR of the mount
     pages: invalidates cached file data
     sizes: keeps the kernel's file sizes correct
     growth: exchanges new file sizes with other nodes
     """
 
-    def __init__(self, client: VolumeClient, notifications: Notifications) -> None:
+    def __init__(self, client: VolumeClient, notifications: Notifications, device: str = "") -> None:
         self._client = client
         self._notifications = notifications
         self._inodes: dict[int, CachedInode] = {}
@@ -129,7 +130,7 @@ class KernelInodeCache:
         self._follow_ups = FollowUps(self._blocking_notifications, self._listings)
         self._unused = InodePruning(client, self._inodes, notifications)
         self.pages = PageCacheInvalidator(client, self.known, self._inodes, self._blocking_notifications)
-        self.sizes = FileSizes(client, self.known, self.pages, self._blocking_notifications)
+        self.sizes = FileSizes(client, self.known, self.pages, self._blocking_notifications, device)
         self.growth = GrowthAnnouncer(client, self._inodes, self.sizes)
         self.watched: set[int] = set()
         """Files whose dentries the kernel must not cache, because requests are waiting for their offline data."""

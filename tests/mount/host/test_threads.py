@@ -52,15 +52,25 @@ def test_a_write_is_told_from_a_truncate_on_each_architecture(monkeypatch, machi
 @pytest.mark.parametrize(
     ("call", "holds"),
     [
-        (b"8 0x3 0x0 0x2 0x0 0x0 0x0 0x7ffc12345678 0x7f0012345678\n", True),
-        (b"0 0x3 0x0 0x2 0x0 0x0 0x0 0x7ffc12345678 0x7f0012345678\n", False),
-        (b"197 0x3 0xffd01234 0x0 0x0 0x0 0x0 0xffd01200 0xf7f01234\n", False),
-        (b"-1 0x7ffc12345678 0x7f0012345678\n", False),
-        (b"", False),
+        ("8 {fd} 0x0 0x2 0x0 0x0 0x0 0x7ffc12345678 0x7f0012345678\n", True),
+        ("8 {other} 0x0 0x2 0x0 0x0 0x0 0x7ffc12345678 0x7f0012345678\n", False),
+        ("280 {fd} 0x0 0x0 0x0 0x0 0x0 0x7ffc12345678 0x7f0012345678\n", True),
+        ("280 {fd} 0x5000 0x0 0x0 0x0 0x0 0x7ffc12345678 0x7f0012345678\n", False),
+        ("188 0x5000 0x6000 0x0 0x0 0x0 0x0 0x7ffc12345678 0x7f0012345678\n", False),
+        ("0 {fd} 0x0 0x2 0x0 0x0 0x0 0x7ffc12345678 0x7f0012345678\n", False),
+        ("199 {fd} 0xffd01234 0x0 0x0 0x0 0x0 0xffd01200 0xf7f01234\n", False),
+        ("-1 0x7ffc12345678 0x7f0012345678\n", False),
+        ("", False),
     ],
-    ids=["lseek", "read", "32-bit fstat", "page fault", "hidden"],
+    ids=["lseek", "another file", "futimens", "utimensat", "setxattr", "read", "32-bit", "page fault", "hidden"],
 )
-async def test_only_a_recognized_system_call_counts_as_holding_the_inode_lock(call: bytes, holds: bool, monkeypatch):
-    monkeypatch.setattr(threads, "_read", lambda tid, name: call)
-    monkeypatch.setattr(os, "uname", lambda: SimpleNamespace(machine="x86_64"))
-    assert await threads.holds_inode_lock(1) is holds
+async def test_only_a_recognized_system_call_counts_as_holding_the_inode_lock(call: str, holds: bool, monkeypatch):
+    """Through overlayfs, a call on a path or on another file sends a GETATTR without the lock of our inode."""
+    with open(__file__, "rb") as file, open(threads.__file__, "rb") as other:
+        line = call.format(fd=hex(file.fileno()), other=hex(other.fileno())).encode()
+        status = os.fstat(file.fileno())
+        device = f"{os.major(status.st_dev)}:{os.minor(status.st_dev)}"
+        monkeypatch.setattr(threads, "_read", lambda tid, name: line)
+        monkeypatch.setattr(os, "uname", lambda: SimpleNamespace(machine="x86_64"))
+        assert await threads.holds_inode_lock(os.getpid(), device, status.st_ino) is holds
+        assert not await threads.holds_inode_lock(os.getpid(), "0:0", status.st_ino)

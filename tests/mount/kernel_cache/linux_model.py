@@ -115,7 +115,7 @@ class Linux(FileInode):
             return b""
         return b"\nState:\t" + thread.state if name == "status" else b"%d" % thread.nanoseconds
 
-    async def holds_inode_lock(self, tid: int) -> bool:
+    async def holds_inode_lock(self, tid: int, device: str, ino: int) -> bool:
         """Return True if /proc shows that a thread is in lseek(2)."""
         thread = self.threads[tid]
         await thread.preempt()
