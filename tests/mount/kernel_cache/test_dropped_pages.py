@@ -49,16 +49,17 @@ async def test_a_cached_write_exposes_no_padding_in_a_page_that_a_punch_has_remo
     """Rule 17.  The punch covers the whole last page, so Linux removes it without any invalidation by the node."""
     linux = file.linux
     writer = (await file.open(os.O_RDWR)).fh
+    await linux.write(file.thread, writer, 10_000, b"x")  # takes the grace period for the append that made the file
 
     async def read() -> None:
-        assert await read_and_sleep(file, 9999, 10) in (b"x", b"\0", b"xw", b"\0w")
+        assert await read_and_sleep(file, 10_000, 10) in (b"x", b"\0", b"xw", b"\0w")
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(linux.punch_hole, Thread(linux), 2 * PAGE, 3 * PAGE)
         await linux.stop("program", "truncate_pages", GRACE / 2).wait()
         nursery.start_soon(read)
         await linux.stop("reader", "copy", GRACE * 0.9).wait()
-        await linux.write(Thread(linux), writer, 10_000, b"w")
+        await linux.write(Thread(linux), writer, 10_001, b"w")
 
 
 @pytest.mark.parametrize("kind", ["direct", "cached"])
@@ -145,9 +146,9 @@ async def test_a_cached_write_does_not_wait_for_a_page_that_was_read_and_dropped
     writer = (await file.open(os.O_RDWR)).fh
     for _ in range(2):
         await read_and_sleep(file, 0, 10_000)
-        await file.resize_elsewhere(10_000)
+        await file.append()
     with trio.fail_after(pages.LONGEST_HOLD_BACK / 2):
-        await file.linux.write(file.thread, writer, 0, b"w")
+        await file.linux.write(file.thread, writer, 9000, b"w")
 
 
 async def test_a_cached_write_does_not_wait_for_a_page_that_a_truncate_has_removed(file: File, autojump_clock):
