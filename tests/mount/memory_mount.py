@@ -63,7 +63,7 @@ async def serve(fuse: int) -> None:
     kind = OlderKernel if "older-kernel" in sys.argv else Notifications
     attached = KernelConnection(sys.argv[1], fuse, mounted_at(sys.argv[1]).device)
     notifications = kind(fuse, attached.drop_unused, attached.probe_size)
-    cache = KernelInodeCache(client, notifications)
+    cache = KernelInodeCache(client, notifications, attached.device)
     root = RootDirectory(client.world.inode(1))
 
     def log(level: int, text: str) -> None:
