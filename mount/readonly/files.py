@@ -82,7 +82,7 @@ class ReadOnlyFiles(RefusingChanges):
         self._prefetcher = Prefetcher(self.buffers, reader.read)
         self.waiters = DataWaiters()
         self._sizes: dict[int, KernelFileSize] = {}
-        self.stale_pages = StalePages(reader, self._sizes)
+        self.stale_pages = StalePages(reader, self._sizes, self.waiters)
 
     @property
     def keeps_listings(self) -> bool:
