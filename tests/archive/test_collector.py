@@ -33,6 +33,11 @@ def condemned_pack(model: ArchiveModel) -> str:
     return pack
 
 
+def grow_old(model: ArchiveModel) -> None:
+    """Make the archive older than `keep-deleted`.  A younger one condemns nothing, whatever its references are."""
+    model.let_days_pass(0, KEEP_DELETED + 1)
+
+
 def collect_after(model: ArchiveModel, days: float, **options: bool) -> collector.Collected:
     model.let_pass(days * DAY)
     return collector.collect(model.volume, **options)
@@ -48,6 +53,7 @@ def test_the_pack_of_an_existing_file_is_never_deleted(model: ArchiveModel):
 
 
 def test_the_pack_of_a_deleted_file_stays_for_keep_deleted(model: ArchiveModel):
+    grow_old(model)
     pack = deleted_pack(model)
     model.let_days_pass(2, 2, KEEP_DELETED - 5)
     assert pack in model.store.data
@@ -75,6 +81,7 @@ def test_a_condemned_pack_is_kept_if_it_is_referenced_again(model: ArchiveModel)
 
 
 def test_a_pack_is_not_deleted_during_its_upload(model: ArchiveModel):
+    grow_old(model)
     ino = model.write("a")
     with model.host.once("after put packs/", lambda: model.let_days_pass(0, 2, 2)):
         model.copy([ino])
