@@ -293,11 +293,12 @@ class BlockingNotifications:
 
         await offload(start, limiter=self._unlimited, tier=Tier.BACKGROUND)
 
-    async def begin_invalidation(self, ino: int, start: int, length: int) -> None:
-        """Start to invalidate pages of a file.  Returns when the invalidation has finished or is blocked on a page."""
+    async def begin_invalidation(self, ino: int, start: int, length: int) -> bool:
+        """Start to invalidate pages of a file.  Return True when it has finished, or False when it blocks on a page."""
         async with self._beginning:
             with trio.move_on_after(_BLOCKED_TIMEOUT) as scope:
                 await self._watched(lambda _: self._notifications.invalidate_pages(ino, start, length), scope.cancel)
+        return not scope.cancelled_caught
 
     async def _watched(self, function: Callable[[int], Probed | None], blocked: Callable[[], None]) -> Probed | None:
         """Run `function` in a thread, passing it the thread's ID.  Call `blocked` once if that thread blocks."""

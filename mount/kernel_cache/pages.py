@@ -399,20 +399,48 @@ class PageCacheInvalidator:
 
         `suspects` is the result of `Pages.take_suspects`.
         """
-        dropped = trio.Event()
-
-        async def drop() -> None:
-            for suspect in suspects:
-                await self.drop(ino, *suspect)
-            self.stale_ranges.dropped(ino, dropped)
-            dropped.set()
-
-        self.stale_ranges.written(ino, dropped, start, end)
-        self.defer(drop)
-        # If a suspect page has since been replaced, the writer keeps the new page locked until we reply.  The
-        # invalidation then cannot finish, hence the timeout.
+        # A writer keeps a partly written last page locked until we reply, unless that page is valid.  Its invalidation
+        # would then wait for the reply, so it runs separately.  Otherwise the other pages would still count as stale
+        # after the reply, and a store to one of them would not be written back.
+        last_page = (end - 1) // PAGESIZE * PAGESIZE
+        is_partial = start > last_page or end < last_page + PAGESIZE
+        split = last_page if is_partial else end
+        before_split = [(at, min(stop, split)) for at, stop in suspects if at < split]
+        others_dropped = trio.Event()
         with trio.move_on_after(LONGEST_HOLD_BACK, shield=True):
+            if before_split:
+                self.stale_ranges.written(ino, others_dropped, min(start, split), split)
+                self.defer(partial(self._drop_stale, ino, before_split, others_dropped))
+            if any(stop > split for _, stop in suspects):
+                await self._drop_last_page(ino, max(start, split), end)
+            if before_split:
+                await others_dropped.wait()
+
+    async def _drop_last_page(self, ino: int, start: int, end: int) -> None:
+        """Invalidate the page that a pending cached write has partly filled.  Return early if the writer holds it."""
+        found = self._known(ino)
+        page = start - start % PAGESIZE
+        dropped = trio.Event()
+        self.stale_ranges.written(ino, dropped, start, end)
+        found.count_invalidation(1)
+        has_finished = False
+        try:
+            has_finished = await self._notifications.begin_invalidation(ino, page, PAGESIZE)
+        finally:
+            found.count_invalidation(-1)
+            if has_finished:
+                self.stale_ranges.dropped(ino, dropped)
+            else:
+                self.defer(partial(self._drop_stale, ino, [(page, end)], dropped))
+        # If a READ or a write-back blocks the invalidation, the writer does not hold the page, which may be valid.
+        if not has_finished and found.pages().is_pending(Locked.UNREAD | Locked.UNWRITTEN, page, end):
             await dropped.wait()
+
+    async def _drop_stale(self, ino: int, ranges: list[tuple[int, int]], dropped: trio.Event) -> None:
+        """Invalidate (start, end) ranges.  Then set `dropped`, and forget the stale range that is recorded under it."""
+        await self._drop_ranges(ino, ranges)
+        self.stale_ranges.dropped(ino, dropped)
+        dropped.set()
 
     def will_clear(self, ino: int, start: int, end: int, pid: int) -> None:
         """Record that the thread `pid` will clear a cached byte range after the reply that is about to be sent.

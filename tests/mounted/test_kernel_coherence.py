@@ -12,6 +12,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -92,6 +93,24 @@ def test_a_call_that_holds_the_inode_lock_gets_the_size_of_a_shrunk_file_promptl
                 os.setxattr(file.fileno(), "user.name", b"value")
             assert file.seek(0, os.SEEK_END) == size
             assert time.monotonic() - begun < PATIENCE
+
+
+def test_a_store_survives_after_a_write_whose_last_page_was_evicted(mount: MemoryMount):
+    """Spec 05 §10.6, rule 15.  The writer keeps that page locked, which must not delay the drop of the other pages."""
+    page = mmap.PAGESIZE
+    path, ino = make(mount, "file", "o" * 16 * page)
+    with open(path, "r+b", buffering=0) as file, mmap.mmap(file.fileno(), 0) as mapping, ThreadPoolExecutor(1) as other:
+        fd = file.fileno()
+        os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_RANDOM)
+        for _ in range(4):
+            other_mount(mount, ino, "write", ino, 10 * page, "x")
+            for offset in (page, 0):
+                other.submit(os.pread, fd, 10, offset).result()
+            os.posix_fadvise(fd, page, page, os.POSIX_FADV_DONTNEED)
+            os.pwrite(fd, b"w" * (page + 100), 0)
+            mapping[:4] = b"mmap"
+            other_mount(mount, ino, "write", ino, 10 * page, "x")  # writes the page back, and drops it
+            assert os.pread(fd, 5, 0) == b"mmapw"
 
 
 def test_a_read_during_an_append_elsewhere_returns_the_old_data(mount: MemoryMount):

@@ -144,6 +144,15 @@ class Linux(FileInode):
 
         await self._in_thread("invalidate", run)
 
+    async def begin_invalidation(self, ino: int, start: int, length: int) -> bool:
+        async def run(thread: Thread) -> None:
+            self.invalidate_attributes(ino)
+            await self.invalidate(thread, start, start + length)
+
+        with trio.CancelScope() as scope:
+            await self._in_thread("invalidate", run, scope.cancel)
+        return not scope.cancelled_caught
+
     async def grow(self, ino: int, size: int) -> None:
         async def run(thread: Thread) -> None:
             if size > self.size:

@@ -166,8 +166,19 @@ async def test_the_invalidation_by_one_cached_write_causes_none_by_the_next(file
     linux = file.linux
     writer = (await file.open(os.O_RDWR)).fh
     await file.resize_elsewhere(10_000)
-    with mock.patch.object(linux, "invalidate_pages", wraps=linux.invalidate_pages) as invalidate:
+    with mock.patch.object(linux, "invalidate", wraps=linux.invalidate) as invalidate:
         for _ in range(3):
             await read_and_sleep(file, 0, 1)
             await linux.write(file.thread, writer, 0, b"w")
     assert invalidate.call_count == 1
+
+
+async def test_a_cached_write_does_not_wait_for_a_page_that_linux_has_evicted(file: File, autojump_clock):
+    """Rule 15.  The node cannot know of the eviction, and the writer keeps the new page locked until the reply."""
+    writer = (await file.open(os.O_RDWR)).fh
+    await file.resize_elsewhere(10_000)
+    await read_and_sleep(file, 0, 1)
+    del file.linux.pages[0]
+    with trio.fail_after(pages.LONGEST_HOLD_BACK / 2):
+        await file.linux.write(file.thread, writer, 0, b"w")
+    assert await read_and_sleep(file, 0, 2) == b"wx"
