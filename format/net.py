@@ -87,6 +87,7 @@ class GreetingFlag(IntFlag):
     NONE = 0
     FAREWELL = 1
     QUORUM = 2
+    COMMITS = 1 << 51
     RECALLS = 1 << 52
     TRIM = 1 << 53
     FAULTS = 1 << 54
@@ -110,6 +111,7 @@ EXTENSIONS = (
     | GreetingFlag.FAULTS
     | GreetingFlag.TRIM
     | GreetingFlag.RECALLS
+    | GreetingFlag.COMMITS
 )
 """The extensions that a client offers in its greeting.  The server replies with the subset it supports (spec 07 §3)."""
 

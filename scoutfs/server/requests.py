@@ -48,7 +48,8 @@ class VolumeRequests:
     sync: asks a node to commit its transaction
     data_size: returns the current size of the data device in bytes
     merge_wait_ms: see `MERGE_WAIT_DEFAULT_MS`
-    own_rid: rid of the server's own node, for which COMMIT_LOG_TREES also opens the next transaction
+    own_rid: rid of the server's own node, which leaves the flush of its metadata to the server
+    shares_commits: returns True if a node has greeted with the extension COMMITS (spec 07 §3.9)
     """
 
     def __init__(
@@ -58,6 +59,7 @@ class VolumeRequests:
         data_size: Callable[[], int],
         merge_wait_ms: Callable[[], int] = lambda: MERGE_WAIT_DEFAULT_MS,
         own_rid: int | None = None,
+        shares_commits: Callable[[int], bool] = lambda rid: False,
     ) -> None:
         self.recovered = trio.Event()
         """Event set when lock recovery is complete.  New transactions wait for it, so their seqs exceed every lock's.
@@ -71,6 +73,7 @@ class VolumeRequests:
         self._data_size = data_size
         self._merge_wait_ms = merge_wait_ms
         self._own_rid = own_rid
+        self._shares_commits = shares_commits
         self._announced: _OwnCommit | None = None
         """The commit that our own node has announced but not yet requested."""
         self._failed_flushes = 0
@@ -209,18 +212,27 @@ class VolumeRequests:
     async def commit_log_trees(self, rid: int, payload: bytes) -> bytes:
         """Commit a node's transaction by recording the `LogTrees` that it has written.
 
-        For our own node, the response doubles as the response to the next GET_LOG_TREES.  It is empty if the node has
-        to send that request after all.
+        With the extension COMMITS, the same server commit opens the node's next transaction, and the response doubles
+        as the response to GET_LOG_TREES.  It is empty if the node has to send that request after all.
         """
+        self._delaying_merge = tuple(awaited for awaited in self._delaying_merge if awaited[0] != rid)
         if rid != self._own_rid or not self.recovered.is_set():
-            await self._volume.change(lambda volume: commit_transaction(volume, rid, LogTrees.parse(payload)))
-            return b""
+            # Parse inside the change, because it modifies the parsed item and may run more than once.
+            committed = self._volume.begin(lambda volume: commit_transaction(volume, rid, LogTrees.parse(payload)))
+            opened = self._volume.begin(partial(open_ahead, rid=rid)) if self._may_open_ahead(rid) else None
+            await committed.result()
+            return b"" if opened is None else await _next_transaction(opened)
         try:
             return await self._commit_own(payload)
         except ScoutfsError:
             # The node will now rewrite all its blocks, so earlier flush failures no longer matter.
             self._failed_flushes = self._volume.reader.device.health.failed_flushes
             raise
+
+    def _may_open_ahead(self, rid: int) -> bool:
+        """Return True unless the node's next transaction has to go through the waits of `get_log_trees`."""
+        is_blocked = not self.recovered.is_set() or self._reopened is not None
+        return self._shares_commits(rid) and not is_blocked and rid not in self._recalls
 
     async def _commit_own(self, payload: bytes) -> bytes:
         announced, self._announced = self._announced, None
@@ -358,11 +370,16 @@ class _OwnCommit:
         Raises ScoutfsError if the commit fails.
         """
         await self.committed.result()
-        try:
-            found = await self.opened.result()
-        except ScoutfsError:
-            return b""  # the node's GET_LOG_TREES will hit the same error and report it
-        return found.item if found is not None and found.is_drained else b""
+        return await _next_transaction(self.opened)
+
+
+async def _next_transaction(opened: Pending[Opened | None]) -> bytes:
+    """Wait for `open_ahead`, and return the new transaction's `LogTrees`, or b"" if the node must request it."""
+    try:
+        found = await opened.result()
+    except ScoutfsError:
+        return b""  # the node's GET_LOG_TREES will hit the same error and report it
+    return found.item if found is not None and found.is_drained else b""
 
 
 def _stable_seq(volume: ServerVolume) -> int:

@@ -95,7 +95,9 @@ class Service:
         self._may_fence = surroundings.may_fence
         self._test_storage = surroundings.test_storage
         self._locks = LockAndOmapService(volume.seqs, clients.recorded, self._session)
-        self._requests = VolumeRequests(volume, self._ask_to_commit, data_size, merge_wait_ms, own_rid)
+        self._requests = VolumeRequests(
+            volume, self._ask_to_commit, data_size, merge_wait_ms, own_rid, self._shares_commits
+        )
         self._dispatcher = RequestDispatcher(
             volume=self._requests,
             locks=self._locks,
@@ -128,6 +130,7 @@ class Service:
         )
         self._history = FaultHistory()
         self._connections: dict[int, Connection] = {}  # each node's newest connection
+        self._extensions: dict[int, GreetingFlag] = {}  # the answer to each node's last greeting
         self._rids: dict[Connection, int] = {}  # all accepted connections, including replaced ones still closing
         self._recording: list[int] = []  # new nodes whose records are being written, one entry per greeting
         self._leaving: list[Farewell] = []  # nodes that may leave but have not been reclaimed yet
@@ -318,6 +321,7 @@ class Service:
         shared = Greeting.parse(frame.payload).flags & EXTENSIONS
         if not shared:
             record_kernel_host(self._volume, connection.peer.address, self._log)
+        self._extensions[rid] = shared
         answer = Greeting(clients.fsid, clients.fmt_vers, clients.term, rid, shared)
         connection.greet(greeting_response(frame.header, answer.build()))
         if welcome.first_contact:
@@ -332,6 +336,9 @@ class Service:
     def _session(self, rid: int) -> ServerSession | None:
         client = self.clients.clients.get(rid)
         return None if client is None else client.session
+
+    def _shares_commits(self, rid: int) -> bool:
+        return GreetingFlag.COMMITS in self._extensions.get(rid, GreetingFlag.NONE)
 
     def _ask_to_commit(self, rid: int) -> None:
         self._locks.ask_to_commit(rid)
@@ -458,6 +465,7 @@ class Service:
         keeps running, because the next server would hit the same damaged block and no node could use the volume.
         """
         self._authority.forget(rid)
+        self._extensions.pop(rid, None)
         self._locks.leave(rid)
         self._wake_all()
         try:

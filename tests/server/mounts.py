@@ -74,10 +74,18 @@ class Server:
         self.seqs = itertools.count(1 + seed * 1_000_000)
         self.mounts: set[int] = set()
         self.synced: list[int] = []
+        self.extended: set[int] = set()
+        """Nodes that have the extension COMMITS."""
         transactions = OpenTransactions(self.device_volume, lambda: len(self.mounts), self.seqs.__next__)
         self.volume = GroupCommit(transactions, run_here)
         data = self.device_volume.data
-        self.requests = VolumeRequests(self.volume, self.synced.append, lambda: data.size, own_rid=own_rid)
+        self.requests = VolumeRequests(
+            self.volume,
+            self.synced.append,
+            lambda: data.size,
+            own_rid=own_rid,
+            shares_commits=self.extended.__contains__,
+        )
         self.requests.recovered.set()
 
     @asynccontextmanager

@@ -142,8 +142,9 @@ async def test_a_repeated_get_log_trees_returns_the_open_transaction(autojump_cl
         assert mount.trees == first
 
 
-async def test_the_commit_of_our_own_node_opens_its_next_transaction(autojump_clock: MockClock) -> None:
-    async with Server(images(), own_rid=1).running() as server:
+async def test_a_commit_opens_the_next_transaction_only_with_the_extension(autojump_clock: MockClock) -> None:
+    async with Server(images()).running() as server:
+        server.extended.add(1)
         own, other = [await server.mounted(rid) for rid in (1, 2)]
         for mount, commits in ((own, 1), (other, 2)):
             await mount.begin()
@@ -159,7 +160,8 @@ async def test_the_commit_of_our_own_node_opens_its_next_transaction(autojump_cl
 
 
 async def test_no_transaction_is_opened_ahead_if_a_merge_is_due(autojump_clock: MockClock) -> None:
-    async with Server(images(), own_rid=1).running() as server:
+    async with Server(images()).running() as server:
+        server.extended.add(1)
         own, other = [await server.mounted(rid) for rid in (1, 2)]
         await own.begin()
         await other.begin()
@@ -172,8 +174,28 @@ async def test_no_transaction_is_opened_ahead_if_a_merge_is_due(autojump_clock: 
         assert own.trees.nr == 2, "the first one is merged"
 
 
+@pytest.mark.parametrize("phase", ["recovering", "closing"])
+async def test_no_transaction_is_opened_ahead_while_requests_for_one_wait(
+    autojump_clock: MockClock, phase: str
+) -> None:
+    """During recovery, its seq could be below that of a lock.  A closing server waits for nodes without one."""
+    async with Server(images()).running() as server:
+        server.extended.add(1)
+        node = await server.mounted(1)
+        await node.begin()
+        if phase == "recovering":
+            server.requests.recovered = trio.Event()
+        else:
+            server.requests.set_closing(True)
+        node.write((1,))
+        await node.commit()
+        trees = await server.volume.change(lambda volume: newest(volume, 1))
+        assert trees.get_trans_seq == trees.commit_trans_seq
+
+
 async def test_transactions_are_opened_ahead_during_a_merge(autojump_clock: MockClock) -> None:
-    async with Server(images(), own_rid=1).running() as server:
+    async with Server(images()).running() as server:
+        server.extended.add(1)
         own, other = [await server.mounted(rid) for rid in (1, 2)]
         await other.begin()
         await other.transaction(3)

@@ -374,7 +374,7 @@ class Transactions:
             payload = transaction.written()
         await self._wait_for_server(transaction)
         try:
-            await self._server.ask(Command.COMMIT_LOG_TREES, payload)
+            self._next = await self._server.ask(Command.COMMIT_LOG_TREES, payload)
         except ScoutfsError:
             if self._server.is_abandoned() or not await self._is_recorded(payload):
                 raise

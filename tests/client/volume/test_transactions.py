@@ -94,6 +94,8 @@ class World:
         else:
             self.mount.server.cluster.open(self.mount.rid)
         self.mount.server.cluster.commit()
+        if command is Command.COMMIT_LOG_TREES:
+            return b""
         return LogTrees.build(self.mount.server.cluster.log_trees(self.mount.rid))
 
     async def make(self, name: bytes) -> int:
