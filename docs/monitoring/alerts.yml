@@ -121,7 +121,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.mountpoint }} on {{ $labels.instance }} is not committing its changes"
-          description: "The last commit was {{ $value | humanizeDuration }} ago; a healthy node commits every ten seconds. {{ $labels.mountpoint }}/.scoutfs/waiting has the reason."
+          description: "The last commit was {{ $value | humanizeDuration }} ago; a healthy node commits its changes within ten seconds. {{ $labels.mountpoint }}/.scoutfs/waiting has the reason."
 
       - alert: ScoutfsManyElections
         expr: max by (fsid) (changes(scoutfs_quorum_term[1h])) > 3

@@ -18,7 +18,15 @@ from scoutfs.format.srch import SrchCompact
 from scoutfs.format.superblock import VolumeOptions
 from scoutfs.metadata.stable_seq import stable_seq
 from scoutfs.network.session import PeerRequest, ServerSession
-from scoutfs.server.trees import compaction, lending, log_merge, merge_splicing, mounted_clients, volume_options
+from scoutfs.server.trees import (
+    compaction,
+    idle_nodes,
+    lending,
+    log_merge,
+    merge_splicing,
+    mounted_clients,
+    volume_options,
+)
 from scoutfs.server.trees.data_recall import Recalls
 from scoutfs.server.trees.get_log_trees import Next, Opened, get_log_trees, open_ahead
 from scoutfs.server.trees.group_commit import BlocksOfNode, GroupCommit, Pending
@@ -135,6 +143,15 @@ class VolumeRequests:
             self._has_merged_trees = trio.Event()
             while not await self._volume.change(merge_splicing.free_merged):
                 pass
+
+    async def renew_transactions(self) -> None:
+        """Ask the nodes that skip empty commits to make one whenever it is needed.  Runs until cancelled."""
+        while True:
+            await trio.sleep(idle_nodes.RENEWAL_INTERVAL)
+            with contextlib.suppress(ScoutfsError):  # the next commit of any node reads the same blocks, and reports it
+                for rid in await self._volume.change(idle_nodes.transactions_to_renew):
+                    if self._shares_commits(rid):
+                        self._sync(rid)
 
     async def _change(self, rid: int, make: Callable[[ServerVolume], _Result]) -> _Result:
         """Commit a change that allocates resources to a node.  Raises Declined if the node has left or been fenced."""

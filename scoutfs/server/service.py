@@ -156,6 +156,7 @@ class Service:
             self._authority.fail_if_lost,
             self._answer_farewells,
             self._free_merged_trees,
+            self._requests.renew_transactions,
             partial(advance_generation, self._volume, self._test_storage),
             self._recovery.watch_members,
             self._fence_until_stopped,

@@ -24,7 +24,7 @@ from tests.mounted.test_leases import programs_on
 QUICK = {"scoutfs.server.fencing.client_recovery.RECONNECT_TIMEOUT": 1}
 NO_COMMITS = {
     f"scoutfs.{name}.COMMIT_INTERVAL": 600 for name in ("client.volume.transactions", "mount.session.writable")
-}
+} | {"scoutfs.server.trees.idle_nodes.RENEWAL_INTERVAL": 600}
 PAGE = 4096
 FLOCK = "__import__('fcntl').flock(fd, 6)"
 UNLOCK = "__import__('fcntl').flock(fd, 8)"

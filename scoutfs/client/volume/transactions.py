@@ -27,7 +27,7 @@ from scoutfs.metadata.writer import BlockWriter
 from scoutfs.storage.volume import Volume
 
 COMMIT_INTERVAL = 10.0
-"""Seconds between commits, unless a task requests one earlier."""
+"""Maximum seconds between a change and its commit.  An idle node may skip its commits; see `_may_stay_open`."""
 
 RETRY_PAUSE = 2.0
 """Seconds between a failed request and its retry."""
@@ -71,6 +71,7 @@ class ServerLink:
     wait_usable: waits until the node is connected to a server
     is_abandoned: returns True once the node has been fenced or forcibly unmounted
     own: access to the node's own server, if it can have one
+    asks_for_commits: returns True while the node is connected to a server with the extension COMMITS
     """
 
     def __init__(
@@ -79,11 +80,13 @@ class ServerLink:
         wait_usable: Callable[[], Awaitable[None]],
         is_abandoned: Callable[[], bool],
         own: OwnServer | None = None,
+        asks_for_commits: Callable[[], bool] = lambda: False,
     ) -> None:
         self.ask = ask
         self.wait_usable = wait_usable
         self.is_abandoned = is_abandoned
         self.own = own
+        self.asks_for_commits = asks_for_commits
 
 
 class Transactions:
@@ -111,7 +114,7 @@ class Transactions:
         self.commit_secs = 0.0
         """Total duration of all commits, in seconds."""
         self.committed_at = trio.current_time()
-        """Time of the last commit, or of the node's start if it has not committed yet."""
+        """Time at which the node last committed or found that it had no need to; at first, the time of its start."""
         self.committed_data_blocks = 0
         """Net number of data blocks freed by committed transactions; negative if they allocated more."""
         self.received_data_blocks = 0
@@ -289,6 +292,9 @@ class Transactions:
                             await self._trim.discard(self._lent, self._wanted)
                             self._wanted.set()
                         await self._wanted.wait()
+                    if timer.cancelled_caught and self._may_stay_open():
+                        self.committed_at = trio.current_time()
+                        continue
                     self._counters.add("trans_commit_timer", timer.cancelled_caught)
                     await self._commit()
         except ScoutfsError as error:
@@ -310,6 +316,14 @@ class Transactions:
 
     def _is_unchanged(self) -> bool:
         return self.current is not None and self.data.is_stable and not self.current.has_changes(self._cache)
+
+    def _may_stay_open(self) -> bool:
+        """Return True if the periodic commit is unnecessary (spec 07 §3.9).
+
+        A node that is short of space keeps committing, because only a new transaction shows it what others have freed.
+        """
+        has_space = self.writable_data_blocks is None
+        return self._server.asks_for_commits() and self._trim is None and has_space and self._is_unchanged()
 
     def _wake_committers(self) -> None:
         self._done.set()

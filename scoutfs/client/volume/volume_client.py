@@ -64,7 +64,7 @@ from scoutfs.files.store import (
 from scoutfs.files.versions import is_open
 from scoutfs.format.block import LARGE_BLOCK_SIZE
 from scoutfs.format.keys import KEY_SIZE, Key, Zone
-from scoutfs.format.net import Command
+from scoutfs.format.net import Command, GreetingFlag
 from scoutfs.format.payloads import LockMode, NetCount, NetInodeAlloc, OpenInoMapArgs, parse_payload
 from scoutfs.host.workers import run_in_thread
 from scoutfs.locks.messages import LockMessage, build_recovered, may_read
@@ -157,7 +157,8 @@ class VolumeClient:
         self._cache = ItemCache(reader, self.locks.write_seq)
         self._mutex = MetadataMutex(reader)
         self._roots = RootsRefresher(self._cache, self.locks, self._mutex, client.roots)
-        server = ServerLink(client.ask, client.wait_usable, lambda: client.abandoned, client)
+        asks_for_commits = partial(client.shares, GreetingFlag.COMMITS)
+        server = ServerLink(client.ask, client.wait_usable, lambda: client.abandoned, client, asks_for_commits)
         self.upkeep = Upkeep(self._cache, self.fmt_vers)
         self._versions = OpenVersions(self._cache, self.locks.write_seq)
         self.transactions = Transactions(

@@ -138,13 +138,21 @@ def open_ahead(volume: ServerVolume, rid: int) -> Opened | None:
     clients = len(held)
     if holders(rid, held, volume.data_alloc.total_len):
         return None
-    if read_status(volume) is None and (
-        _is_large(volume, current, clients)
+    if is_merge_due(volume, newest, rid):
+        return None  # `get_log_trees` starts it
+    return _opened(volume, current, clients, volume.allocator.few)
+
+
+def is_merge_due(volume: ServerVolume, newest: Mapping[int, Any], rid: int) -> bool:
+    """Return True if the next GET_LOG_TREES of node `rid` would try to start a merge.
+
+    newest: the newest parsed `LogTrees` of each node, including `rid`
+    """
+    return read_status(volume) is None and (
+        _is_large(volume, newest[rid], len(_held_data(volume, rid, newest)))
         or any(map(is_finalized, newest.values()))
         or not all(is_recorded(volume, other) for other in newest)
-    ):
-        return None  # a merge is due, and `get_log_trees` starts it
-    return _opened(volume, current, clients, volume.allocator.few)
+    )
 
 
 def _opened(volume: ServerVolume, trees: Any, clients: int, kept: int = 0, recalled_to: int | None = None) -> Opened:

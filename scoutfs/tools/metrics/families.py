@@ -243,7 +243,7 @@ def _add_work(found: Families, mount: LocalNodeState, labels: Mapping[str, str])
     if commits is not None:
         text = "Duration of the commits of the node."
         found.summary("scoutfs_commit_duration_seconds", text, labels, commits["count"], commits["total_secs"])
-        text = "Time of the last commit of the node, in seconds since 1970."
+        text = "Time at which the node last committed or had no need to, in seconds since 1970."
         found.gauge("scoutfs_last_commit_timestamp_seconds", text, labels, mount.read_at - commits["age_secs"])
     for name in ("lock", "transaction"):
         text = "Time for which the node has been waiting for a cluster lock, or for a step of its transaction."

@@ -21,7 +21,7 @@ from scoutfs.tools.status.redundancy import indispensable_hosts
 from scoutfs.tools.status.volume import VolumeState
 
 LATE_COMMIT = 60.0
-"""Seconds without a commit after which a problem is reported.  A healthy node commits every 10 s."""
+"""Seconds without a commit after which a problem is reported.  A node without changes counts as committed."""
 
 LONG_STALL = 5.0
 """Seconds of hung or failing I/O after which a problem is reported."""

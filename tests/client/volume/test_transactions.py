@@ -123,7 +123,9 @@ async def running() -> AsyncIterator[World]:
             nursery.cancel_scope.cancel()
 
 
-async def test_an_idle_node_commits_every_ten_seconds(autojump_clock: MockClock) -> None:
+async def test_an_idle_node_commits_every_ten_seconds_unless_the_server_asks_for_commits(
+    autojump_clock: MockClock,
+) -> None:
     async with running() as world:
         await trio.sleep(3.5 * COMMIT_INTERVAL)
         times = [time for time, command in world.asked if command is Command.COMMIT_LOG_TREES]

@@ -193,6 +193,7 @@ def test_quotas_count_without_an_archive(cluster: Cluster):
 
     cluster.constants["scoutfs.client.volume.quotas.TOTALS_AGE"] = 0.2
     cluster.constants["scoutfs.client.volume.transactions.COMMIT_INTERVAL"] = 0.5
+    cluster.constants["scoutfs.server.trees.idle_nodes.RENEWAL_INTERVAL"] = 0.5
     site = Site(cluster)
     (project := site.root / "project").mkdir()
     cluster.run("scoutfs", "set-attr-x", "-p", "17", str(project))

@@ -1,0 +1,27 @@
+"""The rule for when a node without changes has to commit anyway (spec 07 §3.9)."""
+
+from __future__ import annotations
+
+from scoutfs.server.trees.get_log_trees import is_merge_due
+from scoutfs.server.trees.log_trees import all_log_trees, is_open
+from scoutfs.server.trees.volume import ServerVolume
+
+RENEWAL_INTERVAL = 10.0
+"""Seconds between the server's checks for transactions that have to be renewed."""
+
+
+def transactions_to_renew(volume: ServerVolume) -> list[int]:
+    """Return the nodes whose open transactions hold back a merge, or hide committed changes from index walks.
+
+    An index walk stops before the oldest open transaction (spec 04 §11.5).  An item's seq is at least that of its
+    transaction, so a node that is newer than all items hides nothing.  Merged items need no check, because a merge
+    starts only after all transactions have ended.
+    """
+    log_trees = all_log_trees(volume)
+    newest = {trees.rid: trees for trees in log_trees}
+    newest_item = max((trees.max_item_seq for trees in log_trees), default=0)
+    return [
+        rid
+        for rid, trees in newest.items()
+        if is_open(trees) and (trees.get_trans_seq < newest_item or is_merge_due(volume, newest, rid))
+    ]
