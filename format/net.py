@@ -87,6 +87,7 @@ class GreetingFlag(IntFlag):
     NONE = 0
     FAREWELL = 1
     QUORUM = 2
+    OPEN_VERSIONS = 1 << 50
     COMMITS = 1 << 51
     RECALLS = 1 << 52
     TRIM = 1 << 53
@@ -112,6 +113,7 @@ EXTENSIONS = (
     | GreetingFlag.TRIM
     | GreetingFlag.RECALLS
     | GreetingFlag.COMMITS
+    | GreetingFlag.OPEN_VERSIONS
 )
 """The extensions that a client offers in its greeting.  The server replies with the subset it supports (spec 07 §3)."""
 

@@ -131,6 +131,7 @@ class Service:
         self._history = FaultHistory()
         self._connections: dict[int, Connection] = {}  # each node's newest connection
         self._extensions: dict[int, GreetingFlag] = {}  # the answer to each node's last greeting
+        self._has_seen_kernel_host = False  # the superblock shows that only after a commit
         self._rids: dict[Connection, int] = {}  # all accepted connections, including replaced ones still closing
         self._recording: list[int] = []  # new nodes whose records are being written, one entry per greeting
         self._leaving: list[Farewell] = []  # nodes that may leave but have not been reclaimed yet
@@ -321,7 +322,9 @@ class Service:
         self._recovery.greeted(rid)
         shared = Greeting.parse(frame.payload).flags & EXTENSIONS
         if not shared:
-            record_kernel_host(self._volume, connection.peer.address, self._log)
+            self._kernel_host_joined(connection.peer.address)
+        elif self._has_seen_kernel_host or self._volume.stable.has_kernel_hosts:
+            shared &= ~GreetingFlag.OPEN_VERSIONS
         self._extensions[rid] = shared
         answer = Greeting(clients.fsid, clients.fmt_vers, clients.term, rid, shared)
         connection.greet(greeting_response(frame.header, answer.build()))
@@ -333,6 +336,17 @@ class Service:
         session.attach()
         connection.attach(session)
         self._clients_changed()
+
+    def _kernel_host_joined(self, address: str) -> None:
+        """Record that the kernel module takes part, and withdraw OPEN_VERSIONS from all nodes (spec 07 §3.10).
+
+        The nodes have to greet again, so they learn of it before they get any lock that the new node has held.
+        """
+        record_kernel_host(self._volume, address, self._log)
+        self._has_seen_kernel_host = True
+        for rid, connection in self._connections.items():
+            if GreetingFlag.OPEN_VERSIONS in self._extensions.get(rid, GreetingFlag.NONE):
+                connection.close("a host has joined with the kernel module")
 
     def _session(self, rid: int) -> ServerSession | None:
         client = self.clients.clients.get(rid)

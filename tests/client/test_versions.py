@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 import pytest
 import trio
 
+from scoutfs.client.connection.client import Client
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.files.attributes import NewAttributes, has_privileges, set_attributes
 from scoutfs.files.batch import WriteBatch
@@ -29,7 +30,7 @@ from tests.client.cut_checks import SUPER_PAGE
 from tests.client.power_cuts import Cut, Flush, Write, cuts
 from tests.memory import Image, MemoryIO
 from tests.memory_volume import snapshot
-from tests.world.clients import start_clients
+from tests.world.clients import crash_server, start_clients
 from tests.world.operations import Operations
 from tests.world.world import World, simulate, simulated
 
@@ -220,33 +221,75 @@ def test_a_version_seen_open_by_a_lockless_reader_is_never_accepted(world: World
     node.run(release, ino, 0, BLOCK_SIZE, version)
 
 
+def mark_as_open(batch: WriteBatch, ino: int) -> None:
+    inode = batch.open(ino)
+    inode.flags = InodeFlag.OPEN_VERSION
+    batch.set(inode)
+
+
 @simulated
 def test_the_version_is_kept_if_the_kernel_module_released_blocks_under_it(world: World) -> None:
-    def mark_as_open(batch: WriteBatch) -> None:
-        inode = batch.open(ino)
-        inode.flags = InodeFlag.OPEN_VERSION
-        batch.set(inode)
-
     node = start(world)
     ino = new_file(node)
     version = version_of(node, ino)
     node.run(release, ino, 0, BLOCK_SIZE, version)
-    node.run(mark_as_open)
+    node.run(mark_as_open, ino)
     assert version_of(node, ino) == version
     node.run(stage, ino, 0, OLD, version)
 
 
 @simulated
-def test_each_lock_grant_needs_a_new_version(world: World) -> None:
+def test_a_hand_over_costs_the_writer_one_transaction(world: World) -> None:
+    nodes = [Operations(host) for host in world.start(1, 1)]
+    ino = new_file(nodes[0])
+    nodes[0].write(ino, 0, NEW)
+    assert nodes[1].contents(ino) == NEW
+    before = sum(node.files.transactions.commits for node in nodes)
+    for turn in range(6):
+        writer, reader = nodes if turn % 3 else reversed(nodes)
+        writer.write(ino, 0, bytes([turn]) * BLOCK_SIZE)
+        assert reader.contents(ino) == bytes([turn]) * BLOCK_SIZE
+    assert sum(node.files.transactions.commits for node in nodes) - before == 6
+
+
+@pytest.mark.parametrize("fails_over", [False, True])
+@simulated
+def test_each_lock_grant_needs_a_new_version_once_the_kernel_module_has_joined(
+    world: World, monkeypatch: pytest.MonkeyPatch, fails_over: bool
+) -> None:
     """The kernel module reports a version even if it is open."""
-    other, node = map(Operations, world.start(1, 1))
+    leader, host = start_clients(world, 1, can_fence=False)
+    node = Operations(host)
     ino = new_file(node)
     node.write(ino, 0, NEW)
-    seen = other.run(WriteBatch.open, ino)
+    with monkeypatch.context() as patch:
+        kernel_host = world.add_host()
+        greeting_flags = Client._flags
+        patch.setattr(Client, "_flags", lambda self: greeting_flags(self) & (-1 if self is node.inside.client else 3))
+        kernel_host.mount()
+    seen = Operations(kernel_host).run(WriteBatch.open, ino)
+    if fails_over:
+        kernel_host.unmount()
+        crash_server(world, leader, host)
     node.write(ino, 0, OLD)
     found = committed(world, ino)
     assert found.data_version > seen.data_version
     assert found.data_seq > seen.data_seq
+
+
+@simulated
+def test_a_version_that_is_closed_on_disk_is_not_adopted(world: World) -> None:
+    """A file with offline blocks counts as closed, whatever its flag says.  Staging them does not commit at once."""
+    node = start(world)
+    ino = new_file(node)
+    node.write(ino, BLOCK_SIZE, OLD)
+    version = version_of(node, ino)
+    node.run(release, ino, BLOCK_SIZE, BLOCK_SIZE, version)
+    node.run(mark_as_open, ino)
+    sync(node)
+    node.run(stage, ino, BLOCK_SIZE, OLD, version)
+    node.write(ino, 0, NEW)
+    assert committed(world, ino).data_version > version
 
 
 @pytest.mark.parametrize("by", ["write", "truncate", "chmod", "chown"])

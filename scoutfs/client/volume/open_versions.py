@@ -20,13 +20,12 @@ _DURABLE = attrgetter("size", "mode", "uid", "gid", "flags")
 
 @dataclass
 class _Opened:
-    """State of a data version that this node has opened."""
+    """State of an open data version that this node uses."""
 
     grant: int
-    """Sequence number of the lock grant under which the version was opened.  After a later grant the version must not
-    be used, because a node that runs the kernel module may have seen it in the meantime."""
+    """Sequence number of the lock grant under which this node opened or adopted the version."""
     seq: int
-    """Seq of the transaction that opened the version."""
+    """Seq of the transaction that opened the version, or 0 if it was already committed when it was adopted."""
     used_in: int = 0
     """Seq of the last transaction that overwrote blocks, or 0 if none has."""
     committed: tuple[int, ...] | None = None
@@ -41,22 +40,32 @@ class OpenVersions:
     """Table of open data versions, by inode number.  Methods that take a `batch` must be run as operations.
 
     write_seq: returns the sequence number of a lock's current grant, given the lock's name
+    may_adopt: returns True while the server shares OPEN_VERSIONS, so that no node reports a version that is open
     """
 
-    def __init__(self, cache: ItemCache, write_seq: Callable[[bytes], int]) -> None:
+    def __init__(self, cache: ItemCache, write_seq: Callable[[bytes], int], may_adopt: Callable[[], bool]) -> None:
         self._cache = cache
         self._write_seq = write_seq
+        self._may_adopt = may_adopt
         self._opened: dict[int, _Opened] = {}
 
     def may_overwrite(self, inode: InodeItem) -> bool:
-        """Return True if a file's blocks may be overwritten in place, because this node has opened its version.
+        """Return True if a file's blocks may be overwritten in place, because its version is open.
 
         Raises CommitNeeded if the opening is not committed yet.  Implements `files.store.Transaction.may_overwrite`.
         """
+        if not versions.is_open(inode):
+            return False
         opened = self._opened.get(inode.ino)
         seq = self._cache.transaction_seq
-        if opened is None or opened.grant != self._grant(inode.ino) or not versions.is_open(inode):
-            return False
+        grant = self._grant(inode.ino)
+        if opened is None or opened.grant != grant:
+            # The version is from an earlier grant, and the kernel module may have reported it to an archiver since.
+            # And only a clean inode proves that the version is also open on disk.
+            if not self._may_adopt() or self._cache.is_inode_dirty(inode.ino):
+                return False
+            opened = _Opened(grant, 0)
+            self._opened[inode.ino] = opened
         if opened.seq == seq:
             raise CommitNeeded
         if opened.used_in != seq:

@@ -160,7 +160,8 @@ class VolumeClient:
         asks_for_commits = partial(client.shares, GreetingFlag.COMMITS)
         server = ServerLink(client.ask, client.wait_usable, lambda: client.abandoned, client, asks_for_commits)
         self.upkeep = Upkeep(self._cache, self.fmt_vers)
-        self._versions = OpenVersions(self._cache, self.locks.write_seq)
+        may_adopt = partial(client.shares, GreetingFlag.OPEN_VERSIONS)
+        self._versions = OpenVersions(self._cache, self.locks.write_seq, may_adopt)
         self.transactions = Transactions(
             volume, writer, self._cache, self._versions, self._mutex, server, log, client.counters
         )

@@ -73,7 +73,7 @@ class World:
             self.mount.server.volume,
             self.mount.writer,
             self.mount.cache,
-            OpenVersions(self.mount.cache, lambda lock: 0),
+            OpenVersions(self.mount.cache, lambda lock: 0, lambda: False),
             Inline(self.mount.reader),
             ServerLink(self.ask, trio.lowlevel.checkpoint, lambda: self.abandoned),
             self.log,
