@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import struct as _struct
-from dataclasses import dataclass
 from enum import IntEnum
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 from construct import Int8ul, Int64ul, Padding, Struct
 
@@ -92,9 +91,8 @@ _MODULUS = 1 << (8 * SORT_SIZE)
 _MAXIMA = (0xFF, 2**64 - 1, 0xFF, 2**64 - 1, 2**64 - 1, 0xFF)
 
 
-@dataclass(frozen=True, order=True, slots=True)
-class Key:
-    """An item key.  Keys compare field by field in declaration order, which is how the trees are sorted."""
+class _KeyFields(NamedTuple):
+    """The fields of a `Key`, in sort order.  They are declared apart because a NamedTuple has no class variables."""
 
     zone: int = 0
     first: int = 0
@@ -102,6 +100,12 @@ class Key:
     second: int = 0
     third: int = 0
     fourth: int = 0
+
+
+class Key(_KeyFields):
+    """An item key.  Keys compare field by field in declaration order, which is how the trees are sorted."""
+
+    __slots__ = ()
 
     ZEROS: ClassVar[Key]
     """Lowest key."""
@@ -137,7 +141,7 @@ class Key:
     def sort_bytes(self) -> bytes:
         """The key's sort form: 27 bytes that compare like the key, made of its fields in big-endian sort order."""
         try:
-            return _SORT.pack(self.zone, self.first, self.type, self.second, self.third, self.fourth)
+            return _SORT.pack(*self)
         except _struct.error as error:
             raise FormatError(f"key {self}: field out of range") from error
 
