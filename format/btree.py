@@ -5,6 +5,7 @@ from __future__ import annotations
 import struct as _struct
 from dataclasses import dataclass
 from enum import IntEnum
+from operator import attrgetter
 from typing import NamedTuple
 
 from construct import Int8ul, Int16ul, Int64ul, Padding, Struct
@@ -131,7 +132,6 @@ def read_items(data: Buffer, what: str) -> ItemBlock:
     if items_end > values_end:
         raise BlockError(what, "nr_items", nr_items)
     items = []
-    order = []
     for index, fields in enumerate(_ITEM.iter_unpack(data[ITEMS_OFFSET:items_end])):
         parent, left, right, height, first, second, third, fourth, zone, type_, seq, val_off, val_len, flags = fields
         if val_len > MAX_VALUE_SIZE or (level and val_len != REF_SIZE):
@@ -139,12 +139,12 @@ def read_items(data: Buffer, what: str) -> ItemBlock:
         if val_len and not items_end <= val_off <= values_end - val_len:
             raise BlockError(f"{what} item {index}", "val_off", val_off)
         value = data[val_off : val_off + val_len] if val_len else b""
-        key = Key(zone, first, type_, second, third, fourth)
+        # The constructor of a NamedTuple is a Python function, and would double the cost of this loop.
+        key = tuple.__new__(Key, (zone, first, type_, second, third, fourth))
         offset = ITEMS_OFFSET + ITEM_SIZE * index
-        items.append(BlockItem(key, value, seq, flags, offset, val_off, parent, left, right, height))
-        order.append(key.sort_bytes)
-    in_order = tuple(items[index] for index in sorted(range(nr_items), key=order.__getitem__))
-    return ItemBlock(level, in_order, item_root, total_item_bytes, mid_free_len)
+        items.append(tuple.__new__(BlockItem, (key, value, seq, flags, offset, val_off, parent, left, right, height)))
+    items.sort(key=attrgetter("key"))
+    return ItemBlock(level, tuple(items), item_root, total_item_bytes, mid_free_len)
 
 
 def read_buckets(data: Buffer) -> tuple[int, ...]:

@@ -1,12 +1,17 @@
+# cython: annotation_typing=False, auto_pickle=False
 """Full consistency check of a B-tree block (spec 04 §3), for fsck and for testing encoders.
 
 Readers use `btree.read_items`, which only checks that the data it uses lies inside the block.
+
+The module is compiled.  It reaches a block only through Python objects, with bounds checks, so a corrupt block cannot
+crash it.
 """
 
 from __future__ import annotations
 
 import struct as _struct
 from collections.abc import Iterable
+from operator import attrgetter
 
 from scoutfs.format.block import LARGE_BLOCK_SIZE, BlockError
 from scoutfs.format.btree import (
@@ -142,18 +147,25 @@ def _check_heights(nodes: dict[int, BlockItem], block: ItemBlock, what: str) -> 
 def _check_values(block: ItemBlock, what: str) -> None:
     end = LARGE_BLOCK_SIZE if block.level else LEAF_HASH_OFFSET
     items_end = ITEMS_OFFSET + ITEM_SIZE * len(block.items)
-    total = sum(item_bytes(len(item.value)) for item in block.items)
+    # Few value sizes occur in a block, so this saves most calls.
+    sizes = [len(item.value) for item in block.items]
+    item_sizes = {size: item_bytes(size) for size in set(sizes)}
+    total = sum([item_sizes[size] for size in sizes])
     if block.total_item_bytes != total:
         raise BlockError(what, "total_item_bytes", block.total_item_bytes, total)
     lowest = end
-    for item in sorted((item for item in block.items if item.value), key=lambda item: -item.val_off):
-        if item.val_off % VALUE_ALIGN or item.val_off + item_bytes(len(item.value)) - ITEM_SIZE > lowest:
-            raise BlockError(f"{what} item {item.key}", "val_off", item.val_off)
-        lowest = item.val_off
+    with_values = [item for item in block.items if item.value]
+    with_values.sort(key=attrgetter("val_off"), reverse=True)
+    for item in with_values:
+        val_off = item.val_off
+        if val_off % VALUE_ALIGN or val_off + item_sizes[len(item.value)] - ITEM_SIZE > lowest:
+            raise BlockError(f"{what} item {item.key}", "val_off", val_off)
+        lowest = val_off
+    level = block.level
     for item in block.items:
         if not item.value and item.val_off:
             raise BlockError(f"{what} item {item.key}", "val_off", item.val_off, 0)
-        if block.level and (len(item.value) != REF_SIZE or not item.ref.blkno):
+        if level and (len(item.value) != REF_SIZE or not item.ref.blkno):
             raise BlockError(f"{what} item {item.key}", "ref")
     if items_end + block.mid_free_len > lowest:
         raise BlockError(what, "mid_free_len", block.mid_free_len, lowest - items_end)
@@ -168,11 +180,12 @@ def _check_buckets(data: Buffer, block: ItemBlock, what: str) -> None:
         raise BlockError(what, "item hash")
     if not count:
         return
-    columns = (bytes(data[start:end:ITEM_SIZE]) for start in range(_KEYS_OFFSET, _KEYS_OFFSET + KEY_SIZE))
+    columns = [bytes(data[start:end:ITEM_SIZE]) for start in range(_KEYS_OFFSET, _KEYS_OFFSET + KEY_SIZE)]
+    bucket_count = LEAF_BUCKETS
     for offset, value in zip(range(ITEMS_OFFSET, end, ITEM_SIZE), hash32_of_columns(columns, count)):
-        index = value % LEAF_BUCKETS
+        index = value % bucket_count
         while buckets[index] != offset:
             if not buckets[index]:
-                key = next(item.key for item in block.items if item.offset == offset)
-                raise BlockError(f"{what} item {key}", "item hash")
-            index = (index + 1) % LEAF_BUCKETS
+                keys = {item.offset: item.key for item in block.items}
+                raise BlockError(f"{what} item {keys[offset]}", "item hash")
+            index = (index + 1) % bucket_count
