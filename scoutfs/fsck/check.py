@@ -155,6 +155,7 @@ class _Check:
         self._progress = progress
         self._walk_number = 1
         self._raw = super_block.raw
+        self._fmt_vers = super_block.fmt_vers
         # A corrupt superblock may claim more blocks than the devices have.
         total = min(super_block.total_meta_blocks, max(meta.size // LARGE_BLOCK_SIZE, META_START_BLKNO))
         self._data_total = super_block.total_data_blocks
@@ -256,7 +257,7 @@ class _Check:
             self._report,
             raw.fs_root,
             trees,
-            fmt_vers=self._super.fmt_vers,
+            fmt_vers=self._fmt_vers,
             seq=raw.seq,
             merge_seq=merge.seq,
             take=self._take,
@@ -315,10 +316,9 @@ class _Check:
                     self._links,
                     self._space,
                     data_total=self._data_total,
-                    fmt_vers=self._super.fmt_vers,
+                    fmt_vers=self._fmt_vers,
                 )
-            if self._walker.lost:
-                self._note_lost(self._inode)
+            self._note_lost(self._inode)
             self._inode.take(item)
         elif key.zone == Zone.QUOTA:
             quota.check_rule(item, self._report)
@@ -345,6 +345,8 @@ class _Check:
 
         Also discard the walker's unreadable key ranges that precede this inode, since they are no longer needed.
         """
+        if not self._walker.lost:
+            return
         first = Key(Zone.FS, inode.ino)
         following = Key(Zone.FS, inode.ino + 1)
         self._walker.lost = [(start, end) for start, end in self._walker.lost if end >= first]

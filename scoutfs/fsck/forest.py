@@ -5,6 +5,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable, Iterator
 from itertools import groupby
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 from scoutfs.format.btree import BlockItem, ItemFlag
@@ -24,6 +25,7 @@ _DIRENT_SIZE = 32
 _PART_MAX = 896
 _MASK = 2**64 - 1
 _DELETION = int(ItemFlag.DELETION)
+_TOTALS_ZONE = int(Zone.XATTR_TOTL)
 _V2_ZONES = (Zone.QUOTA, Zone.XATTR_INDX)
 
 
@@ -34,12 +36,11 @@ class StoredTotal(NamedTuple):
     number: int
 
 
-class _Version(NamedTuple):
-    """One tree's version of an item. `order` is 0 for the main tree, and the 1-based position for a log tree."""
+_Version = tuple[Key, int, BlockItem]
+"""One tree's version of an item: its key, the tree's order, and the item.
 
-    sort_bytes: bytes
-    order: int
-    item: BlockItem
+The order is 0 for the main tree, and the 1-based position for a log tree.
+"""
 
 
 def check_items(
@@ -69,18 +70,20 @@ def check_items(
         _of_log(walker, report, tree, TreeRules(tree.name, problem_of, deletions=True), order)
         for order, tree in enumerate(trees, 1)
     ]
-    for _, group in groupby(heapq.merge(*sources), key=lambda version: version.sort_bytes):
+    for key, group in groupby(heapq.merge(*sources), key=itemgetter(0)):
         versions = list(group)
-        if versions[0].item.key.zone == Zone.XATTR_TOTL:
-            take_total(versions[0].item.key, _sum(versions, trees, merge_seq))
+        if key.zone == _TOTALS_ZONE:
+            take_total(key, _sum(versions, trees, merge_seq))
             continue
-        if len(versions) > 1 and not versions[0].order:
-            _check_newer(versions, trees, merge_seq, report)
+        _, first_order, winner = versions[0]
+        if len(versions) > 1:
+            if not first_order:
+                _check_newer(versions, trees, merge_seq, report)
+            # If several versions have the same seq, the first one wins, which is the one that max() returns.
+            winner = max((item for _, _, item in versions), key=lambda item: item.seq)
         # An unreadable range may have held a newer version or a tombstone.
-        if walker.lost and any(start <= versions[0].item.key <= end for start, end in walker.lost):
+        if walker.lost and any(start <= key <= end for start, end in walker.lost):
             continue
-        # If several versions have the same seq, the first one wins, which is the one that max() returns.
-        winner = (versions[0] if len(versions) == 1 else max(versions, key=lambda version: version.item.seq)).item
         if not winner.flags & _DELETION:
             take(winner)
 
@@ -89,7 +92,7 @@ def _of_volume(walker: Walker, report: Report, root: Any, tree: TreeRules, seq: 
     for item in walker.items(root, tree):
         if item.seq > seq:
             report.add(Kind.ITEM_SEQ, tree.name, key=key_text(item.key), seq=item.seq, limit=seq)
-        yield _Version(item.key.sort_bytes, 0, item)
+        yield item.key, 0, item
 
 
 def _of_log(walker: Walker, report: Report, log: CheckedLogTree, tree: TreeRules, order: int) -> Iterator[_Version]:
@@ -102,17 +105,16 @@ def _of_log(walker: Walker, report: Report, log: CheckedLogTree, tree: TreeRules
             lock = lock_of(item.key)
             if lock is not None and log.bloom_lacks(lock.start):
                 report.add(Kind.BLOOM_MISSING, tree.name, lock=f"the lock that starts at {lock.start}")
-        yield _Version(item.key.sort_bytes, order, item)
+        yield item.key, order, item
 
 
 def _check_newer(versions: list[_Version], trees: list[CheckedLogTree], merge_seq: int, report: Report) -> None:
     """Check that unmerged items are newer than the main tree's version, because a merge does not compare seqs."""
-    volume = versions[0].item.seq
-    for version in versions[1:]:
-        tree = trees[version.order - 1]
-        if version.item.seq <= volume and not (tree.finalized and tree.parsed.finalize_seq < merge_seq):
-            details = {"seq": version.item.seq, "newer": volume}
-            report.add(Kind.ITEM_OUTDATED, tree.name, key=key_text(version.item.key), **details)
+    _, _, in_volume = versions[0]
+    for key, order, item in versions[1:]:
+        tree = trees[order - 1]
+        if item.seq <= in_volume.seq and not (tree.finalized and tree.parsed.finalize_seq < merge_seq):
+            report.add(Kind.ITEM_OUTDATED, tree.name, key=key_text(key), seq=item.seq, newer=in_volume.seq)
 
 
 def _sum(versions: list[_Version], trees: list[CheckedLogTree], merge_seq: int) -> StoredTotal:
@@ -122,14 +124,13 @@ def _sum(versions: list[_Version], trees: list[CheckedLogTree], merge_seq: int) 
     other = StoredTotal(0, 0)  # from all other log trees
     volume_seq = 0
     merging_seq = 0
-    for version in versions:
-        item = version.item
+    for _, order, item in versions:
         parsed = XattrTotl.parse(item.value) if item.value else XattrTotl.parse(bytes(XattrTotl.sizeof()))
-        if version.order == 0:
+        if order == 0:
             volume = StoredTotal(parsed.total, parsed.count)
             volume_seq = item.seq
             continue
-        tree = trees[version.order - 1]
+        tree = trees[order - 1]
         if tree.finalized and tree.parsed.finalize_seq < merge_seq:
             merging = StoredTotal(merging.total + parsed.total, merging.number + parsed.count)
             merging_seq = max(merging_seq, item.seq)

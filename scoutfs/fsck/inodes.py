@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import stat
 import struct
 from collections.abc import Callable, Mapping
 from types import MappingProxyType
+from typing import ClassVar
 
 from scoutfs.files.inode import SIZE_MAX, Inode, decode_inode
 from scoutfs.format.block import DATA_START_BLKNO, SMALL_BLOCK_SIZE, BlockError, FormatError
@@ -41,6 +43,15 @@ _LEGAL_FLAGS = {
     False: (ExtentFlag.OFFLINE,),
 }
 """The valid extent flags, keyed by whether the extent has device blocks (spec 06 §5.1)."""
+_COMMON_TYPES = frozenset({FsType.INODE, FsType.XATTR, FsType.LINK_BACKREF})
+_ITEM_TYPES = MappingProxyType(
+    {
+        stat.S_IFDIR: _COMMON_TYPES | {FsType.DIRENT, FsType.READDIR},
+        stat.S_IFREG: _COMMON_TYPES | {FsType.DATA_EXTENT},
+        stat.S_IFLNK: _COMMON_TYPES | {FsType.SYMLINK},
+    }
+)
+"""The types of items that an inode may have, by file type.  Other file types have only `_COMMON_TYPES`."""
 _ITEM_NAMES: Mapping[int, str] = MappingProxyType(
     {
         FsType.XATTR: "attributes",
@@ -92,21 +103,12 @@ class InodeItems:
         self._extent: Extent | None = None
         self._last_written = -1
         self._blocks = {"online_blocks": 0, "offline_blocks": 0}
-        self._take: dict[int, Callable[[Key, bytes], None]] = {
-            FsType.INODE: self._take_inode,
-            FsType.XATTR: self._take_xattr,
-            FsType.DIRENT: self._take_dirent,
-            FsType.READDIR: self._take_readdir,
-            FsType.LINK_BACKREF: self._take_backref,
-            FsType.SYMLINK: self._take_symlink,
-            FsType.DATA_EXTENT: self._take_extent,
-        }
 
     def take(self, item: BlockItem) -> None:
         """Check the inode's next item."""
         type_ = item.key.type
         self._seen[type_] = None
-        self._take[type_](item.key, item.value)
+        self._TAKE[type_](self, item.key, item.value)
 
     def finish(self, is_indexed: Callable[[Inode], bool]) -> None:
         """Check the inode as a whole, after its last item.
@@ -206,7 +208,7 @@ class InodeItems:
 
     def _take_backref(self, key: Key, value: bytes) -> None:
         target, _, pos, type_ = _DIRENT.unpack_from(value)
-        name = name_text(value[_DIRENT.size :])
+        name = value[_DIRENT.size :]
         self._links.backref(key.second, key.third, value)
         if not self._backrefs:
             self._first_parent = key.second
@@ -214,7 +216,7 @@ class InodeItems:
         for what, stored, wanted in (("inode", target, self.ino), ("position", pos, key.third)):
             if stored != wanted:
                 text = f"its back-reference in directory {key.second} has {what} {stored}, but its key has {wanted}"
-                self._add(Kind.ENTRY_KEY, name=name, problem=text)
+                self._add(Kind.ENTRY_KEY, name=name_text(name), problem=text)
         if self._inode is not None and type_ <= _TYPE_MAX:
             try:
                 expected = type_of_mode(self._inode.mode)
@@ -222,7 +224,7 @@ class InodeItems:
                 return
             if type_ != expected:
                 details = {"stored": dirent_type_text(type_), "expected": expected.name}
-                self._add(Kind.ENTRY_TYPE, name=name, dir=key.second, **details)
+                self._add(Kind.ENTRY_TYPE, name=name_text(name), dir=key.second, **details)
 
     def _take_symlink(self, key: Key, value: bytes) -> None:
         self._symlink_gap |= key.second != len(self._symlink)
@@ -256,6 +258,19 @@ class InodeItems:
         elif flags & ExtentFlag.OFFLINE:
             self._blocks["offline_blocks"] += extent.length
 
+    # A table of bound methods would put each instance in a reference cycle, which only the garbage collector frees.
+    _TAKE: ClassVar[Mapping[int, Callable[[InodeItems, Key, bytes], None]]] = MappingProxyType(
+        {
+            FsType.INODE: _take_inode,
+            FsType.XATTR: _take_xattr,
+            FsType.DIRENT: _take_dirent,
+            FsType.READDIR: _take_readdir,
+            FsType.LINK_BACKREF: _take_backref,
+            FsType.SYMLINK: _take_symlink,
+            FsType.DATA_EXTENT: _take_extent,
+        }
+    )
+
     @staticmethod
     def _count(counts: list[int], name: bytes, type_: int) -> None:
         counts[0] += 1
@@ -280,9 +295,12 @@ class InodeItems:
             impossible.append(("flags", f"{inode.flags:#x}"))
         if inode.next_readdir_pos < _FIRST_POS:
             impossible.append(("next_readdir_pos", inode.next_readdir_pos))
-        impossible += [(name, getattr(inode, name)) for name in ("uid", "gid") if getattr(inode, name) == _NO_OWNER]
-        counters = ("next_readdir_pos", "next_xattr_id")
-        impossible += [(name, getattr(inode, name)) for name in counters if getattr(inode, name) >= _COUNTER_MAX]
+        for name, owner in (("uid", inode.uid), ("gid", inode.gid)):
+            if owner == _NO_OWNER:
+                impossible.append((name, owner))
+        for name, counter in (("next_readdir_pos", inode.next_readdir_pos), ("next_xattr_id", inode.next_xattr_id)):
+            if counter >= _COUNTER_MAX:
+                impossible.append((name, counter))
         for name, nanoseconds in zip(_TIME_NAMES, self._nanoseconds):
             if nanoseconds > _NANOSECONDS_MAX:
                 impossible.append((f"{name}.nsec", nanoseconds))
@@ -302,15 +320,9 @@ class InodeItems:
             self._add(Kind.CONTENTS_BEHIND_END, blocks=blocks, last=self._last_written)
 
     def _check_types(self, inode: Inode) -> None:
-        allowed = {FsType.INODE, FsType.XATTR, FsType.LINK_BACKREF}
-        if inode.is_directory:
-            allowed |= {FsType.DIRENT, FsType.READDIR}
-        elif inode.is_regular:
-            allowed |= {FsType.DATA_EXTENT}
-        elif inode.is_symlink:
-            allowed |= {FsType.SYMLINK}
-        wrong = dict.fromkeys(_ITEM_NAMES[type_] for type_ in self._seen if type_ not in allowed)
-        if wrong:
+        allowed = _ITEM_TYPES.get(stat.S_IFMT(inode.mode), _COMMON_TYPES)
+        if not allowed.issuperset(self._seen):
+            wrong = dict.fromkeys(_ITEM_NAMES[type_] for type_ in self._seen if type_ not in allowed)
             self._add(Kind.INODE_WRONG_ITEMS, type=mode_text(inode.mode), what=", ".join(wrong))
 
     def _check_directory(self, inode: Inode) -> None:

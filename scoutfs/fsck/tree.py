@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from operator import attrgetter
 from types import MappingProxyType
 from typing import Any
 
@@ -86,10 +85,13 @@ _USED: Mapping[tuple[int, int], str] = MappingProxyType(
 """The fields that each key type uses. The others must be zero, or lookups miss the item (spec 04 §1.4, 06 §1.1)."""
 _UNUSED = MappingProxyType(
     {
-        kind: attrgetter(*({"first", "second", "third", "fourth"} - set(used.split())), "zone")
-        for kind, used in _USED.items()
+        (int(zone), int(type_)): tuple(
+            Key._fields.index(name) for name in ("first", "second", "third", "fourth") if name not in used.split()
+        )
+        for (zone, type_), used in _USED.items()
     }
 )
+"""The indexes in a `Key` of the fields that must be zero, by zone and type."""
 
 
 def is_misplaced(key: Key) -> bool:
@@ -98,7 +100,10 @@ def is_misplaced(key: Key) -> bool:
     if unused is None:
         # Merge ranges use the keys of arbitrary items.
         return bool(key.type) and key.zone > Zone.FS and key.zone not in (Zone.SRCH, Zone.LOG_MERGE_RANGE)
-    return any(unused(key)[:-1])
+    for index in unused:  # noqa: SIM110 - a generator would triple the cost for each item
+        if key[index]:
+            return True
+    return False
 
 
 class Walker:
