@@ -5,7 +5,7 @@ See `quota_rules` for reading rules, and `quota_ledger` for usage accounting.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from functools import partial
 
 from scoutfs.files.batch import WriteBatch
@@ -14,6 +14,7 @@ from scoutfs.files.data.extents import read_extents
 from scoutfs.files.errors import Exists, NotFound, NotPermitted, OtherProject, QuotaExceeded, Unsupported
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import NUMBER_MAX, Items, key_fields, key_of
+from scoutfs.files.quota_index import RuleIndex
 from scoutfs.files.quota_ledger import NOTHING, Account, Attributes, Usage
 from scoutfs.files.quota_rules import Rule, encode_rule, rank, read_rules
 from scoutfs.files.quota_usage import attributes_of, bytes_to_allocate, bytes_to_write, charged_bytes
@@ -31,6 +32,8 @@ Quota totals do not count xattrs, so they need a separate limit.  It is large en
 """
 XATTR_OVERHEAD = 64
 """Bytes charged for each xattr in addition to its name and value."""
+
+_NO_RULES = RuleIndex()
 
 
 class LimitReached(QuotaExceeded):
@@ -135,7 +138,7 @@ def remember_rules(items: Items, quotas: Quotas) -> None:
     quotas.remember(tuple(read_rules(items)))
 
 
-def _rules(batch: WriteBatch) -> Sequence[Rule]:
+def _rules(batch: WriteBatch) -> RuleIndex:
     """Load the rules if they are not cached, and return those that the ledger does not handle.
 
     Volumes of format version 1 have no rules.
@@ -143,7 +146,7 @@ def _rules(batch: WriteBatch) -> Sequence[Rule]:
     if batch.fmt_vers >= 2 and batch.quotas.rules() is None:
         batch.need(QUOTA_READ_LOCK)
         remember_rules(batch, batch.quotas)
-    return batch.quotas.rules() or ()
+    return batch.quotas.rules() or _NO_RULES
 
 
 def _limiting(batch: WriteBatch, op: QuotaOp, attributes: Attributes) -> list[Account]:
@@ -151,7 +154,7 @@ def _limiting(batch: WriteBatch, op: QuotaOp, attributes: Attributes) -> list[Ac
 
     If an ordinary rule outranks all of them, enforce that rule instead and return no accounts (spec 06 §9.4).
     """
-    rule = matching_rule(_rules(batch), op, attributes)
+    rule = _rules(batch).matching(op, attributes)
     accounts = [account for account in batch.quotas.ledger.of_inode(attributes) if op in account.rules]
     if rule is None or any(rank(account.rules[op]) > rank(rule) for account in accounts):
         return accounts
@@ -177,12 +180,6 @@ def _room(batch: WriteBatch, accounts: Iterable[Account], op: QuotaOp, amount: i
     return room
 
 
-def matching_rule(rules: Iterable[Rule], op: QuotaOp, attributes: Attributes) -> Rule | None:
-    """Return the matching rule with the highest rank, or None if no rule matches."""
-    matching = [rule for rule in rules if rule.op == op and _selects(rule, attributes)]
-    return max(matching, key=rank, default=None)
-
-
 def total_name(rule: Rule, attributes: Attributes) -> tuple[int, int, int]:
     """Return the name of the total that a rule limits."""
     first, second, third = (
@@ -194,10 +191,6 @@ def total_name(rule: Rule, attributes: Attributes) -> tuple[int, int, int]:
 def usage(rule: Rule, total: Total) -> int:
     """Return the value that a rule compares with its limit, unsigned."""
     return (total.count if rule.rule_flags & QuotaRuleFlag.TOTL_COUNT else total.total) & NUMBER_MAX
-
-
-def _selects(rule: Rule, attributes: Attributes) -> bool:
-    return all(not select or value == _attribute(source, attributes) for value, source, select in rule.names)
 
 
 def _attribute(source: QuotaSource, attributes: Attributes) -> int:

@@ -30,6 +30,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.caller import Caller
+from scoutfs.files.quota_index import RuleIndex
 from scoutfs.files.quota_ledger import Account, Ledger, Usage
 from scoutfs.files.quota_rules import Rule
 from scoutfs.files.xattr.indexes import Total
@@ -223,7 +224,7 @@ class Quotas(Protocol):
     ledger: Ledger
     """Accounts for the limits set by `scoutfs quota`, as of the last call to `remember`."""
 
-    def rules(self) -> Sequence[Rule] | None:
+    def rules(self) -> RuleIndex | None:
         """Return the rules that are not in the ledger, or None if they are not cached."""
 
     def remember(self, rules: Sequence[Rule]) -> None:

@@ -20,7 +20,8 @@ from scoutfs.files.namespace.create import create, create_unlinked, symlink
 from scoutfs.files.namespace.deletion import delete_some
 from scoutfs.files.namespace.linking import link, rmdir, unlink
 from scoutfs.files.namespace.rename import Kinship, Names, rename
-from scoutfs.files.quota import Attributes, add_rule, delete_rule, matching_rule
+from scoutfs.files.quota import Attributes, add_rule, delete_rule
+from scoutfs.files.quota_index import RuleIndex
 from scoutfs.files.quota_rules import Rule, RuleName, encode_rule, rank, read_rules
 from scoutfs.files.xattr.indexes import Total
 from scoutfs.files.xattr.reading import find_xattr, list_xattrs
@@ -301,7 +302,7 @@ def test_quotas() -> None:
     assert refused(world, set_size, ino, 0, ROOT) == 0
     greater = data._replace(prio=1, limit=101)
     world.rule_list = [files, data, greater]
-    assert matching_rule(world.rule_list, QuotaOp.DATA, Attributes(0, 5, 6)) == greater
+    assert RuleIndex(world.rule_list).matching(QuotaOp.DATA, Attributes(0, 5, 6)) == greater
     assert refused(world, preallocate, ino, 0, 1, ROOT) == errno.EAGAIN
 
 

@@ -20,6 +20,7 @@ from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import fs_key, fs_range, key_of
 from scoutfs.files.namespace.create import create
 from scoutfs.files.namespace.directory import find_entry
+from scoutfs.files.quota_index import RuleIndex
 from scoutfs.files.quota_ledger import Account, Ledger, Usage
 from scoutfs.files.quota_rules import Rule
 from scoutfs.files.store import ChangeKind, CommitNeeded, ItemConflict, LockRequest, LocksNeeded, OperationContext
@@ -288,9 +289,9 @@ class World:
         """Log an entry."""
         self.search_entries.append(entry)
 
-    def rules(self) -> Sequence[Rule] | None:
+    def rules(self) -> RuleIndex | None:
         """Return the cached rules."""
-        return self.rule_list
+        return None if self.rule_list is None else RuleIndex(self.rule_list)
 
     def remember(self, rules: Sequence[Rule]) -> None:
         """Cache rules."""

@@ -6,6 +6,7 @@ import errno
 from collections.abc import Callable, Sequence
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.files.quota_index import RuleIndex
 from scoutfs.files.quota_ledger import Account, Ledger, Usage
 from scoutfs.files.quota_rules import Rule
 from scoutfs.files.xattr.indexes import Total, read_totals
@@ -42,19 +43,19 @@ class NodeQuotas:
         self.no_rules = False
         """True if the volume is known to have no quota rules."""
         self.ledger = Ledger()
-        self._rules: tuple[Rule, ...] | None = None
+        self._rules: RuleIndex | None = None
         self._snapshot: Snapshot | None = None
         self._read_at = 0.0
         self._totals: dict[tuple[int, int, int], Total | None] = {}
         """Cached totals by name.  Successive writes need the same totals, and each lookup reads hundreds of items."""
 
-    def rules(self) -> Sequence[Rule] | None:
+    def rules(self) -> RuleIndex | None:
         """Return the quota rules that the ledger does not enforce, or None if the rules are not cached."""
         return self._rules
 
     def remember(self, rules: Sequence[Rule]) -> None:
         """Cache the rules until the quota lock is revoked."""
-        self._rules = tuple(self.ledger.adopt(rules))
+        self._rules = RuleIndex(self.ledger.adopt(rules))
         self.no_rules = not rules
 
     def forget(self) -> None:
