@@ -9,8 +9,9 @@ from itertools import islice
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.errors import BadRange, Refused, Unsupported
 from scoutfs.files.inode import BLOCK_SIZE
+from scoutfs.files.items import key_fields
 from scoutfs.files.quota import add_rule, delete_rule
-from scoutfs.files.quota_rules import decode_rule, encode_rule, rules_with_positions
+from scoutfs.files.quota_rules import decode_rule, rule_items
 from scoutfs.files.store import QUOTA_READ_LOCK
 from scoutfs.format import ioctl as abi
 from scoutfs.format.net import Command
@@ -102,10 +103,11 @@ async def quota_rules(call: Call, hash: int, number: int, rows: int, room: int) 
         raise Unsupported("volumes of format version 1 have no quota rules")
     first = (hash, number)
     most = min(room, ROWS_MAX)
-    found = await call.ask_under(QUOTA_READ_LOCK, lambda items: list(islice(rules_with_positions(items, first), most)))
+    found = await call.ask_under(QUOTA_READ_LOCK, lambda items: list(islice(rule_items(items, first), most)))
     if found:
-        await call.write(rows, b"".join(encode_rule(rule) for _, rule in found))
-        hash, number = found[-1][0]
+        await call.write(rows, b"".join(value for _, value, _ in found))
+        last_key, _, _ = found[-1]
+        hash, number = key_fields(last_key)[3:5]
         call.output = abi.GET_QUOTA_RULES.build({"hash": hash, "number": number + 1, "rows": rows, "room": room})
     return len(found)
 

@@ -14,9 +14,10 @@ space.  A request that seems not to fit is therefore refused only after a commit
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from functools import lru_cache
 from typing import NamedTuple
 
-from scoutfs.files.quota_rules import Rule, RuleName
+from scoutfs.files.quota_rules import RULES_CACHED, Rule, RuleName
 from scoutfs.format.quota import QuotaOp, QuotaRuleFlag, QuotaSource
 
 TOTALS = 0x61726300
@@ -84,6 +85,7 @@ def limit_rule(owner: QuotaOwner, op: QuotaOp, limit: int) -> Rule:
     return Rule(LIMIT_PRIO, names, op, limit, flags)
 
 
+@lru_cache(RULES_CACHED)
 def limited_owner(rule: Rule) -> QuotaOwner | None:
     """Return the owner that a rule of `scoutfs quota` limits; None for any other rule."""
     owner = QuotaOwner(rule.names[1].source, rule.names[1].value)

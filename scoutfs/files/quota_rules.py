@@ -5,14 +5,18 @@ from __future__ import annotations
 import re
 import struct
 from collections.abc import Iterator
+from functools import lru_cache
 from types import MappingProxyType
 from typing import NamedTuple
 
 from scoutfs.files.errors import Refused
-from scoutfs.files.items import NUMBER_MAX, Items, damaged, key_fields, key_of
+from scoutfs.files.items import NUMBER_MAX, Items, damaged, key_of
 from scoutfs.format.block import build
 from scoutfs.format.keys import QUOTA_RULE_TYPE, Zone
 from scoutfs.format.quota import QuotaNameFlag, QuotaOp, QuotaRule, QuotaRuleFlag, QuotaSource
+
+RULES_CACHED = 1 << 15
+"""Number of rules for which decoding is cached.  A change of one rule makes every node read all of them again."""
 
 _RULE = struct.Struct("<4Q9B7x")
 
@@ -44,15 +48,18 @@ def read_rules(items: Items) -> Iterator[Rule]:
 
     Raises DamagedItem for an invalid rule, and errors from reading items.
     """
-    return (rule for _, rule in rules_with_positions(items, (0, 0)))
+    return (rule for _, _, rule in rule_items(items, (0, 0)))
 
 
-def rules_with_positions(items: Items, first: tuple[int, int]) -> Iterator[tuple[tuple[int, int], Rule]]:
-    """Yield (position, rule) starting at position `first`, where a position is (hash, collision number)."""
+def rule_items(items: Items, first: tuple[int, int]) -> Iterator[tuple[bytes, bytes, Rule]]:
+    """Yield (key, value, rule) starting at the position `first`, which is (hash, collision number).
+
+    Raises the errors of `read_rules`.
+    """
     low = key_of(Zone.QUOTA, 0, QUOTA_RULE_TYPE, *first, 0)
     for key, value in items.items(low, key_of(Zone.QUOTA, 0, QUOTA_RULE_TYPE, NUMBER_MAX, NUMBER_MAX, 255)):
         try:
-            yield key_fields(key)[3:5], decode_rule(value)
+            yield key, value, decode_rule(value)
         except Refused as error:
             damaged(items, key, str(error))
 
@@ -75,6 +82,7 @@ def encode_rule(rule: Rule) -> bytes:
     return build(QuotaRule, fields, "quota rule")
 
 
+@lru_cache(RULES_CACHED)
 def decode_rule(value: bytes) -> Rule:
     """Decode a rule from an item value.  Raises Refused."""
     if len(value) != _RULE.size:
