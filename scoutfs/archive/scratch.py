@@ -22,5 +22,11 @@ def scratch_database() -> Iterator[sqlite3.Connection]:
             database.execute("BEGIN")  # never committed, so pages are written only when the cache is full
             yield database
     except sqlite3.OperationalError as error:
-        text = f"cannot use a temporary file: {error}; set TMPDIR to a directory with more space, and try again"
-        raise ScoutfsError(text, errno.ENOSPC) from error
+        if error.sqlite_errorcode == sqlite3.SQLITE_FULL:
+            remedy = "set TMPDIR to a directory with more space"
+        elif error.sqlite_errorcode == sqlite3.SQLITE_CANTOPEN:
+            remedy = "set TMPDIR to a writable directory, or raise the limit on open files with `ulimit -n`"
+        else:
+            remedy = "set TMPDIR to a directory on a working device with enough space"
+        # Not EIO, which the archiver takes for a damaged inode, and skips.
+        raise ScoutfsError(f"cannot use a temporary file: {error}; {remedy}, and try again", errno.ENOSPC) from error
