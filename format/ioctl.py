@@ -173,6 +173,8 @@ GET_MANY_ITEMS = _request(144, IN, *_u64("count rows room"))
 """Request for the items of several inodes.  On input, `rows` holds `count` inode numbers.  `room` is in bytes."""
 MANY_INODES_MAX = 128
 """Maximum number of inodes in one GET_MANY_ITEMS request."""
+GET_QUOTA_VERSION = _request(145, OUT, *_u64("version"))
+"""Request for a number that changes whenever the quota rules may have changed.  It is 0 if the mount cannot tell."""
 
 FITRIM = Ioctl(0xC0185879, FixedStruct(*_u64("start length minimum")))
 """The standard Linux ioctl that fstrim(8) uses.  All fields are in bytes."""

@@ -101,6 +101,7 @@ _TABLE = (
     _Row(abi.WALK_CHANGES, _administrator, indexes.changes),
     _Row(abi.LISTEN, _administrator, archive.listen),
     _Row(abi.FAIL_WAITERS, _administrator, archive.fail_waiters),
+    _Row(abi.GET_QUOTA_VERSION, _administrator, volume.quota_version),
     _Row(abi.FITRIM, _administrator, volume.trim),
 )
 _ROWS = MappingProxyType({row.ioctl.number: row for row in _TABLE})

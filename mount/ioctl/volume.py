@@ -112,6 +112,16 @@ async def quota_rules(call: Call, hash: int, number: int, rows: int, room: int) 
     return len(found)
 
 
+async def quota_version(call: Call) -> int:
+    """Report the version of the quota rules, which lets a program keep its copy of them (spec 06 §11.3)."""
+    version = 0
+    if call.volume.fmt_vers >= 2 and call.mount.runner is not None:
+        quotas = call.mount.runner.client.quotas
+        version = await call.ask_under(QUOTA_READ_LOCK, lambda _: quotas.version())
+    call.output = abi.GET_QUOTA_VERSION.build({"version": version})
+    return 0
+
+
 async def add_quota_rule(call: Call, rule: bytes) -> int:
     """Add a quota rule."""
     await call.writable().run(add_rule, decode_rule(rule), call.thread.caller)

@@ -42,6 +42,18 @@ class QuotaUsage(NamedTuple):
     inodes_limit: int
 
 
+class QuotaLimits(NamedTuple):
+    """The quota rules that this module manages, as read at one time.
+
+    version: the `MountedVolume.quota_version` before they were read; 0 if it is unknown
+    kinds: the kinds of ID (user, group, project) that have a limit, in order.  Usage is tracked only for these.
+    """
+
+    version: int = 0
+    rules: frozenset[Rule] = frozenset()
+    kinds: tuple[QuotaSource, ...] = ()
+
+
 def own_rules(volume: MountedVolume) -> set[Rule]:
     """Return the quota rules that this module manages, ignoring any others."""
     try:
@@ -52,9 +64,14 @@ def own_rules(volume: MountedVolume) -> set[Rule]:
         return set()
 
 
-def counted_kinds(volume: MountedVolume) -> list[QuotaSource]:
-    """Return the kinds of ID (user, group, project) that have a limit.  Usage is tracked only for these."""
-    return sorted({rule.names[1].source for rule in own_rules(volume)})
+def current_limits(volume: MountedVolume, known: QuotaLimits) -> QuotaLimits:
+    """Return the limits of a volume.  They are read only if they may differ from `known`, an earlier result."""
+    # The version is read first.  If a rule changes during the listing, the next call then sees another version.
+    version = volume.quota_version()
+    if version and version == known.version:
+        return known
+    rules = frozenset(own_rules(volume))
+    return QuotaLimits(version, rules, tuple(sorted({rule.names[1].source for rule in rules})))
 
 
 def set_limit(volume: MountedVolume, kind: QuotaSource, id: int, op: QuotaOp, limit: int) -> None:
@@ -64,9 +81,9 @@ def set_limit(volume: MountedVolume, kind: QuotaSource, id: int, op: QuotaOp, li
     _replace(volume, old, {new} if limit else set())
 
 
-def prioritize(volume: MountedVolume) -> None:
+def prioritize(volume: MountedVolume, current: QuotaLimits) -> None:
     """Add the high-priority rule for each limit that has been reached, and remove it from all others."""
-    rules = own_rules(volume)
+    rules = set(current.rules)
     limits = {rule for rule in rules if rule.prio == LIMIT_PRIO}
     used = _used(volume, rules)
     reached = []

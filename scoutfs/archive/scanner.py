@@ -146,7 +146,7 @@ class FileMarker(Ancestry):
     def __init__(self, volume: ArchivedVolume) -> None:
         super().__init__(volume)
         self._archived = volume
-        self._kinds = quotas.counted_kinds(volume)
+        self._kinds = list(volume.limits().kinds)
         policy = volume.stored_policy
         self.basis = [self._kinds, policy and [policy.archive, policy.release_min_size]]
         """Settings on which the marks of all files depend."""

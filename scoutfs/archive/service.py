@@ -216,7 +216,7 @@ class _Background:
     def _scan(self) -> None:
         self._scanner = self._scanner or Scanner(self._volume)
         self._scanner.run()
-        quotas.prioritize(self._volume)
+        quotas.prioritize(self._volume, self._volume.limits())
 
     def _catalog(self) -> None:
         reconcile(self._volume)

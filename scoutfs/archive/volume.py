@@ -28,6 +28,7 @@ from scoutfs.archive.clock import HostClock
 from scoutfs.archive.lock_files import FOLDER, PACKS, RECORDS, ROOT_INO
 from scoutfs.archive.marks import PREFIX
 from scoutfs.archive.policy import XATTR, Policy
+from scoutfs.archive.quotas import QuotaLimits, current_limits
 from scoutfs.archive.targets import DirectoryTarget, Target, TargetError
 
 EXTRAS = "/opt/scoutfs-extras"
@@ -62,6 +63,7 @@ class ArchivedVolume(MountedVolume):
         self.has_cluster_locks = "local_lock" not in (self.root / ".scoutfs/options").read_text().strip().split(",")
         self._target: tuple[tuple[str, ...], Target] | None = None
         self._opening = threading.Lock()
+        self._limits = QuotaLimits()
         self.stored_policy: Policy | None = None
         self.refresh()
 
@@ -83,6 +85,12 @@ class ArchivedVolume(MountedVolume):
         if self.stored_policy is None:
             raise no_archive(self.name)
         return self.stored_policy
+
+    def limits(self) -> QuotaLimits:
+        """Return the current quota limits.  While they are unchanged, this takes one request for any number of them."""
+        limits = current_limits(self, self._limits)
+        self._limits = limits
+        return limits
 
     def set_policy(self, policy: Policy) -> None:
         """Store and commit a policy, stamped with this volume's fsid.  The caller holds `RECORDS`."""

@@ -170,6 +170,18 @@ class MountedVolume:
             position = reply.fields
         return rules
 
+    def quota_version(self) -> int:
+        """Return a number that changes whenever the quota rules may have changed, or 0 if the mount cannot tell.
+
+        Call this before `quota_rules`.  Their result is current for as long as the same nonzero number is returned.
+        """
+        try:
+            return int(self._call(abi.GET_QUOTA_VERSION).fields["version"])
+        except ScoutfsError as error:
+            if error.errno != errno.ENOTTY:  # After an upgrade, the mount process is older until the next mount.
+                raise
+            return 0
+
     def add_quota_rule(self, rule: Rule) -> None:
         """Add a quota rule.  Fails with EEXIST if the volume already has it."""
         self._call(abi.ADD_QUOTA_RULE, rule=encode_rule(rule))

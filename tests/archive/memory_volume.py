@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from scoutfs.api import Description, IndexedInode, Inode, Rule, ScoutfsError
 from scoutfs.archive.lock_files import FOLDER, LOCKS, ROOT_INO
+from scoutfs.archive.quotas import QuotaLimits
 from scoutfs.archive.volume import ArchivedVolume, upload_number
 from scoutfs.files.data.extents import DataExtent, ExtentFlag
 from scoutfs.files.xattr.indexes import Total
@@ -193,6 +194,9 @@ class MemoryVolume(ArchivedVolume):
         for _, numbers, value in self._tagged(b"totl", 3):
             values.setdefault(numbers, []).append(int(value))
         return (Total(name, sum(each), len(each)) for name, each in sorted(values.items()) if name[0] == first_number)
+
+    def limits(self) -> QuotaLimits:
+        return QuotaLimits()
 
     def quota_rules(self) -> list[Rule]:
         return []

@@ -7,12 +7,16 @@ import os
 import random
 from collections.abc import Callable
 from typing import Any
+from unittest import mock
 
 import pytest
 
+from scoutfs.api import QuotaSource
+from scoutfs.archive.scanner import FileMarker
 from scoutfs.archive.targets import DirectoryTarget
 from scoutfs.archive.volume import ArchivedVolume
 from tests.mount.requests import Failed
+from tests.world import libc
 from tests.world.commands import EAGER, SERVICE, ArchiveService, are_offline, init_archive, run_command
 from tests.world.machine import Machine
 from tests.world.system_calls import SystemCalls
@@ -198,3 +202,28 @@ def test_quota_holds_against_a_fast_writer_through_a_failover(world: World) -> N
     end = world.now + COUNTING_DELAY
     assert writer.result() > LIMIT - 2 * CHUNK
     assert other.run(write_until, world, "second", lambda: True) == 0
+
+
+@simulated
+def test_limits_are_listed_again_only_after_a_change_on_any_node(world: World) -> None:
+    leader, other = world.start(1, 1)
+
+    def watch() -> None:
+        with (
+            ArchivedVolume(str(other.mount_point)) as volume,
+            mock.patch.object(volume, "quota_rules", wraps=volume.quota_rules) as listing,
+        ):
+            assert volume.limits().kinds == ()
+            run_command(leader, "quota", "set", leader.mount_point, "--user", USER, LIMIT)
+            assert volume.limits().kinds == (QuotaSource.UID,)
+            run_command(other, "quota", "set", other.mount_point, "--group", USER, LIMIT)
+            assert volume.limits().kinds == (QuotaSource.UID, QuotaSource.GID)
+            # The first write takes the quota lock from the node that changed a rule.
+            leader.run(SystemCalls.write_file, "first", b"data", syncs=True)
+            volume.limits()
+            listing.reset_mock()
+            leader.run(SystemCalls.write_file, "second", b"data", syncs=True)
+            FileMarker(volume)
+            listing.assert_not_called()
+
+    libc.start(other, "watch", watch).result()

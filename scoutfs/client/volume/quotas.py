@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import secrets
 from collections.abc import Callable, Sequence
 
 from scoutfs.errors import ScoutfsError
@@ -44,6 +45,8 @@ class NodeQuotas:
         """True if the volume is known to have no quota rules."""
         self.ledger = Ledger()
         self._rules: RuleIndex | None = None
+        self._version = 0
+        """The number that `version` has returned since the last `forget`, or 0."""
         self._snapshot: Snapshot | None = None
         self._read_at = 0.0
         self._totals: dict[tuple[int, int, int], Total | None] = {}
@@ -61,7 +64,17 @@ class NodeQuotas:
     def forget(self) -> None:
         """Drop the cached rules, because the quota lock was revoked or this node is changing them."""
         self._rules = None
+        self._version = 0
         self.no_rules = False
+
+    def version(self) -> int:
+        """Return a nonzero 64-bit number that stays the same until `forget`.  The caller holds the quota lock.
+
+        The number is random, so that a node that has rejoined does not repeat the numbers of its predecessor.
+        """
+        if not self._version:
+            self._version = secrets.randbits(64) | 1
+        return self._version
 
     def total(self, name: tuple[int, int, int]) -> Total | None:
         """Return a committed total, or None if it does not exist.  Raises TotalsNeeded if the snapshot is stale."""
