@@ -23,7 +23,7 @@ installed := .venv/.setup-done
 for_demo := .venv/.demo-done
 recipes := pyproject.toml scripts/constraints.txt scripts/setup scripts/compile scripts/install-binding scripts/pyfuse3.patch
 ready := .venv/.compiled
-sources := format scoutfs mount tests scripts/compile scripts/site_hooks.py $(wildcard scripts/bench/*)
+sources := format scoutfs mount tests scripts/compile scripts/site_hooks.py $(filter-out %.c,$(wildcard scripts/bench/*))
 cython := $(shell find format scoutfs mount -name '*.pyx' -o -name '*.pxd')
 # Python modules with a .pxd file are compiled too.
 compiled := $(cython) $(wildcard $(cython:.pxd=.py))
