@@ -68,7 +68,7 @@ def _items(server: ServerVolume, version: int, ino: int, seq: int, directory: by
         for pos, one in enumerate(files, FIRST_READDIR_POS)
     ]
     size = sum(len(entry.name) for entry in entries)
-    inode = _inode(ino, seq, stat.S_IFDIR | 0o755)._replace(size=size, next_readdir_pos=FIRST_READDIR_POS + count)
+    inode = new_inode(ino, seq, stat.S_IFDIR | 0o755)._replace(size=size, next_readdir_pos=FIRST_READDIR_POS + count)
     yield fs_key(ino, FsType.INODE), encode_inode(inode, version)
     for entry in sorted(entries, key=lambda entry: (entry.hash, entry.pos)):
         yield fs_key(ino, FsType.DIRENT, entry.hash, entry.pos), entry.build()
@@ -76,7 +76,7 @@ def _items(server: ServerVolume, version: int, ino: int, seq: int, directory: by
         yield fs_key(ino, FsType.READDIR, entry.pos), entry.build()
     yield fs_key(ino, FsType.LINK_BACKREF, ROOT_INO, own.pos), own.build()
 
-    value = encode_inode(_inode(0, seq, stat.S_IFREG | 0o644), version)
+    value = encode_inode(new_inode(0, seq, stat.S_IFREG | 0o644), version)
     for entry in entries:
         yield fs_key(entry.ino, FsType.INODE), value
         yield fs_key(entry.ino, FsType.LINK_BACKREF, ino, entry.pos), entry.build()
@@ -86,7 +86,8 @@ def _entry(ino: int, pos: int, name: bytes, mode: int) -> DirEntry:
     return DirEntry(ino, dirent_name_hash(name), pos, type_of_mode(mode), name)
 
 
-def _inode(ino: int, seq: int, mode: int) -> Inode:
+def new_inode(ino: int, seq: int, mode: int) -> Inode:
+    """Return the inode of an empty file or directory of root, as created by the transaction `seq`."""
     is_file, now = stat.S_ISREG(mode), time.time_ns()
     return Inode(
         ino=ino,
