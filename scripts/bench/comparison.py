@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import json
+import mmap
 import os
 import shutil
 import statistics
 import subprocess
 import sys
 import tarfile
+import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -23,9 +25,15 @@ ROWS_VARIABLE = "SCOUTFS_BENCH_ROWS"
 """Environment variable with the file that takes results as lines of JSON."""
 WAKE_HERE = Path("/sys/module/fuse/parameters/wake_here")
 """Host-wide parameter that wakes a mount on the processor of its caller; not every kernel has it."""
+USER = 65534
+"""User and group ID of the ordinary user that runs the workloads."""
+NODE_MEMORY_MAX = 128
+"""Target in MiB for `memory_without_cache`."""
+DATA_SIZE = 4 << 30
+"""Default size in bytes of an allocated data device."""
 
-_DATA, _PIECE = 4 << 30, 1 << 20
-"""Sizes in bytes of an allocated data device, and of the writes that fill it."""
+_PIECE = 16 << 20
+"""Size in bytes of the writes that fill a device."""
 
 
 @dataclass
@@ -71,21 +79,21 @@ class Figure:
         return self.target is None or self.value <= self.target
 
     def __str__(self) -> str:
-        digits = 0 if self.unit in ("ms", "runs") else 2 if self.unit in ("s", "%", "times") else 1
+        digits = 0 if self.unit in ("ms", "runs") else 2 if self.unit in ("s", "%", "times", "CPU ms", "commits") else 1
         text = f"{self.what:58} {self.value:8.{digits}f} {self.unit:4}"
         if self.target is not None:
             text += f" <= {self.target:>5g}  {'ok' if self.ok else 'MISS':4}"
         return f"{text}  {self.remark}".rstrip()
 
 
-def report(result: Ratio | Figure) -> None:
-    """Print a result, and pass it on to `scripts/bench/run`."""
+def report(result: Ratio | Figure, **more: object) -> None:
+    """Print a result, and pass it on to `scripts/bench/run` as a row with the additional fields `more`."""
     print(result, flush=True)
     row = {name: getattr(result, name) for name in ("what", "value", "unit", "target", "ok")}
     if isinstance(result, Ratio):
         row |= {"ours": statistics.median(result.ours), "other": statistics.median(result.others)}
-    with open(os.getenv(ROWS_VARIABLE, os.devnull), "a") as file:
-        print(json.dumps(row), file=file)
+    with acting_as(0), open(os.getenv(ROWS_VARIABLE, os.devnull), "a") as file:
+        print(json.dumps(row | more), file=file)
 
 
 def placement() -> str:
@@ -96,6 +104,53 @@ def placement() -> str:
     allowed = ",".join(map(str, sorted(os.sched_getaffinity(0))))
     setting = f"wake_here={WAKE_HERE.read_text().strip()}" if WAKE_HERE.exists() else "no wake_here"
     return f"Linux {os.uname().release}, {os.cpu_count()} CPUs; callers and mounts on CPU {allowed}; fuse has {setting}"
+
+
+@contextlib.contextmanager
+def acting_as(uid: int) -> Iterator[None]:
+    """Run all threads of this process, and the programs that they start, with this user and group ID.
+
+    The saved user ID remains 0, so these contexts can be nested.
+    """
+
+    def become(uid: int) -> None:
+        os.setresuid(0, 0, 0)
+        os.setgroups([])
+        os.setresgid(uid, uid, 0)
+        os.setresuid(uid, uid, 0)
+
+    previous = os.geteuid()
+    become(uid)
+    try:
+        yield
+    finally:
+        become(previous)
+
+
+@contextlib.contextmanager
+def temporary_directory(below: str | None = None) -> Iterator[Path]:
+    """Yield a new directory that all users may enter, and remove it at the end."""
+    with tempfile.TemporaryDirectory(prefix="scoutfs-bench-", dir=below) as name:
+        os.chmod(name, 0o755)
+        yield Path(name)
+
+
+def give_to_user(path: Path) -> Path:
+    """Make `USER` the owner of a file or directory, and return its path."""
+    os.chown(path, USER, USER)
+    return path
+
+
+def mount_leader(cluster: Cluster, volume: Volume, *options: str) -> Mount:
+    """Mount the only member of a volume, and give the root directory to `USER`."""
+    leader = cluster.mount(volume, 0, "wait=60", *options)
+    give_to_user(leader.directory)
+    return leader
+
+
+def mount_follower(cluster: Cluster, volume: Volume, *options: str) -> Mount:
+    """Mount a node that has no slot.  It uses the leader's server over TCP, as all followers do."""
+    return cluster.mount(volume, None, "wait=60", *options, name="follower")
 
 
 def rate(count: int, work: Callable[[int], object]) -> float:
@@ -149,7 +204,8 @@ def operation_rates(top: Path, files: int) -> dict[str, float]:
         "rename": rate(files, lambda nr: os.rename(f"{work}/f{nr}", f"{work}/g{nr}")),
     }
     # dentries and inodes, but not the page cache
-    Path("/proc/sys/vm/drop_caches").write_text("2")
+    with acting_as(0):
+        Path("/proc/sys/vm/drop_caches").write_text("2")
     speeds["stat, uncached"] = rate(files, lambda nr: os.stat(f"{work}/g{nr}"))
     # last, because the mount deletes the inodes afterwards, in the background
     speeds["unlink"] = rate(files, lambda nr: os.unlink(f"{work}/g{nr}"))
@@ -159,21 +215,31 @@ def operation_rates(top: Path, files: int) -> dict[str, float]:
     return speeds
 
 
-def allocated_volume(cluster: Cluster) -> Volume:
-    """Return a volume whose data device has blocks for all its contents, like a disk.
+def allocate(path: str | Path, size: int) -> None:
+    """Write the first `size` bytes of an image or device, so that it has blocks for all of them, like a disk.
 
     Writes to the holes of a sparse image would include the time to allocate them, and on a virtual machine often the
-    first use of blocks of its disk.  The files of the directory reuse blocks instead.
+    first use of blocks of its disk.  The files of a local directory reuse blocks instead.
     """
-    meta, data = cluster.image("meta.img", 160 << 30), cluster.image("data.img", _DATA)
-    piece = os.urandom(_PIECE)
-    with data.open("r+b", buffering=0) as file:
-        for _ in range(_DATA // _PIECE):
+    with mmap.mmap(-1, _PIECE) as piece, open(os.open(path, os.O_WRONLY | os.O_DIRECT), "wb", buffering=0) as file:
+        piece.write(os.urandom(_PIECE))
+        for _ in range(size // _PIECE):
             file.write(piece)
         os.fsync(file.fileno())
+
+
+def new_volume(cluster: Cluster, meta: str | Path, data: str | Path) -> Volume:
+    """Make a volume with one slot on two images or devices."""
     addresses = cluster.slot_addresses(1)
     cluster.run("mkfs.scoutfs", "--allow-small-size", "-Q", f"0,{addresses[0]}", str(meta), str(data))
     return Volume(str(data), addresses, str(meta))
+
+
+def allocated_volume(cluster: Cluster, size: int = DATA_SIZE) -> Volume:
+    """Return a volume on two images; the one for data has `size` allocated bytes."""
+    meta, data = cluster.image("meta.img", 160 << 30), cluster.image("data.img", size)
+    allocate(data, size)
+    return new_volume(cluster, meta, data)
 
 
 def make_tree(directory: Path, files: int) -> Path:
@@ -217,6 +283,12 @@ def cpu_seconds(mount: Mount) -> float:
 def memory(mount: Mount, *, peak: bool = False) -> float:
     """Return the memory of all processes of a mount (PSS) in MiB: the present sum, or the sum of their peaks."""
     return sum(process_memory(pid, peak=peak) for pid in mount.pids.values()) / 1024
+
+
+def memory_without_cache(mount: Mount) -> float:
+    """Return the peak memory of a node in MiB, less its metadata cache, whose size depends on the host."""
+    cached = json.loads(mount.read("metrics"))["caches"]["metadata_blocks_bytes"]
+    return memory(mount, peak=True) - cached / (1 << 20)
 
 
 def process_memory(pid: int, *, peak: bool) -> int:

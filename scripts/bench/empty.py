@@ -20,6 +20,8 @@ import pyfuse3
 import trio
 
 _CACHED = 3600.0
+_DIRECTORY = stat.S_IFDIR | 0o777
+"""Mode of all directories.  They belong to root, but other users must be able to create files."""
 _LARGE_INO, _LARGE_SIZE = pyfuse3.ROOT_INODE + 1, 1 << 30
 _CONTENTS = memoryview(b"x" * (1 << 20))
 _WINDOW, _WINDOWS, _AHEAD = 4 << 20, 7, 3
@@ -59,7 +61,7 @@ class Operations(pyfuse3.Operations):  # type: ignore[misc]
         super().__init__()
         self._large = large
         self._names: dict[tuple[int, bytes], int] = {}
-        self._modes = {pyfuse3.ROOT_INODE: stat.S_IFDIR | 0o755}
+        self._modes = {pyfuse3.ROOT_INODE: _DIRECTORY}
         self._next = _LARGE_INO
         self._add(pyfuse3.ROOT_INODE, b"large", stat.S_IFREG | 0o444)
 
@@ -80,7 +82,7 @@ class Operations(pyfuse3.Operations):  # type: ignore[misc]
         return pyfuse3.FileInfo(fh=1), self._add(parent_inode, name, mode)
 
     async def mkdir(self, parent_inode: int, name: bytes, mode: int, ctx: Any) -> pyfuse3.EntryAttributes:
-        return self._add(parent_inode, name, stat.S_IFDIR | mode)
+        return self._add(parent_inode, name, _DIRECTORY)
 
     async def unlink(self, parent_inode: int, name: bytes, ctx: Any) -> None:
         del self._names[parent_inode, name]
@@ -124,7 +126,7 @@ class Operations(pyfuse3.Operations):  # type: ignore[misc]
 
 
 def main() -> None:
-    options = {*pyfuse3.default_options, "fsname=empty", "default_permissions"}
+    options = {*pyfuse3.default_options, "fsname=empty", "default_permissions", "allow_other"}
     *file, directory = sys.argv[1:]
     pyfuse3.init(Operations(SequentialFile(*file) if file else None), directory, options)
     try:
