@@ -1,4 +1,4 @@
-"""Tables and the chart of the documents, from the file of results.
+"""Tables and charts of the documents, from the file of results.
 
 Each replaces the text between the lines `<!-- bench:NAME -->` and `<!-- /bench -->`.
 """
@@ -6,6 +6,7 @@ Each replaces the text between the lines `<!-- bench:NAME -->` and `<!-- /bench 
 from __future__ import annotations
 
 import json
+import math
 import re
 from html import escape
 from pathlib import Path
@@ -13,28 +14,58 @@ from typing import Any
 
 TOP = Path(__file__).parents[2]
 RESULTS, CHART = TOP / "docs/bench/results.json", TOP / "docs/bench/chart.svg"
+SIZE_CHART = TOP / "docs/bench/size.svg"
 
 Row = dict[str, Any]
+Part = dict[str, Any]
+"""Result of one benchmark: its title, the fields of `_ORIGIN`, and its rows."""
+
+_ORIGIN = "date", "commit", "host"
 
 _TEXT, _BAR = "#768390", "#3987e5"
 """Colors that are readable on light and dark backgrounds."""
 
 
+def merged(old: Part | None, new: Part) -> Part:
+    """Return the result that replaces `old` after a new run of its benchmark.
+
+    Volume sizes can be measured separately.  A row with a number of `files` therefore stays until that same row is
+    measured again, and records the run that it comes from.
+    """
+    rows = {}
+    for part in filter(None, (old, new)):
+        origin = {name: part[name] for name in _ORIGIN}
+        rows |= {(row["what"], row["files"]): origin | row for row in part["rows"] if "files" in row}
+    return new | {"rows": list(rows.values())} if rows else new
+
+
 def generated() -> dict[Path, str]:
     """Return the contents that the documents should have."""
     results = json.loads(RESULTS.read_text())
-    overview = results["overview"]["rows"]
-    runs = dict.fromkeys(f"{it['date']} at commit `{it['commit']}` ({it['host']})" for it in results.values())
+    rows = {name: part["rows"] for name, part in results.items()}
+    charts = {CHART: _chart([row for row in rows["overview"] if row["what"].endswith(" : ext4")])}
+    with_targets = [part for part in results.values() if any(row["target"] is not None for row in part["rows"])]
     parts = {
         "chart": f"![Speed of one node, relative to ext4 on the same disk]({CHART.relative_to(TOP)})",
-        "overview": f"Measured on {' and on '.join(runs)}.\n\n{_side_by_side(overview)}",
-        "targets": "\n\n".join(f"### {it['title']}\n\n{_targets(it['rows'])}" for it in results.values()),
+        "overview": f"{_origins(results)}\n\n{_side_by_side(rows['overview'], rows.get('array', []))}",
+        "size": "Not measured yet.",
+        "targets": "\n\n".join(f"### {it['title']}\n\n{_targets(it['rows'])}" for it in with_targets),
     }
+    if "size" in rows:
+        charts[SIZE_CHART] = _size_chart(rows["size"])
+        parts["size"] = f"![Costs from small to large volumes]({SIZE_CHART.relative_to(TOP / 'docs')})"
     marked = re.compile(r"(<!-- bench:(\w+) -->\n).*?(?=<!-- /bench -->)", re.DOTALL)
-    return {CHART: _chart([row for row in overview if row["what"].endswith(" : ext4")])} | {
+    return charts | {
         path: marked.sub(lambda found: f"{found[1]}\n{parts[found[2]]}\n\n", path.read_text())
         for path in (TOP / "README.md", TOP / "docs/performance.md")
     }
+
+
+def _origins(results: dict[str, Part]) -> str:
+    """Return a sentence with all dates, commits and hosts that the rows come from."""
+    runs = [part | row for part in results.values() for row in part["rows"]]
+    dates, commits, hosts = (dict.fromkeys(run[name] for run in runs) for name in _ORIGIN)
+    return f"Measured on {', '.join(sorted(dates))} at commit `{'`, `'.join(commits)}` ({' and '.join(hosts)})."
 
 
 def _number(value: float) -> str:
@@ -46,14 +77,17 @@ def _table(head: list[str], rows: list[list[str]]) -> str:
     return "\n".join(f"|{'|'.join(row)}|" for row in [head, ["---", *["--:"] * (len(head) - 1)], *rows])
 
 
-def _side_by_side(rows: list[Row]) -> str:
+def _side_by_side(on_loop: list[Row], on_array: list[Row]) -> str:
     rates: dict[str, dict[str, str]] = {}
-    for row in rows:
-        work, other = row["what"].split(" : ")
-        if " of " not in other:  # not a comparison with another operation
-            rates.setdefault(work, {"ScoutFS": _number(row["ours"])})[other] = _number(row["other"])
+    for rows, suffix in (on_loop, ""), (on_array, ", array"):
+        for row in rows:
+            work, _, other = row["what"].partition(" : ")
+            is_other_system = other and " of " not in other and other != "one process"
+            if is_other_system:
+                columns = {f"ScoutFS{suffix}": _number(row["ours"]), f"{other}{suffix}": _number(row["other"])}
+                rates.setdefault(work, {}).update(columns)
     systems = list(dict.fromkeys(name for each in rates.values() for name in each))
-    cells = [[work, *(each.get(name, " ") for name in systems)] for work, each in rates.items()]
+    cells = [[work, *(each.get(name, "") for name in systems)] for work, each in rates.items()]
     return _table(["Per second", *systems], cells)
 
 
@@ -61,7 +95,8 @@ def _targets(rows: list[Row]) -> str:
     def cells(row: Row) -> list[str]:
         sign, unit = ("≥", "") if "ours" in row else ("≤", f" {row['unit']}")
         target = f"{sign}{row['target']:g}{'' if row['ok'] else ', **missed**'}"
-        return [row["what"].replace(" : ", " vs. "), _number(row["value"]) + unit, target]
+        size = f", {row['files']:,} files" if "files" in row else ""
+        return [row["what"].replace(" : ", " vs. ") + size, _number(row["value"]) + unit, target]
 
     return _table(["Measurement", "Result", "Target"], [cells(row) for row in rows if row["target"] is not None])
 
@@ -83,3 +118,46 @@ def _chart(rows: list[Row]) -> str:
             f'<text x="{left + width + 6}" y="{y}">{row["value"]:.0%} ({_number(row["ours"])}/s)</text>',
         ]
     return "\n".join([*lines, "</svg>\n"])
+
+
+def _size_chart(rows: list[Row]) -> str:
+    """Draw one panel for each measurement, three in a row, with the number of files on a logarithmic axis."""
+    panels: dict[str, dict[int, float]] = {}
+    for row in rows:
+        title = f"{row['what'][0].upper()}{row['what'][1:]}, {row['unit'].removeprefix('CPU ')}"
+        panels.setdefault(title, {})[row["files"]] = row["value"]
+    sizes = sorted({row["files"] for row in rows})
+    height = 160 * math.ceil(len(panels) / 3) + 24
+    lines = [
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="780" height="{height}" viewBox="0 0 780 {height}"',
+        f' font-family="sans-serif" font-size="13" fill="{_TEXT}" text-anchor="middle">',
+    ]
+    for number, (title, values) in enumerate(sorted(panels.items())):
+        lines.append(f'<g transform="translate({260 * (number % 3)} {160 * (number // 3)})">')
+        lines += _panel(title, values, sizes)
+        lines.append("</g>")
+    lines.append(f'<text x="390" y="{height - 8}">Files in the volume.  Each vertical axis starts at zero.</text>')
+    return "\n".join([*lines, "</svg>\n"])
+
+
+def _panel(title: str, values: dict[int, float], sizes: list[int]) -> list[str]:
+    """Draw a line through labeled values, by number of files, in an area of 260 by 160 pixels."""
+    decades = math.log10(sizes[-1] / sizes[0]) or 1
+    columns = {size: round(40 + 180 * math.log10(size / sizes[0]) / decades) for size in sizes}
+    highest = max(values.values()) or 1
+    points = [(columns[size], round(124 - 74 * value / highest), value) for size, value in sorted(values.items())]
+    corners = " ".join(f"{x},{y}" for x, y, _ in points)
+    lines = [
+        f'<text x="130" y="20" font-weight="bold">{escape(title)}</text>',
+        f'<path d="M24 124H236" stroke="{_TEXT}"/>',
+        f'<polyline points="{corners}" fill="none" stroke="{_BAR}" stroke-width="2"/>',
+        *(f'<text x="{x}" y="142">{_short(size)}</text>' for size, x in columns.items()),
+    ]
+    for x, y, value in points:
+        lines.append(f'<circle cx="{x}" cy="{y}" r="4" fill="{_BAR}"/>')
+        lines.append(f'<text x="{x - 4}" y="{y - 10}">{_number(value)}</text>')
+    return lines
+
+
+def _short(files: int) -> str:
+    return f"{files / 10**6:g}M" if files >= 10**6 else f"{files / 10**3:g}k"

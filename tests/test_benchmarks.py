@@ -1,0 +1,56 @@
+"""Parts of the benchmarks that need neither root nor an idle machine."""
+
+from __future__ import annotations
+
+import importlib
+import json
+from pathlib import Path
+from typing import Any
+from xml.etree import ElementTree
+
+import pytest
+
+from scoutfs.tools import fsck
+from scoutfs.tools.offline import mkfs
+
+
+@pytest.fixture(autouse=True)
+def _bench_modules(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.syspath_prepend(Path(__file__).parents[1] / "scripts/bench")
+
+
+def test_a_volume_built_offline_passes_fsck(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    large_tree = importlib.import_module("large_tree")
+    monkeypatch.setattr(large_tree, "PER_PROJECT", 200)
+    monkeypatch.setattr(large_tree, "_DIRECTORIES", (b"set-0", b"set-1"))
+    meta, data = tmp_path / "meta", tmp_path / "data"
+    for image in meta, data:
+        with image.open("wb") as file:
+            file.truncate(160 << 30)
+    assert mkfs.main(["-q", "-Q", "0,127.0.0.1,23450", str(meta), str(data)]) == 0
+    large_tree.build(data, meta, 600, owner=1000)
+    assert fsck.main(["-n", str(meta), str(data)]) == 0
+    # the root, and three projects with two directories each
+    assert f"no damage found ({1 + 3 * 3 + 600} inodes" in capsys.readouterr().out
+
+
+def _size_run(commit: str, values: dict[int, float]) -> dict[str, Any]:
+    fields = {"what": "mount", "unit": "s", "target": None, "ok": True}
+    rows = [fields | {"files": files, "value": value} for files, value in values.items()]
+    return {"title": "Large volumes", "date": "2000-01-01", "commit": commit, "host": "a host", "rows": rows}
+
+
+def test_sizes_that_were_measured_separately_share_one_chart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    documents = importlib.import_module("documents")
+    first = documents.merged(None, _size_run("first", {10**4: 11, 10**7: 77}))
+    both = documents.merged(first, _size_run("second", {10**4: 22, 10**5: 55}))
+    results = tmp_path / "results.json"
+    results.write_text(json.dumps(json.loads(documents.RESULTS.read_text()) | {"size": both}))
+    monkeypatch.setattr(documents, "RESULTS", results)
+    generated = documents.generated()
+    labels = [text.strip() for text in ElementTree.fromstring(generated[documents.SIZE_CHART]).itertext()]
+    assert [label for label in labels if label.isdigit()] == ["22", "55", "77"]
+    page = generated[documents.TOP / "docs/performance.md"]
+    assert all(text in page for text in ("`first`", "`second`", "(bench/size.svg)"))
