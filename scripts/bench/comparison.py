@@ -19,6 +19,7 @@ from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 
+from scoutfs.host.paths import sync_directory
 from tests.mounted.cluster import Cluster, Mount, Volume, at_once, wait_until
 
 ROWS_VARIABLE = "SCOUTFS_BENCH_ROWS"
@@ -142,10 +143,20 @@ def give_to_user(path: Path) -> Path:
 
 
 def mount_leader(cluster: Cluster, volume: Volume, *options: str) -> Mount:
-    """Mount the only member of a volume, and give the root directory to `USER`."""
+    """Mount the only member of a volume, and create the directory that `home_of` returns."""
     leader = cluster.mount(volume, 0, "wait=60", *options)
-    give_to_user(leader.directory)
+    home_of(leader).mkdir(exist_ok=True)
+    sync_directory(give_to_user(home_of(leader)))
     return leader
+
+
+def home_of(mount: Mount) -> Path:
+    """Return the directory of `USER`.
+
+    It is not the root directory, because the owner of that directory has an advantage that most users lack: for all
+    others, Linux asks the node for the root's ACL in every lookup of a path through it.
+    """
+    return mount.directory / "home"
 
 
 def mount_follower(cluster: Cluster, volume: Volume, *options: str) -> Mount:
@@ -303,15 +314,21 @@ def process_memory(pid: int, *, peak: bool) -> int:
 
 
 def fetch_passthrough(directory: Path) -> Path:
-    """Return the pass-through example from the sources of the installed release of pyfuse3."""
+    """Return the pass-through example from the sources of the installed release of pyfuse3.
+
+    The download goes to `directory`.  The example is kept in `build`, because pip installs build tools to fetch it.
+    """
     # a suffix of the version marks a patched release
     name = f"pyfuse3-{version('pyfuse3').partition('+')[0]}"
+    path = Path(__file__).parents[2] / "build" / f"{name}-passthroughfs.py"
+    if path.exists():
+        return path
     command = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--no-binary", "pyfuse3"]
     subprocess.run([*command, "--dest", str(directory), name.replace("-", "==")], check=True, timeout=300)
     with tarfile.open(directory / f"{name}.tar.gz") as sources:
         example = sources.extractfile(f"{name}/examples/passthroughfs.py")
         assert example is not None
-        path = directory / "passthroughfs.py"
+        path.parent.mkdir(exist_ok=True)
         path.write_bytes(example.read())
     return path
 
