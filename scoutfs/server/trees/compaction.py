@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
 from typing import Any
 
 from scoutfs.format.keys import Key, SrchType
@@ -105,7 +106,11 @@ def _store_pending(volume: ServerVolume, work: Any) -> None:
 
 
 def _items(volume: ServerVolume, type: SrchType) -> list[TreeItem]:
-    return list(volume.srch_root.items(srch_key(type, 0), srch_key(type, KEY_MAX, KEY_MAX)))
+    return list(volume.srch_root.items(*_bounds(type)))
+
+
+def _bounds(type: SrchType) -> tuple[bytes, bytes]:
+    return srch_key(type, 0), srch_key(type, KEY_MAX, KEY_MAX)
 
 
 def _inputs(work: Any) -> Sequence[Any]:
@@ -114,7 +119,7 @@ def _inputs(work: Any) -> Sequence[Any]:
 
 def _new(volume: ServerVolume, in_use: set[int]) -> Any | None:
     """Return a new compaction of files that are not already being compacted, or None if there are too few."""
-    logs = _free_files(volume, SrchType.LOG, in_use)[:COMPACT_FILES]
+    logs = list(islice(_free_files(volume, SrchType.LOG, in_use), COMPACT_FILES))
     flag = SrchCompactFlag.LOG
     files = logs
     if len(logs) < COMPACT_FILES:
@@ -131,12 +136,14 @@ def _new(volume: ServerVolume, in_use: set[int]) -> Any | None:
     return work
 
 
-def _free_files(volume: ServerVolume, type: SrchType, in_use: set[int]) -> list[Any]:
-    files = (parsed(SrchFile, item, volume) for item in _items(volume, type))
-    return [file for file in files if file.ref.blkno not in in_use]
+def _free_files(volume: ServerVolume, type: SrchType, in_use: set[int]) -> Iterator[Any]:
+    """Return the files that are not being compacted.  They are read on demand, since any number may be waiting."""
+    items = volume.srch_root.items(*_bounds(type))
+    files = (parsed(SrchFile, item, volume) for item in items)
+    return (file for file in files if file.ref.blkno not in in_use)
 
 
-def _similar_size(files: list[Any]) -> list[Any]:
+def _similar_size(files: Iterable[Any]) -> list[Any]:
     """Return a run of similarly sized files: `COMPACT_FILES` of them if such a run exists, otherwise fewer."""
     group: list[Any] = []
     for file in files:
