@@ -8,6 +8,7 @@ list from a tree of free extents, and empties the freed list into such a tree.
 from __future__ import annotations
 
 import errno
+import math
 from collections.abc import Sequence
 from typing import Protocol
 
@@ -183,18 +184,21 @@ def has_room(allocator: BudgetedAllocator, extents: int, height: int, blocks: in
     return min(allocator.remaining_avail, allocator.remaining_freed) >= most
 
 
-def fill_list(allocator: RoomyAllocator, list: BlockList, extents: FreeExtents, low: int, target: int) -> None:
+def fill_list(
+    allocator: RoomyAllocator, list: BlockList, extents: FreeExtents, low: int, target: int, limit: float = math.inf
+) -> None:
     """Refill the first block of a list from an extent tree up to `target` entries, if it has fewer than `low`.
 
-    The refill stops early if `allocator` runs low.  If the tree has too few blocks, all of them are moved to the list,
-    and NoBlocks is raised.
+    The refill stops early after `limit` extents, or if `allocator` runs low.  If the tree has too few blocks, all of
+    them are moved to the list, and NoBlocks is raised.
 
     allocator: allocator for the changed blocks; `list` must not be one of its own lists
     """
     if list.head.first_nr >= low:
         return
     node = _dirty_first(allocator, list)
-    while list.head.first_nr < target and has_room(allocator, 1, extents.tree.root.height):
+    while limit > 0 and list.head.first_nr < target and has_room(allocator, 1, extents.tree.root.height):
+        limit -= 1
         try:
             extent = extents.allocate(target - list.head.first_nr)
         except NoExtent as error:
@@ -206,18 +210,22 @@ def fill_list(allocator: RoomyAllocator, list: BlockList, extents: FreeExtents, 
         list.counted(extent.length)
 
 
-def empty_list(allocator: RoomyAllocator, list: BlockList, extents: FreeExtents, *others: FreeExtents) -> None:
+def empty_list(
+    allocator: RoomyAllocator, list: BlockList, extents: FreeExtents, *others: FreeExtents, limit: float = math.inf
+) -> None:
     """Move the entries of a list into an extent tree and free the list's blocks.  Stops if `allocator` runs low.
 
     others: additional trees of free metadata blocks; entries that are already free in any tree are skipped
+    limit: maximum number of extents to insert
     """
-    while list.head.ref.blkno and has_room(allocator, 1, extents.tree.root.height, 1):
+    while limit > 0 and list.head.ref.blkno and has_room(allocator, 1, extents.tree.root.height, 1):
         if not list.head.first_nr:
             _free_first(allocator, list)
             continue
         node = _dirty_first(allocator, list)
         node.sort()
-        while node.blknos and has_room(allocator, 1, extents.tree.root.height, 1):
+        while limit > 0 and node.blknos and has_room(allocator, 1, extents.tree.root.height, 1):
+            limit -= 1
             count = extents.add(Extent(node.blknos[0], node.run()), *others)
             node.take(count)
             list.counted(-count)

@@ -7,6 +7,7 @@ and the allocator draws from that tree only after swapping the two trees.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -14,9 +15,12 @@ from scoutfs.metadata.allocator import ListAllocator, empty_list, fill_list, spl
 from scoutfs.metadata.block_lists import NO_LIST, BlockList, ListHead, read_first
 from scoutfs.metadata.free_extents import AllocatorRoot, FreeExtents
 from scoutfs.metadata.writer import BlockWriter, NoBlocks
-from scoutfs.server.trees.watermarks import AllocatorWatermarks
+from scoutfs.server.trees.watermarks import LISTED_EXTENTS, AllocatorWatermarks
 
 _FEW = 64
+
+_BACKLOG_SHARE = 64
+"""Divisor for a long freed list: a commit moves at least 1/_BACKLOG_SHARE of it to the tree of free extents."""
 
 
 class ServerAllocator:
@@ -81,7 +85,7 @@ class ServerAllocator:
 
     def fill(self, list: BlockList, low: int, target: int) -> None:
         """Refill a client's or the server's block list to `target` if it is below `low`; see `fill_list`."""
-        fill_list(self, list, self.meta_avail, low, target)
+        fill_list(self, list, self.meta_avail, low, target, LISTED_EXTENTS)
 
     def take_back(self, list: BlockList) -> None:
         """Free the blocks in a list that a client has returned.
@@ -97,11 +101,13 @@ class ServerAllocator:
         else:
             splice_list(self, self.other_freed, list)
 
-    def prepare(self) -> None:
+    def prepare(self, clients: int) -> None:
         """Prepare for a commit: refill the inactive pair of lists, and finalize the active pair.
 
         Errors from `fill_list` and `empty_list` propagate, and earlier changes are not undone.  Falling short of the
         target is not an error as long as there are enough blocks for the next commit.
+
+        clients: number of nodes
         """
         try:
             self.fill(self.other_avail, self.targets.server_low, self.targets.server)
@@ -109,7 +115,7 @@ class ServerAllocator:
             if self.other_avail.head.first_nr < self.targets.of_change:
                 raise
         if self.other_freed.head.total_nr >= self.targets.gathered:
-            empty_list(self, self.other_freed, self.meta_freed, self.meta_avail)
+            empty_list(self, self.other_freed, self.meta_freed, self.meta_avail, limit=self._emptied_extents(clients))
         self._active.prepare()
 
     def swap(self, clients: int) -> None:
@@ -138,6 +144,16 @@ class ServerAllocator:
             "server_meta_freed": [head.fields() for head in freed],
             "meta_alloc": [tree.root.fields() for tree in self._trees],
         }
+
+    def _emptied_extents(self, clients: int) -> float:
+        """Return the number of extents that this commit may move from `other_freed` to `meta_freed`.
+
+        The number grows with the list, so the commits keep up with any rate of frees.  There is no limit on a volume
+        that is about to run low on metadata, because blocks left in the list would then cause a false ENOSPC.
+        """
+        if self.free_blocks <= 2 * self.targets.reserved(clients) + self.targets.merging(clients):
+            return math.inf
+        return max(LISTED_EXTENTS, self.other_freed.head.total_nr // _BACKLOG_SHARE)
 
     def _use(self, avail: ListHead, freed: ListHead) -> None:
         self._active = ListAllocator(self.writer, avail, freed, self._total_blocks)

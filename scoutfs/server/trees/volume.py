@@ -143,7 +143,7 @@ class ServerVolume:
         clients: number of nodes
         """
         device = self.writer.reader.device
-        self.allocator.prepare()
+        self.allocator.prepare(clients)
         self.writer.write()
         super_block = self._next_super()
         if self._is_step_due or super_block.raw.mounted_clients != self.stable.raw.mounted_clients:

@@ -31,6 +31,18 @@ This is 64 GiB, the minimum that the kernel module's mkfs accepts.
 PARTS_MAX = 8
 """Maximum number of requests plus completions that a merge can have at one time."""
 
+MOVED_EXTENTS = 256
+"""Maximum number of free data extents in one move between two trees.  All other changes wait during a move."""
+
+POOL_EXTENTS = MOVED_EXTENTS
+"""Number of extents up to which a node's free data blocks are refilled.  One move can return them all."""
+
+LISTED_EXTENTS = 1024
+"""Maximum number of free metadata extents in one refill of a block list.
+
+Even with one block in each extent, a refill is enough for two changes (`AllocatorWatermarks.of_change`).
+"""
+
 _FULL_CLIENTS = 5
 """Number of nodes per 64 GiB of metadata that get the full watermarks.  More nodes share the same total."""
 _DATA_SHARE = 8
