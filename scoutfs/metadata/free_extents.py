@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from enum import Enum, auto
+from itertools import chain
 from typing import Any, NamedTuple, Protocol
 
 from scoutfs.format.btree_columns import Parent
@@ -18,6 +19,8 @@ MOVE_RESERVE = 50
 """Number of metadata blocks that `move_extents` leaves in the allocator for other changes."""
 
 _LENGTH_MAX = 1 << 51
+_BY_POSITION = Key(Zone.FREE_EXTENT_BLKNO, 0).sort_bytes, Key(Zone.FREE_EXTENT_BLKNO, Key.ONES.first).sort_bytes
+"""First and last key of the position index."""
 
 
 class AllocatorRoot(NamedTuple):
@@ -94,10 +97,18 @@ class FreeExtents:
 
     def extents(self) -> Iterator[Extent]:
         """Yield all extents, sorted by position.  The tree must not be changed during the iteration."""
-        first = Key(Zone.FREE_EXTENT_BLKNO, 0).sort_bytes
-        last = Key(Zone.FREE_EXTENT_BLKNO, Key.ONES.first).sort_bytes
-        for item in self.tree.items(first, last):
+        for item in self.tree.items(*_BY_POSITION):
             yield free_extent(Key.from_sort_bytes(item.key))
+
+    def count(self, limit: int) -> int:
+        """Return the number of extents, or `limit` if there are more.  Reads only the leaves needed for that."""
+        count = 0
+        for found in self.tree.leaves(*_BY_POSITION):
+            start, end = found.leaf.span(found.first, found.last)
+            count += end - start
+            if count >= limit:
+                return limit
+        return count
 
     def blocks_of_change(self) -> int:
         """Return the maximum number of metadata blocks that changing one extent can allocate or free.
@@ -257,6 +268,7 @@ def move_extents(
     *,
     zones: Zones = NO_ZONES,
     budget: int = 0,
+    limit: int | None = None,
     parts: Iterable[Extent] = (),
 ) -> Moved:
     """Move up to `total` free blocks from `source` to `target`.
@@ -267,27 +279,23 @@ def move_extents(
     allocator: allocator for the blocks of both trees
     zones: preferred zones of the data device
     budget: maximum number of metadata blocks to allocate or free, or 0 for no limit
+    limit: maximum number of extents to move; `budget` does not bound that, because one block holds hundreds of them
     parts: block ranges of `source` to move first, in the given order
     """
     masks = [mask for mask in (zones.exclusive, zones.vacant) if mask] if zones.blocks else []
+    preferred = chain(parts, *(_in_zones(source, mask, zones.blocks) for mask in masks))
     avail = allocator.remaining_avail
     freed = allocator.remaining_freed
     moved = 0
-    chosen = iter(parts)
+    count = 0
     while moved < total:
-        part = next(chosen, None)
-        while masks and part is None:
-            part = find_in_zones(source, masks[0], zones.blocks, total - moved)
-            if part is None:
-                masks.pop(0)
-        if part is None:
-            found = source.largest()
-            if found is None:
-                return Moved(moved, Stop.EMPTY)
-            part = Extent(found.start, min(found.length, total - moved))
+        found = next(preferred, None) or source.largest()
+        if found is None:
+            return Moved(moved, Stop.EMPTY)
+        part = Extent(found.start, min(found.length, total - moved))
         needed = source.blocks_of_change() + target.blocks_of_change()
         used = max(avail - allocator.remaining_avail, freed - allocator.remaining_freed)
-        if budget and used + needed > budget:
+        if count == limit or (budget and used + needed > budget):
             return Moved(moved, Stop.BUDGET)
         if allocator.is_low(MOVE_RESERVE + needed):
             if not moved:
@@ -302,13 +310,15 @@ def move_extents(
         if done < part.length:
             source.insert(Extent(part.start + done, part.length - done))
         moved += done
+        count += 1
     return Moved(moved, Stop.DONE)
 
 
-def find_in_zones(extents: FreeExtents, mask: int, zone_blocks: int, count: int) -> Extent | None:
-    """Find up to `count` free blocks that start in one of the zones in `mask`, preferring the largest extents.
+def _in_zones(extents: FreeExtents, mask: int, zone_blocks: int) -> Iterator[Extent]:
+    """Yield ranges of free blocks that start in one of the zones in `mask`, from the largest extents first.
 
-    The blocks may extend past the end of the zone.  Returns None if no extent overlaps any of these zones.
+    A range may extend past the end of its zone.  The caller must remove each range from `extents` before it asks for
+    the next one.  The search then resumes where it stopped, so that it passes each zone only once for each size class.
     """
     length = _LENGTH_MAX
     zone = 0
@@ -316,18 +326,20 @@ def find_in_zones(extents: FreeExtents, mask: int, zone_blocks: int, count: int)
         found_zone = _first_bit(mask, zone)
         if found_zone is None:
             length //= 8
+            zone = 0
             found_zone = _first_bit(mask, 0)
             if not length or found_zone is None:
-                return None
+                return
         found = extents.find_by_order(Extent(found_zone * zone_blocks, length))
         if found is None:
-            return None
+            return
         first = _first_bit(mask, found.start // zone_blocks)
         if first is not None and first <= (found.end - 1) // zone_blocks:
             start = max(first * zone_blocks, found.start)
-            return Extent(start, min(count, found.end - start))
-        zone = (found.end - 1) // zone_blocks + 1
-        length = 8 ** extent_order(found.length)
+            yield Extent(start, found.end - start)
+        else:
+            zone = (found.end - 1) // zone_blocks + 1
+            length = 8 ** extent_order(found.length)
 
 
 def _first_bit(mask: int, start: int) -> int | None:

@@ -190,6 +190,7 @@ class VolumeRequests:
                 is_finalizing=is_finalizing,
                 is_recalled=is_recalled,
                 overdue=self._recalls.overdue(now),
+                needs_reserve=not self._shares_commits(rid),
             )
             opened = await self._change(rid, step)
             is_finalizing = opened.is_finalizing

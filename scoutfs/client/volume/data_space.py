@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
+
 from scoutfs.client.volume.dirty_data import DirtyData
 from scoutfs.files.data.extent_map import Piece
 from scoutfs.files.errors import NoDataSpace
@@ -44,10 +46,16 @@ class DataAllocator:
         self._moved: list[Extent] = []
         """Extents that this transaction has moved to another file or marked as unwritten."""
         self._taken: list[Extent] = []
-        """All extents that this transaction has taken out of `avail`."""
+        """All extents that this transaction has taken out of `avail`, in ascending order."""
         self._total_at_start = self._total
         self._is_full = bool(avail.flags & LOW) and not avail.total_len
         """True if neither this node nor the server had any free blocks when the transaction was opened."""
+        self._has_reserve = avail.total_len >= DATA_COMMIT_LOW and not avail.flags & LOW
+        """True if the transaction should end before it runs out of blocks.
+
+        A transaction that begins with few blocks uses all of them.  On a fragmented volume the next one would begin
+        with just as few, so every write would cause a commit.
+        """
         self.wants_commit = False
         """True if free space is low and the server can supply more with the next transaction."""
 
@@ -103,7 +111,7 @@ class DataAllocator:
             found = Extent(start, min(count, length))
             if found.length < length:
                 self._cached.append(Extent(start + found.length, length - found.length))
-        self.wants_commit = self.available < DATA_COMMIT_LOW and not self._avail.flags & LOW
+        self.wants_commit = self._has_reserve and self.available < DATA_COMMIT_LOW
         return found.start, found.length
 
     def _take(self, count: int) -> Extent | None:
@@ -123,7 +131,7 @@ class DataAllocator:
             if found.end <= total:
                 taken = avail.allocate(count)
                 if taken is not None:
-                    self._taken.append(taken)
+                    insort(self._taken, taken)
                 return taken
             start = max(found.start, total)
             avail.remove(Extent(start, found.end - start))
@@ -154,7 +162,9 @@ class DataAllocator:
     def is_new(self, blkno: int, count: int) -> bool:
         """Return True if all these blocks were free at the start of this transaction."""
         last = blkno + count - 1
-        overlaps = (min(last, extent.last) - max(blkno, extent.start) + 1 for extent in self._taken)
+        start = max(bisect_left(self._taken, (blkno,)) - 1, 0)
+        stop = bisect_left(self._taken, (blkno + count,))
+        overlaps = (min(last, extent.last) - max(blkno, extent.start) + 1 for extent in self._taken[start:stop])
         return sum(overlap for overlap in overlaps if overlap > 0) == count
 
     def read(self, blkno: int, count: int) -> bytes:

@@ -13,6 +13,7 @@ from scoutfs.metadata.block_lists import BlockList, ListHead
 from scoutfs.metadata.free_extents import NO_ZONES, AllocatorRoot, FreeExtents, Moved, Stop, Zones, move_extents
 from scoutfs.metadata.writer import NoBlocks
 from scoutfs.server.trees.volume import ServerVolume
+from scoutfs.server.trees.watermarks import MOVED_EXTENTS, POOL_EXTENTS
 
 
 class Lists:
@@ -76,33 +77,37 @@ class Space(Lists):
         is_low = most <= targets.reserved(clients) or volume.allocator.free_blocks <= targets.merging(clients)
         self.meta_avail.head = self.meta_avail.head._replace(flags=_low_flag(is_low))
 
-    def give_data(self, volume: ServerVolume, zones: Zones, others: int) -> None:
-        """Refill the data extents for a transaction, and update the low-space flag.  See `data_wanted` for `others`."""
+    def give_data(self, volume: ServerVolume, zones: Zones, others: int, *, needs_reserve: bool) -> None:
+        """Refill the data extents for a transaction, and update the low-space flag.
+
+        others: see `AllocatorWatermarks.data_wanted`
+        needs_reserve: True if the node, like the kernel module, commits instead of writing while it has fewer than
+            `DATA_COMMIT_LOW` blocks.  It gets more with each commit until then, however many extents that takes.
+        """
         targets = volume.targets
         wanted = targets.data_wanted(self.data_avail.total_len, volume.data_alloc.total_len, others)
-        stop = Stop.DONE
         if wanted:
-            stop = _move(volume, self.data_avail, volume.data_alloc, wanted, zones).stop
-        # Unless the flag is set, a client below `DATA_COMMIT_LOW` commits in order to get more blocks.  So the flag may
-        # stay clear only if more blocks are to be had.
-        gets_more = stop in (Stop.BUDGET, Stop.LOW) or targets.data_wanted(
-            self.data_avail.total_len, volume.data_alloc.total_len
-        )
+            is_blocked = needs_reserve and self.data_avail.total_len < DATA_COMMIT_LOW
+            room = MOVED_EXTENTS if is_blocked else POOL_EXTENTS - self.data_avail.count(POOL_EXTENTS)
+            # Most commits use only a few extents.  Replacing them each time would rewrite both trees.
+            if room >= POOL_EXTENTS // 2:
+                _move(volume, self.data_avail, volume.data_alloc, wanted, zones, limit=room)
+        # With the flag, a client that runs out of blocks fails with ENOSPC; without it, the client commits to get more.
+        # So the flag must be clear exactly if more blocks are to be had, including those that are still being returned.
+        free = volume.data_alloc.total_len + self.data_freed.total_len
+        gets_more = targets.data_wanted(self.data_avail.total_len, free) > 0
         is_low = self.data_avail.total_len < DATA_COMMIT_LOW and not gets_more
         self.data_avail.flags = _low_flag(is_low)
 
-    def recall_data(self, volume: ServerVolume, kept: int) -> None:
-        """Give the node's free data blocks back to the volume, except for `kept` blocks.
-
-        The node keeps more if the metadata budget for moving extents runs out.
-        """
-        _move(volume, volume.data_alloc, self.data_avail, self.data_avail.total_len - kept)
+    def recall_data(self, volume: ServerVolume, kept: int) -> bool:
+        """Give a batch of the node's free data blocks back to the volume.  Return True if only `kept` blocks remain."""
         self.data_avail.flags = 0  # not low on space: the next transaction can be given more
+        return _return(volume, self.data_avail, kept)
 
     def lend_data(self, volume: ServerVolume, parts: Sequence[Extent]) -> int:
         """Lend the free extents `parts` to the node by moving them to its `data_freed` tree.
 
-        Returns the number of blocks moved, which falls short if the metadata budget for moving extents runs out.
+        Returns the number of blocks moved, which falls short if the extents do not fit in one batch.
         """
         total = sum(part.length for part in parts)
         return _move(volume, self.data_freed, volume.data_alloc, total, parts=parts).blocks
@@ -123,11 +128,14 @@ class Space(Lists):
 def zones_of(extents: FreeExtents, zone_blocks: int) -> int:
     """Return a bit mask of the data zones that the extents overlap; bit n stands for zone n."""
     mask = 0
-    for extent in extents.extents():
+    zone = 0
+    # Look up one extent for each zone, because a zone may have any number of them.
+    while zone < MAX_ZONES and (extent := extents.find(zone * zone_blocks)) is not None:
         first = extent.start // zone_blocks
-        last = min((extent.start + extent.length - 1) // zone_blocks, MAX_ZONES - 1)
+        last = min((extent.end - 1) // zone_blocks, MAX_ZONES - 1)
         if first <= last:
             mask |= (2 << last) - (1 << first)
+        zone = last + 1
     return mask
 
 
@@ -135,9 +143,9 @@ def _extents(volume: ServerVolume, root: Any) -> FreeExtents:
     return FreeExtents(volume.writer, volume.allocator, AllocatorRoot.of(root))
 
 
-def _return(volume: ServerVolume, extents: FreeExtents) -> bool:
+def _return(volume: ServerVolume, extents: FreeExtents, kept: int = 0) -> bool:
     # EMPTY counts as done: `move_extents` itself reports a tree that is empty although its root claims blocks.
-    done = _move(volume, volume.data_alloc, extents, extents.total_len).stop in (Stop.DONE, Stop.EMPTY)
+    done = _move(volume, volume.data_alloc, extents, extents.total_len - kept).stop in (Stop.DONE, Stop.EMPTY)
     if done:
         extents.flags = 0
     return done
@@ -150,14 +158,16 @@ def _move(
     total: int,
     zones: Zones = NO_ZONES,
     parts: Sequence[Extent] = (),
+    limit: int = MOVED_EXTENTS,
 ) -> Moved:
     """Move up to `total` blocks of free extents from `source` to `to`.
 
-    Stops when the metadata budget runs out, but always moves at least one extent.  Call again to move the rest.
+    Stops after `limit` extents or when the metadata budget runs out, but always moves at least one extent.  Call again
+    to move the rest.
     """
     least = to.blocks_of_change() + source.blocks_of_change() + volume.allocator.few
     budget = max(volume.targets.move_budget, least)
-    return move_extents(to, source, total, volume.allocator, zones=zones, budget=budget, parts=parts)
+    return move_extents(to, source, total, volume.allocator, zones=zones, budget=budget, limit=limit, parts=parts)
 
 
 def _low_flag(is_low: bool) -> int:

@@ -72,6 +72,7 @@ def get_log_trees(
     is_finalizing: bool = False,
     is_recalled: bool = False,
     overdue: Collection[int] = (),
+    needs_reserve: bool = False,
 ) -> Opened:
     """Run one step of GET_LOG_TREES for node `rid`.
 
@@ -82,6 +83,7 @@ def get_log_trees(
     is_finalizing: `Opened.is_finalizing` from the previous step
     is_recalled: True if another node needs this node's free data blocks
     overdue: nodes whose recall has timed out, and which are no longer waited for
+    needs_reserve: see `Space.give_data`
     """
     newest = newest_of_each(volume)
     current = newest.get(rid)
@@ -122,7 +124,9 @@ def get_log_trees(
         return Opened(Next.WAIT, holders=awaited)
     if current is None or is_finalized(current):
         current = next_trees(rid, current)
-    return _opened(volume, current, clients, recalled_to=kept_blocks(held, pool) if is_recalled else None)
+    recalled_to = kept_blocks(held, pool) if is_recalled else None
+    item = open_transaction(volume, current, clients, recalled_to=recalled_to, needs_reserve=needs_reserve)
+    return Opened(Next.AGAIN) if item is None else _answer(item, current)
 
 
 def open_ahead(volume: ServerVolume, rid: int) -> Opened | None:
@@ -140,7 +144,9 @@ def open_ahead(volume: ServerVolume, rid: int) -> Opened | None:
         return None
     if is_merge_due(volume, newest, rid):
         return None  # `get_log_trees` starts it
-    return _opened(volume, current, clients, volume.allocator.few)
+    item = open_transaction(volume, current, clients, volume.allocator.few)
+    assert item is not None  # there is no recall
+    return _answer(item, current)
 
 
 def is_merge_due(volume: ServerVolume, newest: Mapping[int, Any], rid: int) -> bool:
@@ -155,8 +161,7 @@ def is_merge_due(volume: ServerVolume, newest: Mapping[int, Any], rid: int) -> b
     )
 
 
-def _opened(volume: ServerVolume, trees: Any, clients: int, kept: int = 0, recalled_to: int | None = None) -> Opened:
-    item = open_transaction(volume, trees, clients, kept, recalled_to)
+def _answer(item: bytes, trees: Any) -> Opened:
     return Opened(Next.ANSWER, item, not trees.data_freed["total_len"])
 
 

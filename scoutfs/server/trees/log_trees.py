@@ -63,14 +63,23 @@ def next_trees(rid: int, previous: Any | None) -> Any:
 
 
 def open_transaction(
-    volume: ServerVolume, trees: Any, clients: int, kept: int = 0, recalled_to: int | None = None
-) -> bytes:
+    volume: ServerVolume,
+    trees: Any,
+    clients: int,
+    kept: int = 0,
+    recalled_to: int | None = None,
+    *,
+    needs_reserve: bool = False,
+) -> bytes | None:
     """Open a transaction, refill the node's free space, and return the stored item.
+
+    Returns None, without opening a transaction, if a recall needs another call to finish.
 
     trees: a parsed `LogTrees` with no open transaction
     clients: number of nodes that are writing
     kept: maximum number of freed metadata blocks to leave in the node's list
     recalled_to: number of free data blocks that the node keeps, if another node needs the rest
+    needs_reserve: see `Space.give_data`
     """
     zone_blocks = volume.volopt.data_alloc_zone_blocks if volume.volopt.set_bits & 1 else 0
     others = all_log_trees(volume) if zone_blocks else []
@@ -81,10 +90,13 @@ def open_transaction(
     space.return_freed_data(volume)
     space.give_metadata(volume, clients)
     if recalled_to is not None and space.data_avail.total_len > recalled_to:
-        space.recall_data(volume, recalled_to)
+        if not space.recall_data(volume, recalled_to):
+            space.store(trees)
+            store(volume, trees)
+            return None
     else:
         # When a merge starts, all nodes begin new log trees at once, so leave enough for each of them.
-        space.give_data(volume, zones, 1 if trees.get_trans_seq else clients)
+        space.give_data(volume, zones, 1 if trees.get_trans_seq else clients, needs_reserve=needs_reserve)
     space.store(trees)
     trees.data_alloc_zone_blocks = zone_blocks
     trees.data_alloc_zones = zone_words(zones_of(space.data_avail, zone_blocks)) if zone_blocks else _NO_ZONES
@@ -175,6 +187,11 @@ def finalize(volume: ServerVolume, trees: Any, *, reclaim: bool = False) -> bool
             trees.data_alloc_zones = _NO_ZONES
         trees.flags |= LogTreesFlag.FINALIZED
         trees.finalize_seq = volume.next_seq()
+    elif reclaim and is_open(trees):
+        # If this server crashes before the last batch, the fenced node may resend its commit to the next server.  That
+        # commit refers to blocks that were returned above.  A seq that the node never had makes every server refuse it.
+        trees.get_trans_seq = volume.next_seq()
+        trees.commit_trans_seq = trees.get_trans_seq
     store(volume, trees)
     return done
 
