@@ -28,7 +28,7 @@ from scoutfs.server.trees import (
     volume_options,
 )
 from scoutfs.server.trees.data_recall import Recalls
-from scoutfs.server.trees.get_log_trees import Next, Opened, get_log_trees, open_ahead
+from scoutfs.server.trees.get_log_trees import Next, Opened, get_log_trees, merge_wait, open_ahead
 from scoutfs.server.trees.group_commit import BlocksOfNode, GroupCommit, Pending
 from scoutfs.server.trees.items import Declined
 from scoutfs.server.trees.log_trees import commit_transaction, drain_freed_data, finalize, is_finalized, newest
@@ -86,11 +86,11 @@ class VolumeRequests:
         """The commit that our own node has announced but not yet requested."""
         self._failed_flushes = 0
         """The value of `Health.failed_flushes` before our own node wrote the blocks of its transaction."""
-        self._synced_seq = 0
-        """Nodes with open transactions up to this seq have already been asked to commit for a merge."""
+        self._asked: dict[int, int] = {}
+        """The seq of the last transaction that each node was asked to commit for a merge, by rid."""
         self._recalls = Recalls()
         self._delaying_merge: tuple[tuple[int, int], ...] = ()
-        """The (rid, seq) of each transaction that was delaying a merge when the last GET_LOG_TREES timed out."""
+        """The (rid, seq) of each transaction that was delaying a merge when the last GET_LOG_TREES was answered."""
         self._merging: dict[int, int] = {}
         """The seq of the merge part that this server has assigned to each node, by rid."""
         self._has_merged_trees = trio.Event()
@@ -135,6 +135,7 @@ class VolumeRequests:
             pass
         self._recalls.end(rid)
         self._merging.pop(rid, None)
+        self._asked.pop(rid, None)
 
     async def free_merged_trees(self) -> None:
         """Free the input trees of finished merges, until cancelled.  Raises ScoutfsError."""
@@ -176,17 +177,17 @@ class VolumeRequests:
         Waits for other nodes to commit if a merge is due, or if they hold the free data blocks that this node needs.
         """
         await self._wait_until_open(rid)
-        deadline = trio.current_time() + self._merge_wait_ms() / 1000
+        begun = trio.current_time()
+        misses = 0
         pause = _FIRST_PAUSE
         is_finalizing = False
-        awaited: tuple[tuple[int, int], ...] = ()
         while True:
             now = trio.current_time()
             is_recalled = rid in self._recalls
             step = partial(
                 get_log_trees,
                 rid=rid,
-                may_wait=now < deadline,
+                may_wait=now < begun + merge_wait(self._merge_wait_ms() / 1000, misses),
                 is_finalizing=is_finalizing,
                 is_recalled=is_recalled,
                 overdue=self._recalls.overdue(now),
@@ -194,15 +195,14 @@ class VolumeRequests:
             )
             opened = await self._change(rid, step)
             is_finalizing = opened.is_finalizing
-            if opened.active:
-                awaited = opened.active
-                self._ask_to_commit(opened)
+            misses = max(misses, opened.misses)
+            self._ask_to_commit(opened)
             for holder in self._recalls.begin(opened.holders, trio.current_time()):
                 self._sync(holder)
             if opened.next is Next.ANSWER:
                 if is_recalled:
                     self._recalls.end(rid)
-                self._delaying_merge = awaited if now >= deadline else ()
+                self._delaying_merge = opened.active
                 break
             if opened.next is Next.WAIT:
                 await trio.sleep(pause)
@@ -223,9 +223,9 @@ class VolumeRequests:
 
     def _ask_to_commit(self, opened: Opened) -> None:
         for rid, seq in opened.active:
-            if seq > self._synced_seq:
+            if self._asked.get(rid) != seq:
+                self._asked[rid] = seq
                 self._sync(rid)
-        self._synced_seq = self._volume.seqs.last
 
     async def commit_log_trees(self, rid: int, payload: bytes) -> bytes:
         """Commit a node's transaction by recording the `LogTrees` that it has written.

@@ -258,11 +258,59 @@ async def test_the_wait_for_a_node_that_does_not_commit_is_short(eager: None, au
         assert one.trees.nr == 2
         await two.transaction(2)  # sees a finalized tree, and waits for the first mount
         assert status(server) is None
-        await turn(server, [one, two], 3)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(one.transaction, 3)
+            await wait_all_tasks_blocked()
+            assert server.synced == [2, 1, 2]
+            await two.transaction(3)
         assert status(server) is not None
         await one.merge()
         assert server.items() == [index_key(major) for major in (1, 2, 3)]
         assert server.damage() == []
+
+
+async def test_log_trees_do_not_pile_up_while_a_node_does_not_commit(autojump_clock: MockClock) -> None:
+    async with Server(images()).running() as server:
+        busy, paused, visitor = [await server.mounted(rid) for rid in (1, 2, 3)]
+        for mount in (busy, paused, visitor):
+            await mount.begin()
+        await server.requests.reclaim(3)
+        before = trio.current_time()
+        for major in range(8):
+            await busy.transaction(major)
+        assert busy.trees.nr == 2
+        assert trio.current_time() - before < 0.8, "only the first commit waits"
+        assert server.synced == [2]
+        assert server.requests.waits() == [(2, ("commit", paused.trees.get_trans_seq))], "or it is never evicted"
+
+
+async def commit_when_asked(server: Server, mount: Mount, delay: float) -> None:
+    """Act as an idle node whose commits take `delay` seconds."""
+    while True:
+        await until(lambda: mount.rid in server.synced, 0.05)
+        server.synced[:] = [rid for rid in server.synced if rid != mount.rid]
+        await trio.sleep(delay)
+        await mount.transaction()
+
+
+@pytest.mark.parametrize(("delays", "most"), [((0, 3), 2), ((2, 3), 4), ((0, 1.2, 2, 3), 5)])
+async def test_a_merge_starts_although_nodes_are_slower_than_the_wait(
+    delays: tuple[float, ...], most: int, eager: None, autojump_clock: MockClock
+) -> None:
+    async with Server(images()).running() as server, trio.open_nursery() as nursery:
+        mounts = [await server.mounted(rid) for rid in range(1, len(delays) + 1)]
+        for mount in mounts:
+            await mount.begin()
+        for mount, delay in zip(mounts[1:], delays[1:], strict=True):
+            nursery.start_soon(commit_when_asked, server, mount, delay)
+        await mounts[0].transaction(1)
+        nursery.start_soon(commit_when_asked, server, mounts[0], delays[0])
+        with trio.move_on_after(30):
+            while status(server) is None:
+                await trio.sleep(0.1)
+        nursery.cancel_scope.cancel()
+        assert status(server) is not None
+        assert max(mount.trees.nr for mount in mounts) <= most + 1
 
 
 async def test_the_log_tree_of_a_node_without_a_record_is_reclaimed(eager: None, autojump_clock: MockClock) -> None:

@@ -6,7 +6,7 @@ The request may take several steps, each of which is applied atomically.  The no
 from __future__ import annotations
 
 import errno
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any
@@ -20,10 +20,10 @@ from scoutfs.server.trees.data_recall import holders, kept_blocks
 from scoutfs.server.trees.items import Declined
 from scoutfs.server.trees.log_merge import read_status, start_merge
 from scoutfs.server.trees.log_trees import (
+    all_log_trees,
     finalize,
     is_finalized,
     is_open,
-    newest_of_each,
     next_trees,
     open_transaction,
 )
@@ -32,6 +32,9 @@ from scoutfs.server.trees.volume import ServerVolume
 
 LEVELS_OF_LARGE_TREE = 2
 """Maximum height of a log tree.  A taller tree is finalized and merged."""
+
+MERGE_WAIT_MAX = 20.0
+"""Seconds up to which the wait for other nodes' commits grows; see `merge_wait`."""
 
 
 class Next(Enum):
@@ -52,6 +55,7 @@ class Opened:
     item: the encoded `LogTrees` (472 bytes) with the open transaction
     is_drained: True if the item's `data_freed` is empty
     active: (rid, seq) of the open transactions that are holding up a merge
+    misses: number of times that the node has waited in vain for this merge
     is_finalizing: True if the node's log tree is only partly finalized
     holders: nodes that must return free data blocks
     """
@@ -60,6 +64,7 @@ class Opened:
     item: bytes = b""
     is_drained: bool = False
     active: tuple[tuple[int, int], ...] = ()
+    misses: int = 0
     is_finalizing: bool = False
     holders: tuple[int, ...] = ()
 
@@ -85,7 +90,8 @@ def get_log_trees(
     overdue: nodes whose recall has timed out, and which are no longer waited for
     needs_reserve: see `Space.give_data`
     """
-    newest = newest_of_each(volume)
+    logs = all_log_trees(volume)
+    newest = {trees.rid: trees for trees in logs}
     current = newest.get(rid)
     held = _held_data(volume, rid, newest)
     clients = len(held)
@@ -97,6 +103,7 @@ def get_log_trees(
     if current is not None and not is_finalized(current) and is_open(current):
         # The transaction is already open, so the node must have missed the response.
         return Opened(Next.ANSWER, LogTrees.build(current), not current.data_freed.total_len)
+    waiting: tuple[tuple[int, int], ...] = ()
     if read_status(volume) is None:
         # No merge is in progress.  One can start only when every node's log tree has been finalized.
         active = {other: trees for other, trees in newest.items() if other != rid and not is_finalized(trees)}
@@ -106,15 +113,22 @@ def get_log_trees(
                 return Opened(Next.AGAIN)
         is_active = current is not None and not is_finalized(current)
         is_due = is_active and (is_finalizing or _is_large(volume, current, clients))
-        if is_due or any(map(is_finalized, newest.values())):
+        if is_due or any(map(is_finalized, logs)):
             waiting = tuple((other, trees.get_trans_seq) for other, trees in active.items())
-            if is_active:
+            # Each wait that timed out has left one of the node's trees finalized and unmerged.
+            missed = [trees.finalize_seq for trees in logs if trees.rid == rid and trees is not current]
+            overdue_commits = tuple((other, seq) for other, seq in waiting if missed and seq < missed[-1])
+            if is_active and overdue_commits:
+                # A transaction that outlasted the last wait is still open, so another wait would only add a log tree.
+                # Its node begins the next attempt when it commits.
+                waiting = overdue_commits
+            elif is_active:
                 is_done = finalize(volume, current)
                 wait = Next.WAIT if is_done and waiting and may_wait else Next.AGAIN
-                return Opened(wait, active=waiting, is_finalizing=not is_done)
-            if waiting and may_wait:
-                return Opened(Next.WAIT, active=waiting)
-            if not waiting:
+                return Opened(wait, active=waiting, misses=len(missed), is_finalizing=not is_done)
+            elif waiting and may_wait:
+                return Opened(Next.WAIT, active=waiting, misses=len(missed))
+            elif not waiting:
                 start_merge(volume)
             else:
                 volume.events["log_merge_wait_timeout"] += 1
@@ -126,7 +140,17 @@ def get_log_trees(
         current = next_trees(rid, current)
     recalled_to = kept_blocks(held, pool) if is_recalled else None
     item = open_transaction(volume, current, clients, recalled_to=recalled_to, needs_reserve=needs_reserve)
-    return Opened(Next.AGAIN) if item is None else _answer(item, current)
+    return Opened(Next.AGAIN) if item is None else _answer(item, current, waiting)
+
+
+def merge_wait(configured: float, misses: int) -> float:
+    """Return the seconds for which a node waits for the other nodes to commit, so that a merge can start.
+
+    The wait doubles with each miss (`Opened.misses`).  Otherwise two nodes that need longer than `configured` seconds
+    to commit would never be ready at the same time.
+    """
+    doubled = configured * (1 << min(misses, 16))
+    return max(configured, min(doubled, MERGE_WAIT_MAX))
 
 
 def open_ahead(volume: ServerVolume, rid: int) -> Opened | None:
@@ -134,7 +158,8 @@ def open_ahead(volume: ServerVolume, rid: int) -> Opened | None:
 
     A few freed blocks are left in the node's list, because returning them every time would cost a read.
     """
-    newest = newest_of_each(volume)
+    logs = all_log_trees(volume)
+    newest = {trees.rid: trees for trees in logs}
     current = newest.get(rid)
     if current is None or is_open(current) or is_finalized(current):
         return None
@@ -142,27 +167,28 @@ def open_ahead(volume: ServerVolume, rid: int) -> Opened | None:
     clients = len(held)
     if holders(rid, held, volume.data_alloc.total_len):
         return None
-    if is_merge_due(volume, newest, rid):
+    if is_merge_due(volume, logs, rid):
         return None  # `get_log_trees` starts it
     item = open_transaction(volume, current, clients, volume.allocator.few)
     assert item is not None  # there is no recall
     return _answer(item, current)
 
 
-def is_merge_due(volume: ServerVolume, newest: Mapping[int, Any], rid: int) -> bool:
-    """Return True if the next GET_LOG_TREES of node `rid` would try to start a merge.
+def is_merge_due(volume: ServerVolume, logs: Sequence[Any], rid: int) -> bool:
+    """Return True if the next GET_LOG_TREES of node `rid`, which has a log tree, would try to start a merge.
 
-    newest: the newest parsed `LogTrees` of each node, including `rid`
+    logs: the result of `all_log_trees`
     """
+    newest = {trees.rid: trees for trees in logs}
     return read_status(volume) is None and (
         _is_large(volume, newest[rid], len(_held_data(volume, rid, newest)))
-        or any(map(is_finalized, newest.values()))
+        or any(map(is_finalized, logs))
         or not all(is_recorded(volume, other) for other in newest)
     )
 
 
-def _answer(item: bytes, trees: Any) -> Opened:
-    return Opened(Next.ANSWER, item, not trees.data_freed["total_len"])
+def _answer(item: bytes, trees: Any, active: tuple[tuple[int, int], ...] = ()) -> Opened:
+    return Opened(Next.ANSWER, item, not trees.data_freed["total_len"], active)
 
 
 def _held_data(volume: ServerVolume, rid: int, newest: Mapping[int, Any]) -> dict[int, int]:

@@ -18,10 +18,9 @@ def transactions_to_renew(volume: ServerVolume) -> list[int]:
     starts only after all transactions have ended.
     """
     log_trees = all_log_trees(volume)
-    newest = {trees.rid: trees for trees in log_trees}
     newest_item = max((trees.max_item_seq for trees in log_trees), default=0)
     return [
-        rid
-        for rid, trees in newest.items()
-        if is_open(trees) and (trees.get_trans_seq < newest_item or is_merge_due(volume, newest, rid))
+        trees.rid
+        for trees in log_trees
+        if is_open(trees) and (trees.get_trans_seq < newest_item or is_merge_due(volume, log_trees, trees.rid))
     ]
