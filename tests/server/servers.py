@@ -9,6 +9,7 @@ from typing import Any
 from unittest.mock import patch
 
 from scoutfs.format.block import Magic, Ref
+from scoutfs.format.extent import Extent, free_extent_keys
 from scoutfs.format.hashes import bloom_bits
 from scoutfs.format.keys import InodeIndexType, Key, Zone
 from scoutfs.format.logs import LogTrees, bloom_set
@@ -237,3 +238,14 @@ def _put(parsed: Any, **roots: ListHead | AllocatorRoot) -> None:
 
 def _log_key(rid: int, nr: int) -> bytes:
     return Key(Zone.LOG_TREES, rid, 0, nr).sort_bytes
+
+
+def fragment(extents: FreeExtents, pieces: int, length: int) -> None:
+    """Leak all free blocks of a tree, except for `pieces` separate extents of `length` blocks."""
+    start = extents.largest().start
+    while extents.total_len:
+        extents.allocate(extents.total_len)
+    found = (Extent(start + 2 * length * number, length) for number in range(pieces))
+    keys = sorted(key.sort_bytes for extent in found for key in free_extent_keys(extent))
+    extents.tree.insert_list(columns((key, 0, 0, b"") for key in keys))
+    extents.total_len = pieces * length

@@ -106,6 +106,7 @@ class DataAllocator:
                 # Pending frees are worth a commit, because the next transaction can allocate those blocks.
                 if self._avail.flags & LOW and not self._pending_frees:
                     raise NoDataSpace("no free data block is left")
+                self.wants_commit = True
                 raise CommitNeeded
             start, length = self._cached.pop()
             found = Extent(start, min(count, length))

@@ -87,7 +87,7 @@ class Space(Lists):
         targets = volume.targets
         wanted = targets.data_wanted(self.data_avail.total_len, volume.data_alloc.total_len, others)
         if wanted:
-            is_blocked = needs_reserve and self.data_avail.total_len < DATA_COMMIT_LOW
+            is_blocked = self.data_avail.total_len < (DATA_COMMIT_LOW if needs_reserve else 1)
             room = MOVED_EXTENTS if is_blocked else POOL_EXTENTS - self.data_avail.count(POOL_EXTENTS)
             # Most commits use only a few extents.  Replacing them each time would rewrite both trees.
             if room >= POOL_EXTENTS // 2:

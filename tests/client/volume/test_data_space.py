@@ -12,6 +12,7 @@ from scoutfs.client.volume.dirty_data import DirtyData
 from scoutfs.files.errors import NoSpace
 from scoutfs.files.store import CommitNeeded
 from scoutfs.format.extent import Extent
+from scoutfs.metadata.allocator import DATA_COMMIT_LOW
 from scoutfs.metadata.blocks import NotCached
 from scoutfs.metadata.free_extents import NO_EXTENTS, FreeExtents
 from scoutfs.storage import Device
@@ -104,6 +105,21 @@ def test_the_server_flag_decides_whether_space_is_exhausted(flags: int, error: t
     assert space.allocate(100) == (64, 10)
     with pytest.raises(error):
         space.allocate(1)
+
+
+@pytest.mark.parametrize(("pool", "wants_commit"), [(DATA_COMMIT_LOW, True), (DATA_COMMIT_LOW - 1, False)])
+def test_a_small_pool_is_used_up_before_a_commit(pool: int, wants_commit: bool) -> None:
+    space = World((64, pool)).space
+    space.allocate(1)
+    assert space.wants_commit == wants_commit
+
+
+def test_new_blocks_are_recognized_in_any_order_of_allocation() -> None:
+    space = World((64, 2), (70, 8), (100, 64), (200, 1)).space
+    taken = {block for _ in range(3) for start, count in [space.allocate(100)] for block in range(start, start + count)}
+    for start in range(60, 205):
+        for count in (1, 2, 9):
+            assert space.is_new(start, count) == taken.issuperset(range(start, start + count))
 
 
 def test_double_freed_and_already_free_blocks_are_skipped() -> None:
