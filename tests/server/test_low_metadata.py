@@ -75,7 +75,7 @@ async def test_a_merge_continues_with_almost_full_lists(monkeypatch, autojump_cl
             await mount.transaction(1, 2, 3)
             request = await mount.merge_request()
             await mount.ask(Command.COMMIT_LOG_MERGE, mount.merged(request))
-            patch.setattr(server_allocator, "empty_list", lambda *arguments: None)
+            patch.setattr(server_allocator, "empty_list", lambda *arguments, limit: None)
             await server.volume.change(_fill_freed_lists)
     async with Server(server.images, 1).running() as server:
         changes, change = [], server.volume.change
