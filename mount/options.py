@@ -82,6 +82,8 @@ NUMBERS: Mapping[str, NumberOption] = MappingProxyType(
             NumberOption("ino_alloc_per_lock", 1, 1024, 1024),
             NumberOption("lock_idle_count", 32, 100_000, 10_000, shown=False),
             NumberOption("log_merge_wait_timeout_ms", 100, 60_000, 500, shown=False),
+            # Each cached leaf is a memory mapping, and by default Linux allows a process only 65,530 separate ones.
+            NumberOption("metadata_cache_mb", 0, 4096, 0, shown=False),
             NumberOption("orphan_scan_delay_ms", 100, 60_000, 10_000, once=True),
             NumberOption("quorum_heartbeat_timeout_ms", 2000, 60_000, HEARTBEAT_TIMEOUT_DEFAULT_MS, shown=False),
             NumberOption("quorum_slot_nr", 0, 14, -1, writable=False, once=True),
@@ -90,7 +92,7 @@ NUMBERS: Mapping[str, NumberOption] = MappingProxyType(
         )
     }
 )
-"""The numeric options by name.  The kernel module has all of them except `evict_timeout_ms`."""
+"""The numeric options by name.  The kernel module has all except `evict_timeout_ms` and `metadata_cache_mb`."""
 
 COMPACT_DELAY = NumberOption("compact_delay_ms", 1000, 60_000, 10_000)
 """Definition of the control file `srch/compact_delay_ms`, which is not a mount option but is parsed like one."""

@@ -34,9 +34,6 @@ The two add up: the kernel caches a reply for its whole timeout, even if the roo
 UNCHANGING_TIMEOUT = 3600.0
 """Timeout of replies, in seconds, if no node is expected to write to the volume."""
 
-CACHE_BYTES = 48 << 20
-"""Size of a read-only node's metadata cache, in bytes."""
-
 _Result = TypeVar("_Result")
 
 
@@ -64,7 +61,6 @@ class VolumeReader:
         self.files = Filesystem(
             volume,
             get_roots=self._roots_for_forest,
-            cache_bytes=CACHE_BYTES,
             report_damage=self._log_damage if tolerant else None,
         )
         self.generation = 0

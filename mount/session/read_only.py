@@ -7,6 +7,8 @@ from typing import Any
 
 import trio
 
+from scoutfs.host.memory import usable_memory
+from scoutfs.metadata.block_cache import BlockCache, cache_limit
 from scoutfs.mount.file_locks.lost import LockedFiles, local_locks
 from scoutfs.mount.fuse.free_space import NoChanges
 from scoutfs.mount.fuse.protocol import Request
@@ -53,6 +55,7 @@ class ExpiringCaches:
 class ReadOnlyAccess:
     """Read-only implementation of `VolumeAccess`, which documents the members.
 
+    blocks: the cache of the metadata blocks that `files` reads
     device: MAJOR:MINOR of the mount
     waiting_text: returns the reason why the cluster is not usable
     farewell: signs the node off at the server
@@ -66,6 +69,7 @@ class ReadOnlyAccess:
     def __init__(
         self,
         files: ReadOnlyFiles,
+        blocks: BlockCache,
         device: str,
         waiting_text: Callable[[], str],
         farewell: Callable[[Callable[[str], None]], Awaitable[None]],
@@ -75,6 +79,7 @@ class ReadOnlyAccess:
         self.buffers = files.buffers
         self.cache = ExpiringCaches(files)
         self.space = NoChanges()
+        self._blocks = blocks
         self._device = device
         self._waiting_text = waiting_text
         self._farewell = farewell
@@ -93,10 +98,11 @@ class ReadOnlyAccess:
         return None
 
     def metrics(self) -> dict[str, Any]:
-        return {}
+        return {"caches": self._blocks.metrics()}
 
     def option_changed(self, name: str, value: int) -> None:
-        pass
+        if name == "metadata_cache_mb":
+            self._blocks.limit = cache_limit(value, usable_memory())
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         task_status.started()

@@ -80,7 +80,9 @@ def build_node(mount: MountContext, resources: NodeResources, member: MemberHand
         )
     else:
         files = ReadOnlyFiles(reader, prepared.root, log, errors.damaged, kernel.notifications, acl=options.acl)
-        access = ReadOnlyAccess(files, kernel.device, participation.waiting_text, client.farewell)
+        blocks = reader.files.blocks.cache
+        access = ReadOnlyAccess(files, blocks, kernel.device, participation.waiting_text, client.farewell)
+        access.option_changed("metadata_cache_mb", mount.options["metadata_cache_mb"])
 
     # The handlers of FUSE requests.
     inflight = InflightRequests(log, connection_lost=kernel.is_lost, waiting_for=lambda: access.waiting_for)

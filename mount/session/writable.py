@@ -15,7 +15,9 @@ from scoutfs.client.volume.held_locks import NoKernel
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.data.allocation import Preallocation
+from scoutfs.host.memory import usable_memory
 from scoutfs.log import Log
+from scoutfs.metadata.block_cache import cache_limit
 from scoutfs.mount.control.tree import RunningOptions
 from scoutfs.mount.file_locks.handlers import LockHandlers
 from scoutfs.mount.file_locks.lost import LockedFiles, granted_locks, lockable_files
@@ -41,6 +43,15 @@ COMMIT_INTERVAL = 2.0
 
 POLL_INTERVAL = 0.5
 """Seconds between two checks for failing commits during an unmount."""
+
+_APPLIED_OPTIONS = (
+    "ino_alloc_per_lock",
+    "lock_idle_count",
+    "metadata_cache_mb",
+    "orphan_scan_delay_ms",
+    COMPACT_DELAY.name,
+)
+"""Options that `option_changed` passes on to the parts of the node."""
 
 
 class ReadWriteAccess:
@@ -86,7 +97,7 @@ class ReadWriteAccess:
         self.buffers = self.runner.buffers
         self.mapped = self.cache.pages.mapped
         self.space = self._client.transactions
-        for name in ("ino_alloc_per_lock", "lock_idle_count", "orphan_scan_delay_ms", COMPACT_DELAY.name):
+        for name in _APPLIED_OPTIONS:
             self.option_changed(name, options[name])
 
     @property
@@ -120,6 +131,8 @@ class ReadWriteAccess:
     def option_changed(self, name: str, value: int) -> None:
         if name == "lock_idle_count":
             self._client.locks.idle_count = value
+        elif name == "metadata_cache_mb":
+            self._client.resize_block_cache(cache_limit(value, usable_memory()))
         elif name == "orphan_scan_delay_ms":
             self._background.orphan_scan_delay_ms = value
         elif name == COMPACT_DELAY.name:

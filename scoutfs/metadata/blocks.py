@@ -8,28 +8,35 @@ concludes that the block is corrupt if the root has not changed.
 from __future__ import annotations
 
 import errno
-from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, NamedTuple, TypeVar
+from typing import TypeVar
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import LARGE_BLOCK_SIZE, BlockError, Magic, Ref, verify_block
 from scoutfs.format.btree_columns import Leaf, Parent, decode_block
+from scoutfs.metadata.block_cache import BlockCache
 from scoutfs.storage.device import Device
 
 DEFAULT_CACHE_BYTES = 32 << 20
 """Default size of a reader's block cache, in bytes."""
 
-_ITEM_COST = 160
-"""Approximate bytes of memory that an item in a decoded block uses, excluding its value."""
+_LEAF_ITEM_COST = 184
+"""Bytes of memory for an item of a decoded leaf, excluding the bytes of its value: three objects and four pointers."""
+_PARENT_ITEM_COST = 232
+"""Bytes of memory for a child of a decoded parent: its key, its `Ref` with two integers, and two pointers."""
 
 _T = TypeVar("_T")
 
 
-def btree_cost(items: int, value_bytes: int = 0) -> int:
-    """Return the approximate number of bytes of memory that a decoded B-tree block uses."""
-    return _ITEM_COST * (1 + items) + value_bytes
+def leaf_cost(items: int, value_bytes: int) -> int:
+    """Return the approximate number of bytes of memory that the items of a decoded leaf use."""
+    return _LEAF_ITEM_COST * items + value_bytes
+
+
+def parent_cost(children: int) -> int:
+    """Return the approximate number of bytes of memory that the children of a decoded parent use."""
+    return _PARENT_ITEM_COST * children
 
 
 class StaleBlockError(ScoutfsError):
@@ -54,32 +61,22 @@ def _not_cached(read: Callable[[], bytes]) -> bytes:
     raise NotCached
 
 
-class _Cached(NamedTuple):
-    seq: int
-    magic: Magic
-    content: Any
-    cost: int
-
-
 class BlockReader:
-    """Reader that fetches and verifies blocks by reference, with an LRU cache.
+    """Reader that fetches and verifies blocks by reference, with a cache.
 
     Methods may block on the device.  Not thread-safe: each thread needs its own reader.
 
     device: the metadata device, which other nodes may be writing to
     fsid: ID of the volume that the blocks must belong to
-    cache_bytes: memory limit of the cache; the most recent block is kept even if it exceeds the limit by itself
+    cache_bytes: memory limit of the cache
     """
 
     def __init__(self, device: Device, fsid: int, *, cache_bytes: int = DEFAULT_CACHE_BYTES) -> None:
         self.device = device
         self.fsid = fsid
-        self.cache_bytes = cache_bytes
-        self.used_bytes = 0
-        """Approximate bytes of memory used by the cached blocks."""
+        self.cache = BlockCache(cache_bytes)
         self.device_reads = 0
         """Number of blocks read from the device."""
-        self._cache: OrderedDict[int, _Cached] = OrderedDict()
         self.before_read: Callable[[], None] = lambda: None
         """Callback that runs before each read from the device."""
         self.may_read = True
@@ -124,10 +121,10 @@ class BlockReader:
             except BlockError as error:
                 raise DamagedBlock(str(error)) from error
             if not isinstance(block, Leaf):
-                return block, btree_cost(len(block.keys))
+                return block, parent_cost(len(block.keys))
             if block.is_encoded:
                 return block, LARGE_BLOCK_SIZE
-            return block, btree_cost(len(block.keys), sum(map(len, block.values)))
+            return block, leaf_cost(len(block.keys), sum(map(len, block.values)))
 
         block = self.decoded(ref, Magic.BTREE, "btree block", decode)
         found = block.level if isinstance(block, Parent) else 0
@@ -140,20 +137,11 @@ class BlockReader:
 
         decode: returns (decoded block, memory cost in bytes); must always be the same function for a given block type
         """
-        cached = self._cache.get(ref.blkno)
-        if cached is not None:
-            if cached.seq == ref.seq and cached.magic == magic:
-                self._cache.move_to_end(ref.blkno)
-                return cached.content
-            self.drop(ref.blkno)
-        content, cost = decode(self._verified(ref, magic, kind))
-        self.keep(ref, magic, content, cost)
+        content = self.cache.get(ref, magic)
+        if content is None:
+            content, cost = decode(self._verified(ref, magic, kind))
+            self.cache.keep(ref, magic, content, cost)
         return content
-
-    def peek(self, ref: Ref) -> object:
-        """Return the decoded block if it is cached, otherwise None.  Safe while another thread uses this reader."""
-        cached = self._cache.get(ref.blkno)
-        return cached.content if cached is not None and cached.seq == ref.seq else None
 
     @contextmanager
     def only_cached(self) -> Iterator[None]:
@@ -163,29 +151,6 @@ class BlockReader:
             yield
         finally:
             self.may_read = True
-
-    def keep(self, ref: Ref, magic: Magic, content: Any, cost: int) -> None:
-        """Add a block to the cache, for example one that was just written, and evict old blocks as needed.
-
-        content: the block in the form that `read` or `btree_block` would return
-        cost: bytes of memory that `content` uses
-        """
-        self.drop(ref.blkno)
-        self._cache[ref.blkno] = _Cached(ref.seq, magic, content, cost)
-        self.used_bytes += cost
-        while self.used_bytes > self.cache_bytes and len(self._cache) > 1:
-            self.drop(next(iter(self._cache)))
-
-    def forget(self) -> None:
-        """Empty the cache."""
-        self._cache.clear()
-        self.used_bytes = 0
-
-    def drop(self, blkno: int) -> None:
-        """Remove a block from the cache, for example because another writer has changed it."""
-        cached = self._cache.pop(blkno, None)
-        if cached is not None:
-            self.used_bytes -= cached.cost
 
     def _verified(self, ref: Ref, magic: Magic, kind: str) -> bytes:
         """Read and verify a block.  Retries once, because a read that races with a write may return torn data."""

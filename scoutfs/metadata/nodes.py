@@ -10,7 +10,7 @@ from scoutfs.format.block import Magic, Ref
 from scoutfs.format.btree import ITEM_SIZE, MAX_VALUE_SIZE, item_bytes
 from scoutfs.format.btree_build import LEAF_SPACE, PARENT_ITEM_SIZE, PARENT_SPACE, build_leaf, build_parent
 from scoutfs.format.btree_columns import NO_ITEMS, Leaf, Parent, as_list
-from scoutfs.metadata.blocks import btree_cost
+from scoutfs.metadata.blocks import leaf_cost, parent_cost
 from scoutfs.metadata.item_columns import Columns, merge_columns
 
 LOW_WATER_MARK = PARENT_SPACE // 4
@@ -137,7 +137,7 @@ class LeafNode(BtreeNode):
 
     def clean(self) -> tuple[Leaf, int]:
         """Return (block, memory cost in bytes) for a reader's cache.  The leaf must not be modified afterwards."""
-        return self._counted(), btree_cost(len(self.keys), self.total - ITEM_SIZE * len(self.keys))
+        return self._counted(), leaf_cost(len(self.keys), self.total - ITEM_SIZE * len(self.keys))
 
     def _counted(self) -> Leaf:
         return Leaf(self.keys, self.seqs, self.flags, self.values, total=self.total)
@@ -185,7 +185,7 @@ class ParentNode(BtreeNode):
 
     def clean(self) -> tuple[Parent, int]:
         """Return (block, memory cost in bytes) for a reader's cache.  The block must not be modified afterwards."""
-        return self.block, btree_cost(len(self.keys))
+        return self.block, parent_cost(len(self.keys))
 
 
 def _count(sizes: Iterable[int], amount: int) -> tuple[int, int]:

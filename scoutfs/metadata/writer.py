@@ -162,7 +162,7 @@ class BlockWriter:
         block = self.reader.btree_block(ref, 0)
         assert isinstance(block, Leaf)
         # Do not leave it in the reader's cache: its next version will have the same block number and seq.
-        self.reader.drop(ref.blkno)
+        self.reader.cache.drop(ref.blkno)
         leaf = LeafNode(block)
         self._contents[ref.blkno] = leaf
         return leaf
@@ -197,6 +197,7 @@ class BlockWriter:
         if self.is_dirty(ref):
             return ref
         (blkno,) = allocator.exchange(1, [ref.blkno] if ref.blkno else [])
+        self.reader.cache.superseded(ref.blkno)
         return self.add(blkno, content)
 
     def add(self, blkno: int, content: Content) -> Ref:
@@ -278,5 +279,5 @@ class BlockWriter:
     def settle(self) -> None:
         """Move all dirty blocks into the reader's cache as clean blocks.  Call this after `write_out`."""
         for blkno, content in self._contents.items():
-            self.reader.keep(self._dirty[blkno], content.magic, *content.clean())
+            self.reader.cache.keep(self._dirty[blkno], content.magic, *content.clean())
         self.discard()

@@ -78,7 +78,7 @@ class DamagedVolume:
 
     def _put(self, blkno: int, data: bytes) -> None:
         self.blocks.contents[blkno] = data
-        self.files.blocks.drop(blkno)
+        self.files.blocks.cache.drop(blkno)
         # snapshots have cached log trees from before the damage
         self.files.forest = Forest(self.files.blocks, lambda: self.roots)
         self.files._committed = self.files.forest

@@ -93,7 +93,7 @@ def test_operations_see_one_state(states: list[Volume], used: list[set[int]]) ->
         files = changing.filesystem(source.choice([1, 1 << 20]))
         for _ in states:
             changing.countdown = source.randrange(1, 30)
-            files.blocks.forget()
+            files.blocks.cache.forget()
             state = expected.index(files.forest.run(everything))
             seen.add(state)
             assert state <= changing.at
@@ -129,7 +129,7 @@ def test_files_are_readable_during_commits(states: list[Volume], used: list[set[
         files = changing.filesystem(1 << 18)
         for _ in range(4 * len(states)):
             changing.countdown = source.randrange(1, 10)
-            files.blocks.forget()
+            files.blocks.cache.forget()
             ino = source.choice(list(names[changing.at].values()))
             found = {path for path, _ in files.paths(ino)}
             now = range(changing.at + 1)

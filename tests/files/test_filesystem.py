@@ -170,7 +170,7 @@ def test_replaced_blocks_are_retried_and_damaged_ones_reported(tmp_path: Path) -
         old = snapshot.roots
         # outdated roots: their blocks were reused
         snapshot.roots = old._replace(fs_root=old.fs_root._replace(ref=old.fs_root.ref._replace(seq=1)))
-        snapshot.blocks.forget()
+        snapshot.blocks.cache.forget()
         assert [entry.name for entry in files.readdir(1)] == names
         assert files.forest.snapshot.roots == old
         big = files.resolve(b"dirs/big").ino

@@ -30,5 +30,5 @@ def test_changed_blocks(opened: Callable[[str], Filesystem], name: str) -> None:
             raise
         volume.repair()
     assert errors > MUTATIONS / 20, "most changes are found"
-    assert volume.files.blocks.used_bytes < 64 << 20
+    assert volume.files.blocks.cache.used_bytes < 64 << 20
     assert look_around(volume, volume.used[0], random.Random(1)) == 0

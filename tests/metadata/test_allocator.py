@@ -322,7 +322,7 @@ def test_every_block_is_free_or_used_exactly_once(extents, operations) -> None:
         s.pool.fails_at = 0 if reads else fails_at
         if reads:
             s.writer.write()
-            s.writer.reader.forget()
+            s.writer.reader.cache.forget()
             s.device.before_read = unreadable(fails_at)  # type: ignore[method-assign]
         try:
             if what == "fill":

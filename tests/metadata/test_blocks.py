@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import random
 import struct
 import tracemalloc
@@ -17,6 +18,7 @@ from scoutfs.format.btree_columns import Leaf, Parent, decode_block
 from scoutfs.format.keys import Key
 from scoutfs.metadata.blocks import BlockReader, DamagedBlock, StaleBlockError
 from scoutfs.metadata.btree import Btree
+from scoutfs.metadata.nodes import LeafNode
 from scoutfs.storage.device import Device
 from tests.format.blocks import Given
 from tests.metadata.building import FSID, Blocks
@@ -33,8 +35,8 @@ def test_a_block_is_read_once_and_kept() -> None:
     first = reader.btree_block(ref, 0)
     assert reader.btree_block(ref, 0) is first
     assert device.reads == reader.device_reads == 1
-    reader.forget()
-    assert reader.used_bytes == 0
+    reader.cache.forget()
+    assert reader.cache.used_bytes == 0
     assert reader.btree_block(ref, 0) == first
     assert device.reads == 2
 
@@ -102,7 +104,7 @@ def test_the_cache_is_bounded_in_bytes_of_memory() -> None:
     tracemalloc.start()
     try:
         assert sum(1 for _ in Btree(reader, root).items()) == 60_000
-        assert reader.used_bytes <= limit
+        assert reader.cache.used_bytes <= limit
         # plus one leaf that is being decoded
         assert tracemalloc.get_traced_memory()[1] < limit + (1 << 20)
     finally:
@@ -111,13 +113,36 @@ def test_the_cache_is_bounded_in_bytes_of_memory() -> None:
     assert device.reads <= 60 + 3 * 2
 
 
+@pytest.mark.parametrize("form", ["parent", "written leaf"])
+def test_the_cost_of_a_decoded_block_matches_its_memory(form: str) -> None:
+    device = Blocks()
+    if form == "parent":
+        children = [Given(Key(16, n), struct.pack("<QQ", 1000 + n, 2**63 + n)) for n in range(900)]
+        ref = device.add_btree(1, children)
+    else:
+        ref = device.add_btree(0, [Given(Key(16, n), bytes(50 + n % 16), seq=1000 + n) for n in range(500)])
+    reader = device.reader()
+    tracemalloc.start()
+    try:
+        if form == "parent":
+            reader.btree_block(ref, 1)
+        else:
+            reader.cache.keep(ref, Magic.BTREE, *LeafNode(reader.btree_block(ref, 0)).clean())
+        gc.collect()  # empties the free lists
+        # Python's allocator rounds each object up to a multiple of 16 bytes.
+        used = sum(-(-trace.size // 16) * 16 for trace in tracemalloc.take_snapshot().traces)
+    finally:
+        tracemalloc.stop()
+    assert 0.9 * used < reader.cache.used_bytes < 1.15 * used
+
+
 def test_the_least_recently_used_block_is_evicted() -> None:
     device = Blocks()
     refs = [device.add_btree(0, leaf_of(100)) for _ in range(3)]
     reader = device.reader()
     reader.btree_block(refs[0], 0)
-    cost = reader.used_bytes
-    reader.cache_bytes = 2 * cost
+    cost = reader.cache.used_bytes
+    reader.cache.limit = 2 * cost
     for index in (1, 0, 2, 0):
         reader.btree_block(refs[index], 0)
     assert device.reads == 3

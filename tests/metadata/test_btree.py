@@ -69,7 +69,7 @@ def test_a_tree_larger_than_the_cache_is_read_once() -> None:
     tree = Btree(reader, root)
     assert [item.key for item in tree.items()] == [item.key.sort_bytes for item in items]
     assert [item.key for item in tree.items_reversed()] == [item.key.sort_bytes for item in reversed(items)]
-    assert reader.used_bytes <= 1 << 20
+    assert reader.cache.used_bytes <= 1 << 20
     assert device.reads <= 2 * (len(items) // 300 + 20) + 20, "a walk reads each leaf once"
     walk = tree.items(items[30_000].key.sort_bytes)
     assert next(walk).key == items[30_000].key.sort_bytes

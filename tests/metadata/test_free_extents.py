@@ -224,7 +224,7 @@ def test_every_block_is_free_or_used_exactly_once(operations, exclusive, vacant)
         for what, start, length, fails_at, reads in operations:
             # Each operation has to copy all blocks that it changes.
             t.writer.write()
-            t.writer.reader.forget()
+            t.writer.reader.cache.forget()
             t.pool.fails_at = 0 if reads else fails_at
             t.device.before_read = unreadable(fails_at if reads else 0)  # type: ignore[method-assign]
             wanted = set(range(start, start + length))

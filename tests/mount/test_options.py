@@ -28,6 +28,7 @@ TABLE = [
     ("ino_alloc_per_lock", 1, 1024, 1024, "last wins", True),
     ("lock_idle_count", 32, 100000, 10000, "last wins", True),
     ("log_merge_wait_timeout_ms", 100, 60000, 500, "last wins", True),
+    ("metadata_cache_mb", 0, 4096, 0, "last wins", True),
     ("orphan_scan_delay_ms", 100, 60000, 10000, "refused", True),
     ("quorum_heartbeat_timeout_ms", 2000, 60000, 10000, "last wins", True),
     ("quorum_slot_nr", 0, 14, -1, "refused", False),

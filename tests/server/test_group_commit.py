@@ -128,7 +128,7 @@ def test_a_change_reads_no_blocks_that_a_node_still_writes() -> None:
     read = []
 
     def reads(volume: ServerVolume) -> None:
-        world.transactions.reader.forget()
+        world.transactions.reader.cache.forget()
         list(volume.mounted_clients.items())
         read.append(True)
 

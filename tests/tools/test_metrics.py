@@ -53,7 +53,14 @@ METRICS: dict[str, Any] = {
             NodeFault(NodeFaultKind.HANGING, 5, "10.0.0.4", 7.0).fields(),
         ]
     },
-    "caches": {"metadata_blocks_bytes": 1, "dirty_data_bytes": 2, "dirty_items_bytes": 3, "items": 4, "inodes": 5},
+    "caches": {
+        "metadata_blocks_bytes": 1,
+        "metadata_blocks_limit_bytes": 6,
+        "dirty_data_bytes": 2,
+        "dirty_items_bytes": 3,
+        "items": 4,
+        "inodes": 5,
+    },
 }
 STATUS = QuorumStatus(0, 7, Role.LEADER, -1, 3, 0.0, 7, 3, {}, {}, {1: Delay(4, 0.0), 2: Delay(1, 0.0)})
 

@@ -35,6 +35,12 @@ class MetadataMutex:
         """Return an async context manager for the mutex.  It only yields to other tasks if the mutex is taken."""
         return self._guard
 
+    def resize_block_cache(self, limit: int) -> None:
+        """Set the limit of the block cache, in bytes.  If a thread may be using it, it shrinks with its next block."""
+        self._reader.cache.limit = limit
+        if not self._guard.held:
+            self._reader.cache.trim()
+
     async def run(self, function: Callable[[], Result]) -> Result:
         """Run a function and return its result.  The caller must hold the mutex.
 

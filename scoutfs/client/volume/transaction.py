@@ -170,7 +170,7 @@ class NodeTransaction:
 
     def _children(self, root: Root) -> int:
         """Return an upper bound on the number of children of a root block.  Takes no lock and does no I/O."""
-        block = self._writer.reader.peek(root.ref)
+        block = self._writer.reader.cache.peek(root.ref)
         return len(block.refs) if isinstance(block, Parent) else FANOUT
 
     # -- committing --------------------------------------------------------------------------------------------------

@@ -102,9 +102,6 @@ PRUNE_TIMEOUT = 0.5
 COMMITTED_MAX = 4096
 """Number of cached committed items above which newer roots are fetched.  Such items slow down range queries."""
 
-CACHE_BYTES = 24 << 20
-"""Default size of the metadata block cache, in bytes."""
-
 
 class BackgroundWorker(Protocol):
     """Interface to a node's background tasks; see `scoutfs.client.background.worker`."""
@@ -122,13 +119,12 @@ class VolumeClient:
     volume: the volume's devices
     client: the node's connection to the server
     log: receives messages for the system log
-    cache_bytes: size of the metadata block cache
 
     Any wait can be cancelled, and a cancelled operation has changed nothing.  There is no trio checkpoint between the
     end of an operation and the return of its result, or while a lock is being released.
     """
 
-    def __init__(self, volume: Volume, client: Client, log: Log, *, cache_bytes: int = CACHE_BYTES) -> None:
+    def __init__(self, volume: Volume, client: Client, log: Log) -> None:
         volume = client.leased(volume)
         self.volume = volume
         self.client = client
@@ -150,12 +146,13 @@ class VolumeClient:
         self._repeats = RepeatFilter(log)
         self._too_small: dict[Holder, tuple[float, str]] = {}
         """(Start time, reason) for each operation that is waiting for this host to rescan a device, oldest first."""
-        reader = BlockReader(volume.meta, volume.fsid, cache_bytes=cache_bytes)
+        reader = BlockReader(volume.meta, volume.fsid)
         reader.report_damage = DamageLog(log)
         writer = BlockWriter(reader, new_seq)
         self._reader = reader
         self._cache = ItemCache(reader, self.locks.write_seq)
         self._mutex = MetadataMutex(reader)
+        self.resize_block_cache = self._mutex.resize_block_cache
         self._roots = RootsRefresher(self._cache, self.locks, self._mutex, client.roots)
         asks_for_commits = partial(client.shares, GreetingFlag.COMMITS)
         server = ServerLink(client.ask, client.wait_usable, lambda: client.abandoned, client, asks_for_commits)
@@ -223,7 +220,7 @@ class VolumeClient:
             "locks": {"held": len(self.locks), "grants": locking.grants, "revocations": locking.revocations},
             "waits": {"lock_secs": int(locking.waited_for), "transaction_secs": int(self.transactions.waited_for)},
             "caches": {
-                "metadata_blocks_bytes": self._reader.used_bytes,
+                **self._reader.cache.metrics(),
                 "dirty_data_bytes": self.dirty_data.count * BLOCK_SIZE,
                 "dirty_items_bytes": items.dirty_bytes,
                 "items": items.committed_count + items.dirty_count,

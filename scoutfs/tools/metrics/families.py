@@ -258,6 +258,9 @@ def _add_work(found: Families, mount: LocalNodeState, labels: Mapping[str, str])
     for name in ("metadata_blocks", "dirty_data", "dirty_items"):
         text = "Memory of the caches of the node."
         found.gauge("scoutfs_cache_bytes", text, {**labels, "cache": name}, caches.get(f"{name}_bytes"))
+    text = "Memory that the cache of metadata blocks may use; see metadata_cache_mb in mount.scoutfs(8)."
+    limit = caches.get("metadata_blocks_limit_bytes")
+    found.gauge("scoutfs_cache_limit_bytes", text, {**labels, "cache": "metadata_blocks"}, limit)
     for name in ("items", "inodes"):
         text = "Number of objects in the caches of the node; inodes are those that the kernel has cached."
         found.gauge("scoutfs_cache_objects", text, {**labels, "cache": name}, caches.get(name))

@@ -58,7 +58,7 @@ def test_lookups_find_the_newest_entries(world: World) -> None:
     first.call(client.sync)
     first.call(client._roots.renew, RootsNeeded())
     first.call(check)  # with the decoded leaves that this node has written
-    first.call(client._reader.forget)
+    first.call(client._reader.cache.forget)
     first.call(client._cache.outdated)
     first.call(check)  # with encoded leaves from the device
     assert sum(tree.item_root.height > 1 for tree in client._cache._snapshot.log_trees) >= 3

@@ -209,7 +209,7 @@ def test_a_failed_commit_continues_where_it_stopped(mount: Mount) -> None:
         failures = 0
         for fails_at in (1, 2, 3, 0):
             io.fails_at = fails_at
-            mount.reader.forget()
+            mount.reader.cache.forget()
             try:
                 payload = mount.finish()
             except DeviceError:

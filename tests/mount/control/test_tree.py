@@ -21,7 +21,7 @@ from tests.mount.fakes import FakeMember, FakeMount
 
 RECORDED = Path(__file__).parents[2] / "data" / "kernel" / "sysfs"
 OURS = {"connection", "control", "errors", "locks", "log", "metrics", "options", "pids", "requests", "waiting"}
-OUR_OPTION = "mount_options/evict_timeout_ms"
+OUR_OPTIONS = {"mount_options/evict_timeout_ms": b"30000", "mount_options/metadata_cache_mb": b"0"}
 PRIVATE = {"errors", "locks", "log", "requests"}
 """Files that show names of files, which other users may not be allowed to see."""
 
@@ -80,7 +80,8 @@ def as_recorded(name: str) -> FakeMount:
 def test_a_client_has_the_same_files_as_the_kernel_module():
     mount = as_recorded("sysfs-mount3-clientonly.txt")
     tree = shown(control_directory(mount))
-    assert tree.pop(OUR_OPTION) == ("-rw-r--r--", b"30000")
+    for path, default in OUR_OPTIONS.items():
+        assert tree.pop(path) == ("-rw-r--r--", default)
     assert {path: entry for path, entry in tree.items() if path not in OURS} == recorded("sysfs-mount3-clientonly.txt")
     assert set(tree) >= OURS
     assert {path: tree[path][0] for path in OURS} == {
@@ -106,7 +107,7 @@ def test_a_leader_has_the_same_files_as_the_kernel_module():
         ),
         is_leader=True,
     )
-    tree = {path: entry for path, entry in shown(control_directory(mount)).items() if path not in {*OURS, OUR_OPTION}}
+    tree = {path: entry for path, entry in shown(control_directory(mount)).items() if path not in {*OURS, *OUR_OPTIONS}}
     assert tree == recorded("sysfs-mount0-leader.txt")
 
 

@@ -150,7 +150,7 @@ async def test_waiting_for_a_server_can_be_interrupted(ready):
 async def test_the_thread_of_a_cancelled_query_continues():
     world = World()
     await world.root()
-    world.reader.files.blocks.forget()
+    world.reader.files.blocks.cache.forget()
     began, go_on = threading.Event(), threading.Event()
     running = [0]
 
