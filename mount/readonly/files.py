@@ -262,7 +262,7 @@ class ReadOnlyDirectory:
         while True:
             if not self._chunk.start <= start < self._chunk.end:
                 count = MOST_LISTED if start else FIRST_LISTED
-                self._chunk = await self._reader.ask(self._read, start, count)
+                self._chunk = await self._reader.ask(self._read, start, count, fetches=0)
             for entry, inode in self._chunk.from_position(start):
                 if inode is not None:
                     await self._before_attributes(inode)

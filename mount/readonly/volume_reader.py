@@ -1,8 +1,9 @@
 """Asynchronous, lock-free queries of a volume's files, for read-only nodes.
 
-A query that the block cache can answer runs immediately in the event loop.  The others run in a worker thread, one at a
-time.  The tree roots come from the server, or from the superblock if there is no cluster.  They are polled at most
-twice a second for queries, and again after each read of file data.
+A query that the block cache can answer runs immediately in the event loop.  The others wait for their blocks
+concurrently (see `scoutfs.metadata.fetches`), or else run in a worker thread, one at a time.  The tree roots come from
+the server, or from the superblock if there is no cluster.  They are polled at most twice a second for queries, and
+again after each read of file data.
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ from scoutfs.files.data.extent_map import Piece, spans_of
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.host.workers import event_loop, offload
 from scoutfs.log import Log
-from scoutfs.metadata.blocks import NotCached
+from scoutfs.metadata.blocks import NotCached, NotFetched
+from scoutfs.metadata.fetches import FETCHES_MAX, BlockFetcher
 from scoutfs.metadata.snapshot import Roots
 from scoutfs.storage.transfers import Transfer, Transfers
 from scoutfs.storage.volume import Volume
@@ -66,6 +68,7 @@ class VolumeReader:
         self.generation = 0
         """Number of times that the roots have changed.  Data that was read in an earlier generation may be stale."""
         self._transfers = Transfers(volume.data)
+        self._fetcher = BlockFetcher(self.files.blocks)
         self._source = source
         self._log = log
         self._unchanging = source.unchanging
@@ -99,24 +102,29 @@ class VolumeReader:
         """False if a query would have to wait for the server to come back."""
         return self._source.connected or trio.current_time() < self._poll_at
 
-    async def ask(self, question: Callable[..., _Result], *arguments: Any) -> _Result:
+    async def ask(self, question: Callable[..., _Result], *arguments: Any, fetches: int = FETCHES_MAX) -> _Result:
         """Call `question`, a query of `self.files`, with the given arguments, and return its result.
 
-        `question` may be called twice, the second time in a worker thread.  If the caller is cancelled, that thread
-        keeps running, and the next query waits for it to finish.
+        `question` may be called several times, the last time in a worker thread.  If the caller is cancelled, that
+        thread keeps running, and the next query waits for it to finish.
+
+        fetches: number of missing blocks to fetch before a thread is used; 0 for a query that is expensive to repeat
         """
         if trio.current_time() >= self._poll_at:
             await self._fetch_if_due()
-        if self._turn.available_tokens:
-            self._use_latest_roots()
-            self._inline = True
+        while True:
             try:
-                with self.files.blocks.only_cached():
-                    return question(*arguments)
+                if self._turn.available_tokens:
+                    return self._ask_inline(question, arguments)
+                # Do not follow the current query into a thread: under load, the queue would never become empty again.
+                async with self._turn:
+                    return self._ask_inline(question, arguments)
+            except NotFetched as missing:
+                if not fetches:
+                    break
+                fetches = await self._fetcher.fetch(missing.ref, fetches)
             except NotCached:
-                pass
-            finally:
-                self._inline = False
+                break
         return await self.ask_in_thread(question, *arguments)
 
     async def ask_in_thread(self, question: Callable[..., _Result], *arguments: Any) -> _Result:
@@ -146,6 +154,16 @@ class VolumeReader:
             if self._answered <= begun:
                 await self._fetch()
         return self.generation
+
+    def _ask_inline(self, question: Callable[..., _Result], arguments: tuple[Any, ...]) -> _Result:
+        """Run a query in the event loop, while no thread is running one.  Raises NotCached if it would block."""
+        self._use_latest_roots()
+        self._inline = True
+        try:
+            with self.files.blocks.only_cached():
+                return question(*arguments)
+        finally:
+            self._inline = False
 
     def _log_damage(self, text: str, lost: bool) -> None:
         self._log(logging.ERROR if lost else logging.WARNING, text)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TypeVar
 
 from scoutfs.errors import ScoutfsError
@@ -57,8 +57,12 @@ class NotCached(Exception):
     """Cache miss at a time when the reader is not allowed to block; see `BlockReader.only_cached`."""
 
 
-def _not_cached(read: Callable[[], bytes]) -> bytes:
-    raise NotCached
+class NotFetched(NotCached):
+    """Cache miss that a read of the block `ref` into `BlockReader.fetched` would resolve."""
+
+    def __init__(self, ref: Ref) -> None:
+        super().__init__(ref)
+        self.ref = ref
 
 
 class BlockReader:
@@ -76,13 +80,13 @@ class BlockReader:
         self.fsid = fsid
         self.cache = BlockCache(cache_bytes)
         self.device_reads = 0
-        """Number of blocks read from the device."""
+        """Number of blocks that this reader itself has read from the device."""
         self.before_read: Callable[[], None] = lambda: None
         """Callback that runs before each read from the device."""
         self.may_read = True
-        """True if the reader may block on the device.  While it is False, a cache miss goes to `read_soon`."""
-        self.read_soon: Callable[[Callable[[], bytes]], bytes] = _not_cached
-        """Fallback for a cache miss while `may_read` is False: runs the read in a thread, or raises NotCached."""
+        """True if the reader may block on the device.  While it is False, a cache miss raises NotCached."""
+        self.fetched: dict[Ref, bytes] = {}
+        """Unverified blocks that a `BlockFetcher` has read.  It may change them while a thread uses this reader."""
         self.report_damage: Callable[[str], None] = lambda text: None
         """Callback that reports corrupt values that an update has skipped.  Retrying the update reports them again."""
 
@@ -154,12 +158,17 @@ class BlockReader:
 
     def _verified(self, ref: Ref, magic: Magic, kind: str) -> bytes:
         """Read and verify a block.  Retries once, because a read that races with a write may return torn data."""
-        if not self.may_read:
-            # The thread may outlive this call, so it gets a reader of its own.
-            return self.read_soon(lambda: BlockReader(self.device, self.fsid)._verified(ref, magic, kind))
         name = self.name(ref, kind)
+        fetched = self.fetched.pop(ref, None)
+        if fetched is None and not self.may_read:
+            raise NotFetched(ref)
         if ref.blkno <= 0 or not self.is_metadata(ref.blkno):
             raise StaleBlockError(f"{name}: blkno is beyond the end of the device")
+        if fetched is not None:
+            with suppress(BlockError):
+                return self._checked(fetched, ref, magic, name)
+        if not self.may_read:
+            raise NotCached
         try:
             return self._read_once(ref, magic, name)
         except BlockError:
@@ -173,5 +182,9 @@ class BlockReader:
         self.before_read()
         self.device_reads += 1
         data = self.device.read(ref.blkno * LARGE_BLOCK_SIZE, LARGE_BLOCK_SIZE)
+        return self._checked(data, ref, magic, name)
+
+    def _checked(self, data: bytes, ref: Ref, magic: Magic, name: str) -> bytes:
+        """Return `data` if it is the block that `ref` refers to.  Raises BlockError."""
         verify_block(name, data, LARGE_BLOCK_SIZE, magic, fsid=self.fsid, blkno=ref.blkno, seq=ref.seq)
         return data

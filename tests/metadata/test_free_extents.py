@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from itertools import pairwise
 
 import pytest
@@ -11,6 +12,7 @@ from hypothesis import strategies as st
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.extent import Extent, free_extent, free_extent_keys
 from scoutfs.format.keys import Key, Zone
+from scoutfs.metadata.blocks import NotFetched
 from scoutfs.metadata.btree import NO_ROOT
 from scoutfs.metadata.extents import InvalidExtent, NoExtent
 from scoutfs.metadata.free_extents import FreeExtents, Moved, Stop, Zones, blocks_of_change, move_extents
@@ -258,3 +260,25 @@ def test_every_block_is_free_or_used_exactly_once(operations, exclusive, vacant)
                 one, other = found
             assert t.check(t.one) == runs(one)
             assert t.check(t.other) == runs(other)
+
+
+def test_a_change_that_misses_a_block_is_undone_without_another_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nodes change these trees in the event loop.  An undo that had to join a leaf would miss its neighbour."""
+    small_blocks(monkeypatch)
+    extents = [Extent(start, 1 + start % 9) for start in range(310, 1000, 13)]
+    t = filled(*extents)
+    reader = t.writer.reader
+    changed = random.Random(1).sample(extents, 8)
+    for extent in changed:
+        for change in (t.one.remove, t.one.insert, t.one.remove):
+            t.writer.write()
+            reader.cache.forget()
+            before = list(FreeExtents(t.device.writer(), t.pool, t.one.root).extents())
+            while True:
+                try:
+                    with reader.only_cached():
+                        change(extent)
+                    break
+                except NotFetched as missing:
+                    reader.fetched[missing.ref] = t.device.contents[missing.ref.blkno]
+            assert set(t.check(t.one)) == set(before) ^ {extent}

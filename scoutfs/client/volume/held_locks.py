@@ -185,3 +185,8 @@ class OperationLocks:
     def holds(self, request: LockRequest) -> bool:
         """Return True if the lock is held in a mode that includes the requested one."""
         return self._holder.holds(request) or (self._revoked is not None and self._revoked.serves(request))
+
+
+def is_in_lock_order(held: LockRequest, wanted: LockRequest) -> bool:
+    """Return True if the lock order allows taking `wanted` while holding `held`."""
+    return (held.kind, held.start) < (wanted.kind, wanted.start)

@@ -7,9 +7,8 @@ cdef class _Guard:
 
 cdef class MetadataMutex:
     cdef public object space
-    cdef object _reader, _quick_reads
+    cdef object _reader
     cdef readonly _Guard _guard
-    cdef bint _is_trying, _has_read
 
     cpdef try_run(self, function, tuple a)
     cdef _in_memory(self, function, tuple a)

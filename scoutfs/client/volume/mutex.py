@@ -10,26 +10,34 @@ from typing import Any, TypeVar
 import trio
 
 from scoutfs.client.volume.data_space import DataAllocator
-from scoutfs.client.volume.quick_reads import QuickReads
+from scoutfs.format.block import Ref
 from scoutfs.host.workers import run_in_thread
-from scoutfs.metadata.blocks import BlockReader, NotCached
+from scoutfs.metadata.blocks import BlockReader, NotCached, NotFetched
 
 Result = TypeVar("Result")
+
+
+class FetchNeeded(trio.WouldBlock):
+    """Signal that the caller should fetch the block `ref` without holding the mutex, and then retry."""
+
+    def __init__(self, ref: Ref) -> None:
+        super().__init__(ref)
+        self.ref = ref
 
 
 class MetadataMutex:
     """Mutex that serializes access to a node's metadata.
 
-    A function runs directly in the event loop if all the blocks that it needs are in memory, and in a thread otherwise.
+    A function runs directly in the event loop if all the blocks that it needs are in memory.  Otherwise it runs
+    again, either after a fetch (see `scoutfs.metadata.fetches`) or in a thread.
+
     `space` is the data block allocator of the open transaction.
     """
 
     def __init__(self, reader: BlockReader) -> None:
         self.space: DataAllocator | None = None
         self._reader = reader
-        self._guard, self._quick_reads = _Guard(), QuickReads()
-        self._is_trying = self._has_read = False
-        reader.read_soon = self._read_soon
+        self._guard = _Guard()
 
     def lock(self) -> _Guard:
         """Return an async context manager for the mutex.  It only yields to other tasks if the mutex is taken."""
@@ -41,27 +49,35 @@ class MetadataMutex:
         if not self._guard.held:
             self._reader.cache.trim()
 
-    async def run(self, function: Callable[[], Result]) -> Result:
+    async def run(self, function: Callable[[], Result], fetches_left: int = 0) -> Result:
         """Run a function and return its result.  The caller must hold the mutex.
 
         If the function raises NotCached, it must not have changed anything, because it is then run again in a thread.
         In the thread it runs to completion, even if the caller is cancelled.
+
+        fetches_left: unless this is 0, a miss that a `BlockFetcher` can resolve raises FetchNeeded instead
         """
         try:
             return self._in_memory(function, ())
+        except NotFetched as missing:
+            if fetches_left:
+                raise FetchNeeded(missing.ref) from None
         except NotCached:
-            return await self.in_thread(function)
+            pass
+        return await self.in_thread(function)
 
     def try_run(self, function: Callable[..., Result], a: tuple[Any, ...]) -> Result:
         """Run `function(*a)` under the mutex without blocking, and return its result.
 
-        Raises WouldBlock if the mutex is taken or if the function raises NotCached.  In that case the function must not
-        have changed anything.
+        Raises WouldBlock, or its subclass FetchNeeded, if the mutex is taken or if the function raises NotCached.  In
+        that case the function must not have changed anything.
         """
         if self._guard.held:
             raise trio.WouldBlock
         try:
             return self._in_memory(function, a)
+        except NotFetched as missing:
+            raise FetchNeeded(missing.ref) from None
         except NotCached as error:
             raise trio.WouldBlock from error
 
@@ -69,21 +85,15 @@ class MetadataMutex:
         """Run a function with blocking reads disabled, so that a cache miss raises NotCached."""
         reader, space = self._reader, self.space
         # Set the flags directly: a context manager would take longer than many of the functions that run here.
-        reader.may_read, self._is_trying, self._has_read = False, True, False
+        reader.may_read = False
         if space is not None:
             space.may_block = False
         try:
             return function(*a)
         finally:
-            reader.may_read, self._is_trying = True, False
+            reader.may_read = True
             if space is not None:
                 space.may_block = True
-
-    def _read_soon(self, read: Callable[[], bytes]) -> bytes:
-        if not self._is_trying:
-            raise NotCached
-        is_first, self._has_read = not self._has_read, True
-        return self._quick_reads.run(read, is_first=is_first)
 
     async def in_thread(self, function: Callable[..., Result], *arguments: object) -> Result:
         """Run a blocking function in a thread and return its result.  Cancelling the caller does not interrupt it."""

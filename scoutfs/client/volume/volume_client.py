@@ -21,19 +21,14 @@ from scoutfs.client.connection.client import Client
 from scoutfs.client.connection.renewals import NodeEnded
 from scoutfs.client.volume.attempts import KERNEL_CLOCK, Attempts
 from scoutfs.client.volume.growth import Growth
-from scoutfs.client.volume.held_locks import (
-    Holding,
-    KernelSide,
-    OperationLocks,
-    RevokedLock,
-)
+from scoutfs.client.volume.held_locks import Holding, KernelSide, OperationLocks, RevokedLock, is_in_lock_order
 from scoutfs.client.volume.ino_pools import BATCH, INO_MAX, InoPools
 from scoutfs.client.volume.inodes import OpenInodes
 from scoutfs.client.volume.item_cache import ItemCache, RootsNeeded
 from scoutfs.client.volume.last_commit import commit_for_the_last_time
 from scoutfs.client.volume.lock_client import Downgrade, Holder
 from scoutfs.client.volume.locking import Locking
-from scoutfs.client.volume.mutex import MetadataMutex
+from scoutfs.client.volume.mutex import FetchNeeded, MetadataMutex
 from scoutfs.client.volume.open_versions import OpenVersions
 from scoutfs.client.volume.quotas import NodeQuotas, RecountNeeded, TotalsNeeded
 from scoutfs.client.volume.recounts import Recounts
@@ -71,6 +66,7 @@ from scoutfs.locks.messages import LockMessage, build_recovered, may_read
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.log import DamageLog, Log, RepeatFilter
 from scoutfs.metadata.blocks import BlockReader, StaleBlockError
+from scoutfs.metadata.fetches import FETCHES_MAX, BlockFetcher
 from scoutfs.metadata.forest import super_roots
 from scoutfs.metadata.snapshot import Snapshot
 from scoutfs.metadata.writer import BlockWriter
@@ -153,6 +149,7 @@ class VolumeClient:
         self._cache = ItemCache(reader, self.locks.write_seq)
         self._mutex = MetadataMutex(reader)
         self.resize_block_cache = self._mutex.resize_block_cache
+        self._fetcher = BlockFetcher(reader)
         self._roots = RootsRefresher(self._cache, self.locks, self._mutex, client.roots)
         asks_for_commits = partial(client.shares, GreetingFlag.COMMITS)
         server = ServerLink(client.ask, client.wait_usable, lambda: client.abandoned, client, asks_for_commits)
@@ -248,10 +245,13 @@ class VolumeClient:
 
     async def read(self, starts: Sequence[bytes], question: Callable[[ItemCache], Result]) -> Result:
         """Return the result of `question(items)`, which may be retried.  The caller holds the locks in `starts`."""
+        fetches_left = FETCHES_MAX
         if self.is_leased():
             try:
                 self._roots.check(starts)
                 return self._mutex.try_run(question, (self._cache,))
+            except FetchNeeded as needed:
+                fetches_left = await self._fetcher.fetch(needed.ref, fetches_left)
             except (trio.WouldBlock, RootsNeeded, StaleBlockError):
                 pass
         while True:
@@ -261,7 +261,9 @@ class VolumeClient:
                     if not self.is_leased():
                         continue
                     self._roots.check(starts)
-                    return await self._mutex.run(lambda: question(self._cache))
+                    return await self._mutex.run(lambda: question(self._cache), fetches_left)
+            except FetchNeeded as needed:
+                fetches_left = await self._fetcher.fetch(needed.ref, fetches_left)
             except (RootsNeeded, StaleBlockError) as error:
                 await self._roots.renew(error)
 
@@ -296,7 +298,7 @@ class VolumeClient:
                     break
             while True:
                 missing = [request for request in wanted if not locks.holds(request)]
-                if missing and len(holder.held) > kept and not _in_order(holder.held[-1], missing[0]):
+                if missing and len(holder.held) > kept and not is_in_lock_order(holder.held[-1], missing[0]):
                     self._locking.release_to(holder, kept)
                     missing = [request for request in wanted if not locks.holds(request)]
                 for request in missing:
@@ -468,6 +470,7 @@ class VolumeClient:
         The locks remain held while the operation waits, because other nodes could otherwise starve it.
         """
         received = None  # value of `received_data_blocks` when the operation last ran out of space
+        fetches_left = FETCHES_MAX
         while True:
             await self.transactions.wait_open()
             if self._attempts.is_leaving:
@@ -488,8 +491,10 @@ class VolumeClient:
                             self._cache, locks, transaction, transaction.space, self.quotas, self.fmt_vers
                         )
                         now = time.clock_gettime_ns(KERNEL_CLOCK)
-                        return await self._mutex.run(partial(run_operation, context, now, operation))
+                        return await self._mutex.run(partial(run_operation, context, now, operation), fetches_left)
                 await self.transactions.commit()
+            except FetchNeeded as needed:
+                fetches_left = await self._fetcher.fetch(needed.ref, fetches_left)
             except VersionNotOpen as needed:
                 seq = await self._attempt(locks, partial(self._versions.open, needed=needed))
                 self._versions.opened(needed.ino, seq)
@@ -640,11 +645,6 @@ class VolumeClient:
         if response.error:
             raise SessionError(f"LOCK was answered with {response.error.name}")
         self._locking.granted(LockMessage.parse(response.payload))
-
-
-def _in_order(held: LockRequest, wanted: LockRequest) -> bool:
-    """Return True if the lock order allows taking `wanted` while holding `held`."""
-    return (held.kind, held.start) < (wanted.kind, wanted.start)
 
 
 def new_seq() -> int:

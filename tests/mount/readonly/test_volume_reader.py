@@ -163,7 +163,7 @@ async def test_the_thread_of_a_cancelled_query_continues():
         running[0] -= 1
 
     async def ask() -> None:
-        await world.reader.ask(slow)
+        await world.reader.ask(slow, fetches=0)
 
     with trio.fail_after(10):
         async with trio.open_nursery() as nursery:
