@@ -8,6 +8,7 @@ from scoutfs.format.checksum import Buffer
 class _Spans(Protocol):
     spans: Sequence[tuple[int, Buffer]]
     writes: bool
+    durable: bool
 
 _Transfer = TypeVar("_Transfer", bound=_Spans)
 

@@ -5,7 +5,7 @@
 cimport cython
 from cpython.buffer cimport PyBuffer_Release, PyBUF_SIMPLE, PyBUF_WRITABLE, PyObject_GetBuffer
 from cpython.ref cimport Py_DECREF, Py_INCREF
-from libc.errno cimport EAGAIN, EIO
+from libc.errno cimport EAGAIN
 from libc.stdint cimport uint64_t
 from posix.time cimport timespec
 from posix.unistd cimport close, read
@@ -36,6 +36,7 @@ cdef extern from "<errno.h>":
     int errno
 
 cdef enum:
+    RWF_DSYNC = 2  # Linux 4.13 added both flags to AIO, so a kernel that accepts one knows the other
     RWF_NOWAIT = 8
     EVENTS = 256  # maximum number of requests in flight
     BATCH = 128  # maximum number of requests per system call
@@ -55,6 +56,7 @@ cdef class _Submission:
     cdef int prepare(self, int fd, long long start, iocb* requests, int room) except -1:
         """Fill in the AIO requests for the transfer.  Return their number, or 0 if more than `room` are needed."""
         cdef bint writes = self.transfer.writes
+        cdef unsigned flags = RWF_NOWAIT | (RWF_DSYNC if self.transfer.durable else 0)
         cdef Py_buffer view
         cdef Py_ssize_t at, size
         cdef long long offset
@@ -70,7 +72,7 @@ cdef class _Submission:
                     io_prep_pwrite(&requests[count], fd, <char*>view.buf + at, size, start + offset + at)
                 else:
                     io_prep_pread(&requests[count], fd, <char*>view.buf + at, size, start + offset + at)
-                requests[count].data, requests[count].aio_rw_flags = <void*>self, RWF_NOWAIT
+                requests[count].data, requests[count].aio_rw_flags = <void*>self, flags
                 at, count = at + size, count + 1
             size = view.len
             PyBuffer_Release(&view)
@@ -105,8 +107,8 @@ cdef class Context:
         """Start transfers with one system call.  `fd` must have O_DIRECT; offsets are relative to its byte `start`.
 
         Returns the number of leading transfers that were started, all of which `completed` will report.  If Linux
-        accepted only part of the last one, it is reported with EIO.  Raises OSError if the first transfer is rejected,
-        in which case nothing was started.
+        accepted only part of the last one, it is reported with EAGAIN.  Raises OSError if the first transfer is
+        rejected, in which case nothing was started.
         """
         cdef _Submission submission
         cdef iocb[BATCH] requests
@@ -133,7 +135,10 @@ cdef class Context:
         return prepared.index(submission) + 1
 
     def completed(self):
-        """Return `(transfer, error)` for each finished transfer; `error` is 0 if all bytes were transferred."""
+        """Return `(transfer, error)` for each finished transfer.
+
+        `error` is 0 if all bytes were transferred, and EAGAIN if some were not, although no request has failed.
+        """
         cdef io_event[EVENTS] events
         cdef timespec no_wait = timespec(0, 0)
         cdef uint64_t signals
@@ -148,10 +153,10 @@ cdef class Context:
                 submission, result = <_Submission>events[index].data, <long>events[index].res
                 Py_DECREF(submission)
                 submission.pending -= 1
-                if result < 0:
-                    submission.error = -result
-                else:
+                if result >= 0:
                     submission.missing -= result
+                elif result != -EAGAIN:
+                    submission.error = -result
                 if not submission.pending:
-                    ended.append((submission.transfer, submission.error or (EIO if submission.missing else 0)))
+                    ended.append((submission.transfer, submission.error or (EAGAIN if submission.missing else 0)))
         return ended

@@ -133,8 +133,8 @@ class Device:
 
     @property
     def aio_descriptor(self) -> int | None:
-        """Descriptor for asynchronous I/O; None for a regular file, whose filesystem may block the submitter."""
-        return self._file._fd if self.is_block_device and self.is_direct else None
+        """Descriptor for asynchronous I/O; None if submitting to it could block."""
+        return self._file._fd if self.is_direct and self.io.suits_aio(self._file.status) else None
 
     @property
     def major_minor(self) -> tuple[int, int]:

@@ -79,6 +79,10 @@ class SystemIO:
             return False
         return fcntl.ioctl(fd, _BLKROGET, bytes(4)) != bytes(4)
 
+    def suits_aio(self, status: os.stat_result) -> bool:
+        """Return True for a block device, and False for a regular file, whose filesystem may block io_submit(2)."""
+        return stat.S_ISBLK(status.st_mode)
+
     def pread(self, fd: int, buffer: memoryview, offset: int) -> int:
         """Read into `buffer`; return the number of bytes read, which is 0 at EOF."""
         return os.preadv(fd, [buffer], offset)

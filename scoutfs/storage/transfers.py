@@ -32,11 +32,16 @@ class Transfer:
     blocking: function that performs the transfer with blocking calls, as the second attempt
     error: the exception, if the transfer failed
     then: callback to run on success
+    durable: True for a write that succeeds only when its bytes are on stable storage
+    failed_flushes: value of `Health.failed_flushes` at the start of a durable write
+    report_end: callback of `Transfers.start_durable_write`; None for all other transfers
     cancelled: non-empty once the transfer is cancelled; a list, so that the worker thread can share it
     queue: the `Transfers` whose `collect` will complete this transfer; None except during the AIO attempt
     """
 
-    __slots__ = ("_waiter", "blocking", "cancelled", "error", "has_ended", "queue", "spans", "then", "writes")
+    durable = False
+    failed_flushes = 0
+    report_end: Callable[[bool], None] | None = None
 
     def __init__(self, spans: Sequence[tuple[int, Buffer]], blocking: Callable[[], None], *, writes: bool) -> None:
         self.spans = spans
@@ -57,7 +62,7 @@ class Transfer:
         """Wait for the transfer to complete; this is not a checkpoint if it already has.  Raises DeviceError.
 
         On cancellation, a read is abandoned.  A write is still awaited, so that it cannot reach the device later
-        without the caller's knowledge.
+        without the caller's knowledge.  The exception is a write with `report_end`, which continues without the caller.
         """
         while not self.has_ended:
             self._waiter = trio.lowlevel.current_task()
@@ -80,19 +85,22 @@ class Transfer:
         self._waiter = None
 
     def end(self, error: BaseException | None) -> None:
-        """Record the result, run the `then` callback on success, and wake the waiting task."""
+        """Record the result, run the callbacks, and wake the waiting task."""
         self.has_ended = True
         self.error = error
         self.queue = None
         if error is None and self.then is not None:
             self.then()
+        if self.report_end is not None:
+            self.report_end(error is None)
         if self._waiter is not None:
             trio.lowlevel.reschedule(self._waiter)
 
     def _abort(self, raise_cancel: object) -> Abort:
-        self.cancel()
-        if self.writes:
-            return Abort.FAILED
+        if self.report_end is None:
+            self.cancel()
+            if self.writes:
+                return Abort.FAILED
         self._waiter = None
         return Abort.SUCCEEDED
 
@@ -127,23 +135,44 @@ class Transfers:
             self._queued = [other for other in (*self._queued, transfer) if not other.cancelled]
         return transfer
 
-    async def write(self, extents: Sequence[tuple[int, Sequence[Buffer]]]) -> None:
+    async def write(self, extents: Sequence[tuple[int, Sequence[Buffer]]], *, durable: bool = False) -> None:
         """Write each (offset, buffers) pair to the device.  Raises DeviceError.
 
         The buffers must not be modified until the write completes.
+
+        durable: return only when these bytes are on stable storage; earlier writes still need a flush
         """
         await trio.lowlevel.checkpoint_if_cancelled()
-        spans, copy = ([], None) if self._fd is None else self._aligned(extents)
-        transfer = Transfer(spans, partial(self.write_blocking, extents), writes=True)
+        transfer = self._new_write(extents, durable)
         self._start(transfer)
         await transfer.wait()
-        if copy is not None:
-            self._buffers.give(copy)
+
+    def start_durable_write(
+        self, extents: Sequence[tuple[int, Sequence[Buffer]]], report_end: Callable[[bool], None]
+    ) -> Transfer:
+        """Start a durable `write` that does not depend on any task, so that waiting for it can be cancelled.
+
+        report_end: called after this method has returned, when the write has succeeded (True) or failed (False)
+        """
+        transfer = self._new_write(extents, True)
+        transfer.report_end = report_end
+        self._start(transfer)
+        return transfer
 
     def write_blocking(self, extents: Sequence[tuple[int, Sequence[Buffer]]]) -> None:
         """Write like `write`, but with blocking calls instead of AIO.  Call this from a worker thread."""
         for offset, parts in extents:
             self._device.write(offset, *parts)
+
+    def _new_write(self, extents: Sequence[tuple[int, Sequence[Buffer]]], durable: bool) -> Transfer:
+        spans, copy = ([], None) if self._fd is None else self._aligned(extents)
+        blocking = self._write_and_flush if durable else self.write_blocking
+        transfer = Transfer(spans, partial(blocking, extents), writes=True)
+        transfer.durable = durable
+        transfer.failed_flushes = self._device.health.failed_flushes
+        if copy is not None:
+            transfer.then = partial(self._buffers.give, copy)
+        return transfer
 
     def _aligned(
         self, extents: Sequence[tuple[int, Sequence[Buffer]]]
@@ -199,11 +228,27 @@ class Transfers:
         assert self._context is not None
         for transfer, error in self._context.completed():
             del self._pending[id(transfer)]
+            if transfer.durable:
+                error = self._check_durable(transfer, error)
             # If the lease expired during a read, the blocks may have been reused for another file.  Read them again.
             if error or not (transfer.writes or self._is_leased()):
                 self._retry(transfer, error)
             else:
                 self._end(transfer, None)
+
+    def _check_durable(self, transfer: Transfer, error: int) -> int:
+        """Return the errno of a completed durable write, or 0 if its bytes are certain to be on stable storage.
+
+        For a device without FUA, Linux performs an ordinary write and then flushes the whole cache.  So a failure may
+        be that of a flush, which can lose the writes of others.  And a failed flush of another thread can lose this
+        write just before its own flush, which then succeeds.
+        """
+        health = self._device.health
+        if error not in (0, errno.EAGAIN, errno.EOPNOTSUPP):
+            health.flush_failed()
+        if not error and health.failed_flushes != transfer.failed_flushes:
+            return errno.EIO
+        return error
 
     def _start(self, transfer: Transfer) -> None:
         if not self._can_submit(transfer):
@@ -269,6 +314,11 @@ class Transfers:
     def _read(self, spans: Sequence[tuple[int, memoryview]]) -> None:
         for offset, buffer in spans:
             self._device.read_into(offset, buffer)
+
+    def _write_and_flush(self, extents: Sequence[tuple[int, Sequence[Buffer]]]) -> None:
+        failures = self._device.health.failed_flushes
+        self.write_blocking(extents)
+        self._device.flush(since=failures)
 
     def _end(self, transfer: Transfer, error: BaseException | None) -> None:
         transfer.end(error)
