@@ -101,9 +101,20 @@ def cuts(base: dict[str, Image], log: Sequence[Write | Flush], seed: int, random
             yield Cut(place, "random", stable, _some(stable, pending, rng))
         if entry.durable:
             stable[entry.device].write(entry.offset, entry.data)
-            pending.pop()
+            pending = [part for write in pending[:-1] for part in _not_replaced(write, entry)]
     yield Cut(len(log), "nothing", stable)
     yield Cut(len(log), "everything", stable, _overlay(stable, pending))
+
+
+def _not_replaced(write: Write, later: Write) -> list[Write]:
+    """Return the parts of an unflushed write that remain in the cache after a later durable write."""
+    start = later.offset - write.offset
+    end = start + len(later.data)
+    if write.device != later.device or end <= 0 or start >= len(write.data):
+        return [write]
+    before = write._replace(data=write.data[: max(start, 0)])
+    after = write._replace(offset=write.offset + end, data=write.data[end:])
+    return [part for part in (before, after) if part.data]
 
 
 def _overlay(stable: dict[str, Image], writes: Sequence[Write]) -> Pages:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import math
 import threading
 import types
 from collections import defaultdict
@@ -165,6 +166,8 @@ class _Kernel(KernelConnection):
     @contextlib.contextmanager
     def session(self, operations: Any) -> Iterator[None]:
         self._dispatcher = operations.raw_handler
+        # The dispatcher polls in real time, during which no simulated device responds.
+        self._dispatcher.turn = 0
         self.is_serving = True
         self._node_started()
         yield
@@ -183,6 +186,9 @@ class _Kernel(KernelConnection):
                 while self.is_serving and connection.queue:
                     message = connection.queue.popleft()
                     memoryview(self._dispatcher.buffer)[: len(message)] = message
+                    # The dispatcher would decide by the real clock whether to park, so a seed would not replay.
+                    parks = self._mount.scheduler.random.random() < self._mount.parking_rate
+                    self._dispatcher.parks_from = 0 if parks else math.inf
                     rest = self._dispatcher(len(message), scope)
                     if rest is not True:
                         nursery.start_soon(self._read_requests, nursery)

@@ -336,6 +336,8 @@ class Mount:
         """Features that the node has enabled."""
         self.supports_prune = True
         """False to reject PRUNE notifications, as Linux did before 6.18."""
+        self.parking_rate = 0.5
+        """Fraction of the requests that the node's dispatcher may park."""
         self._kernel = kernel
         self._is_initialized = False
         self._initialized = WaitQueue(self.scheduler)

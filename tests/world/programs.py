@@ -135,10 +135,12 @@ class Program:
 
     def read_cells(self, path: str = "") -> None:
         path = path or self._random.choice(SPARSE_FILES)
-        with self._opened(path, os.O_RDONLY) as file:
+        # A node holds the cluster lock for a large direct read, but not for a small one.
+        size = self._random.choice((SPARSE_SIZE + PAGE, 32 * PAGE))
+        with self._opened(path, self._random.choice((os.O_RDONLY, os.O_RDONLY | os.O_DIRECT))) as file:
             for _ in range(self._random.randint(1, 2)):
                 started = self._world.now
-                data = bytearray(self._calls.read(file))
+                data = bytearray(self._calls.read(file, 0, size))
                 assert len(data) == SPARSE_SIZE, f"{self._host} has read {len(data)} bytes of {path}"
                 for offset in CELLS:
                     self._read((path, offset), data[offset] or None, started)

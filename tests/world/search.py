@@ -71,6 +71,8 @@ class Search:
         members = self.random.choice((1, 2, 2, 3, 3, 3))
         clients = self.random.randint(1 if members == 1 else 0, 1)
         self.hosts = world.start(members, clients, can_fence=self.uses_reservations)
+        for host in self.hosts:
+            host.adapter.aio_refusal_rate = self.random.choice((0.0, 0.0, 0.1, 1.0))
         self.hosts[0].run(create_files)
         self._read_only_host = world.add_host() if self.random.random() < 0.2 else None
         self._spare_host = world.add_host()

@@ -1,4 +1,4 @@
-"""Replacement of the standard library's clocks, threads, sockets, randomness and /proc by those of the simulation.
+"""Replacement of the standard library's clocks, threads, sockets, randomness and /proc, and of AIO, by simulated ones.
 
 Replacing them at this boundary, instead of passing them through the product, has two advantages: the request path pays
 nothing, and new code cannot reach a real clock by mistake.  The replacement is permanent, so each world gets a process
@@ -33,7 +33,8 @@ import trio
 from scoutfs.host.workers import WorkerPool
 from scoutfs.mount.fuse import protocol
 from scoutfs.mount.host import credentials
-from scoutfs.storage import lease
+from scoutfs.storage import aio, lease
+from tests.world.aio import Context
 from tests.world.descriptors import FIRST_FD, Descriptors, Epoll, Poll, error
 from tests.world.linux import Connection
 from tests.world.network import Network, TrioSocket
@@ -56,6 +57,7 @@ def install(scheduler: Scheduler, table: Descriptors, network: Network) -> None:
         **_randomness(scheduler),
         **_files(scheduler, table),
         **_processes(scheduler),
+        aio.Context: partial(Context, table),
         socket.socket: network.socket,
         socket.socketpair: network.socketpair,
         trio.socket.from_stdlib_socket: TrioSocket,

@@ -99,7 +99,10 @@ class Storage:
 
 
 class Adapter(MemoryIO):
-    """Storage adapter of one host, as the `SystemIO` of its processes.  Each command blocks its thread."""
+    """Storage adapter of one host, as the `SystemIO` of its processes.  Each command blocks its thread.
+
+    The exceptions are `start_read` and `start_write`, on which `tests.world.aio` is built.
+    """
 
     def __init__(self, storage: Storage, name: str) -> None:
         super().__init__(storage.images)
@@ -107,6 +110,10 @@ class Adapter(MemoryIO):
         self.target = storage.target
         self.paths = [name]
         """Name of the initiator, for `reservation_model`."""
+        self.has_aio = True
+        """False for a host on which io_setup(2) fails.  It applies to nodes that have done no I/O yet."""
+        self.aio_refusal_rate = 0.0
+        """Fraction of the AIO requests that Linux rejects with EAGAIN."""
         self.is_hung = False
         """True while commands neither fail nor reach the storage."""
         self.is_failing = False
@@ -172,6 +179,42 @@ class Adapter(MemoryIO):
         number = list(self.images).index(self._opened[fd]) + 1
         return type(status)((status.st_mode, number, *status[2:]))
 
+    def suits_aio(self, status: Any) -> bool:
+        return True
+
+    def start_read(self, fd: int, buffer: memoryview, offset: int, ended: Callable[[int], None]) -> None:
+        """Send a read without blocking; `ended` later gets its errno, or 0."""
+        path = self._opened[fd]
+
+        def execute() -> None:
+            buffer[:] = self.images[path].read(offset, len(buffer))
+
+        if (path, "read") in self.failing:
+            self._send_failing(ended)
+        else:
+            self._send(execute, self._delay("read", path), lambda result: ended(_errno(result)))
+
+    def start_write(self, fd: int, buffer: Any, offset: int, durable: bool, ended: Callable[[int], None]) -> None:
+        """Send a write like `start_read`.  The buffer is read only when the command arrives, as with DMA."""
+        path = self._opened[fd]
+
+        def execute() -> None:
+            self.storage.write(path, offset, bytes(buffer), durable)
+
+        def completed(result: outcome.Outcome) -> None:
+            if not durable and not _errno(result):
+                self._unflushed.setdefault(path, []).append((offset, len(buffer)))
+            ended(_errno(result))
+
+        if (path, "write") in self.failing:
+            self._send_failing(ended)
+        elif durable and (path, "flush") in self.failing:
+            # A device without FUA gets an ordinary write, and then a flush.
+            self._destroy(path, [*self._unflushed.pop(path, []), (offset, len(buffer))])
+            self._send_failing(ended)
+        else:
+            self._send(self._if_admitted(path, execute), self._delay("write", path), completed)
+
     def pread(self, fd: int, buffer: memoryview, offset: int) -> int:
         image = self.images[self._opened[fd]]
         size = len(buffer)
@@ -202,10 +245,17 @@ class Adapter(MemoryIO):
         path = self._opened[fd]
         written = self._unflushed.pop(path, [])
         if (path, "flush") in self.failing:
-            for offset, length in written:
-                self.storage.write(path, offset, b"\xee" * length, is_durable=True)
+            self._destroy(path, written)
         self._fail_if_wanted(path, "flush")
         self._change(path, lambda: self.storage.flush(path))
+
+    def _destroy(self, path: str, writes: list[tuple[int, int]]) -> None:
+        for offset, length in writes:
+            self.storage.write(path, offset, b"\xee" * length, is_durable=True)
+
+    def _send_failing(self, ended: Callable[[int], None]) -> None:
+        self.failures += 1
+        self._send(lambda: None, 0.0, lambda result: ended(errno.EIO))
 
     def _fail_if_wanted(self, path: str, kind: str) -> None:
         """Spend the time of a command and raise EIO, if `failing` includes the command."""
@@ -216,6 +266,10 @@ class Adapter(MemoryIO):
 
     def _change(self, path: str, execute: Callable[[], object], delay: float = 0.0) -> None:
         """Run a command that a reservation can refuse."""
+        self._command(self._if_admitted(path, execute), delay)
+
+    def _if_admitted(self, path: str, execute: Callable[[], object]) -> Callable[[], None]:
+        """Return a command that calls `execute` unless the device refuses this host's writes."""
         [initiator] = self.paths
         disk = self.target.disks[path]
         key = self._last_keys[path] = disk.keys.get(initiator) or self._last_keys.get(path, 0)
@@ -229,15 +283,26 @@ class Adapter(MemoryIO):
             assert admitted_by == key, f"a write of node {key:016x} has landed under the key of {admitted_by:016x}"
             execute()
 
-        self._command(execute_if_admitted, delay)
+        return execute_if_admitted
 
     def _command(self, execute: Callable[[], _Result], delay: float = 0.0) -> _Result:
-        """Send a command, and return its result.  It takes effect even if its process dies meanwhile."""
+        """Send a command, and return its result."""
+        results: list[Any] = []
+        completed = WaitQueue(self._scheduler)
+
+        def ended(result: outcome.Outcome) -> None:
+            results.append(result)
+            completed.wake_all()
+
+        self._send(execute, delay, ended)
+        completed.wait_for(lambda: results, state=b"D")
+        return results[0].unwrap()
+
+    def _send(self, execute: Callable[[], object], delay: float, ended: Callable[[outcome.Outcome], None]) -> None:
+        """Send a command; `ended` later gets its result.  It takes effect even if its process dies meanwhile."""
         scheduler = self._scheduler
         process = scheduler.current.process
         resets = self._resets
-        results: list[Any] = []
-        completed = WaitQueue(scheduler)
 
         def arrive() -> None:
             if self.is_hung and self._resets == resets:
@@ -253,15 +318,16 @@ class Adapter(MemoryIO):
             scheduler.after(self._transit_time(), lambda: complete(result))
 
         def complete(result: Any) -> None:
-            results.append(result)
-            completed.wake_all()
+            ended(result)
             process.io_in_flight -= 1
             process.finish_exit()
 
         process.io_in_flight += 1
         scheduler.after(delay + self._transit_time(), arrive)
-        completed.wait_for(lambda: results, state=b"D")
-        return results[0].unwrap()
 
     def _transit_time(self) -> float:
         return self._scheduler.random.random() * self.storage.latency
+
+
+def _errno(result: outcome.Outcome) -> int:
+    return result.error.errno if isinstance(result, outcome.Error) else 0

@@ -55,6 +55,7 @@ def test_a_waiting_request_does_not_read_blocks_that_were_moved_to_another_file(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     [host] = world.start(1)
+    host.adapter.has_aio = False  # so that reads reach `Device.read_into`
     source = new_file(host, b"source", b"s" * SIZE)
     target = new_file(host, b"target", b"")
     slow_from = device_offset(host, source, NEXT)
