@@ -7,7 +7,7 @@ registered as in flight, and another task takes over reading.  There is no check
 
 A read that suspends only to wait for a fast device is *parked* instead, and needs no task (docs/design.md#speed).  The
 dispatcher polls for parked reads during a short *turn*, in which no other task runs.  When reads pile up, they wait in
-the `Backlog` before they start.
+the `Backlog` before they start.  A sync that waits for one durable write is parked in the same way as a read.
 """
 
 cimport cython
@@ -380,12 +380,12 @@ cdef class Dispatcher:
 
     cdef bint _park(self, _Running running) except -1:
         """Try to park a handler that has just suspended.  Return False if it needs to keep its task."""
-        if running.row.name != "read":
+        task = current_task()
+        transfer = task.custom_sleep_data
+        if running.row.name != "read" and not (type(transfer) is Transfer and transfer.durable):
             # Stop parking for a while, or each task switch of this request would have to wait for a turn to end.
             self.parks_from = max(self.parks_from, running.begun + PAUSE)
             return False
-        task = current_task()
-        transfer = task.custom_sleep_data
         if running.begun < self.parks_from or type(transfer) is not Transfer or transfer.queue is None:
             return False
         if not _is_innermost(running.request.scope, task):

@@ -84,7 +84,7 @@ class Write:
                 # A synchronous cached write is followed by an FSYNC, which reports lost changes.  A direct one is not,
                 # so it reports them itself, before it changes the size of the file.
                 await self.runner.report_loss(self.ino, request.pid)
-            if not request.flags & os.O_DSYNC and self._at_once():
+            if self._at_once():
                 done = length
             else:
                 done = await self._with_waits()

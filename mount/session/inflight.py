@@ -55,8 +55,8 @@ class InflightRequests:
     connection_lost: returns True once the kernel has ended the connection; then all requests are cancelled
     waiting_for: returns the reasons why requests are blocked, as far as they are known
     is_killed: returns True if a thread has a fatal signal pending
-    parked: reads that wait for the device without a task, by their unique IDs.  The dispatcher maintains this part of
-        the table itself, and calls `add` for a read that takes longer than one turn of the event loop.
+    parked: reads and syncs that wait for the device without a task, by their unique IDs.  The dispatcher maintains this
+        part of the table itself, and calls `add` for a request that takes longer than one turn of the event loop.
     """
 
     def __init__(
@@ -79,7 +79,8 @@ class InflightRequests:
     def add(self, request: Request) -> None:
         """Register a request whose handler was suspended."""
         # The kernel sends readahead and direct I/O as background requests, which never get a FUSE_INTERRUPT.
-        is_watched = request.name == "read" or bool(request.flags & os.O_DIRECT)
+        # A sync may have got its own while it was parked, when `interrupt` could not record it.
+        is_watched = request.name in ("read", "fsync") or bool(request.flags & (os.O_DIRECT | os.O_DSYNC))
         self._requests[request.unique or -id(request)] = _Waiting(request, trio.current_time(), is_watched)
         self._begun.set()
 

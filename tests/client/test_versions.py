@@ -160,21 +160,6 @@ def test_a_closed_version_has_one_content_and_synced_data_survives(seed: int) ->
 
 
 @simulated
-def test_fdatasync_of_an_overwrite_is_one_write_and_one_flush(world: World) -> None:
-    node = start(world)
-    ino = new_file(node)
-    node.write(ino, 0, OLD)
-    commits = node.files.transactions.commits
-    for data in (NEW, OLD):
-        log = world.storage.start_log()
-        node.write(ino, 0, data)
-        node.inside.call(node.files.sync_data, ino)
-        entries = [entry.data if isinstance(entry, Write) else entry for entry in log if entry.device == "data"]
-        assert entries == [data, Flush("data")]
-    assert node.files.transactions.commits == commits
-
-
-@simulated
 def test_a_file_that_is_not_committed_is_overwritten_without_a_commit(world: World) -> None:
     node = start(world)
     ino = new_file(node)

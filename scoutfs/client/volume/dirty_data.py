@@ -11,6 +11,7 @@ from itertools import chain, islice
 import trio
 
 from scoutfs.client.volume.block_runs import BlockRuns, Contents, Run
+from scoutfs.client.volume.recent_blocks import RecentBlocks
 from scoutfs.files.data.extent_map import Piece, spans_of
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.format.checksum import Buffer
@@ -27,6 +28,9 @@ EXTENTS_MAX = 32
 
 WRITERS = 2
 """Maximum number of transfers to the device that are in flight at the same time."""
+
+DURABLE_MAX = 64
+"""Maximum number of blocks in a durable write.  More blocks get ordinary writes and one flush."""
 
 FREED_MAX = 4096
 """Number of recently freed block ranges that are remembered in order to validate concurrent reads."""
@@ -46,9 +50,11 @@ class DirtyData:
     behalf, the last call is replaced by `mark_durable` on success, or by `redirty` on failure.
 
     Between commits, `write_back` and `flush_early` do the same work ahead of time, and may run concurrently.
-    `make_stable` both writes and flushes, for fdatasync(2).
 
-    Thread-safe, except for `read` and the coroutines.
+    For fdatasync(2), `make_stable` both writes and flushes.  If only a few blocks are dirty and none is unflushed, one
+    *durable write* takes them straight to stable storage, without a thread or a flush; see `start_durable_write`.
+
+    Thread-safe, except for `read`, `start_durable_write` and the coroutines.
     """
 
     def __init__(self, device: Device) -> None:
@@ -60,6 +66,7 @@ class DirtyData:
         """Blocks that were written to the device since the last flush began."""
         self._in_flush = BlockRuns()
         """Written blocks that are covered by the flush in progress."""
+        self._recent = RecentBlocks()
         self._failures: int | None = None
         """Value of `Health.failed_flushes` before the oldest unflushed write; None if there is no such write."""
         self._freed = deque[Piece](maxlen=FREED_MAX)
@@ -71,8 +78,14 @@ class DirtyData:
         self._has_rest = False
         """True if `write_dirty` has deferred an extent that `write_rest` has not written yet."""
         self._changing = threading.Lock()
-        """Mutex for the three sets of blocks and for `_freed`."""
-        self._writing = Promptly(trio.Lock())
+        """Mutex for the sets of blocks and for `_freed`."""
+        self._write_permit = trio.Semaphore(1, max_value=1)
+        """Permission to write dirty blocks.  Two writes of one block in flight could land in either order.
+
+        It is a semaphore because `_durable_write` holds it without a task."""
+        self._writing = Promptly(self._write_permit)
+        self._durable_write: Transfer | None = None
+        """Result of `start_durable_write`, while it is in flight."""
         self._flushing = Promptly(trio.Lock())
 
     @property
@@ -96,6 +109,7 @@ class DirtyData:
         run = Run(blkno, blkno + len(data) // BLOCK_SIZE, Contents(blkno, memoryview(data)))
         with self._changing:
             self._dirty.put(run)
+            self._recent.written(blkno, data)
 
     def forget(self, blkno: int, count: int) -> None:
         """Drop the contents of freed blocks."""
@@ -104,6 +118,12 @@ class DirtyData:
             self.times_freed += 1
             for runs in (self._dirty, self._unflushed, self._in_flush):
                 runs.cut(blkno, blkno + count)
+            self._recent.drop(blkno, count)
+
+    def forget_recent(self) -> None:
+        """Drop the copies of recently written blocks.  Call this before another node may write to any of them."""
+        with self._changing:
+            self._recent.clear()
 
     def moved(self, blkno: int, count: int) -> None:
         """Record that blocks were moved to another file, so that in-flight reads of the old file are retried."""
@@ -142,7 +162,13 @@ class DirtyData:
         _copy(newer, buffer)
 
     def read_from_memory(self, pieces: Sequence[Piece], buffer: memoryview) -> bool:
-        """Copy pieces of a file into `buffer` if all their blocks are dirty; otherwise do nothing and return False."""
+        """Copy pieces of a file into `buffer` if that needs no I/O; otherwise do nothing and return False."""
+        if len(buffer) == BLOCK_SIZE:
+            with self._changing:
+                recent = self._recent.get(pieces[0].blkno)
+            if recent is not None:
+                buffer[:] = recent
+                return True
         newer, size = self._newer(pieces)
         if size < len(buffer):
             return False
@@ -213,7 +239,7 @@ class DirtyData:
                 await run_in_thread(self._flush)
 
     async def make_stable(self) -> bool:
-        """Write all currently dirty blocks and flush the device.  Raises DeviceError.
+        """Put all blocks that have been buffered so far on stable storage.  Raises DeviceError.
 
         Returns False, without doing anything, if a commit is in progress.
         """
@@ -223,23 +249,67 @@ class DirtyData:
             if self._is_committing:
                 return False
             async with self._writing:
-                transfers = self._dirty_transfers()
-                if sum(map(len, transfers)) == 1:  # a single extent: use one thread wake-up instead of two
-                    await run_in_thread(self._write_and_flush, transfers[0])
+                extents = self._for_durable_write()
+                if extents is not None:
+                    await self._transfers.write(_parts(extents), durable=True)
+                    self._made_durable(extents)
                     return True
-                await self._write_all(transfers)
+                await self._write_all(self._dirty_transfers())
             await run_in_thread(self._flush)
         return True
+
+    def start_durable_write(self) -> Transfer | None:
+        """Start the work of `make_stable` as one transfer; return None, with nothing done, if that is not possible now.
+
+        The blocks stay dirty unless the transfer succeeds.  It continues if its waiter is cancelled, and all other
+        writes wait for it, including those of a commit.  Call `end_durable_write` before the node ends.
+        """
+        if self._is_committing or not self._write_permit.value:
+            return None
+        extents = self._for_durable_write()
+        if extents is None:
+            return None
+        report_end = partial(self._durable_write_ended, extents)
+        self._durable_write = self._transfers.start_durable_write(_parts(extents), report_end)
+        self._write_permit.acquire_nowait()
+        return self._durable_write
+
+    async def end_durable_write(self) -> None:
+        """Cancel the transfer of `start_durable_write`, and wait until it can no longer reach the device.
+
+        The wait cannot be cancelled.  A node that has ended may be reclaimed without a fence, and a late write would
+        then overwrite the data of another node.
+        """
+        if self._durable_write is not None:
+            self._durable_write.cancel()
+            with trio.CancelScope(shield=True):
+                async with self._writing:
+                    pass
+
+    def _for_durable_write(self) -> _Extents | None:
+        """Return all dirty blocks if one durable write of them leaves nothing else to make stable, otherwise None."""
+        with self._changing:
+            if self.unflushed_count or self.count > DURABLE_MAX:
+                return None
+            runs = list(self._dirty)
+        transfers = list(_transfers(runs))
+        return transfers[0] if len(transfers) == 1 else None
+
+    def _durable_write_ended(self, extents: _Extents, has_succeeded: bool) -> None:
+        if has_succeeded:
+            self._made_durable(extents)
+        self._durable_write = None
+        self._write_permit.release()
+
+    def _made_durable(self, extents: _Extents) -> None:
+        with self._changing:
+            self._take_written(extents)
 
     def _forget_written(self) -> None:
         """Drop all written blocks from memory.  The caller holds `_changing`."""
         self._unflushed = BlockRuns()
         self._in_flush = BlockRuns()
         self._failures = None
-
-    def _write_and_flush(self, extents: _Extents) -> None:
-        self._write_blocking(extents)
-        self._flush()
 
     def _write_blocking(self, extents: _Extents) -> None:
         failures = self._device.health.failed_flushes
@@ -277,12 +347,21 @@ class DirtyData:
         """
         with self._changing:
             self._failures = failures if self._failures is None else min(failures, self._failures)
-            for run in chain.from_iterable(extents):
-                # Blocks that were overwritten while the write was in flight stay dirty; freed ones are already gone.
-                for current in self._dirty.find(run.start, run.end):
-                    if current.contents is run.contents:
-                        self._dirty.cut(current.start, current.end)
-                        self._unflushed.put(current)
+            for run in self._take_written(extents):
+                self._unflushed.put(run)
+
+    def _take_written(self, extents: _Extents) -> list[Run]:
+        """Remove the blocks of a completed write from the dirty ones, and return them.  The caller holds `_changing`.
+
+        Blocks that were overwritten while the write was in flight stay dirty; freed ones are already gone.
+        """
+        written = []
+        for run in chain.from_iterable(extents):
+            for current in self._dirty.find(run.start, run.end):
+                if current.contents is run.contents:
+                    self._dirty.cut(current.start, current.end)
+                    written.append(current)
+        return written
 
     def _flush(self) -> None:
         with self._changing:

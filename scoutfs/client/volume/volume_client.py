@@ -395,11 +395,8 @@ class VolumeClient:
         """Make a file's data durable, like fdatasync(2).  No commit is needed if it was only overwritten in place."""
         self._locking.check_alive()
         flush_is_enough = self.transactions.is_open and self._versions.is_only_overwritten(ino, self.fmt_vers)
-        if flush_is_enough:
-            if self.dirty_data.is_stable:
-                return
-            if await self._writeback.sync():
-                return
+        if flush_is_enough and await self._writeback.sync():
+            return
         await self.sync(ino)
 
     async def with_durable_version(self, inode: InodeItem) -> InodeItem:
@@ -580,6 +577,8 @@ class VolumeClient:
                 self.quotas.forget()
             async with self._mutex.lock():
                 self._cache.forget(start)
+                if start[0] == Zone.FS:
+                    self.dirty_data.forget_recent()
             self.client.counters.add("item_invalidate")
 
     async def forget_committed(self) -> None:

@@ -48,6 +48,8 @@ class Writeback:
         """Event that is set whenever no background flush is in progress."""
         self._flushed.set()
         self._next_sync = _Sync()
+        self._is_running = False
+        """True while `run` is active, and so will wait for a durable write before the node ends."""
         self._stopped: ScoutfsError | None = None
         self._failures = RepeatFilter(log)
 
@@ -71,8 +73,17 @@ class Writeback:
 
     async def sync(self) -> bool:
         """Put all dirty data on stable storage.  Returns False if the caller has to fall back to a full commit."""
+        if self._data.is_stable:
+            return True
         if self._stopped is not None:
             return False
+        write = self._data.start_durable_write() if self._is_running else None
+        if write is not None:
+            try:
+                await write.wait()
+            except DeviceError:
+                return False
+            return True
         sync = self._next_sync
         sync.wanted.set()
         await sync.ended.wait()
@@ -86,9 +97,14 @@ class Writeback:
         self._report_progress()
 
     async def run(self) -> None:
-        """Write and flush until cancelled or stopped."""
-        with self._scope:
-            await self._run()
+        """Write and flush until cancelled or stopped.  Returns only when none of its writes is in flight."""
+        self._is_running = True
+        try:
+            with self._scope:
+                await self._run()
+        finally:
+            self._is_running = False
+            await self._data.end_durable_write()
 
     async def _run(self) -> None:
         async with trio.open_nursery() as nursery:
@@ -104,7 +120,7 @@ class Writeback:
                     await self._flushed.wait()
 
     async def _serve_syncs(self) -> None:
-        """Serve `sync` calls.
+        """Serve the `sync` calls that could not start a durable write of their own.
 
         Writes cannot be cancelled, so they run in this separate task.  That keeps the callers cancellable.
         """

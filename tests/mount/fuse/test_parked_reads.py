@@ -10,6 +10,7 @@ import struct
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AsyncExitStack
+from functools import partial
 from typing import Any
 from unittest import mock
 
@@ -24,13 +25,13 @@ from scoutfs.mount.fuse.buffers import AT_ONCE
 from scoutfs.mount.fuse.dispatcher import Dispatcher
 from scoutfs.mount.session.dispatch import RequestErrors
 from scoutfs.mount.session.inflight import InflightRequests
-from scoutfs.storage import Device, transfers
+from scoutfs.storage import transfers
 from scoutfs.storage.device import Health
 from scoutfs.storage.lease import Lease
 from scoutfs.storage.transfers import Transfer, Transfers
 from tests.mount import requests as op
-from tests.world.descriptors import Condition
 from tests.world.operations import Operations
+from tests.world.storage import DATA
 from tests.world.world import World, simulated
 
 LONG_TURN = 100.0
@@ -68,34 +69,13 @@ class Queue:
     def completed(self) -> list[tuple[Transfer, int]]:
         if not self._pending:
             return []
-        self._acknowledge()
+        os.eventfd_read(self.fd)
         self.before_completion()
         ended, self._pending = self._pending, []
         for transfer in ended:
-            for span in transfer.spans:
+            for span in () if transfer.writes else transfer.spans:
                 self.read_into(*span)
         return [(transfer, 0) for transfer in ended]
-
-    def _acknowledge(self) -> None:
-        os.eventfd_read(self.fd)
-
-
-class SimulatedQueue(Queue):
-    """Queue with a descriptor that a simulated node can poll."""
-
-    def __init__(self, world: World) -> None:
-        super().__init__()
-        os.close(self.fd)
-        self._has_responded = False
-        self._descriptor = Condition(world.table, lambda: self._has_responded)
-        self.fd = self._descriptor.number
-
-    def respond(self) -> None:
-        self._has_responded = True
-        self._descriptor.notify()
-
-    def _acknowledge(self) -> None:
-        self._has_responded = False
 
 
 @pytest.fixture
@@ -329,9 +309,7 @@ async def test_a_read_needs_the_lease(mount: Mount, expires: str) -> None:
 
 
 @simulated
-def test_a_lock_is_handed_over_only_after_a_parked_read_completes(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_lock_is_handed_over_only_after_a_parked_read_completes(world: World) -> None:
     host, other = world.start(1, 1)
     files = host.inside.files
     handlers = host.inside.node.operations
@@ -342,17 +320,11 @@ def test_a_lock_is_handed_over_only_after_a_parked_read_completes(
     # The first read caches the extents, so that the second one suspends only for the device.
     assert reader.call("read", file) == b"data"
 
-    queue = SimulatedQueue(world)
-    queue.read_into = files.volume.data.read_into
-    queue.hangs = True
-    monkeypatch.setattr(transfers, "Context", lambda: queue)
-    with mock.patch.object(Device, "aio_descriptor", 0):
-        files.dirty_data._transfers = Transfers(files.volume.data)
-    handlers.raw_handler.turn = 0
-    handlers.raw_handler.parks_from = 0
+    host.linux.parking_rate = 1.0
+    host.adapter.delay_next("read", DATA, 2.0, "mount.scoutfs")
     read_result = reader.start("read", file)
-    world.wait_until(lambda: queue.calls, "the submission")
-    assert handlers.raw_handler.parks_from > 0, "a turn has ended with the read still parked"
+    world.wait_until(lambda: not host.adapter.has_delays, "the submission")
+    assert 0 < handlers.raw_handler.parks_from < math.inf, "a turn has ended with the read still parked"
 
     async def take_lock() -> None:
         async with other.inside.files.locked(inode_request(ino // LOCK_GROUP, LockMode.WRITE)):
@@ -363,7 +335,6 @@ def test_a_lock_is_handed_over_only_after_a_parked_read_completes(
     world.sleep(1.0)
     assert files._locking.revocations > revocations
     assert not locking.has_ended
-    queue.respond()
     locking.result()
     assert read_result() == b"data"
 
@@ -383,6 +354,38 @@ async def test_reads_are_not_parked_soon_after_a_slow_one_or_another_request(mou
     with assert_checkpoints():
         await mount.serve()
     assert mount.replies() == {1: b""} | data(2, 3)
+
+
+async def sync(mount: Mount, number: int) -> None:
+    await mount.transfers.start_durable_write([(number, [bytes(4096)])], lambda has_succeeded: None).wait()
+
+
+async def test_a_sync_that_waits_for_a_durable_write_needs_no_task(mount: Mount) -> None:
+    mount.handle = partial(sync, mount)
+    mount.send(1, opcode=op.FSYNC)
+    with assert_no_checkpoints():
+        await mount.serve()
+    assert (mount.replies(), mount.health.pending) == ({1: b""}, {})
+
+
+async def test_a_sync_that_was_interrupted_while_parked_ends_if_its_caller_is_killed(
+    mount: Mount, nursery: trio.Nursery, autojump_clock: Any
+) -> None:
+    def handle(number: int) -> Any:
+        if number == 1:
+            return sync(mount, number)
+        mount.dispatcher.turn = 0
+        mount.inflight.interrupt(1)
+        return b""
+
+    mount.queue.hangs = True
+    mount.handle = handle
+    mount.killed.add(1)
+    mount.send(1, opcode=op.FSYNC)
+    mount.send(2, opcode=op.READLINK)
+    nursery.start_soon(mount.inflight.watch)
+    await serve(mount)
+    assert mount.replies() == {1: errno.EINTR, 2: b""}
 
 
 async def test_a_read_promoted_to_a_task_can_wait_for_a_lock(mount: Mount) -> None:
