@@ -121,7 +121,8 @@ class _Writer:
 
     def add(self, request: Request, header: bytes, data: Buffer) -> None:
         self._used_at = trio.current_time()
-        self.pending()
+        if not self._free:  # saves a system call for most replies
+            self.pending()
         if self._free and not self._waiting:
             self._pass_on(request, header, data)
         else:

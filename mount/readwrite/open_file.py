@@ -14,14 +14,17 @@ from scoutfs.client.volume.held_locks import HeldLock
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.data.extent_map import KnownExtents, Piece, read_map
 from scoutfs.files.data.extents import check_online
-from scoutfs.files.errors import NoDataSpace, NoSpace, QuotaExceeded
+from scoutfs.files.errors import NoDataSpace, NoSpace, OfflineError, QuotaExceeded
 from scoutfs.files.inode import BLOCK_SIZE, Inode, decode_inode
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import Items, fs_key
+from scoutfs.files.store import inode_request
 from scoutfs.format.checksum import Buffer
 from scoutfs.format.keys import FsType
+from scoutfs.format.payloads import LockMode
+from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.fuse.buffers import ZEROS
-from scoutfs.mount.fuse.prefetch import FileView
+from scoutfs.mount.fuse.prefetch import SMALLEST, FileView
 from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.kernel_cache.inode_state import CACHES, CHANGES, MAPS
 from scoutfs.mount.readwrite.backed_pages import Unprepared
@@ -117,6 +120,10 @@ class ReadWriteOpenFile:
         if pages and size > mmap.PAGESIZE:
             # Readahead need not wait.  If it fails, the kernel requests the pages that a program needs one by one.
             return await self._read_pages(offset, size, pid, uid)
+        if not pages and size < SMALLEST * BLOCK_SIZE:  # larger reads may have been prefetched
+            data = await self._read_unlocked(offset, size)
+            if data is not None:
+                return data
         locks = KernelLocks(pid, whole_blocks(offset, size) if pages else None, reader=uid)
         if pages:
             attempt = partial(self._read_pages, offset, size, pid, uid)
@@ -132,6 +139,36 @@ class ReadWriteOpenFile:
     def write(self, offset: int, data: Buffer, request: Request) -> Awaitable[int]:
         """Write `data` at `offset`, and return the number of bytes written; see `Write.run`."""
         return Write(self._runner, self.ino, offset, data, request, self.direct_io).run()
+
+    async def _read_unlocked(self, offset: int, size: int) -> Buffer | None:
+        """Try a direct read without holding the cluster lock; return None if it has to be repeated under the lock.
+
+        Registering as a holder takes longer than the rest of a small read.  So neither a revocation nor a commit waits
+        for this read, and its blocks may belong to another file by the time the device reads them.  The data counts
+        only if the node still has the same grant and a valid lease afterwards, and has not freed or moved the blocks.
+        """
+        client = self._runner.client
+        generation = client.generation(self.ino)
+        if not generation:
+            return None
+        dirty_data = client.dirty_data
+        times_freed = dirty_data.times_freed
+        lock = inode_request(self.ino // LOCK_GROUP, LockMode.READ)
+        try:
+            pieces, length, _ = await client.ask(lock, self._pieces, offset, size, False, False)
+        except OfflineError:
+            return None
+        if not length:
+            return b""
+        start, end = whole_blocks(offset, length)
+        buffers = self._runner.buffers
+        async with buffers.few:
+            buffer = buffers.take(end - start)
+            await dirty_data.read(pieces, buffer[: end - start]).wait()
+        buffers.hand_out(buffer)
+        if client.generation(self.ino) != generation or dirty_data.may_be_freed(pieces, times_freed):
+            return None
+        return buffer[offset - start : offset - start + length]
 
     async def _read_direct(self, offset: int, size: int) -> Buffer:
         async with self._cache.pages.reading(self.ino) as held:

@@ -297,6 +297,8 @@ class Held:
 class Data:
     """Data device of a world."""
 
+    times_freed = 0
+
     def __init__(self, world: World) -> None:
         self._world = world
 
@@ -307,6 +309,10 @@ class Data:
         transfer = Transfer((), lambda: None, writes=False)
         transfer.end(None)
         return transfer
+
+    def may_be_freed(self, pieces: Sequence[Piece], since: int) -> bool:
+        """Return False: `read` does not suspend."""
+        return False
 
 
 class Losing:
