@@ -108,6 +108,16 @@ async def test_writes_of_aligned_and_other_memory(disk: Disk) -> None:
     assert disk.threads.call_count < 3
 
 
+async def test_linux_flushes_a_device_without_fua_after_a_durable_write(disk: Disk) -> None:
+    def flushes() -> int:
+        return int(Path("/sys/block", Path(disk.device.path).name, "stat").read_text().split()[15])
+
+    before = flushes()
+    await disk.transfers.write([(0, [bytes(BLOCK)])], durable=True)
+    assert flushes() > before
+    assert not disk.threads.called
+
+
 async def test_no_io_reaches_the_device_past_the_end_of_its_part(disk: Disk) -> None:
     with pytest.raises(DeviceError, match="beyond the end"):
         await disk.transfers.read([(SIZE, memory(BLOCK))]).wait()
