@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from functools import partial
-from itertools import groupby
+from itertools import groupby, islice
 
 import trio
 
@@ -16,7 +17,6 @@ from scoutfs.client.volume.lock_client import Holder
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.batch import WriteBatch
-from scoutfs.files.errors import DamagedItem
 from scoutfs.files.inode import Inode, read_inodes
 from scoutfs.files.namespace.deletion import delete_some
 from scoutfs.files.store import inode_request
@@ -25,11 +25,13 @@ from scoutfs.format.net import Command
 from scoutfs.format.payloads import OpenInoMapArgs
 from scoutfs.host.workers import run_in_thread
 from scoutfs.locks.ranges import LOCK_GROUP
-from scoutfs.metadata.blocks import BlockReader, DamagedBlock
+from scoutfs.metadata.blocks import BlockReader, StaleBlockError
 from scoutfs.metadata.snapshot import Roots, Snapshot
 
 ORPHANS_MAX = 1024
 """Maximum number of inodes found by one orphan scan."""
+CACHE_BYTES = 2 << 20
+"""Size in bytes of the block cache for orphan scans, which read only a few paths through the trees."""
 INODES_MAX = 32
 """Maximum number of inodes deleted in one operation."""
 ANSWER_TIMEOUT = 1.0
@@ -50,7 +52,7 @@ class Deletions:
         """Unlinked inodes that another node was still using at the last attempt, as {ino: is a regular file}."""
         self._maps: dict[int, tuple[int, int]] = {}
         """Cache of the inodes that other nodes have open, as {group: (seq of the lock grant, bitmap)}."""
-        self._reader = BlockReader(files.volume.meta, files.volume.fsid)
+        self._reader = BlockReader(files.volume.meta, files.volume.fsid, cache_bytes=CACHE_BYTES)
         self._next_orphan = 0
         """Inode number at which the next orphan scan starts."""
 
@@ -81,6 +83,23 @@ class Deletions:
             finally:
                 self._deleting.difference_update(wanted)
         return gone
+
+    async def delete_all(self, inos: Collection[int]) -> None:
+        """Delete inodes like `delete`, but so that one corrupt inode does not keep the others from being deleted.
+
+        Raises the first ScoutfsError after trying all inodes.
+        """
+        with suppress(ScoutfsError):
+            await self.delete(*inos)
+            return
+        errors: list[ScoutfsError] = []
+        for ino in inos:
+            try:
+                await self.delete(ino)
+            except ScoutfsError as error:
+                errors.append(error)
+        if errors:
+            raise errors[0]
 
     async def _delete_slice(self, group: int, inos: Sequence[int]) -> tuple[Sequence[int], int]:
         """Spend one time slice on deleting inodes of one lock group.
@@ -165,18 +184,13 @@ class Deletions:
                 break
         return done, batch.deleted_inodes
 
-    async def delete_orphans(self, roots: Roots) -> int:
-        """Delete a batch of the orphans listed in the main tree of `roots`, and return how many of them remain.
+    async def delete_orphans(self, roots: Roots) -> bool:
+        """Delete a batch of the orphans listed in the main tree of `roots`.  Return True if the scan should go on now.
 
-        Log trees are not scanned, so short-lived files never show up here.
-
-        Raises the first DamagedBlock or DamagedItem only after trying all orphans, so that one corrupt inode does not
-        prevent the others from being deleted.
+        Orphans that only log trees list are left out, so short-lived files never show up here.  Raises StaleBlockError
+        if the roots are too old, and the errors of `delete_all`.
         """
-        snapshot = Snapshot(self._reader, Roots(roots.fs_root))
-        found = await run_in_thread(self._next_orphans, snapshot)
-        left = len(found)
-        damage: list[ScoutfsError] = []
+        found = await run_in_thread(self._next_orphans, roots)
         cached = sum(ino in self._files.open_inodes for ino in found)
         unused = await self._unused_of(found)
         self._count("orphan_scan_item", len(found))
@@ -184,24 +198,23 @@ class Deletions:
         self._count("orphan_scan_omap_set", max(len(found) - cached - len(unused), 0))
         self._count("orphan_scan_attempts", len(unused))
         self._count("orphan_scan_empty", not (unused or self._next_orphan))
-        for ino in unused:
-            try:
-                left -= await self.delete(ino)
-            except (DamagedBlock, DamagedItem) as error:
-                damage.append(error)
-        if damage:
-            raise damage[0]
-        return left
+        await self.delete_all(unused)
+        return bool(unused and self._next_orphan)
 
-    def _next_orphans(self, snapshot: Snapshot) -> list[int]:
+    def _next_orphans(self, roots: Roots) -> list[int]:
         """Return the next batch of orphans, wrapping around to the beginning after the last one."""
-        found = []
-        for ino in orphans(snapshot, self._next_orphan):
-            found.append(ino)
-            if len(found) == ORPHANS_MAX:
-                break
-        self._next_orphan = found[-1] + 1 if len(found) == ORPHANS_MAX else 0
-        return found
+        main_tree = Snapshot(self._reader, Roots(roots.fs_root))
+        listed = list(islice(orphans(main_tree, self._next_orphan), ORPHANS_MAX))
+        self._next_orphan = listed[-1] + 1 if len(listed) == ORPHANS_MAX else 0
+        if not listed:
+            return []
+        # The main tree lists a deleted orphan until the next merge, which on a quiet volume never comes.  Without this
+        # check, each scan on each node would take the locks of all those inodes again.
+        try:
+            remaining = set(orphans(Snapshot(self._reader, roots), listed[0], listed[-1]))
+        except StaleBlockError:
+            return listed  # busy nodes reuse the blocks of their log trees quickly, and must not starve the scan
+        return [ino for ino in listed if ino in remaining]
 
     async def _take(self, holder: Holder, group: int) -> int:
         """Take the lock of an inode group, and return a bitmap of its inodes that other nodes have open.

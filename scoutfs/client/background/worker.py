@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import logging
 import random
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 import trio
@@ -185,13 +185,12 @@ class Background:
         await self._files.kernel.prune_unlinked()
         await self._queue_unused()
         try:
-            await self.deletions.delete_orphans(await self._files.client.roots())
+            return await self.deletions.delete_orphans(await self._files.client.roots())
         except StaleBlockError:
             return False  # blocks of the old tree were reused; the next scan will read a newer one
         except ScoutfsError:
             self._files.client.counters.add("orphan_scan_error")
             raise
-        return False
 
     async def _delete_dropped(self) -> bool:
         await self._files.dropped_inodes.wait()
@@ -223,30 +222,17 @@ class Background:
         async with self._deleting:
             inos = queue.take()
             try:
-                await self._delete(inos)
+                await self.deletions.delete_all(inos)
+            except ScoutfsError as error:
+                if not self._files.client.abandoned:
+                    self._log(logging.ERROR, f"deleting an inode failed: {error}")
             except trio.Cancelled:
                 for ino in inos:
                     queue.add(ino)
                 raise
-
-    async def _delete(self, inos: Collection[int]) -> None:
-        """Delete inodes as a batch.  If that fails, retry them one by one."""
-        try:
-            await self.deletions.delete(*inos)
-        except ScoutfsError as error:
-            if len(inos) == 1:
-                self._failed(f"deleting an inode failed: {error}")
-            else:
-                for ino in inos:
-                    await self._delete((ino,))
 
     def _compact_delay(self) -> float:
         return self.compact_delay_ms / 1000
 
     def _scan_delay(self) -> float:
         return random.uniform(0.8, 1.2) * self.orphan_scan_delay_ms / 1000
-
-    def _failed(self, text: str) -> None:
-        """Log an error.  May be called from any thread."""
-        if not self._files.client.abandoned:
-            self._log(logging.ERROR, text)

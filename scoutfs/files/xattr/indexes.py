@@ -61,10 +61,10 @@ def walk_inode_batches(
         yield list(_INDEXED.iter_unpack(b"".join(batch.keys)))
 
 
-def orphans(items: Items, first: int = 0) -> Iterator[int]:
-    """Yield the numbers of unlinked inodes that still exist, starting at `first`.  Raises errors from reading items."""
-    last = key_of(Zone.ORPHAN, 0, ORPHAN_TYPE, NUMBER_MAX, NUMBER_MAX, 255)
-    for key, _ in items.items(key_of(Zone.ORPHAN, 0, ORPHAN_TYPE, first, 0, 0), last):
+def orphans(items: Items, first: int = 0, last: int = NUMBER_MAX) -> Iterator[int]:
+    """Yield the numbers of unlinked inodes that still exist, from `first` to `last`.  Raises errors from `items`."""
+    high = key_of(Zone.ORPHAN, 0, ORPHAN_TYPE, last, NUMBER_MAX, 255)
+    for key, _ in items.items(key_of(Zone.ORPHAN, 0, ORPHAN_TYPE, first, 0, 0), high):
         yield key_fields(key)[3]
 
 

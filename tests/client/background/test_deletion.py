@@ -27,13 +27,13 @@ async def test_a_damaged_orphan_does_not_block_the_deletion_of_others(monkeypatc
     async def no_other_mount(group: int) -> int:
         return 0
 
-    async def delete(ino: int) -> int:
-        if ino == 2000:
+    async def delete(*inos: int) -> int:
+        if 2000 in inos:
             raise DamagedItem("item 16.2000.8.1.0.0: bad name_len")
-        gone.append(ino)
-        return 1
+        gone.extend(inos)
+        return len(inos)
 
-    monkeypatch.setattr(deletions, "_next_orphans", lambda snapshot: [2000, 3000, 4000])
+    monkeypatch.setattr(deletions, "_next_orphans", lambda roots: [2000, 3000, 4000])
     monkeypatch.setattr(deletions, "_ask", no_other_mount)
     monkeypatch.setattr(deletions, "delete", delete)
     with pytest.raises(DamagedItem, match=r"16\.2000"):
