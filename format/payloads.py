@@ -152,7 +152,8 @@ def parse_lock_recover(data: Buffer) -> list[Container[Any]]:
     nr = NetLockRecover.parse(bytes(data[:head])).nr
     if nr > LOCK_RECOVER_MAX or len(data) != head + size * nr:
         raise FormatError(f"lock recover payload of {len(data)} bytes for {nr} locks, at most {LOCK_RECOVER_MAX} fit")
-    return list(Array(nr, NetLock).parse(bytes(data[head:])))
+    # An `Array` would bypass the fast codec of `NetLock`, and all nodes wait while a new server parses their locks.
+    return [NetLock.parse(bytes(data[at : at + size])) for at in range(head, len(data), size)]
 
 
 def build_lock_recover(locks: Sequence[dict[str, Any]]) -> bytes:

@@ -343,6 +343,15 @@ def test_recovered_locks() -> None:
         build_lock_recover([*locks, lock(0)])
 
 
+def test_recovered_locks_are_not_interpreted_field_by_field(monkeypatch: pytest.MonkeyPatch) -> None:
+    """That would triple the work of a new server, which parses up to 10,000 locks for each node."""
+    payload = build_lock_recover([lock(seq) for seq in range(LOCK_RECOVER_MAX)])
+    interpreted = []
+    monkeypatch.setattr("construct.FormatField._parse", lambda field, *arguments: interpreted.append(field))
+    assert len(parse_lock_recover(payload)) == LOCK_RECOVER_MAX
+    assert not interpreted
+
+
 @pytest.mark.parametrize("declaration", [NetCount, NetRoots, NetLock, NetStatfs, OpenInoMap, VolumeOptions])
 def test_payloads_have_a_fixed_length(declaration: Any) -> None:
     for length in (0, declaration.sizeof() - 1, declaration.sizeof() + 1):
