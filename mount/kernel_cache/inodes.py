@@ -81,6 +81,11 @@ class _Group:
         self.names_lost_at = NEVER
         self.expiring: dict[tuple[int, bytes], None] = {}
 
+    def matters(self, now: float) -> bool:
+        """Return True unless a new, empty history would lead to the same decisions.  `CONTENDED` outlasts a dentry."""
+        latest = max(self.lost_at, self.taken_at, self.named_at, self.names_lost_at)
+        return bool(self.expiring) or now - latest < CONTENDED
+
 
 class _Overdue(NamedTuple):
     """Dentries in one directory that have outlived their lock, and the time at which the last of their leases ends."""
@@ -117,6 +122,7 @@ class KernelInodeCache:
         self._notifications = notifications
         self._inodes: dict[int, CachedInode] = {}
         self._groups = defaultdict[int, _Group](_Group)
+        self._groups_swept_at = NEVER
         self._overdue: dict[int, _Overdue] = {}
         self._renamed_in: set[int] = set()
         """Directories whose dentries `_expire_renamed` has yet to expire."""
@@ -421,6 +427,13 @@ class KernelInodeCache:
     def _group(self, ino: int) -> _Group:
         return self._groups[ino // LOCK_GROUP]
 
+    def _sweep_groups(self) -> None:
+        """Drop the histories that no longer matter.  Inode numbers are never reused, so groups come without end."""
+        now = trio.current_time()
+        if now - self._groups_swept_at >= CONTENDED:
+            self._groups_swept_at = now
+            self._groups = defaultdict(_Group, {nr: group for nr, group in self._groups.items() if group.matters(now)})
+
     def _is_contended(self, lost_at: float) -> bool:
         return lost_at != NEVER and trio.current_time() - lost_at < CONTENDED
 
@@ -557,7 +570,6 @@ class KernelInodeCache:
             return
         lost = not may_read(lock.new_mode)
         inodes = [(ino, found) for ino in range(first, first + LOCK_GROUP) if (found := self._inodes.get(ino))]
-        group = self._group(first)
         for _, found in inodes:
             found.shared += 1
         # After a downgrade, pages stay valid unless a mapping could dirty them.
@@ -566,7 +578,8 @@ class KernelInodeCache:
         if lost:
             await self._follow_ups.drop_listings(ino for ino, _ in inodes if ino in self._listings)
             self._mark_overdue(_inos_under(lock.start))
-            self._forget(group, inodes)
+            self._forget(self._group(first), inodes)
+            self._sweep_groups()
             self._unused.forget([ino for ino, found in inodes if not found.opens and ino != ROOT_INO])
         self.pages.wake_waiters(first)
 

@@ -79,6 +79,16 @@ async def test_replies_under_contended_locks_follow_stricter_rules(world, autoju
     assert world.names() == DENTRY_LEASE
 
 
+async def test_only_the_recent_history_of_locks_is_kept(world, autojump_clock):
+    for ino in range(LOCK_GROUP, 50 * LOCK_GROUP, LOCK_GROUP):
+        await trio.sleep(CONTENDED / 2)
+        world.client.grant(ino)
+        await world.lose(ino)
+        world.client.grant(ino)
+        assert world.names(ino) == 0
+    assert len(world.cache._groups) <= 4
+
+
 async def test_notifications_for_unknown_inodes_are_repeated(world, nursery, autojump_clock):
     nursery.start_soon(world.cache.run)
     world.cache.remember(INO)
