@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import math
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from functools import partial
@@ -88,6 +89,8 @@ class VolumeRequests:
         """The value of `Health.failed_flushes` before our own node wrote the blocks of its transaction."""
         self._asked: dict[int, int] = {}
         """The seq of the last transaction that each node was asked to commit for a merge, by rid."""
+        self._renewed_at: dict[int, float] = {}
+        """The time at which each node last committed, began a transaction or was asked to renew it, by rid."""
         self._recalls = Recalls()
         self._delaying_merge: tuple[tuple[int, int], ...] = ()
         """The (rid, seq) of each transaction that was delaying a merge when the last GET_LOG_TREES was answered."""
@@ -136,6 +139,7 @@ class VolumeRequests:
         self._recalls.end(rid)
         self._merging.pop(rid, None)
         self._asked.pop(rid, None)
+        self._renewed_at.pop(rid, None)
 
     async def free_merged_trees(self) -> None:
         """Free the input trees of finished merges, until cancelled.  Raises ScoutfsError."""
@@ -147,12 +151,22 @@ class VolumeRequests:
 
     async def renew_transactions(self) -> None:
         """Ask the nodes that skip empty commits to make one whenever it is needed.  Runs until cancelled."""
+        pause = idle_nodes.RENEWAL_INTERVAL / idle_nodes.CHECKS_PER_INTERVAL
+        checked = None
+        due: list[int] = []
         while True:
-            await trio.sleep(idle_nodes.RENEWAL_INTERVAL)
-            with contextlib.suppress(ScoutfsError):  # the next commit of any node reads the same blocks, and reports it
-                for rid in await self._volume.change(idle_nodes.transactions_to_renew):
-                    if self._shares_commits(rid):
-                        self._sync(rid)
+            await trio.sleep(pause)
+            if self._volume.stable is not checked:
+                checked = self._volume.stable
+                try:
+                    due = await self._volume.change(idle_nodes.transactions_to_renew)
+                except ScoutfsError:
+                    checked = None  # the next commit of any node reads the same blocks, and reports the error
+            now = trio.current_time()
+            for rid in filter(self._shares_commits, due):
+                if now + pause >= self._renewed_at.get(rid, -math.inf) + idle_nodes.RENEWAL_INTERVAL:
+                    self._renewed_at[rid] = now
+                    self._sync(rid)
 
     async def _change(self, rid: int, make: Callable[[ServerVolume], _Result]) -> _Result:
         """Commit a change that allocates resources to a node.  Raises Declined if the node has left or been fenced."""
@@ -178,6 +192,7 @@ class VolumeRequests:
         """
         await self._wait_until_open(rid)
         begun = trio.current_time()
+        self._renewed_at[rid] = begun
         misses = 0
         pause = _FIRST_PAUSE
         is_finalizing = False
@@ -233,6 +248,7 @@ class VolumeRequests:
         With the extension COMMITS, the same server commit opens the node's next transaction, and the response doubles
         as the response to GET_LOG_TREES.  It is empty if the node has to send that request after all.
         """
+        self._renewed_at[rid] = trio.current_time()
         self._delaying_merge = tuple(awaited for awaited in self._delaying_merge if awaited[0] != rid)
         if rid != self._own_rid or not self.recovered.is_set():
             # Parse inside the change, because it modifies the parsed item and may run more than once.

@@ -7,7 +7,10 @@ from scoutfs.server.trees.log_trees import all_log_trees, is_open
 from scoutfs.server.trees.volume import ServerVolume
 
 RENEWAL_INTERVAL = 10.0
-"""Seconds between the server's checks for transactions that have to be renewed."""
+"""Age in seconds by which a transaction that holds others back is renewed, as if its node committed periodically."""
+
+CHECKS_PER_INTERVAL = 20
+"""Number of times in each `RENEWAL_INTERVAL` that the server looks for such transactions."""
 
 
 def transactions_to_renew(volume: ServerVolume) -> list[int]:

@@ -124,3 +124,17 @@ def test_changes_are_committed_in_time_without_a_sync(world: World) -> None:
     ino = node.make(b"file")
     world.sleep(COMMIT_INTERVAL)
     assert read_inode(snapshot(world.volume()), ino, 2) is not None
+
+
+@pytest.mark.parametrize("delay", [1, 6])
+@simulated
+def test_an_unsynced_change_reaches_the_index_within_one_interval(world: World, delay: int) -> None:
+    """The wait for the writer's commit and the wait for the renewal of the idle node's transaction must not add up."""
+    _, idle, busy = start_clients(world, 2)
+    idle.inside.call(idle.inside.files.transactions.wait_open)
+    world.sleep(delay)
+    node = Operations(busy)
+    node.inside.call(node.files.commit)
+    seq = node.run(WriteBatch.open, node.make(b"file")).meta_seq
+    world.sleep(COMMIT_INTERVAL + 1)
+    assert read_stable_seq(world.volume()) >= seq
