@@ -27,8 +27,8 @@ DIRECTORIES_MAX = 8 * DEPTH_MAX
 """Maximum number of directories that an `Ancestry` caches."""
 RULES_MAX = 200_000
 """Maximum number of directories for which an `Ancestry` caches the effective pin or skip rule."""
-SAVE_INTERVAL = 10.0
-"""Seconds between saves of the scanner's position in the index."""
+SAVE_INTERVAL = 60.0
+"""Seconds between saves of the scanner's position while no mark changes.  Each save makes every node commit."""
 
 _log = logging.getLogger(__name__)
 
