@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
+from functools import partial
 
 import trio
 
@@ -16,13 +17,19 @@ from scoutfs.files.data.extent_changes import extent_at
 from scoutfs.files.data.writing import write
 from scoutfs.files.errors import NoSpace, NotPermitted, OfflineError, QuotaExceeded, TruncatePending
 from scoutfs.files.inode import BLOCK_SIZE
+from scoutfs.files.store import inode_request
 from scoutfs.format.checksum import Buffer
+from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.host.credentials import writer
 from scoutfs.mount.kernel_cache.growth import INTERVAL
 from scoutfs.mount.kernel_cache.kernel_size import Need
 from scoutfs.mount.readwrite.runner import Executor, OperationRunner
 from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waits
+
+
+class _SplitAppend(Exception):
+    """Signal that an append needs more than one operation, because its blocks are in many extents."""
 
 
 class Write:
@@ -247,11 +254,25 @@ class Write:
 
     async def _in_steps(self, through: Executor) -> int:
         """Write the remaining data in as many operations as it takes; return the total number of bytes done."""
+        client = self.runner.client
+        if self.pages or not self.appends or through is not client:
+            return await self._run_steps(through)
+        with suppress(_SplitAppend):
+            return await self._run_steps(client, may_split=False)
+        # Each operation appends at the current end.  If the lock moved between two of them, another node's record would
+        # land in the middle of this one.  Most appends do without this, so that their waits hold up no other node.
+        holding = client.locked(inode_request(self.ino // LOCK_GROUP))
+        async with holding:
+            return await self._run_steps(holding)
+
+    async def _run_steps(self, through: Executor, *, may_split: bool = True) -> int:
+        """Do the work of `_in_steps`.  Unless `may_split`, raise _SplitAppend if one operation is not enough."""
+        step = partial(_write_next, may_split=may_split)
         done = self._done
         while done < len(self.data):
             try:
                 await self.runner.client.wait_for_room()
-                old_size, actual_offset, length = await self.runner.run_through(through, _write_next, self, done)
+                old_size, actual_offset, length = await self.runner.run_through(through, step, self, done)
             except (ScoutfsError, OSError, trio.Cancelled):
                 if done > self._done and not self.pages:
                     break
@@ -273,9 +294,11 @@ def _write_all(batch: WriteBatch, job: Write) -> tuple[int, int]:
     return old_size, offset
 
 
-def _write_next(batch: WriteBatch, job: Write, done: int) -> tuple[int, int, int]:
+def _write_next(batch: WriteBatch, job: Write, done: int, *, may_split: bool) -> tuple[int, int, int]:
     """Write the remaining bytes, starting at `done`, as `_write_some` does; record the stale pages if direct."""
     old_size, offset, length = _write_some(batch, job, job.offset + done, memoryview(job.data)[done:])
+    if not may_split and done + length < len(job.data):
+        raise _SplitAppend
     if job.direct:
         job.cache.pages.stale_ranges.written(job.ino, job, offset, offset + length)
     return old_size, offset, length

@@ -149,6 +149,10 @@ class Holding:
     async def __aexit__(self, *exception: object) -> None:
         self._client.release(self._holder)
 
+    async def run(self, operation: Callable[Concatenate[WriteBatch, P], Result], *a: P.args, **k: P.kwargs) -> Result:
+        """Run an operation inside the context.  Any other locks that it needs must come later in the lock order."""
+        return await self._client.run_under(self._holder, None, lambda batch: operation(batch, *a, **k))
+
 
 class RevokedLock:
     """Cluster lock that is being downgraded.  The old mode stays valid until the server receives our response.
