@@ -89,6 +89,10 @@ class VolumeRequests:
         """The value of `Health.failed_flushes` before our own node wrote the blocks of its transaction."""
         self._asked: dict[int, int] = {}
         """The seq of the last transaction that each node was asked to commit for a merge, by rid."""
+        self._asked_at: dict[int, float] = {}
+        """The time of that request, for the nodes that have not committed since."""
+        self._commit_delays: dict[int, float] = {}
+        """The seconds that each node took for its last such commit."""
         self._renewed_at: dict[int, float] = {}
         """The time at which each node last committed, began a transaction or was asked to renew it, by rid."""
         self._recalls = Recalls()
@@ -138,8 +142,8 @@ class VolumeRequests:
             pass
         self._recalls.end(rid)
         self._merging.pop(rid, None)
-        self._asked.pop(rid, None)
-        self._renewed_at.pop(rid, None)
+        for by_node in (self._asked, self._asked_at, self._commit_delays, self._renewed_at):
+            by_node.pop(rid, None)
 
     async def free_merged_trees(self) -> None:
         """Free the input trees of finished merges, until cancelled.  Raises ScoutfsError."""
@@ -193,6 +197,7 @@ class VolumeRequests:
         await self._wait_until_open(rid)
         begun = trio.current_time()
         self._renewed_at[rid] = begun
+        delay = self._commit_delays.get(rid, 0.0)
         misses = 0
         pause = _FIRST_PAUSE
         is_finalizing = False
@@ -202,7 +207,7 @@ class VolumeRequests:
             step = partial(
                 get_log_trees,
                 rid=rid,
-                may_wait=now < begun + merge_wait(self._merge_wait_ms() / 1000, misses),
+                may_wait=now < begun + merge_wait(self._merge_wait_ms() / 1000, misses, delay),
                 is_finalizing=is_finalizing,
                 is_recalled=is_recalled,
                 overdue=self._recalls.overdue(now),
@@ -240,6 +245,7 @@ class VolumeRequests:
         for rid, seq in opened.active:
             if self._asked.get(rid) != seq:
                 self._asked[rid] = seq
+                self._asked_at[rid] = trio.current_time()
                 self._sync(rid)
 
     async def commit_log_trees(self, rid: int, payload: bytes) -> bytes:
@@ -248,7 +254,10 @@ class VolumeRequests:
         With the extension COMMITS, the same server commit opens the node's next transaction, and the response doubles
         as the response to GET_LOG_TREES.  It is empty if the node has to send that request after all.
         """
-        self._renewed_at[rid] = trio.current_time()
+        now = trio.current_time()
+        self._renewed_at[rid] = now
+        if rid in self._asked_at:
+            self._commit_delays[rid] = now - self._asked_at.pop(rid)
         self._delaying_merge = tuple(awaited for awaited in self._delaying_merge if awaited[0] != rid)
         if rid != self._own_rid or not self.recovered.is_set():
             # Parse inside the change, because it modifies the parsed item and may run more than once.

@@ -293,7 +293,7 @@ async def commit_when_asked(server: Server, mount: Mount, delay: float) -> None:
         await mount.transaction()
 
 
-@pytest.mark.parametrize(("delays", "most"), [((0, 3), 2), ((2, 3), 4), ((0, 1.2, 2, 3), 5)])
+@pytest.mark.parametrize(("delays", "most"), [((0, 3), 2), ((2, 3), 4), ((0, 1.2, 2, 3), 8)])
 async def test_a_merge_starts_although_nodes_are_slower_than_the_wait(
     delays: tuple[float, ...], most: int, eager: None, autojump_clock: MockClock
 ) -> None:
@@ -311,6 +311,24 @@ async def test_a_merge_starts_although_nodes_are_slower_than_the_wait(
         nursery.cancel_scope.cancel()
         assert status(server) is not None
         assert max(mount.trees.nr for mount in mounts) <= most + 1
+
+
+async def test_a_fast_node_does_not_wait_longer_for_slow_ones(eager: None, autojump_clock: MockClock) -> None:
+    async with Server(images()).running() as server, trio.open_nursery() as nursery:
+        fast, *slow = [await server.mounted(rid) for rid in (1, 2, 3)]
+        for mount in (fast, *slow):
+            await mount.begin()
+        for mount, delay in zip(slow, (5, 8), strict=True):
+            nursery.start_soon(commit_when_asked, server, mount, delay)
+        longest = 0.0
+        with trio.fail_after(120):
+            while status(server) is None:
+                begun = trio.current_time()
+                await fast.transaction(1)
+                longest = max(longest, trio.current_time() - begun)
+                await trio.sleep(0.4)
+        nursery.cancel_scope.cancel()
+        assert longest < 0.8
 
 
 async def test_the_log_tree_of_a_node_without_a_record_is_reclaimed(eager: None, autojump_clock: MockClock) -> None:

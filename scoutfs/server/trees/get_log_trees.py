@@ -143,12 +143,17 @@ def get_log_trees(
     return Opened(Next.AGAIN) if item is None else _answer(item, current, waiting)
 
 
-def merge_wait(configured: float, misses: int) -> float:
+def merge_wait(configured: float, misses: int, delay: float) -> float:
     """Return the seconds for which a node waits for the other nodes to commit, so that a merge can start.
 
-    The wait doubles with each miss (`Opened.misses`).  Otherwise two nodes that need longer than `configured` seconds
-    to commit would never be ready at the same time.
+    The wait of a slow node doubles with each miss (`Opened.misses`).  Otherwise two nodes that need longer than
+    `configured` seconds to commit would never be ready at the same time.  A fast node can join them at any moment, so
+    its programs never wait longer than that.
+
+    delay: seconds that the node last took to commit when it was asked to
     """
+    if delay <= configured:
+        return configured
     doubled = configured * (1 << min(misses, 16))
     return max(configured, min(doubled, MERGE_WAIT_MAX))
 
