@@ -52,6 +52,14 @@ class ColdNode:
             return await reader.ask(reader.files.inode, ino)
         return await self.inside.files.ask(inode_request(ino >> 10, LockMode.READ), read_inode, ino, 2)
 
+    async def all_inodes(self) -> list[Inode | None]:
+        """Read all inodes in one query, which needs many leaves."""
+        if self.mode == "ro":
+            reader = self.inside.node.access.files._reader
+            return await reader.ask(lambda: [reader.files.inode(ino) for ino in self.inos])
+        request = inode_request(self.inos[0] >> 10, LockMode.READ)
+        return await self.inside.files.ask(request, lambda items: [read_inode(items, ino, 2) for ino in self.inos])
+
     @property
     def cache(self) -> BlockCache:
         if self.mode == "ro":
@@ -106,6 +114,7 @@ def test_queries_finish_with_a_cache_of_one_block(world: World, mode: str) -> No
             async with trio.open_nursery() as nursery:
                 for ino in node.inos:
                     nursery.start_soon(node.inode, ino)
+            assert [inode.ino for inode in await node.all_inodes()] == node.inos
 
     node.inside.call(read_all)
 
