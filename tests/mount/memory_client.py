@@ -88,9 +88,12 @@ class MemoryClient:
         async with self.locked(request) as held:
             return await held.ask(question, *arguments)
 
+    def locked(self, request) -> MemoryHolding:
+        """Return a context that holds a lock."""
+        return MemoryHolding(self, self._hold(request))
+
     @asynccontextmanager
-    async def locked(self, request):
-        """Hold a lock."""
+    async def _hold(self, request):
         await self._available(request)
         group = _group(request)
         self.users[group] = self.users.get(group, 0) + 1
@@ -270,6 +273,24 @@ class MemoryClient:
             total_data_blocks=self.total_data_blocks,
             inode_count=self.world.inode_count,
         )
+
+
+class MemoryHolding:
+    """The result of `MemoryClient.locked`, which can run operations while it holds the lock."""
+
+    def __init__(self, client: MemoryClient, context) -> None:
+        self._client = client
+        self._context = context
+
+    async def __aenter__(self) -> Held:
+        return await self._context.__aenter__()
+
+    async def __aexit__(self, *exception):
+        return await self._context.__aexit__(*exception)
+
+    async def run(self, operation, *arguments, **keywords):
+        """Run an operation."""
+        return await self._client.run(operation, *arguments, **keywords)
 
 
 class Held:
