@@ -25,14 +25,15 @@ DELETION = 1
 FINALIZED = 1
 
 inodes = st.sampled_from([1, 2, 1023, 1024, 5000])
+zero = st.just(0)
 small = st.integers(0, 3)
 other_keys = st.one_of(
-    st.builds(Key, st.just(16), inodes, st.sampled_from([4, 8, 28]), small, small),
-    st.builds(Key, st.just(4), st.just(0), st.sampled_from([4, 8]), inodes, small),
-    st.builds(Key, st.just(14), small, st.just(0), small),
+    st.builds(Key, st.just(16), inodes, st.sampled_from([4, 8, 28]), small, small, zero),
+    st.builds(Key, st.just(4), st.just(0), st.sampled_from([4, 8]), inodes, small, zero),
+    st.builds(Key, st.just(14), small, zero, small, zero, zero),
 )
 versions = st.tuples(st.binary(max_size=12), st.integers(0, 6), st.sampled_from([0, 0, DELETION]))
-totl_keys = st.builds(Key, st.just(12), small, st.just(0), small)
+totl_keys = st.builds(Key, st.just(12), small, zero, small, zero, zero)
 numbers = st.integers(-3, 3)
 deltas = st.tuples(
     st.builds(lambda total, count: struct.pack("<qq", total, count), numbers, numbers), st.integers(1, 6)
