@@ -56,7 +56,8 @@ class Transfer:
 
     def cancel(self) -> None:
         """Cancel any I/O that has not yet been submitted to the device."""
-        self.cancelled.append(self)
+        # Not `self`: that cycle would keep the buffers in memory until the garbage collector runs.
+        self.cancelled.append(True)
 
     async def wait(self) -> None:
         """Wait for the transfer to complete; this is not a checkpoint if it already has.  Raises DeviceError.

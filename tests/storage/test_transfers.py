@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import errno
+import gc
 import mmap
 import os
 import random
 import threading
+import weakref
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -166,6 +169,22 @@ async def test_a_read_that_ends_without_a_lease_is_repeated(disk: Disk) -> None:
     disk.lease.extend(3)
     await transfer.wait()
     assert buffer == bytes(BLOCK)
+
+
+async def test_a_cancelled_read_frees_its_buffer_without_the_garbage_collector(disk: Disk) -> None:
+    """The collector counts objects, not bytes, so gigabytes of buffers could pile up before it runs."""
+    buffer = memory(BLOCK)
+    reference = weakref.ref(buffer)
+    gc.disable()
+    try:
+        transfer = disk.transfers.read([(0, buffer)])
+        transfer.cancel()
+        with suppress(DeviceError):
+            await transfer.wait()
+        del buffer, transfer
+        assert reference() is None
+    finally:
+        gc.enable()
 
 
 async def test_a_cancelled_write_is_awaited_and_a_cancelled_read_is_not(disk: Disk) -> None:
