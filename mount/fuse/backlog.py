@@ -60,6 +60,10 @@ class Backlog:
         """Return True if a new read must be queued, because it would overtake many others or find no free buffer."""
         return self._length >= LONG or self._buffers.has_buffer_waiters()
 
+    def has_inode(self, ino: int) -> bool:
+        """Return True if a request for inode `ino` is still queued."""
+        return ino in self._by_inode
+
     def has_thread(self, request: Request) -> bool:
         """Return True if an earlier request from the same thread is still queued."""
         return request.pid != 0 and request.pid in self._users.get(request.uid, ())

@@ -359,7 +359,9 @@ cdef class Dispatcher:
             if ppoll(&connection, 1, &at_once, NULL) > 0:
                 return True
             self._next_look = now + LOOK_INTERVAL
-        return self._backlog.is_congested()
+        # A readahead is several reads, and the last one finds the kernel's queue empty.  If it overtook the others, the
+        # prefetcher would take the reader for a random one, and drop its data.
+        return self._backlog.has_inode(request.ino) or self._backlog.is_congested()
 
     cdef _defer(self, _Row row, Request request, double begun):
         request.scope = trio.CancelScope()

@@ -1,6 +1,6 @@
-"""A sequential reader sees changes of data that its mount has prefetched.
+"""Prefetching on real mounts: it reads each block once, and a reader sees changes of the prefetched data.
 
-Direct I/O keeps the kernel's own readahead out of the way.
+In the tests of changes, direct I/O keeps the kernel's own readahead out of the way.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from scoutfs.mount.fuse.prefetch import AHEAD, WARM_UP
-from tests.mounted.cluster import Cluster, wait_until
+from tests.mounted.cluster import Cluster, Mount, wait_until
 
 PIECE = 128 << 10
 PIECES = WARM_UP + 2 * AHEAD
@@ -45,6 +45,26 @@ def write(path: Path, offset: int, data: bytes) -> None:
         os.fsync(fd)
     finally:
         os.close(fd)
+
+
+def bytes_read(mount: Mount) -> int:
+    """Return the bytes that the processes of a mount have read with system calls."""
+    counters = (Path(f"/proc/{pid}/io").read_text().split() for pid in mount.pids.values())
+    return sum(int(words[words.index("rchar:") + 1]) for words in counters)
+
+
+def test_a_buffered_sequential_reader_costs_one_read_of_each_block(cluster: Cluster) -> None:
+    size = 128 << 20
+    volume = cluster.volume(1, loop=False)
+    writer = cluster.mount(volume, 0, "wait=20")
+    write(writer.directory / "file", 0, bytes(size))
+    reader = cluster.mount(volume, None, "wait=20")
+    before = bytes_read(reader)
+    with (reader.directory / "file").open("rb", buffering=0) as file:
+        while file.read(1 << 20):
+            pass
+    assert size <= bytes_read(reader) - before < 1.25 * size
+    cluster.umount_all([reader, writer])
 
 
 def test_changes_by_the_same_node_and_by_another(cluster: Cluster) -> None:

@@ -50,12 +50,16 @@ class Mount:
     async def receive(self, *requests: tuple[int, int, int]) -> None:
         """Pass on requests, each given by opcode, user and thread, while a further one is in the kernel's queue."""
         self._kernel.send(b"further")
-        for opcode, uid, pid in requests:
-            self._unique += 2
-            message = struct.pack("=IIQQIII4x88x", 128, opcode, self._unique, op.node_id(FILE), uid, 0, pid)
-            memoryview(self._dispatcher.buffer)[: len(message)] = message
-            assert self._dispatcher(len(message), trio.CancelScope()) is True
+        for request in requests:
+            self.dispatch(*request)
         self._fuse.recv(100)
+
+    def dispatch(self, opcode: int, uid: int, pid: int, ino: int = FILE) -> None:
+        """Pass on one request."""
+        self._unique += 2
+        message = struct.pack("=IIQQIII4x88x", 128, opcode, self._unique, op.node_id(ino), uid, 0, pid)
+        memoryview(self._dispatcher.buffer)[: len(message)] = message
+        assert self._dispatcher(len(message), trio.CancelScope()) is True
 
     async def order(self) -> list[tuple[str, int]]:
         """Return name and thread of the requests in the order of their start, once all are answered."""
@@ -96,6 +100,20 @@ async def test_the_threads_of_a_user_take_turns(mount: Mount, nursery: trio.Nurs
 async def test_a_truncate_does_not_overtake_the_reads_of_its_thread(mount: Mount, nursery: trio.Nursery):
     await in_session(mount, nursery, *[(op.READ, USER, THREAD)] * FLOOD, (op.SETATTR, USER, THREAD))
     assert (await mount.order())[-1] == ("setattr", THREAD)
+
+
+@pytest.mark.parametrize("pid", [THREAD, 0], ids=["known thread", "other PID namespace"])
+async def test_the_last_read_of_a_readahead_does_not_overtake_the_others(mount: Mount, nursery: trio.Nursery, pid: int):
+    async def receive() -> None:
+        await mount.receive(*[(op.READ, USER, pid)] * 3)
+        mount.dispatch(op.READ, USER, pid)
+        mount.dispatch(op.READ, USER, pid, FILE + 1)
+
+    nursery.start_soon(receive)
+    await mount.order()
+    assert [request.ino for request in mount.started] == [FILE + 1, *[FILE] * 4]
+    arrivals = [request.unique for request in mount.started[1:]]
+    assert arrivals == sorted(arrivals)
 
 
 async def test_reads_in_the_backlog_count_as_queued_and_in_flight(mount: Mount, nursery: trio.Nursery):
