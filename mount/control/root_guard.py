@@ -66,6 +66,7 @@ class RootGuard:
     acl: True if access control lists are in use
     may_lead_to_mounts: returns True if there may be mounts at or below a name in the root
     take_own_change: returns the inode if this node has changed it since the last call, otherwise None
+    try_read: returns what `read` would, or raises WouldBlock instead of blocking
     """
 
     def __init__(
@@ -78,9 +79,11 @@ class RootGuard:
         acl: bool,
         may_lead_to_mounts: Callable[[bytes], bool] = lambda name: True,
         take_own_change: Callable[[], AnyInode | None] = lambda: None,
+        try_read: Callable[[], RootDirectory] | None = None,
     ) -> None:
         self._last_known = root
         self._read = read
+        self._try_read = try_read
         self._has_leader = has_leader
         self._report = report
         self._acl = acl
@@ -116,10 +119,16 @@ class RootGuard:
 
         waits: False for a probe, which only passes through to `.scoutfs` and may be holding up a cluster lock
         """
+        if self._try_read is not None:
+            # Most path walks come here (spec 05 §10.5), and setting a timeout takes longer than the read.
+            try:
+                return self._confirm(self._try_read()), True
+            except (trio.WouldBlock, ScoutfsError):
+                pass
         timeout = self._timeout if waits and self._has_leader() else 0.0
         with trio.move_on_after(timeout) as waiting:
             try:
-                return await self._confirmed(), True
+                return self._confirm(await self._read()), True
             except ScoutfsError as error:
                 self._report("reading the root directory", error)
         if timeout and waiting.cancelled_caught:
@@ -140,7 +149,7 @@ class RootGuard:
         Raises OSError (EACCES or EINTR) if they do not, and passes on the errors of `read` and of the handler.
         """
         try:
-            root = await self._confirmed()
+            root = self._confirm(await self._read())
         except (DamagedBlock, DamagedItem, NodeEnded):
             # The current permissions will never be known.  The handler gets the same error if it affects the request.
             pass
@@ -156,9 +165,8 @@ class RootGuard:
         result = handler()
         return await result if inspect.isawaitable(result) else result
 
-    async def _confirmed(self) -> RootDirectory:
-        """Read and return the root directory, and note whether Linux has been given different permissions."""
-        root = await self._read()
+    def _confirm(self, root: RootDirectory) -> RootDirectory:
+        """Return a root directory that was just read, and note whether Linux has been given different permissions."""
         self._last_known = root
         self._take_own_change()
         self._timeout = FIRST_TIMEOUT

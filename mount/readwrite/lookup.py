@@ -79,6 +79,7 @@ class FileLookup:
             acl=acl,
             may_lead_to_mounts=lambda name: cache.directory_names.find(ROOT_INO, name) is not None,
             take_own_change=self._take_changed_root,
+            try_read=partial(client.try_ask, read_lock(ROOT_INO), _root_directory, client.fmt_vers),
         )
         cache.is_root_in_doubt = self.root.is_in_doubt
         self._lister = Lister(client, cache, report)

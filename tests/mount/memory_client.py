@@ -83,10 +83,16 @@ class MemoryClient:
     async def ask(self, request, question, *arguments):
         """Return the result of a query on items under a lock."""
         if self.is_free(request):
-            self.questions += 1
-            return question(self.world.reader(), *arguments)
+            return self.try_ask(request, question, *arguments)
         async with self.locked(request) as held:
             return await held.ask(question, *arguments)
+
+    def try_ask(self, request, question, *arguments):
+        """Return the result of a query if its lock is available."""
+        if not self.is_free(request):
+            raise trio.WouldBlock
+        self.questions += 1
+        return question(self.world.reader(), *arguments)
 
     def locked(self, request) -> MemoryHolding:
         """Return a context that holds a lock."""

@@ -20,6 +20,7 @@ cdef class Attempts:
     cdef long long _unchecked_runs, _check_at
 
     cpdef bint holds(self, request) except -1
+    cdef _ask_at_once(self, request, question, tuple arguments)
 
     # If `batch` is declared with its real type, Cython compiles `batch.run` into an invalid function pointer.
     @cython.locals(batch=object)

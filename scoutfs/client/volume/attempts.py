@@ -95,12 +95,23 @@ class Attempts:
 
     async def ask(self, request: LockRequest, question: Callable[..., Result], *arguments: Any) -> Result:
         """Run the read-only query `question(items, *arguments)` under the requested lock, and return its result."""
-        if self._lease.is_valid() and self.holds(request):
-            try:
-                return self._mutex.try_run(question, (self._cache,) + arguments)  # noqa: RUF005 - faster if compiled
-            except (trio.WouldBlock, RootsNeeded, StaleBlockError):
-                pass
+        try:
+            return self._ask_at_once(request, question, arguments)
+        except trio.WouldBlock:
+            pass
         return await self._waiting.ask_locked(request, question, *arguments)
+
+    def try_ask(self, request: LockRequest, question: Callable[..., Result], *arguments: Any) -> Result:
+        """Run a query on the fast path only.  Raises WouldBlock if it would block."""
+        return self._ask_at_once(request, question, arguments)
+
+    def _ask_at_once(self, request: LockRequest, question: Callable[..., Result], arguments: tuple[Any, ...]) -> Result:
+        if not self._lease.is_valid() or not self.holds(request):
+            raise trio.WouldBlock
+        try:
+            return self._mutex.try_run(question, (self._cache,) + arguments)  # noqa: RUF005 - faster if compiled
+        except (RootsNeeded, StaleBlockError) as error:
+            raise trio.WouldBlock from error
 
     async def run(self, operation: Callable[Concatenate[WriteBatch, P], Result], *a: P.args, **k: P.kwargs) -> Result:
         """Run an operation of `scoutfs.files` in a transaction, under the locks that it needs."""

@@ -172,6 +172,7 @@ class VolumeClient:
             self.locks, self._cache, self._mutex, self.transactions, self.quotas, client.lease, self.fmt_vers, self
         )
         self.ask = self._attempts.ask
+        self.try_ask = self._attempts.try_ask
         self.run = self._attempts.run
         self.try_run = self._attempts.try_run
         self.generation = self._attempts.generation

@@ -5,7 +5,6 @@ from __future__ import annotations
 import mmap
 import os
 from collections.abc import Callable
-from unittest import mock
 
 import pytest
 import trio
@@ -100,9 +99,7 @@ def test_operations_that_need_not_wait_do_not_suspend(world: World) -> None:
 
     def try_get_mode(files: VolumeClient) -> int:
         """Return the mode without blocking.  Raises WouldBlock."""
-        with mock.patch.object(files, "locked", side_effect=trio.WouldBlock), pytest.raises(StopIteration) as end:
-            files.ask(lock, read_inode, ino, 2).send(None)
-        return end.value.value.mode & 0o777
+        return files.try_ask(lock, read_inode, ino, 2).mode & 0o777
 
     def try_set_mode(files: VolumeClient, mode: int) -> int:
         """Change the mode without blocking, and return the new one.  Raises WouldBlock."""
