@@ -24,6 +24,16 @@ async def read_and_sleep(file: File, offset: int, length: int) -> bytes:
     return data
 
 
+async def write_without_invalidation(file: File, handle: int, offset: int) -> None:
+    """Write a byte through the page cache, and check that this neither waits nor invalidates a page."""
+    linux = file.linux
+    with mock.patch.object(linux, "invalidate", wraps=linux.invalidate) as invalidate:
+        with trio.fail_after(pages.LONGEST_HOLD_BACK / 2):
+            await linux.write(file.thread, handle, offset, b"w")
+        await trio.sleep(pages.LONGEST_HOLD_BACK)
+    invalidate.assert_not_called()
+
+
 async def test_a_cached_write_exposes_no_padding_in_a_page_that_an_append_has_removed(file: File, autojump_clock):
     """Rule 17.  The appender is preempted after its reply.  A reader takes the new last page, which Linux then removes.
 
@@ -147,8 +157,7 @@ async def test_a_cached_write_does_not_wait_for_a_page_that_was_read_and_dropped
     for _ in range(2):
         await read_and_sleep(file, 0, 10_000)
         await file.append()
-    with trio.fail_after(pages.LONGEST_HOLD_BACK / 2):
-        await file.linux.write(file.thread, writer, 9000, b"w")
+    await write_without_invalidation(file, writer, 9000)
 
 
 async def test_a_cached_write_does_not_wait_for_a_page_that_a_truncate_has_removed(file: File, autojump_clock):
@@ -157,8 +166,7 @@ async def test_a_cached_write_does_not_wait_for_a_page_that_a_truncate_has_remov
     writer = (await file.open(os.O_RDWR)).fh
     await read_and_sleep(file, 0, 10_000)
     await file.linux.setattr(file.thread, size=100)
-    with trio.fail_after(pages.LONGEST_HOLD_BACK / 2):
-        await file.linux.write(file.thread, writer, 0, b"w")
+    await write_without_invalidation(file, writer, 0)
 
 
 async def test_the_invalidation_by_one_cached_write_causes_none_by_the_next(file: File, autojump_clock):
