@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno as _errno
+from typing import Self
 
 
 class ScoutfsError(Exception):
@@ -14,6 +15,12 @@ class ScoutfsError(Exception):
     def __init__(self, text: str, errno: int = _errno.EINVAL) -> None:
         self.errno = errno
         super().__init__(text)
+
+    def without_traceback(self) -> Self:
+        """Return a copy that refers to no frame and no cause, so that storing it keeps no buffer in memory."""
+        copy = self.__new__(type(self), *self.args)
+        vars(copy).update(vars(self))
+        return copy
 
 
 class UsageError(Exception):

@@ -3,6 +3,9 @@
 A transfer gets up to two attempts.  The first uses non-blocking Linux AIO, and succeeds only if all bytes are
 transferred under a valid lease.  Otherwise the second attempt makes the blocking calls of `Device` in a thread, which
 handle errors and the lease in the usual way.
+
+No transfer may end up in a reference cycle.  Python's garbage collector counts objects, not bytes, so it would let
+gigabytes of buffers pile up.
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ import outcome
 import trio
 from trio.lowlevel import Abort
 
+from scoutfs.errors import ScoutfsError
 from scoutfs.format.checksum import Buffer
 from scoutfs.host.workers import start_in_thread
 from scoutfs.storage.aio import Context
@@ -56,7 +60,6 @@ class Transfer:
 
     def cancel(self) -> None:
         """Cancel any I/O that has not yet been submitted to the device."""
-        # Not `self`: that cycle would keep the buffers in memory until the garbage collector runs.
         self.cancelled.append(True)
 
     async def wait(self) -> None:
@@ -71,7 +74,8 @@ class Transfer:
             await trio.lowlevel.wait_task_rescheduled(self._abort)
         if self.error is not None:
             await trio.lowlevel.checkpoint_if_cancelled()
-            raise self.error
+            # The traceback will refer to this transfer, so raising the stored error itself would create a cycle.
+            raise self.error.without_traceback() if isinstance(self.error, ScoutfsError) else self.error
 
     def detach(self) -> None:
         """Detach the waiting coroutine from its trio task, so that the caller can resume the coroutine itself.
@@ -307,10 +311,18 @@ class Transfers:
             self._end(transfer, DeviceError(self._device.path, "the transfer was cancelled", errno.EINTR))
             return
 
-        def ended(result: outcome.Outcome[None]) -> None:
-            self._end(transfer, result.error if isinstance(result, outcome.Error) else None)
+        def attempt() -> ScoutfsError | None:
+            # An exception that leaves the job forms a cycle with the frames of the thread, which refer to the buffers.
+            try:
+                transfer.blocking()
+            except ScoutfsError as failure:
+                return failure.without_traceback()
+            return None
 
-        start_in_thread(transfer.blocking, ended, transfer.cancelled)
+        def ended(result: outcome.Outcome[ScoutfsError | None]) -> None:
+            self._end(transfer, result.error if isinstance(result, outcome.Error) else result.unwrap())
+
+        start_in_thread(attempt, ended, transfer.cancelled)
 
     def _read(self, spans: Sequence[tuple[int, memoryview]]) -> None:
         for offset, buffer in spans:

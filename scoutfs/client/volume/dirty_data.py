@@ -337,8 +337,11 @@ class DirtyData:
         async with trio.open_nursery() as nursery:
             for _ in range(min(len(transfers), WRITERS)):
                 nursery.start_soon(write)
-        if errors:
-            raise errors[0]
+        try:
+            if errors:
+                raise errors[0]
+        finally:
+            errors.clear()  # their tracebacks lead back to this list, and such a cycle would keep the buffers in memory
 
     def _written(self, extents: _Extents, failures: int) -> None:
         """Record that blocks were written to the device.
