@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from scoutfs.files.inode import BLOCK_SIZE
 
@@ -42,6 +42,10 @@ class BlockRuns:
     def __init__(self) -> None:
         self.count = 0
         """Total number of blocks in all runs."""
+        self.held = 0
+        """Size in blocks of the buffers that the runs keep in memory.  A run of one block may hold a large buffer."""
+        self._users: dict[int, int] = {}
+        """Number of runs that use each buffer, by the buffer's `id`."""
         self._starts: list[int] = []
         """First block number of each run in `_runs`, for binary search."""
         self._runs: list[Run] = []
@@ -56,6 +60,7 @@ class BlockRuns:
         self._starts.insert(index, run.start)
         self._runs.insert(index, run)
         self.count += run.end - run.start
+        self._hold(run)
 
     def put_missing(self, run: Run) -> None:
         """Insert only those blocks of a run that are not in the map yet."""
@@ -75,6 +80,10 @@ class BlockRuns:
             kept.append(old[-1].part(end, old[-1].end))
         self._runs[index:stop] = kept
         self._starts[index:stop] = [run.start for run in kept]
+        for run in kept:
+            self._hold(run)
+        for run in old:
+            self._release(run)
         removed = [run.part(start, end) for run in old]
         self.count -= sum(run.end - run.start for run in removed)
         return removed
@@ -84,9 +93,29 @@ class BlockRuns:
         index, stop = self._span(start, end)
         return [run.part(start, end) for run in self._runs[index:stop]]
 
+    def _hold(self, run: Run) -> None:
+        buffer = run.contents.data.obj
+        users = self._users.get(id(buffer), 0)
+        self._users[id(buffer)] = users + 1
+        if not users:
+            self.held += _blocks_in(buffer)
+
+    def _release(self, run: Run) -> None:
+        buffer = run.contents.data.obj
+        users = self._users.pop(id(buffer)) - 1
+        if users:
+            self._users[id(buffer)] = users
+        else:
+            self.held -= _blocks_in(buffer)
+
     def _span(self, start: int, end: int) -> tuple[int, int]:
         """Return the start and stop indexes of the runs that overlap the block range [start, end)."""
         index = bisect_right(self._starts, start)
         if index and self._runs[index - 1].end > start:
             index -= 1
         return index, bisect_left(self._starts, end, index)
+
+
+def _blocks_in(buffer: Any) -> int:
+    """Return the size of an object that exports a buffer, in blocks, rounded up."""
+    return -(-memoryview(buffer).nbytes // BLOCK_SIZE)

@@ -99,6 +99,16 @@ class DirtyData:
         return self._unflushed.count + self._in_flush.count
 
     @property
+    def dirty_memory(self) -> int:
+        """Memory that the dirty blocks hold, in blocks.  It exceeds `count` if writes were partly overwritten."""
+        return self._dirty.held
+
+    @property
+    def unflushed_memory(self) -> int:
+        """Memory that the blocks of `unflushed_count` hold, in blocks."""
+        return self._unflushed.held + self._in_flush.held
+
+    @property
     def is_stable(self) -> bool:
         """True if all written blocks are on stable storage."""
         with self._changing:

@@ -14,13 +14,13 @@ from scoutfs.log import RepeatFilter
 from scoutfs.storage.device import DeviceError
 
 BEGIN = 256
-"""Number of dirty 4 KiB blocks at which write-back begins."""
+"""Memory of the dirty data, in blocks of 4 KiB, at which write-back begins."""
 LIMIT = 4096
-"""Number of dirty blocks at which writers block."""
+"""Memory of the dirty data at which writers block."""
 UNFLUSHED_BEGIN = 4096
-"""Number of written but unflushed blocks at which the device is flushed."""
+"""Memory of the written but unflushed data at which the device is flushed."""
 UNFLUSHED_LIMIT = 8192
-"""Number of unflushed blocks at which write-back waits for a flush.  Blocks stay in memory until they are flushed."""
+"""Memory of the unflushed data at which write-back waits for a flush.  Blocks stay in memory until they are flushed."""
 RETRY_PAUSE = 2.0
 """Seconds between a failed write or flush and its retry."""
 
@@ -55,10 +55,10 @@ class Writeback:
 
     def has_room(self) -> bool:
         """Return True if writers may add data without blocking.  Also starts write-back if enough data is dirty."""
-        count = self._data.count
-        if count >= BEGIN:
+        memory = self._data.dirty_memory
+        if memory >= BEGIN:
             self._wanted.set()
-        return count < LIMIT
+        return memory < LIMIT
 
     async def wait_for_room(self) -> None:
         """Wait until there is room for more dirty data.  Does not yield to other tasks if there is room already.
@@ -113,10 +113,10 @@ class Writeback:
                 await self._wanted.wait()
                 self._wanted = trio.Event()
                 await self._attempt(self._data.write_back)
-                if self._data.unflushed_count >= UNFLUSHED_BEGIN and self._flushed.is_set():
+                if self._data.unflushed_memory >= UNFLUSHED_BEGIN and self._flushed.is_set():
                     self._flushed = trio.Event()
                     nursery.start_soon(self._flush)
-                if self._data.unflushed_count >= UNFLUSHED_LIMIT:
+                if self._data.unflushed_memory >= UNFLUSHED_LIMIT:
                     await self._flushed.wait()
 
     async def _serve_syncs(self) -> None:

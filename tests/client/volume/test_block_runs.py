@@ -41,4 +41,5 @@ def test_runs_are_a_map_from_blocks_to_contents(steps: list[tuple[str, tuple[int
             assert blocks_of(runs.find(start, end)) == {nr: expected[nr] for nr in blocks if nr in expected}
         assert blocks_of(list(runs)) == expected
         assert runs.count == len(expected)
+        assert runs.held == sum({id(run.contents): len(run.contents.data) // BLOCK for run in runs}.values())
     assert [run.start for run in runs] == sorted(run.start for run in runs)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import errno
+import gc
 import logging
 import os
+import weakref
 
 import pytest
 import trio
@@ -230,3 +232,58 @@ async def test_a_few_dirty_blocks_are_written_by_the_commit() -> None:
     data.write(0, bytes(BLOCK * (BEGIN - 1)))
     with trio.testing.assert_no_checkpoints():
         await Writeback(data, lambda *line: None).wait_for_room()
+
+
+class Tracked(bytearray):
+    """Buffer that a `WeakValueDictionary` can hold."""
+
+
+@pytest.mark.parametrize("extents", [1, 8])
+async def test_partly_overwritten_buffers_count_in_full(nursery: trio.Nursery, extents: int) -> None:
+    """Each write replaces all but one block of the one before, and that block keeps the whole buffer in memory."""
+    length = 256
+    writes = 400
+    disk, _ = device(1 + writes + length)
+    data = DirtyData(disk)
+    writing = Writeback(data, lambda *line: None)
+    nursery.start_soon(writing.run)
+    alive = weakref.WeakValueDictionary[int, Tracked]()
+    for number in range(1, writes):
+        await writing.wait_for_room()
+        buffer = Tracked(length * BLOCK)
+        alive[number] = buffer
+        for first in range(0, length, length // extents):
+            data.write(number + first, memoryview(buffer)[first * BLOCK :][: length // extents * BLOCK])
+        assert len(alive) * length <= 2 * (LIMIT + writeback.UNFLUSHED_LIMIT)
+
+
+async def test_failed_transfers_free_their_buffers_without_the_garbage_collector() -> None:
+    """The collector counts objects, not bytes, so gigabytes of buffers could pile up before it runs."""
+    disk, io = device()
+    data = DirtyData(disk)
+    alive = weakref.WeakValueDictionary[str, Tracked]()
+
+    async def read_past_the_end() -> None:
+        buffer = Tracked(BLOCK)
+        alive["read"] = buffer
+        await data.read([Piece(BLOCKS, 1)], memoryview(buffer)).wait()
+
+    async def write_to_broken_device() -> None:
+        buffer = Tracked(BLOCK)
+        alive["write"] = buffer
+        data.write(1, buffer)
+        io.broken = True
+        await data.write_back()
+
+    gc.disable()
+    try:
+        for transfer in (read_past_the_end, write_to_broken_device):
+            try:
+                await transfer()
+            except DeviceError:
+                continue
+            pytest.fail("the transfer succeeded")
+        data.forget(1, 1)
+        await until(lambda: not alive)
+    finally:
+        gc.enable()
