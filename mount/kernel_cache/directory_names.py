@@ -9,22 +9,20 @@ call then fails at its next step, the GETATTR of that directory.  The same appli
 from __future__ import annotations
 
 CALLERS_MAX = 1000
-"""Maximum size of `DirectoryNames.unverified`.  A thread that crosses into a submount may never send its GETATTR."""
+"""Maximum number of threads with an unverified name.  One that crosses into a submount may never send its GETATTR."""
 
 _Name = tuple[int, bytes]
 """Inode number of a parent directory, and a name in it."""
 
 
 class DirectoryNames:
-    """Map between the kernel's cached directories and their latest names.  It survives a fence and the rejoin.
-
-    unverified: {thread ID: directory} for threads whose last LOOKUP was answered from this map instead of the volume
-    """
+    """Map between the kernel's cached directories and their latest names.  It survives a fence and the rejoin."""
 
     def __init__(self) -> None:
         self._inos: dict[_Name, int] = {}
         self._names: dict[int, _Name] = {}
-        self.unverified: dict[int, int] = {}
+        self._unverified: dict[int, tuple[int, _Name]] = {}
+        """The directory and its name, for each thread whose last LOOKUP was answered from this map."""
 
     def add(self, parent_ino: int, name: bytes, ino: int) -> None:
         """Record that the kernel has cached the directory `ino` under a name."""
@@ -53,6 +51,11 @@ class DirectoryNames:
 
     def returned_unverified(self, pid: int, ino: int) -> None:
         """Record that a LOOKUP by the thread `pid` was answered with the directory `ino` from this map."""
-        self.unverified[pid] = ino
-        if len(self.unverified) > CALLERS_MAX:
-            del self.unverified[next(iter(self.unverified))]
+        self._unverified[pid] = ino, self._names[ino]
+        if len(self._unverified) > CALLERS_MAX:
+            del self._unverified[next(iter(self._unverified))]
+
+    def take_unverified(self, pid: int, ino: int) -> _Name | None:
+        """Return the name by which the thread `pid` has just reached the directory `ino`, if it is unverified."""
+        last_ino, name = self._unverified.pop(pid, (0, None))
+        return name if last_ino == ino else None

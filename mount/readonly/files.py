@@ -131,12 +131,13 @@ class ReadOnlyFiles(RefusingChanges):
         if ino == ROOT_INO:
             root, is_current = await self.root.for_reply()
             return attributes_of(root.inode, self._reader.timeout if is_current else 0)
-        is_unverified = self.directory_names.unverified.pop(request.pid, None) == ino
-        inode = await self._inode(ino)
-        if is_unverified:
-            # The volume has become readable in the middle of this path walk, which has to begin again.
+        unverified = self.directory_names.take_unverified(request.pid, ino)
+        if unverified is not None:
+            # Repeat the lookup to get its error.  If the node has recovered since, the path walk must start over.
+            with suppress(NotFound):
+                await self._reader.ask(self._reader.files.lookup, *unverified)
             raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
-        return await self._entry(inode)
+        return await self._entry(await self._inode(ino))
 
     async def readlink(self, ino: int, request: Request) -> bytes:
         return await self._reader.ask(self._reader.files.readlink, ino)

@@ -174,10 +174,14 @@ class FileLookup:
             return await self._root_attributes(request)
         if request.pid in self._cache.pages.bulk.threads:
             return self._written_back(request)
-        is_unverified = self._cache.directory_names.unverified.pop(request.pid, None) == ino
+        unverified = self._cache.directory_names.take_unverified(request.pid, ino)
+        if unverified is not None:
+            # Repeat the lookup to get its error.  If the node has recovered since, the path walk must start over.
+            parent_ino, name = unverified
+            await self._client.ask(read_lock(parent_ino), entry_ino, parent_ino, name)
+            await self.inode(ino)
+            raise _stale()
         inode = await self.inode(ino)
-        if is_unverified:
-            raise _stale()  # the node rejoined in the middle of this path walk, so the walk must start over
         while self._cache.has_overdue_dentries(ino):
             await self._cache.wait_for_dentries(ino)
             inode = await self.inode(ino)

@@ -11,6 +11,8 @@ from scoutfs.client.connection.renewals import NodeEnded
 from scoutfs.files.namespace.rename import RenameFlag
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.mount.kernel_cache.directory_names import DirectoryNames
+from scoutfs.mount.readwrite.lookup import entry_ino
+from scoutfs.storage.device import DeviceError
 from tests.mount.kernel_world import Kernel
 from tests.mount.mounted_in_memory import CALLER, Mounted
 from tests.mount.requests import caller, refused
@@ -46,6 +48,22 @@ async def test_a_path_walk_restarts_if_the_node_rejoins_midway(monkeypatch: pyte
         await mounted.operations.lookup(ROOT_INO, b"directory", WALKER)
     await refused(errno.ESTALE, mounted.operations.getattr(ino, WALKER))
     assert (await mounted.operations.getattr(ino, WALKER)).st_ino == ino
+
+
+async def test_a_path_walk_gets_the_error_of_the_device_if_only_the_parent_is_unreadable(monkeypatch):
+    """The directory's own inode is in the node's cache.  With ESTALE, Linux would retry once and then report that."""
+    mounted = Mounted(Kernel())
+    ino = (await mounted.operations.mkdir(ROOT_INO, b"directory", 0o755, CALLER)).st_ino
+    ask = mounted.client.ask
+
+    async def ask_without_entries(request, question, *arguments):
+        if question is entry_ino:
+            raise DeviceError("meta", "reading failed", errno.EIO)
+        return await ask(request, question, *arguments)
+
+    monkeypatch.setattr(mounted.client, "ask", ask_without_entries)
+    await mounted.operations.lookup(ROOT_INO, b"directory", WALKER)
+    await refused(errno.EIO, mounted.operations.getattr(ino, WALKER))
 
 
 @pytest.mark.parametrize(("is_exchange", "expected"), [(False, [None, 10]), (True, [11, 10])])

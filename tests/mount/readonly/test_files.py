@@ -7,10 +7,12 @@ import json
 import os
 import stat
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import trio
 
+from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.inode import Inode
 from scoutfs.files.namespace import directory as directories
 from scoutfs.metadata.btree import Root
@@ -18,6 +20,7 @@ from scoutfs.metadata.forest import super_roots
 from scoutfs.mount.control.tree import FIRST_INO, ControlTree, control_directory
 from scoutfs.mount.fuse.protocol import attributes_of
 from scoutfs.mount.readonly.volume_reader import LOOK_INTERVAL, UNCHANGING_TIMEOUT
+from scoutfs.storage.device import DeviceError
 from scoutfs.storage.volume import Volume
 from tests import kernel_images
 from tests.files.manifests import manifest
@@ -71,6 +74,18 @@ async def test_replies_have_a_timeout(volume, unchanging, timeout):
     assert (await operations.getattr(entry.st_ino, CALLER)).attr_timeout == timeout
     nothing = await operations.lookup(1, b"nothing", CALLER)
     assert (nothing.st_ino, nothing.entry_timeout) == (0, timeout)
+
+
+async def test_a_path_walk_from_an_unverified_name_gets_the_error_of_the_device_or_restarts(volume):
+    operations = make(volume).operations
+    ino = await found(operations, "files")
+    failure = DeviceError("meta", "reading failed", errno.EIO)
+    with mock.patch.object(Filesystem, "lookup", side_effect=failure):
+        await operations.lookup(1, b"files", CALLER)
+        await refused(errno.EIO, operations.getattr(ino, CALLER))
+        await operations.lookup(1, b"files", CALLER)
+    await refused(errno.ESTALE, operations.getattr(ino, CALLER))
+    assert (await operations.getattr(ino, CALLER)).st_ino == ino
 
 
 async def test_overlong_names_and_missing_inodes(volume):
