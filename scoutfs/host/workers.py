@@ -249,6 +249,8 @@ class WorkerPool:
             deliver(result)
         except Exception:  # noqa: BLE001 - the thread must survive to run other jobs
             traceback.print_exc()
+        # The traceback of an error leads back to this frame.  That cycle would keep the job's buffers in memory.
+        del result
         return following
 
     def _next(self, wake: threading.Lock) -> _Job | None:

@@ -312,7 +312,7 @@ class Transfers:
             return
 
         def attempt() -> ScoutfsError | None:
-            # An exception that leaves the job forms a cycle with the frames of the thread, which refer to the buffers.
+            # The transfer stores the error, and a traceback would lead back to it through the frames of the thread.
             try:
                 transfer.blocking()
             except ScoutfsError as failure:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import gc
 import queue
 import threading
+import weakref
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
 
 import pytest
@@ -23,6 +26,7 @@ from scoutfs.host.workers import (
     run_in_thread,
     start_job,
 )
+from tests.deadlines import until
 from tests.host.thread_limit import Limit
 
 DEADLINE = 30.0
@@ -133,3 +137,21 @@ def test_for_each_raises_errors_of_the_function_and_of_the_items() -> None:
         for_each(str, items(), 3)
     with pytest.raises(ZeroDivisionError):
         for_each(lambda number: 1 // number, iter([1, 2, 0, 3]), 3)
+
+
+@pytest.mark.usefixtures("logged")
+@pytest.mark.parametrize("run", [run_in_thread, offload])
+async def test_a_failed_job_frees_its_arguments_without_the_garbage_collector(run) -> None:
+    def fail(argument: memoryview) -> None:
+        raise OSError
+
+    buffer = memoryview(b"")
+    reference = weakref.ref(buffer)
+    gc.disable()
+    try:
+        with suppress(OSError):
+            await run(fail, buffer)
+        del buffer
+        await until(lambda: reference() is None)
+    finally:
+        gc.enable()
