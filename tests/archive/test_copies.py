@@ -9,6 +9,7 @@ from scoutfs.archive import copier, marks, recall, releaser, space
 from scoutfs.archive.contents import BadCopy, FileChanged, PackReader
 from scoutfs.archive.decisions import IdleFileTracker
 from scoutfs.archive.marks import WorkQueue
+from scoutfs.archive.scanner import SAVE_INTERVAL
 from scoutfs.archive.targets import TargetError, UnreadableObject
 from tests.archive.model import COPY_AFTER, DAY, ArchiveModel
 
@@ -121,8 +122,8 @@ def test_a_file_with_a_timestamp_in_the_future_is_copied(model: ArchiveModel):
     model.set_clocks(host=365 * DAY, target=0)
     ino = model.write("a")
     model.scan()
-    model.let_pass(60)
-    model.scan()  # the first pass has changed the file
+    model.let_pass(2 * SAVE_INTERVAL)
+    model.scan()  # saves a position past the first pass's change of the file, so that no later pass corrects its mark
     model.set_clocks(host=0, target=0)
     model.serve()
     assert model.state(ino) == "copied"
