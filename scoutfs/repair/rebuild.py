@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from scoutfs.client.volume.search_log import SearchLog
 from scoutfs.files.inode import decode_inode
 from scoutfs.files.namespace import links
 from scoutfs.format.block import DATA_START_BLKNO, SMALL_BLOCK_SIZE
@@ -29,6 +28,7 @@ from scoutfs.fsck.quota import check_rule
 from scoutfs.fsck.report import Report
 from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.btree import NO_ROOT, Root
+from scoutfs.metadata.search_log import SearchLog
 from scoutfs.metadata.snapshot import Roots, Snapshot
 from scoutfs.metadata.writer import BlockWriter
 from scoutfs.repair.archived import ArchiveEvidence

@@ -13,7 +13,6 @@ import trio
 
 from scoutfs.client.background.compaction import compact
 from scoutfs.client.background.merge import merge_part
-from scoutfs.client.volume.search_log import SearchLog
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.xattr.search import SearchFile
 from scoutfs.format.block import Magic, Ref
@@ -32,6 +31,7 @@ from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.btree import Btree, Root
 from scoutfs.metadata.btree_writer import BtreeWriter
 from scoutfs.metadata.free_extents import AllocatorRoot, FreeExtents
+from scoutfs.metadata.search_log import SearchLog
 from scoutfs.metadata.snapshot import Roots, Snapshot
 from scoutfs.metadata.writer import BlockWriter, RawBlock
 from scoutfs.server.requests import VolumeRequests

@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from scoutfs.client.background.pacing import ThreadPacing
-from scoutfs.client.volume.search_log import SearchLog
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.xattr.search import SearchFile
 from scoutfs.format.block import LARGE_BLOCK_SIZE, BlockError
@@ -15,6 +14,7 @@ from scoutfs.format.srch import SearchEntry, SrchCompact, SrchCompactFlag, SrchF
 from scoutfs.metadata.allocator import ListAllocator
 from scoutfs.metadata.block_lists import ListHead
 from scoutfs.metadata.blocks import BlockReader, DamagedBlock
+from scoutfs.metadata.search_log import SearchLog
 from scoutfs.metadata.writer import BlockWriter, NoBlocks
 from scoutfs.storage.device import Device
 

@@ -12,7 +12,6 @@ from collections.abc import Callable
 from scoutfs.client.volume.data_space import LOW, DataAllocator
 from scoutfs.client.volume.dirty_data import DirtyData
 from scoutfs.client.volume.item_cache import DirtyItems, ItemCache
-from scoutfs.client.volume.search_log import SearchLog
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.files.inode_item import InodeItem
@@ -28,6 +27,7 @@ from scoutfs.metadata.block_lists import ListHead
 from scoutfs.metadata.btree import Root, tree_of
 from scoutfs.metadata.btree_writer import BtreeWriter
 from scoutfs.metadata.free_extents import AllocatorRoot, FreeExtents
+from scoutfs.metadata.search_log import SearchLog
 from scoutfs.metadata.totals import DELTA_FIRST, DELTA_LAST
 from scoutfs.metadata.writer import BlockWriter, RawBlock
 from scoutfs.storage.volume import Volume
