@@ -57,13 +57,17 @@ class ListAllocator:
     avail: list of free blocks
     freed: list of freed blocks
     total_blocks: number of metadata blocks in the volume, which may be enlarged later
+    reserved: number of entries at the end of the first block of `avail` that are never allocated, and stay at its end
     """
 
-    def __init__(self, writer: BlockWriter, avail: ListHead, freed: ListHead, total_blocks: int) -> None:
+    def __init__(
+        self, writer: BlockWriter, avail: ListHead, freed: ListHead, total_blocks: int, reserved: int = 0
+    ) -> None:
         self.writer = writer
         self._avail = BlockList(avail)
         self._freed = BlockList(freed)
         self._total_blocks = total_blocks
+        self._reserved = reserved
         self._open: tuple[ListNode, ListNode] | None = None
         """Dirty first blocks of the free and the freed list; None until the transaction opens the lists."""
 
@@ -80,7 +84,7 @@ class ListAllocator:
     @property
     def remaining_avail(self) -> int:
         """Number of blocks that can be allocated in this transaction."""
-        return self.avail.first_nr
+        return self.avail.first_nr - self._reserved
 
     @property
     def remaining_freed(self) -> int:
@@ -91,7 +95,7 @@ class ListAllocator:
     @property
     def room(self) -> int:
         """Number of blocks that can be allocated, or freed without extending the freed list, whichever is less."""
-        return min(self.avail.first_nr, LIST_MAX_BLOCKS - self.freed.first_nr)
+        return min(self.remaining_avail, LIST_MAX_BLOCKS - self.freed.first_nr)
 
     def is_low(self, blocks: int) -> bool:
         """Return True if `room` is less than `blocks`, so that the transaction should end soon."""
@@ -113,8 +117,9 @@ class ListAllocator:
         if self._open is None:
             self._open = self._opened()
         available, returned = self._open
-        if count > len(available.blknos):
-            raise NoBlocks(f"{count} blocks are needed, {len(available.blknos)} are left for this transaction")
+        left = len(available.blknos) - self._reserved
+        if count > left:
+            raise NoBlocks(f"{count} blocks are needed, {left} are left for this transaction")
         if len(returned.blknos) + len(freed) > LIST_MAX_BLOCKS:
             raise ScoutfsError("too many blocks were freed in this transaction", errno.EIO)
         returned.add(freed)
@@ -152,7 +157,7 @@ class ListAllocator:
             raise NoBlocks(f"only {avail.first_nr} metadata blocks are left, two are needed for the lists of them")
         blknos = available.take(copies_avail + copies_freed)
         self._avail.counted(-len(blknos))
-        available.sort()
+        available.sort(except_last=self._reserved)
         old = []
         if copies_avail:
             self._avail.head = self.avail._replace(ref=writer.add(blknos.pop(0), available))

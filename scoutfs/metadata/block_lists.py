@@ -82,11 +82,12 @@ class ListNode:
         self.start = self.start + count if self.blknos else 0
         return taken
 
-    def sort(self) -> None:
-        """Sort the entries in ascending order."""
+    def sort(self, except_last: int = 0) -> None:
+        """Sort the entries in ascending order, but leave the last `except_last` entries where they are."""
         if not self._is_sorted:
-            self.blknos = array("Q", sorted(self.blknos))
-            self._is_sorted = True
+            count = max(len(self.blknos) - except_last, 0)
+            self.blknos[:count] = array("Q", sorted(self.blknos[:count]))
+            self._is_sorted = not except_last
 
     def run(self) -> int:
         """Return the number of entries at the front that are consecutive block numbers."""

@@ -151,6 +151,17 @@ class FreeExtents:
         self.report_damage(f"blocks {start}+{end - start} were freed twice")
         return end - extent.start
 
+    def add_all(self, extents: list[Extent], *others: FreeExtents) -> None:
+        """Add ranges of free blocks like `add`, and empty the list.  After an error, it holds those that remain."""
+        extents[:] = _joined(extents)
+        while extents:
+            start, length = extents[-1]
+            done = self.add(Extent(start, length), *others)
+            if done < length:
+                extents[-1] = Extent(start + done, length - done)
+            else:
+                extents.pop()
+
     def remove(self, extent: Extent) -> None:
         """Remove a range of blocks.  Raises NoExtent or InvalidExtent unless a single extent contains it."""
         carry_out(removal(self.find, extent.start, extent.length), self._remove, self._insert)
@@ -217,6 +228,16 @@ class FreeExtents:
         if extent.length > self.total_len:
             self.report_damage("has more free blocks than its root says")
         self.total_len = max(0, self.total_len - extent.length)
+
+
+def _joined(extents: list[Extent]) -> list[Extent]:
+    """Merge adjacent extents, and return the result in descending order."""
+    joined: list[Extent] = []
+    for extent in sorted(extents, reverse=True):
+        if joined and extent.last + 1 == joined[-1].start:
+            extent = Extent(extent.start, extent.length + joined.pop().length)
+        joined.append(extent)
+    return joined
 
 
 def blocks_of_change(height: int) -> int:

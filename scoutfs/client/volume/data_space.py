@@ -187,31 +187,6 @@ class DataAllocator:
 
         Raises the same errors as `FreeExtents.insert`.  After an error, another call resumes where this one stopped.
         """
-        _add_all(self._avail, self._cached)
-        self._pending_frees = _joined(self._pending_frees)
-        _add_all(self._freed, self._pending_frees, self._avail)
+        self._avail.add_all(self._cached)
+        self._freed.add_all(self._pending_frees, self._avail)
         return self._avail.root, self._freed.root
-
-
-def _add_all(tree: FreeExtents, extents: list[Extent], *others: FreeExtents) -> None:
-    """Insert `extents` into `tree`, emptying the list from the end.
-
-    Blocks that are already free in `tree` or in one of the `others` are skipped.
-    """
-    while extents:
-        start, length = extents[-1]
-        done = tree.add(Extent(start, length), *others)
-        if done < length:
-            extents[-1] = Extent(start + done, length - done)
-        else:
-            extents.pop()
-
-
-def _joined(extents: list[Extent]) -> list[Extent]:
-    """Merge adjacent extents, and return the result in descending order."""
-    joined: list[Extent] = []
-    for extent in sorted(extents, reverse=True):
-        if joined and extent.last + 1 == joined[-1].start:
-            extent = Extent(extent.start, extent.length + joined.pop().length)
-        joined.append(extent)
-    return joined

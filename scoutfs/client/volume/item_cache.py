@@ -14,7 +14,6 @@ import struct
 from bisect import bisect_right
 from collections.abc import Callable, Container, Iterator, Sequence
 from itertools import chain
-from typing import NamedTuple
 
 from scoutfs.client.volume.item_map import ChangedItems
 from scoutfs.errors import ScoutfsError
@@ -26,6 +25,7 @@ from scoutfs.format.keys import FsType, Key, Zone
 from scoutfs.locks.ranges import LOCK_GROUP, lock_of
 from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.btree import FIRST_KEY, LAST_KEY, after
+from scoutfs.metadata.log_tree_writer import DirtyItems
 from scoutfs.metadata.point_reads import PointReader
 from scoutfs.metadata.snapshot import Batch, Roots, Snapshot
 
@@ -51,15 +51,6 @@ class RootsNeeded(ScoutfsError):
 
     def __init__(self) -> None:
         super().__init__("the roots of the trees are not known", errno.EAGAIN)
-
-
-class DirtyItems(NamedTuple):
-    """Uncommitted items, sorted by key."""
-
-    changed: Leaf
-    """Items to insert into the log tree, including deletion items."""
-    erased: Leaf
-    """Deleted items that exist only in this node's log tree.  The commit removes them without adding deletion items."""
 
 
 class ItemCache:

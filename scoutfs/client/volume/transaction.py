@@ -11,25 +11,18 @@ from collections.abc import Callable
 
 from scoutfs.client.volume.data_space import LOW, DataAllocator
 from scoutfs.client.volume.dirty_data import DirtyData
-from scoutfs.client.volume.item_cache import DirtyItems, ItemCache
+from scoutfs.client.volume.item_cache import ItemCache
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.files.inode_item import InodeItem
-from scoutfs.format.block import Magic, Ref
 from scoutfs.format.btree_build import LEAF_SPACE
-from scoutfs.format.btree_columns import Leaf, Parent
-from scoutfs.format.hashes import bloom_bits
+from scoutfs.format.btree_columns import Parent
 from scoutfs.format.keys import Key, Zone
-from scoutfs.format.logs import LogTrees, bloom_set
+from scoutfs.format.logs import LogTrees
 from scoutfs.format.srch import ENTRY_MAX_SIZE, SearchEntry
-from scoutfs.metadata.allocator import ListAllocator
-from scoutfs.metadata.block_lists import ListHead
 from scoutfs.metadata.btree import Root, tree_of
-from scoutfs.metadata.btree_writer import BtreeWriter
-from scoutfs.metadata.free_extents import AllocatorRoot, FreeExtents
-from scoutfs.metadata.search_log import SearchLog
-from scoutfs.metadata.totals import DELTA_FIRST, DELTA_LAST
-from scoutfs.metadata.writer import BlockWriter, RawBlock
+from scoutfs.metadata.log_tree_writer import LogTreeWriter
+from scoutfs.metadata.writer import BlockWriter
 from scoutfs.storage.volume import Volume
 
 RESERVE = 16
@@ -96,32 +89,25 @@ class NodeTransaction:
         self._writer = writer
         self._volume = volume
         self._data = data
-        avail_head = ListHead.of(parsed.meta_avail)
-        freed_head = ListHead.of(parsed.meta_freed)
-        self.allocator = ListAllocator(writer, avail_head, freed_head, volume.total_meta_blocks)
-        self._tree = BtreeWriter(writer, self.allocator, Root.of(parsed.item_root))
-        avail = FreeExtents(writer, self.allocator, AllocatorRoot.of(parsed.data_avail))
-        freed = FreeExtents(writer, self.allocator, AllocatorRoot.of(parsed.data_freed))
-        self.space = DataAllocator(data, volume.data.size // BLOCK_SIZE, avail, freed)
+        self._trees = LogTreeWriter(writer, parsed, volume.total_meta_blocks)
+        self.allocator = self._trees.allocator
+        self.space = DataAllocator(data, volume.data.size // BLOCK_SIZE, self._trees.data_avail, self._trees.data_freed)
         self.seq: int = parsed.get_trans_seq
         self.log = own_log.number
         """Number that identifies this transaction's log tree; see `OwnLog`."""
-        self.revived: set[bytes] = set()
+        self.revived = self._trees.revived
         """Keys of items that replaced deletion items in the log tree."""
         self.low = bool(parsed.meta_avail.flags & LOW)
         """True if the volume is running out of metadata blocks."""
         self.inodes = 0
         """Number of inodes that this transaction has created, minus the number that it has deleted."""
         self.may_overwrite = may_overwrite
-        self._search = SearchLog(writer, self.allocator, parsed.srch_file)
         self._entries: list[SearchEntry] = []
         """Search entries that have not been appended to the srch log yet."""
         self._tree_leaves: int | None = None
         """Cached value of `_leaves`."""
         self._payload = b""
         """Payload of COMMIT_LOG_TREES; empty until `prepare` has succeeded."""
-        self._deltas_done = 0
-        """Number of delta items already added to the log tree, which a retry of `prepare` must skip."""
         self.was_tried = False
         """True after the first attempt to commit."""
         self.is_outcome_unknown = False
@@ -152,7 +138,7 @@ class NodeTransaction:
         new_leaves = 2 * cache.dirty_bytes // LEAF_SPACE + 1
         # Each item may dirty two leaves, because a deletion can merge a leaf with its neighbour.
         leaves = min(2 * cache.dirty_count, self._leaves) + new_leaves
-        parents = leaves // 100 + self._tree.root.height + 1
+        parents = leaves // 100 + self._trees.items.root.height + 1
         search = 2 + len(self._entries) * ENTRY_MAX_SIZE // LEAF_SPACE
         extents = 4 + 4 * min(self.space.pending_frees, 1 + self.space.pending_frees // 200)
         return leaves + parents + search + extents + 3
@@ -160,7 +146,7 @@ class NodeTransaction:
     @property
     def _leaves(self) -> int:
         """Upper bound on the number of leaves in the log tree."""
-        root = self._tree.root
+        root = self._trees.items.root
         if self._tree_leaves is None:
             if root.height < 2:
                 self._tree_leaves = root.height
@@ -180,8 +166,13 @@ class NodeTransaction:
 
         Raises DeviceError, DamagedBlock, NoSpace or NotCached.  Another call then resumes where this one failed.
         """
-        if not self._payload:
-            self._payload = self._prepared(cache)
+        if self._payload:
+            return
+        self.space.finish()
+        items = cache.dirty_items(self.log)
+        locks = self._own_log.without_bits(cache.dirty_locks()) if items.changed.keys else []
+        self._payload = self._trees.prepare(items, locks, self._entries, self.inodes)
+        self._own_log.add_bits(locks)
 
     def write(self) -> None:
         """Write all metadata blocks and file data to stable storage.  Reads may run concurrently.
@@ -237,65 +228,3 @@ class NodeTransaction:
         """Mark the metadata blocks as clean after a successful `write`, and return the COMMIT_LOG_TREES payload."""
         self._writer.settle()
         return self._payload
-
-    def _prepared(self, cache: ItemCache) -> bytes:
-        """Update all trees and lists, and return the commit payload.  It is safe to call this again after an error."""
-        parsed = self._parsed
-        items = cache.dirty_items(self.log)
-        if items.changed.keys:
-            self._set_bloom_bits(cache.dirty_locks())
-        self._insert(items)
-        while self._entries:
-            self._search.append(self._entries[0])
-            del self._entries[0]
-        avail, freed = self.space.finish()
-        meta_avail, meta_freed = self.allocator.prepare()
-        parsed.update(
-            {
-                "item_root": self._tree.root.fields(),
-                "srch_file": self._search.fields(),
-                "meta_avail": meta_avail.fields(),
-                "meta_freed": meta_freed.fields(),
-                "data_avail": avail.fields(),
-                "data_freed": freed.fields(),
-            }
-        )
-        # A corrupt count may be at its limit.  Wrap around like a signed 64-bit integer, as the kernel module does.
-        parsed.inode_count_delta = (parsed.inode_count_delta + self.inodes + 2**63) % 2**64 - 2**63
-        parsed.max_item_seq = max([parsed.max_item_seq, *set(items.changed.seqs)])
-        return LogTrees.build(parsed)
-
-    def _set_bloom_bits(self, starts: list[bytes]) -> None:
-        parsed = self._parsed
-        missing = self._own_log.without_bits(starts)
-        if not missing:
-            return
-        ref = Ref(parsed.bloom_ref.blkno, parsed.bloom_ref.seq)
-        bloom = self._writer.find(ref, RawBlock, "bloom block") if ref.blkno else None
-        if bloom is None:
-            data = self._writer.read(ref, Magic.BLOOM, "bloom block") if ref.blkno else None
-            bloom = RawBlock(Magic.BLOOM, data)
-            parsed.bloom_ref.update(self._writer.replace(ref, bloom, self.allocator)._asdict())
-        for start in missing:
-            bloom_set(bloom.data, bloom_bits(Key.from_sort_bytes(start).build()))
-        self._own_log.add_bits(missing)
-
-    def _insert(self, items: DirtyItems) -> None:
-        """Insert items into the log tree.  Deltas are inserted one by one, so that a retry never adds one twice."""
-        self._tree.merge_list(items.erased)
-        changed = items.changed
-        start, stop = changed.span(DELTA_FIRST, DELTA_LAST)
-        others = [changed] if start == stop else [_part(changed, 0, start), _part(changed, stop, len(changed.keys))]
-        for part in others:
-            self._tree.insert_list(part, self.revived)
-        for index in range(start + self._deltas_done, stop):
-            self._tree.insert_list(_part(changed, index, index + 1))
-            self._deltas_done += 1
-        if items.erased.keys and not self._tree.root.height:
-            # The kernel module cannot read a log tree that has a bloom filter but no items (spec 04 §16.24).
-            self._tree.insert_list(_part(items.erased, 0, 1))
-
-
-def _part(items: Leaf, start: int, stop: int) -> Leaf:
-    span = slice(start, stop)
-    return Leaf(items.keys[span], items.seqs[span], items.flags[span], items.values[span])
