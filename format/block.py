@@ -37,6 +37,8 @@ class Magic(IntEnum):
     SRCH_BLOCK = 0x897E4A7D
     SRCH_PARENT = 0xB23A2A05
     ALLOC_LIST = 0x8A93AC83
+    INTENT_LOG = 0x6C1D7E52
+    """Extension: a 4 KiB page of an intent log (spec 07 §13.2)."""
 
 
 BlockHeader = FixedStruct(

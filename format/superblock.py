@@ -28,6 +28,10 @@ FORMAT_VERSION_MIN = 1
 FORMAT_VERSION_MAX = 2
 EXCLUDES_MODULE = 1 << 63
 """Extension bit in the metadata device's `fmt_vers`.  The kernel module sees an unknown version, and will not mount."""
+INTENT_LOG = 1 << 62
+"""Extension bit in the metadata device's `fmt_vers`: nodes write intent logs.  Older software refuses the volume."""
+VERSION_BITS = EXCLUDES_MODULE | INTENT_LOG
+"""The bits of `fmt_vers` that are not part of the format version."""
 
 ROOT_INO = 1
 GENERATION_TAG_BITS = 20
@@ -145,12 +149,17 @@ class SuperBlock:
     @property
     def fmt_vers(self) -> int:
         """Format version, 1 or 2."""
-        return int(self.raw.fmt_vers) & ~EXCLUDES_MODULE
+        return int(self.raw.fmt_vers) & ~VERSION_BITS
 
     @property
     def excludes_module(self) -> bool:
         """True if the administrator has barred the kernel module from mounting the volume (spec 07 §9.3)."""
         return bool(self.raw.fmt_vers & EXCLUDES_MODULE)
+
+    @property
+    def has_intent_log(self) -> bool:
+        """True if a node's synced changes may be only in its intent log (spec 07 §13)."""
+        return bool(self.raw.fmt_vers & INTENT_LOG)
 
     @property
     def is_meta(self) -> bool:

@@ -15,6 +15,8 @@ DELTA_LAST = Key(Zone.XATTR_TOTL, Key.ONES.first, 255, Key.ONES.second, Key.ONES
 """Last key of the range in which items are deltas."""
 
 _TOTL = struct.Struct("<QQ")
+DELTA_SIZE = _TOTL.size
+"""Size in bytes of the value of a delta."""
 _MASK = 2**64 - 1
 
 

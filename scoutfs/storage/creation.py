@@ -33,7 +33,7 @@ from scoutfs.format.hashes import LEAF_BUCKETS, leaf_bucket
 from scoutfs.format.inode import FIRST_READDIR_POS, build_inode
 from scoutfs.format.keys import FsType, InodeIndexType, Key, Zone
 from scoutfs.format.quorum import QuorumBlock, QuorumConfig, SlotAddress, config_to_struct
-from scoutfs.format.superblock import ROOT_INO, SuperBlockStruct, SuperFlag
+from scoutfs.format.superblock import INTENT_LOG, ROOT_INO, SuperBlockStruct, SuperFlag
 from scoutfs.storage.device import Device
 from scoutfs.storage.volume import QUORUM_OFFSET, SUPER_OFFSET
 
@@ -79,7 +79,7 @@ class NewVolume:
     slots: addresses of the quorum slots
     zone_blocks: option data_alloc_zone_blocks, or 0
     root_owner: user and group ID of the root directory
-    uses_reservations, has_kernel_hosts: see `SuperBlock`
+    uses_reservations, has_kernel_hosts, has_intent_log: see `SuperBlock`
     """
 
     fsid: int
@@ -93,6 +93,7 @@ class NewVolume:
     root_owner: tuple[int, int] = (0, 0)
     uses_reservations: bool = False
     has_kernel_hosts: bool = False
+    has_intent_log: bool = False
 
     @property
     def quorum_config(self) -> QuorumConfig:
@@ -100,7 +101,7 @@ class NewVolume:
         return QuorumConfig(1, self.slots)
 
     def super_block(self, *, is_meta: bool) -> bytes:
-        """Return the 4096-byte superblock for the metadata or the data device.  The two differ only in their flags."""
+        """Return the 4096-byte superblock for the metadata or the data device.  They differ only in flag bits."""
         first, second = self._free_meta()
         header = {"crc": 0, "magic": Magic.SUPER, "fsid": self.fsid, "seq": _SEQ, "blkno": SUPER_BLKNO}
         no_list = {"ref": NO_REF._asdict(), "total_nr": 0, "first_nr": 0, "flags": 0}
@@ -116,7 +117,7 @@ class NewVolume:
         fields = {
             "hdr": header,
             "id": 0,
-            "fmt_vers": self.fmt_vers,
+            "fmt_vers": self.fmt_vers | (INTENT_LOG if is_meta and self.has_intent_log else 0),
             "flags": flags,
             "uuid": self.uuid,
             "seq": 1,

@@ -64,6 +64,7 @@ class Volume(VolumeSizes):
         """The most recently read superblock, kept in a list so that the copies made by `under` share it."""
         self.fsid = super_block.fsid
         self.fmt_vers = super_block.fmt_vers
+        self.has_intent_log = super_block.has_intent_log
         self.uuid = super_block.uuid
         self.metadata_path = meta.path
         self.data_path = data.path
@@ -158,7 +159,7 @@ class Volume(VolumeSizes):
         """Read the current superblock of the metadata device.
 
         The volume may have grown beyond the device sizes that this host sees.  Raises DeviceError, or VolumeError if
-        the block is invalid or its fsid, UUID or format version has changed.
+        the block is invalid or its fsid, UUID, format version or use of intent logs has changed.
         """
         fresh = read_super_block(self.meta)
         place = _place(self.meta)
@@ -168,6 +169,9 @@ class Volume(VolumeSizes):
             raise VolumeError(f"{place}: uuid: {_printed(fresh.uuid)}, no longer that of the volume that was mounted")
         if fresh.fmt_vers != self.fmt_vers:
             raise VolumeError(f"{place}: fmt_vers: {fresh.fmt_vers}, no longer {self.fmt_vers}: mount again")
+        if fresh.has_intent_log != self.has_intent_log:
+            state = "on" if fresh.has_intent_log else "off"
+            raise VolumeError(f"{place}: fmt_vers: the intent log has been turned {state}: mount again")
         self._latest[0] = fresh
         return fresh
 

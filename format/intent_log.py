@@ -1,0 +1,233 @@
+"""Records of a node's intent log, and the 4 KiB pages that hold them (spec 07 §13)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from construct import Bytes, Int8ul, Int16ul, Int32ul, Int64sl, Int64ul, Padding
+
+from scoutfs.format.block import (
+    LARGE_BLOCK_SIZE,
+    SMALL_BLOCK_SIZE,
+    BlockError,
+    BlockHeader,
+    FormatError,
+    Magic,
+    seal,
+    verify_block,
+)
+from scoutfs.format.btree import MAX_VALUE_SIZE, ItemFlag
+from scoutfs.format.btree_columns import Leaf
+from scoutfs.format.extent import Extent
+from scoutfs.format.fixed import FixedStruct
+from scoutfs.format.keys import SORT_SIZE
+from scoutfs.format.srch import SearchEntry
+
+BLOCKS_MAX = 32
+"""Maximum size of a log in 64 KiB blocks."""
+BLOCKS_LEFT = 96
+"""Number of entries in the first block of a node's free list that a log always leaves for the commit."""
+PAGES_PER_BLOCK = LARGE_BLOCK_SIZE // SMALL_BLOCK_SIZE
+
+PageHeader = FixedStruct(
+    "hdr" / BlockHeader,
+    "rid" / Int64ul,
+    "trans_seq" / Int64ul,
+    "record" / Int32ul,
+    "part" / Int16ul,
+    "parts" / Int16ul,
+)
+"""Header of each page (56 bytes).  The page is number `part` of the `parts` pages of record number `record`."""
+
+PAGE_SPACE = SMALL_BLOCK_SIZE - PageHeader.sizeof()
+"""Number of bytes of a record that one page holds."""
+
+RecordHeader = FixedStruct(
+    "nr_items" / Int32ul,
+    "nr_allocated" / Int32ul,
+    "nr_freed" / Int32ul,
+    "nr_entries" / Int32ul,
+    "inode_count_delta" / Int64sl,
+)
+"""Start of a record (24 bytes).  Its items, allocated extents, freed extents and search entries follow in order."""
+
+RecordItem = FixedStruct(
+    "key" / Bytes(SORT_SIZE), "flags" / Int8ul, "val_len" / Int16ul, "pad" / Padding(2), "seq" / Int64ul
+)
+"""Header of an item in a record (40 bytes), which is followed by its value.  `key` is in sort form."""
+
+RecordExtent = FixedStruct("start" / Int64ul, "length" / Int64ul)
+"""A range of 4 KiB data blocks in a record (16 bytes)."""
+
+RecordEntry = FixedStruct("hash" / Int64ul, "ino" / Int64ul, "id" / Int64ul)
+"""A search entry in a record (24 bytes)."""
+
+
+class Record(NamedTuple):
+    """The changes that a transaction has made since its previous record.
+
+    items: new versions of items, which replace those in earlier records.  A delta is the sum for the whole transaction.
+    allocated, freed: data blocks
+    entries: entries for the srch log
+    inodes: number of inodes that the whole transaction has created so far, minus the number that it has deleted
+    """
+
+    items: Leaf
+    allocated: Sequence[Extent]
+    freed: Sequence[Extent]
+    entries: Sequence[SearchEntry]
+    inodes: int
+
+
+@dataclass(frozen=True, slots=True)
+class LogArea:
+    """The place and the identity of one transaction's log.
+
+    blknos: the 64 KiB metadata blocks that hold the log, in order
+    tag: `seq` of the list block that lists them.  It is random and hidden from users, who could otherwise forge a page
+        in the value of an extended attribute and wait for its block to become part of a log.
+    """
+
+    fsid: int
+    rid: int
+    trans_seq: int
+    tag: int
+    blknos: tuple[int, ...]
+
+    @property
+    def pages(self) -> int:
+        """Size of the log in pages."""
+        return len(self.blknos) * PAGES_PER_BLOCK
+
+    def page_nr(self, position: int) -> int:
+        """Return the number of the 4 KiB block on the metadata device that holds the log's page `position`."""
+        index, within = divmod(position, PAGES_PER_BLOCK)
+        return self.blknos[index] * PAGES_PER_BLOCK + within
+
+
+class ParsedLog(NamedTuple):
+    """The contents of a log.
+
+    records: the records up to the end of the log, or up to the first damaged one
+    damage: description of that record, or empty if the log is intact
+    """
+
+    records: list[Record]
+    damage: str = ""
+
+
+def log_blocks(first_nr: int) -> int:
+    """Return the size in 64 KiB blocks of the log of a transaction whose free list has `first_nr` in its head."""
+    return min(max(first_nr - BLOCKS_LEFT, 0), BLOCKS_MAX)
+
+
+def build_pages(area: LogArea, position: int, number: int, record: Record) -> list[bytes] | None:
+    """Return the pages of record `number`, which starts at page `position`, or None if the log has no room for them."""
+    body = _build_record(record)
+    parts = -(-len(body) // PAGE_SPACE)
+    if position + parts > area.pages:
+        return None
+    pages = []
+    for part in range(parts):
+        blkno = area.page_nr(position + part)
+        hdr = {"crc": 0, "magic": Magic.INTENT_LOG, "fsid": area.fsid, "seq": area.tag, "blkno": blkno}
+        fields = {"hdr": hdr, "rid": area.rid, "trans_seq": area.trans_seq, "record": number}
+        header = PageHeader.build({**fields, "part": part, "parts": parts})
+        pages.append(seal(header + body[part * PAGE_SPACE : (part + 1) * PAGE_SPACE], SMALL_BLOCK_SIZE))
+    return pages
+
+
+def parse_log(area: LogArea, data: bytes) -> ParsedLog:
+    """Decode a log from the contents of all its blocks.
+
+    A node writes a record only when the previous one is on stable storage.  So an incomplete record is the end of the
+    log, unless a page of a later record exists.
+    """
+    pages = [data[at : at + SMALL_BLOCK_SIZE] for at in range(0, len(data), SMALL_BLOCK_SIZE)]
+    headers = [_header(area, position, page) for position, page in enumerate(pages)]
+    records: list[Record] = []
+    position = 0
+    while parts := _complete_parts(headers, position, len(records)):
+        body = b"".join(page[PageHeader.sizeof() :] for page in pages[position : position + parts])
+        try:
+            records.append(_parse_record(body))
+        except FormatError as error:
+            return ParsedLog(records, f"record {len(records)} is invalid: {error}")
+        position += parts
+    last = max((header.record for header in headers[position:] if header is not None), default=0)
+    if last > len(records):
+        place = f"record {len(records)}, at byte {area.page_nr(position) * SMALL_BLOCK_SIZE},"
+        return ParsedLog(records, f"{place} is damaged, and the log continues to record {last}")
+    return ParsedLog(records)
+
+
+def _header(area: LogArea, position: int, page: bytes) -> Any | None:
+    """Return the parsed `PageHeader`, or None unless the page is intact and belongs at this position of this log."""
+    blkno = area.page_nr(position)
+    try:
+        verify_block("page", page, SMALL_BLOCK_SIZE, Magic.INTENT_LOG, fsid=area.fsid, blkno=blkno, seq=area.tag)
+    except BlockError:
+        return None
+    header = PageHeader.parse(page)
+    return header if (header.rid, header.trans_seq) == (area.rid, area.trans_seq) else None
+
+
+def _complete_parts(headers: Sequence[Any | None], position: int, number: int) -> int:
+    """Return the number of pages of record `number` if all of them are present from `position` on, otherwise 0."""
+    first = headers[position] if position < len(headers) else None
+    if first is None:
+        return 0
+    parts: int = first.parts
+    found = [(each.record, each.part, each.parts) for each in headers[position : position + parts] if each is not None]
+    return parts if found == [(number, part, parts) for part in range(parts)] else 0
+
+
+def _build_record(record: Record) -> bytes:
+    items = record.items
+    counts = {
+        "nr_items": len(items.keys),
+        "nr_allocated": len(record.allocated),
+        "nr_freed": len(record.freed),
+        "nr_entries": len(record.entries),
+    }
+    parts = [RecordHeader.build({**counts, "inode_count_delta": record.inodes})]
+    for key, seq, flags, value in zip(items.keys, items.seqs, items.flags, items.values):
+        parts += RecordItem.build({"key": key, "flags": flags, "val_len": len(value), "seq": seq}), value
+    parts += (RecordExtent.build(extent._asdict()) for extent in (*record.allocated, *record.freed))
+    parts += (RecordEntry.build(entry._asdict()) for entry in record.entries)
+    return b"".join(parts)
+
+
+def _parse_record(body: bytes) -> Record:
+    """Decode a record, which may be followed by padding.  Raises FormatError."""
+    at = 0
+
+    def take(size: int) -> bytes:
+        nonlocal at
+        at += size
+        if at > len(body):
+            raise FormatError(f"its contents do not fit into its {len(body)} bytes")
+        return body[at - size : at]
+
+    def take_all(declaration: FixedStruct, count: int) -> list[Any]:
+        return [declaration.parse(take(declaration.sizeof())) for _ in range(count)]
+
+    [header] = take_all(RecordHeader, 1)
+    keys, seqs, flags, values = list[bytes](), list[int](), list[int](), list[bytes]()
+    for _ in range(header.nr_items):
+        [item] = take_all(RecordItem, 1)
+        size_max = 0 if item.flags else MAX_VALUE_SIZE
+        if item.flags not in (0, ItemFlag.DELETION) or item.val_len > size_max:
+            raise FormatError(f"an item has the flags {item.flags:#x} and a value of {item.val_len} bytes")
+        keys.append(item.key)
+        seqs.append(item.seq)
+        flags.append(item.flags)
+        values.append(take(item.val_len))
+    allocated = [Extent(each.start, each.length) for each in take_all(RecordExtent, header.nr_allocated)]
+    freed = [Extent(each.start, each.length) for each in take_all(RecordExtent, header.nr_freed)]
+    if not all(extent.length for extent in (*allocated, *freed)):
+        raise FormatError("an extent is empty")
+    entries = [SearchEntry(each.hash, each.ino, each.id) for each in take_all(RecordEntry, header.nr_entries)]
+    return Record(Leaf(keys, seqs, flags, values), allocated, freed, entries, header.inode_count_delta)
