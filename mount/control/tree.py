@@ -91,6 +91,8 @@ class Fence(Protocol):
     def fenced(self) -> bool: ...
     @property
     def error(self) -> bool: ...
+    @property
+    def replay_error(self) -> str: ...
     def age(self, now: float) -> int: ...
 
 
@@ -103,7 +105,7 @@ class ShownMember(Protocol):
     def is_leader(self) -> bool: ...
     @property
     def fences(self) -> Iterable[Fence]: ...
-    def answer_fence(self, rid: int, answer: Literal["fenced", "error"], /) -> None: ...
+    def answer_fence(self, rid: int, answer: Literal["fenced", "error", "discard"], /) -> None: ...
 
 
 class LiveOptions(Protocol):
@@ -380,8 +382,15 @@ def _fence(mount: ShownNode, member: ShownMember, fence: Fence) -> Directory:
         # Any write counts as the answer, even "0" (spec 02 §6.2).
         return lambda data: member.answer_fence(fence.rid, which)
 
+    def discard(data: bytes) -> None:
+        if data.strip() != b"discard":
+            raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
+        member.answer_fence(fence.rid, "discard")
+
+    intent_log = {"intent_log": _text_file(lambda: f"{fence.replay_error}\n", discard)} if fence.replay_error else {}
     return _fixed(
         {
+            **intent_log,
             "elapsed_secs": _text_file(lambda: str(fence.age(mount.now()))),
             "fenced": _text_file(lambda: str(int(fence.fenced)), answer("fenced")),
             "error": _text_file(lambda: str(int(fence.error)), answer("error")),

@@ -46,7 +46,8 @@ _KEY_RETRY_INTERVAL = 0.5
 CONFIRMATION_INTERVAL = 1.0
 """Seconds between checks for an on-disk confirmation of death while a request is open."""
 
-Answer = Literal["fenced", "error"]
+Answer = Literal["fenced", "error", "discard"]
+"""The fence daemon's answer to a request, or the administrator's answer to a replay that fails."""
 
 
 class FenceReason(StrEnum):
@@ -80,6 +81,8 @@ class FenceView:
     fenced: the node can no longer write; unless it is also `dead`, it may still read
     dead: the node's host has proved that it exited; not shown in the directory
     confirmed: the node's death is confirmed on the device; not shown in the directory
+    replay_error: the reason why the fenced node's intent log could not be replayed, or empty
+    may_discard_log: the administrator has agreed to give up that log; not shown in the directory
     """
 
     rid: int
@@ -90,6 +93,8 @@ class FenceView:
     error: bool = False
     dead: bool = False
     confirmed: bool = False
+    replay_error: str = ""
+    may_discard_log: bool = False
 
     def age(self, now: float) -> int:
         """Return the request's age in whole seconds, as shown in `elapsed_secs`."""
@@ -108,6 +113,8 @@ class _Request:
         self.error = False
         self.dead = False
         self.confirmed = False
+        self.replay_error = ""
+        self.may_discard_log = False
         self.shown = False  # published in the `fence/` directory
         self.scope = trio.CancelScope()  # of the task that services the request
         self.is_settled = False  # no further fencing is needed or wanted
@@ -120,7 +127,7 @@ class _Request:
         return self.is_settled
 
     def view(self) -> FenceView:
-        state = self.fenced, self.error, self.dead, self.confirmed
+        state = self.fenced, self.error, self.dead, self.confirmed, self.replay_error, self.may_discard_log
         return FenceView(self.rid, self.address, str(self.reason), self.started, *state)
 
 
@@ -213,9 +220,24 @@ class FenceRequests:
             self._log(logging.ERROR, f"error indicated by fence action for rid {rid:016x}")
             self._publish()
 
+    def mark_unreplayed(self, rid: int, reason: str) -> None:
+        """Publish why the intent log of a fenced node could not be replayed.  An unknown rid is ignored."""
+        request = self._requests.get(rid)
+        if request is not None:
+            request.shown = True
+            request.replay_error = reason
+            self._publish()
+
+    def allow_discard(self, rid: int) -> None:
+        """Let the server give up the intent log of a node.  Ignored unless a replay of it has failed."""
+        request = self._requests.get(rid)
+        if request is not None and request.replay_error:
+            request.may_discard_log = True
+            self._publish()
+
     def answer(self, rid: int, answer: Answer) -> None:
-        """Record the fence daemon's answer to a request.  Thread-safe."""
-        mark = self.mark_fenced if answer == "fenced" else self.mark_error
+        """Record an answer to a request.  Thread-safe."""
+        mark = {"fenced": self.mark_fenced, "error": self.mark_error, "discard": self.allow_discard}[answer]
         try:
             self._token.run_sync_soon(mark, rid)
         except trio.RunFinishedError:

@@ -194,7 +194,7 @@ class MemberHandle:
                 raise KeyRefused(refusal)
 
     def answer_fence(self, rid: int, answer: Answer) -> None:
-        """Forward the fence daemon's answer to the request for `rid`."""
+        """Forward an answer to the request for `rid`."""
         self._outbox.append("fence", [rid, answer])
 
     def report_unreachable_server(self) -> None:

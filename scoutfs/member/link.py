@@ -125,15 +125,20 @@ class LinkOutbox:
 
 def encode_fences(views: tuple[FenceView, ...]) -> list[list[Any]]:
     """Return the payload of a `fences` message; `decode_fences` is the inverse."""
-    return [[view.rid, view.address, view.reason, view.started, view.fenced, view.error] for view in views]
+    return [
+        [view.rid, view.address, view.reason, view.started, view.fenced, view.error, view.replay_error]
+        for view in views
+    ]
 
 
 def decode_fences(payload: Any) -> tuple[FenceView, ...]:
     """Return the fence requests in a `fences` message.  Raises LinkError."""
     try:
         return tuple(
-            FenceView(int(rid), str(address), str(reason), float(started), bool(fenced), bool(error))
-            for rid, address, reason, started, fenced, error in payload
+            FenceView(
+                int(rid), str(address), str(reason), float(started), bool(fenced), bool(error), replay_error=str(text)
+            )
+            for rid, address, reason, started, fenced, error, text in payload
         )
     except (TypeError, ValueError, OverflowError) as error:
         raise LinkError(f"bad fence requests: {error}") from error

@@ -19,14 +19,14 @@ from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, cast, get_args
 
 import trio
 
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing import daemon
-from scoutfs.fencing.requests import FenceRequests, FenceView, LocalFencer
+from scoutfs.fencing.requests import Answer, FenceRequests, FenceView, LocalFencer
 from scoutfs.format.quorum import Event, QuorumConfig
 from scoutfs.host.background_log import LogStream
 from scoutfs.host.lines import LinkDecoder, LinkError, LinkMessage, decode_pair, receive
@@ -388,8 +388,10 @@ class _Member:
                 self._agent.keys_changed()
         elif entry.kind == "fence":
             rid, answer = decode_pair(entry.payload, int, str)
+            if answer not in get_args(Answer):
+                raise LinkError(f"unknown answer {answer!r}")
             if self._fences is not None:
-                self._fences.answer(rid, "fenced" if answer == "fenced" else "error")
+                self._fences.answer(rid, cast(Answer, answer))
         else:
             raise LinkError(f"unknown kind {entry.kind!r}")
 

@@ -31,6 +31,7 @@ from scoutfs.server.dispatch import RequestDispatcher
 from scoutfs.server.fencing.authority import Authority
 from scoutfs.server.fencing.client_recovery import ClientRecovery, Surroundings
 from scoutfs.server.fencing.faults import FaultHistory
+from scoutfs.server.fencing.replays import Replays
 from scoutfs.server.generations import advance_generation
 from scoutfs.server.kernel_hosts import record_kernel_host
 from scoutfs.server.locks.lock_and_omap import LockAndOmapService
@@ -129,6 +130,7 @@ class Service:
             log=log,
         )
         self._history = FaultHistory()
+        self._replays = Replays(volume, fences, log)
         self._connections: dict[int, Connection] = {}  # each node's newest connection
         self._extensions: dict[int, GreetingFlag] = {}  # the answer to each node's last greeting
         self._has_seen_kernel_host = False  # the superblock shows that only after a commit
@@ -509,10 +511,10 @@ class Service:
                 self._repeats.once("merged", logging.ERROR, f"freeing merged log trees failed: {error}")
 
     async def _reclaim_fenced(self) -> None:
-        """Reclaim the resources of fenced nodes."""
+        """Replay the intent logs of fenced nodes, and then reclaim their resources."""
         while True:
             fenced = [view for view in self._fences.pending() if view.fenced and not view.error]
-            waits = {view.rid: self._shut_out(view) for view in fenced}
+            waits = {view.rid: max(self._shut_out(view), self._replays.delay(view)) for view in fenced}
             rid = next((rid for rid, seconds in waits.items() if not seconds), None)
             if rid is None:
                 with trio.move_on_after(min([RECLAIM_INTERVAL, *waits.values()])):
@@ -520,7 +522,12 @@ class Service:
                 continue
             node = self.clients.clients.get(rid) or self.clients.recorded.get(rid)
             request = next(view for view in fenced if view.rid == rid)
-            self._history.fenced(request, trio.current_time(), is_member=node is None or node.member)
+            if not request.replay_error:
+                self._history.fenced(request, trio.current_time(), is_member=node is None or node.member)
+            if not await self._replays.attempt(request):
+                self._locks.leave(rid, keeps_write_locks=True)
+                self._wake_all()
+                continue
             if await self._reclaim(rid):
                 self._log(logging.INFO, f"successfully reclaimed resources for fenced rid {rid:016x}")
             self.clients.fenced(rid)

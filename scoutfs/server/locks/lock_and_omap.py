@@ -120,9 +120,9 @@ class LockAndOmapService:
         """Ask a node to commit its transaction; ignored if the node has no session."""
         self._ask(rid, Command.SYNC_LOG_TREES, b"")
 
-    def leave(self, rid: int) -> None:
-        """Drop the locks and requests of a node that can no longer send messages."""
-        self._send_locks(self.locks.leave(rid))
+    def leave(self, rid: int, *, keeps_write_locks: bool = False) -> None:
+        """Drop the locks and requests of a node that can no longer send messages; see `LockServer.leave`."""
+        self._send_locks(self.locks.leave(rid, keeps_write_locks=keeps_write_locks))
         self._streams.pop(rid, None)
         self.file_locks.leave(rid)
         self._send_file_locks()

@@ -178,17 +178,25 @@ class LockServer:
             self._raise_seq(message.write_seq)
         return [Recover(rid, self._recovering[rid])]
 
-    def leave(self, rid: int) -> list[Send]:
-        """Release all locks of a client that is gone, and drop its requests."""
+    def leave(self, rid: int, *, keeps_write_locks: bool = False) -> list[Send]:
+        """Release the locks of a client that is gone, and drop its requests.
+
+        keeps_write_locks: keep the locks under which the client may have changed items, until another call.  If it has
+            not reported its locks, that can be any lock, so its recovery does not end.
+        """
         sends: list[Send] = []
         for key, lock in sorted(self._locks.items()):
             before = len(lock.granted), len(lock.requested), len(lock.invalidated)
-            lock.granted.pop(rid, None)
-            lock.invalidated.pop(rid, None)
+            held = lock.invalidated[rid].held if rid in lock.invalidated else lock.granted.get(rid)
+            if not (keeps_write_locks and held is not None and may_write(held.mode)):
+                lock.granted.pop(rid, None)
+                lock.invalidated.pop(rid, None)
             lock.requested = [request for request in lock.requested if request.rid != rid]
             if before != (len(lock.granted), len(lock.requested), len(lock.invalidated)):
                 sends += self._process(key, lock)
-        return sends + (self._recovery_ended(rid) if rid in self._recovering else [])
+        if rid in self._recovering and not keeps_write_locks:
+            sends += self._recovery_ended(rid)
+        return sends
 
     def _recovery_ended(self, rid: int) -> list[Send]:
         del self._recovering[rid]

@@ -188,12 +188,19 @@ def finalize(volume: ServerVolume, trees: Any, *, reclaim: bool = False) -> bool
         trees.flags |= LogTreesFlag.FINALIZED
         trees.finalize_seq = volume.next_seq()
     elif reclaim and is_open(trees):
-        # If this server crashes before the last batch, the fenced node may resend its commit to the next server.  That
-        # commit refers to blocks that were returned above.  A seq that the node never had makes every server refuse it.
-        trees.get_trans_seq = volume.next_seq()
-        trees.commit_trans_seq = trees.get_trans_seq
+        revoke_transaction(volume, trees)  # its commit refers to blocks that were returned above
     store(volume, trees)
     return done
+
+
+def revoke_transaction(volume: ServerVolume, trees: Any) -> None:
+    """End the transaction of a fenced node in such a way that its commit is refused.  The caller stores `trees`.
+
+    If this server crashes before the node is fully reclaimed, the node may resend its commit to the next server.  A seq
+    that the node never had makes every server refuse it, instead of applying it or taking it for a repetition.
+    """
+    trees.get_trans_seq = volume.next_seq()
+    trees.commit_trans_seq = trees.get_trans_seq
 
 
 Step = Callable[[ServerVolume], bool]
