@@ -410,7 +410,7 @@ class ReadWriteFiles(FileLookup):
                 if kind:
                     await Zeroing(self.runner, ino, offset, end, request, keep_blocks=kind == _ZERO_RANGE).run()
                 if request.flags & os.O_DSYNC:
-                    await self._client.sync(ino)
+                    await self._client.fsync(ino)
                 # Spec 05 §10.6, rule 7.  The kernel would clear its pages between its old size and `end`.
                 if not keep_size and not await self._cache.sizes.prepare(ino, Need.SET):
                     raise InterruptedError(errno.EINTR, os.strerror(errno.EINTR))
@@ -429,13 +429,15 @@ class ReadWriteFiles(FileLookup):
         ino: inode number, or None for all inodes
         data_only: as for fdatasync(2)
         """
-        if ino is not None:
-            # Taking the lock forces any other node to commit its changes of the inode.
-            await self._client.ask(read_lock(ino), read_inode_item, ino, self._client.fmt_vers)
-        if data_only and ino is not None:
+        if ino is None:
+            await self._client.sync()
+            return
+        # Taking the lock forces any other node to commit its changes of the inode.
+        await self._client.ask(read_lock(ino), read_inode_item, ino, self._client.fmt_vers)
+        if data_only:
             await self._client.sync_data(ino)
         else:
-            await self._client.sync(ino)
+            await self._client.fsync(ino)
 
     async def report_loss(self, ino: int, request: Request) -> None:
         """Raise ChangesLost if this sync must report changes that a fence discarded; see `loss_reports.report_loss`."""

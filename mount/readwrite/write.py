@@ -104,7 +104,7 @@ class Write:
                 with trio.move_on_after(INTERVAL, shield=True), suppress(ScoutfsError):  # the data is written
                     await self.cache.growth.announce({self.ino: self.found})
             if request.flags & os.O_SYNC == os.O_SYNC:
-                await self.runner.client.sync()
+                await self.runner.client.fsync(self.ino)
             elif request.flags & os.O_DSYNC:
                 await self.runner.client.sync_data(self.ino)
             return done

@@ -122,6 +122,7 @@ class ReadWriteAccess:
         commits = {
             "count": transactions.commits,
             "total_secs": round(transactions.commit_secs, 6),
+            "intent_log_records": self._client.intent_log.records,
             "age_secs": round(trio.current_time() - transactions.committed_at, 3),
         }
         groups = self._client.metrics()

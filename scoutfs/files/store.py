@@ -183,7 +183,7 @@ class DataSpace(Protocol):
         """Return True if the open transaction has called `move` for any of these blocks."""
 
     def is_new(self, blkno: int, count: int) -> bool:
-        """Return True if all these blocks were free at the start of the open transaction."""
+        """Return True if all these blocks were free at the last commit and the last record of the intent log."""
 
     def read(self, blkno: int, count: int) -> bytes:
         """Return the latest contents of blocks.  Raises DeviceError."""

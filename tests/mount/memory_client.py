@@ -237,6 +237,9 @@ class MemoryClient:
         await self.sync(inode.ino)
         return inode
 
+    async def fsync(self, ino: int) -> None:
+        await self.sync(ino)
+
     async def sync_data(self, ino: int) -> None:
         """Commit if the inode has changes."""
         await self.sync(ino)

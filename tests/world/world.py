@@ -61,6 +61,8 @@ class World:
         self.hosts: list[Machine] = []
         self.options = "quorum_heartbeat_timeout_ms=2000"
         """Mount options of all hosts."""
+        self.has_intent_log = False
+        """True if `create` makes a volume with intent logs."""
         self.history = history
         self._directory = directory
         self._lines_taken = 0
@@ -112,9 +114,8 @@ class World:
         """
         hosts = [self.add_host() for _ in range(members + clients)]
         slots = {host.nr: SlotAddress(host.address, PORT) for host in hosts[:members]}
-        self.format(
-            NewVolume(0x5C0FF5 << 40, bytes(16), 0, 2, meta_blocks, data_blocks, slots, uses_reservations=can_fence)
-        )
+        options = {"uses_reservations": can_fence, "has_intent_log": self.has_intent_log}
+        self.format(NewVolume(0x5C0FF5 << 40, bytes(16), 0, 2, meta_blocks, data_blocks, slots, **options))
         return hosts
 
     def add_host(self) -> Machine:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left, insort
+from collections.abc import Iterator
 
 from scoutfs.client.volume.dirty_data import DirtyData
 from scoutfs.files.data.extent_map import Piece
@@ -46,7 +47,9 @@ class DataAllocator:
         self._moved: list[Extent] = []
         """Extents that this transaction has moved to another file or marked as unwritten."""
         self._taken: list[Extent] = []
-        """All extents that this transaction has taken out of `avail`, in ascending order."""
+        """Extents taken out of `avail`, in ascending order, except for the blocks that `take_unlogged` has returned."""
+        self._logged_frees = 0
+        """Number of `_pending_frees` that `take_unlogged` has returned."""
         self._total_at_start = self._total
         self._is_full = bool(avail.flags & LOW) and not avail.total_len
         """True if neither this node nor the server had any free blocks when the transaction was opened."""
@@ -161,7 +164,7 @@ class DataAllocator:
         return bool(moved) and any(blkno <= extent.last and extent.start < blkno + count for extent in moved)
 
     def is_new(self, blkno: int, count: int) -> bool:
-        """Return True if all these blocks were free at the start of this transaction."""
+        """Return True if all these blocks were free at the start of this transaction, and at its last record."""
         last = blkno + count - 1
         start = max(bisect_left(self._taken, (blkno,)) - 1, 0)
         stop = bisect_left(self._taken, (blkno + count,))
@@ -182,6 +185,18 @@ class DataAllocator:
         """Queue whole blocks for write-back."""
         self._data.write(blkno, data)
 
+    def take_unlogged(self) -> tuple[list[Extent], list[Extent]]:
+        """Return the extents that were allocated and those that were freed since the last call, for the intent log.
+
+        The allocated blocks then no longer count as new, because a replay makes them visible as a commit does.
+        """
+        unused = sorted(self._cached)
+        allocated = [part for extent in self._taken for part in _outside(extent, unused)]
+        self._taken = unused
+        freed = self._pending_frees[self._logged_frees :]
+        self._logged_frees = len(self._pending_frees)
+        return allocated, freed
+
     def finish(self) -> tuple[AllocatorRoot, AllocatorRoot]:
         """Insert all pending extents into the trees, and return the new roots of `avail` and `freed`.
 
@@ -190,3 +205,15 @@ class DataAllocator:
         self._avail.add_all(self._cached)
         self._freed.add_all(self._pending_frees, self._avail)
         return self._avail.root, self._freed.root
+
+
+def _outside(extent: Extent, others: list[Extent]) -> Iterator[Extent]:
+    """Yield the parts of an extent that lie in none of the `others`, which are sorted and do not overlap."""
+    start = extent.start
+    for other in others:
+        if other.start <= extent.last and other.last >= start:
+            if other.start > start:
+                yield Extent(start, other.start - start)
+            start = other.last + 1
+    if start <= extent.last:
+        yield Extent(start, extent.last + 1 - start)

@@ -73,6 +73,8 @@ class DirtyData:
         """Block ranges that were most recently freed or moved."""
         self.times_freed = 0
         """Number of calls to `forget` and `moved` so far."""
+        self.times_dropped = 0
+        """Number of calls to `forget` that have dropped data which was not on stable storage."""
         self._is_committing = False
         """True from `write_dirty` until the commit has flushed the device."""
         self._has_rest = False
@@ -126,8 +128,10 @@ class DirtyData:
         with self._changing:
             self._freed.append(Piece(blkno, count))
             self.times_freed += 1
+            unstable = self.count + self.unflushed_count
             for runs in (self._dirty, self._unflushed, self._in_flush):
                 runs.cut(blkno, blkno + count)
+            self.times_dropped += self.count + self.unflushed_count != unstable
             self._recent.drop(blkno, count)
 
     def forget_recent(self) -> None:

@@ -260,7 +260,7 @@ class ItemCache:
         self.report_changes(changes)
 
     def _check(self, change: ItemChange) -> bool:
-        """Validate a change, and return True if a B-tree may contain its key.  Raises ItemConflict if it is invalid."""
+        """Validate a change, and return the `Item.persistent` of its result.  Raises ItemConflict if it is invalid."""
         kind, key = change.kind, change.key
         known = self._items.get(key)
         if kind is _CREATE_FORCE and known is None and key[0] == _INODE_INDEX:
@@ -271,7 +271,7 @@ class ItemCache:
         if kind is _DELTA:
             if known is not None and not known.is_delta:
                 raise ItemConflict(f"{change} is not a delta")
-            return True
+            return known is not None and known.persistent
         exists = self._stored_value(key) is not None if known is None else not known.is_deletion
         if exists == (kind is _CREATE):
             raise ItemConflict(f"{change} {'already exists' if exists else 'does not exist'}")
@@ -288,23 +288,26 @@ class ItemCache:
                 self._items.drop(key)
             return
         if kind is _DELTA:
-            self._add(change, seq)
+            self._add(change, seq, persistent)
         else:
             is_new_inode = kind is _CREATE and key[_TYPE_AT] == _INODE and key[0] == _FS
             self._items.put(change.lock, key, change.value, seq, persistent, is_new_inode)
         if self._deleted:
             self._shorten_deleted(change.lock, key)
 
-    def _add(self, change: ItemChange, seq: int) -> None:
-        """Accumulate a delta into the uncommitted delta item with the same key, dropping it if the sum is zero."""
+    def _add(self, change: ItemChange, seq: int, persistent: bool) -> None:
+        """Accumulate a delta into the uncommitted delta item with the same key.
+
+        A sum of zero is dropped, unless it has to replace an earlier sum in the intent log.
+        """
         known = self._items.get(change.key)
         value = change.value
         if known is not None and known.is_delta:
             value = _TOTL.pack(
                 *((a + b) % (1 << 64) for a, b in zip(_TOTL.unpack(known.value), _TOTL.unpack(change.value)))
             )
-        if any(value):
-            self._items.put(change.lock, change.key, value, seq, True, False, False, is_delta=True)
+        if any(value) or persistent:
+            self._items.put(change.lock, change.key, value, seq, persistent, False, False, is_delta=True)
         elif known is not None:
             self._items.drop(change.key)
 
@@ -355,6 +358,27 @@ class ItemCache:
         """
         self.barrier += 1
         self._items.mark_committed(log, revived)
+
+    def is_inode_unsynced(self, ino: int) -> bool:
+        """Return True if an inode has changes that are neither committed nor in the intent log."""
+        return self._items.is_inode_unsynced(key_of(Zone.FS, ino, 0, 0, 0, 0))
+
+    def unsynced_items(self) -> Leaf:
+        """Return the items whose changes are neither committed nor in the intent log, including deletion items."""
+        return Leaf(*self._items.unsynced_items())
+
+    def take_unlogged(self, limit: int) -> Leaf | None:
+        """Return the items for the next record of the intent log, or None if there are more than `limit`.
+
+        A replay would bring them back.  So deleting one of them from now on leaves a deletion item, which goes into a
+        later record and keeps its lock from being released without a commit.
+        """
+        columns = self._items.take_unlogged(limit)
+        return None if columns is None else Leaf(*columns)
+
+    def record_written(self) -> None:
+        """Mark the items from `take_unlogged` as synced, except those that have changed again."""
+        self._items.mark_logged()
 
     def forget(self, start: bytes) -> None:
         """Drop the cached items that a revoked lock covers.  Raises ScoutfsError (EIO) if any are uncommitted."""

@@ -14,6 +14,10 @@ cdef enum Flag:
     PERSISTENT = 4
     DIRTY = 8
     IS_COMPLETE = 16
+    # A dirty item has one of these two flags, unless its current version is in the intent log.
+    UNLOGGED = 32  # changed since the last call of `take_unlogged`
+    BEING_LOGGED = 64  # returned by `take_unlogged`, but its record is not on stable storage yet
+    UNSYNCED = 96  # either of them
 
 
 cdef struct Slot:

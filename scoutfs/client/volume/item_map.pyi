@@ -13,7 +13,7 @@ class Item:
     lock: name of the lock that covers the key
     value: current value, empty for a deletion
     seq: version of the item
-    persistent: True if a B-tree may contain the key, in which case removing the item requires a deletion item
+    persistent: True if a B-tree or the intent log may contain the key, so that removing it requires a deletion item
     only_in: number of this node's log tree if no other tree can contain the item, otherwise 0
     dirty: True if the item is not committed yet
     is_complete: True if this is an inode item and the map contains all items of that inode
@@ -79,6 +79,21 @@ class ChangedItems:
 
     def mark_committed(self, log: int, revived: Container[bytes]) -> None:
         """Mark all items as committed, and drop the deltas; see `ItemCache.committed` for the arguments."""
+
+    def take_unlogged(self, limit: int) -> Columns | None:
+        """Return the sorted items that have changed since the last call or commit, and make them persistent.
+
+        Returns None, and changes nothing, if there are more than `limit`.
+        """
+
+    def mark_logged(self) -> None:
+        """Record that the items from `take_unlogged` are on stable storage."""
+
+    def unsynced_items(self) -> Columns:
+        """Return the sorted dirty items whose current versions are not on stable storage in the intent log."""
+
+    def is_inode_unsynced(self, key: bytes) -> bool:
+        """Return True if the inode that `key` belongs to has one of the `unsynced_items` at or after `key`."""
 
     def drop_committed(self) -> None: ...
     def drop_under(self, lock: bytes) -> None: ...

@@ -99,7 +99,7 @@ cdef class ChangedItems:
         Py_INCREF(value)
         Py_XDECREF(slot.value)
         slot.value, slot.seq = <PyObject*>value, seq
-        slot.flags = slot.flags & IS_COMPLETE | kind | PERSISTENT * persistent | DIRTY
+        slot.flags = slot.flags & IS_COMPLETE | kind | PERSISTENT * persistent | DIRTY | UNLOGGED
 
     cpdef drop(self, bytes key):
         cdef Key parsed
@@ -158,13 +158,51 @@ cdef class ChangedItems:
         while (slot := _next_dirty(self, &at)) is not NULL:
             if not slot.flags & PERSISTENT and not (has_revived and sort_form(&slot.key) in revived):
                 slot.only_in = log
-            slot.flags = slot.flags & ~DIRTY | PERSISTENT
+            slot.flags = slot.flags & ~(DIRTY | UNSYNCED) | PERSISTENT
             self._chunks[at.chunk].dirty_count -= 1
             if slot.flags & IS_DELTA:
                 deltas.append(sort_form(&slot.key))
         self.dirty_count = self.dirty_bytes = 0
         for key in deltas:
             self.drop(key)
+
+    def take_unlogged(self, Py_ssize_t limit):
+        cdef Position at = Position(0, -1)
+        cdef Slot* slot
+        cdef Py_ssize_t count = 0
+        while count <= limit and (slot := _next_dirty(self, &at)) is not NULL:
+            count += slot.flags & UNLOGGED != 0
+        if count > limit:
+            return None
+        taken = _columns(self, UNLOGGED)
+        at = Position(0, -1)
+        while (slot := _next_dirty(self, &at)) is not NULL:
+            if slot.flags & UNLOGGED:
+                slot.flags = slot.flags & ~UNLOGGED | BEING_LOGGED | PERSISTENT
+        return taken
+
+    def mark_logged(self):
+        cdef Position at = Position(0, -1)
+        cdef Slot* slot
+        while (slot := _next_dirty(self, &at)) is not NULL:
+            slot.flags &= ~BEING_LOGGED
+
+    def unsynced_items(self):
+        return _columns(self, UNSYNCED)
+
+    def is_inode_unsynced(self, bytes key):
+        cdef Key first
+        cdef Position at
+        cdef Slot* slot
+        parse_key(key, &first)
+        self.seek(&first, &at)
+        at.index -= 1
+        while (slot := _next_dirty(self, &at)) is not NULL:
+            if slot.key.zone != first.zone or slot.key.first != first.first:
+                break
+            if slot.flags & UNSYNCED:
+                return True
+        return False
 
     def drop_committed(self):
         cdef Py_ssize_t at, kept = 0
@@ -313,6 +351,20 @@ cdef Item _item(const Slot* slot, bytes key):
     item.persistent, item.dirty = slot.flags & PERSISTENT, slot.flags & DIRTY
     item.is_complete = slot.flags & IS_COMPLETE
     return item
+
+
+cdef tuple _columns(ChangedItems items, int wanted):
+    """Return the keys, seqs, stored flags and values of the dirty items that have any of the `wanted` flags."""
+    cdef Position at = Position(0, -1)
+    cdef Slot* slot
+    cdef list keys = [], seqs = [], flags = [], values = []
+    while (slot := _next_dirty(items, &at)) is not NULL:
+        if slot.flags & wanted:
+            keys.append(sort_form(&slot.key))
+            seqs.append(slot.seq)
+            flags.append(1 if slot.flags & IS_DELETION else 0)
+            values.append(<bytes>slot.value)
+    return keys, seqs, flags, values
 
 
 cdef Slot* _first_dirty(ChangedItems items, const Key* key) noexcept:

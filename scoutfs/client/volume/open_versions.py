@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from operator import attrgetter
 
@@ -11,7 +11,9 @@ from scoutfs.files import versions
 from scoutfs.files.attributes import written_by
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.inode_item import InodeItem, read_inode_item
+from scoutfs.files.items import key_fields
 from scoutfs.files.store import CommitNeeded, VersionNotOpen, inode_request
+from scoutfs.format.keys import Zone
 from scoutfs.locks.ranges import LOCK_GROUP
 
 _DURABLE = attrgetter("size", "mode", "uid", "gid", "flags")
@@ -118,6 +120,12 @@ class OpenVersions:
             return False
         inode = read_inode_item(cache, ino, fmt_vers)
         return inode is not None and _DURABLE(inode) == opened.committed
+
+    def logged(self, keys: Iterable[bytes], fmt_vers: int) -> None:
+        """Note the items of a record in the intent log.  A crash may leave their inodes as logged, not as committed."""
+        for ino in {key_fields(key)[1] for key in keys if key[0] == Zone.FS} & self._opened.keys():
+            if not self.is_only_overwritten(ino, fmt_vers):
+                self._opened[ino].committed = None
 
     def idle(self, *, every: bool = False) -> list[int]:
         """Return the inodes whose data version is open but that were not overwritten since the last call.

@@ -17,10 +17,12 @@ from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.format.btree_build import LEAF_SPACE
 from scoutfs.format.btree_columns import Parent
+from scoutfs.format.intent_log import LogArea, Record, log_blocks
 from scoutfs.format.keys import Key, Zone
 from scoutfs.format.logs import LogTrees
 from scoutfs.format.srch import ENTRY_MAX_SIZE, SearchEntry
 from scoutfs.metadata.btree import Root, tree_of
+from scoutfs.metadata.intent_log import find_log
 from scoutfs.metadata.log_tree_writer import LogTreeWriter
 from scoutfs.metadata.writer import BlockWriter
 from scoutfs.storage.volume import Volume
@@ -89,7 +91,8 @@ class NodeTransaction:
         self._writer = writer
         self._volume = volume
         self._data = data
-        self._trees = LogTreeWriter(writer, parsed, volume.total_meta_blocks)
+        reserved = log_blocks(parsed.meta_avail.first_nr) if volume.has_intent_log else 0
+        self._trees = LogTreeWriter(writer, parsed, volume.total_meta_blocks, reserved)
         self.allocator = self._trees.allocator
         self.space = DataAllocator(data, volume.data.size // BLOCK_SIZE, self._trees.data_avail, self._trees.data_freed)
         self.seq: int = parsed.get_trans_seq
@@ -104,6 +107,8 @@ class NodeTransaction:
         self.may_overwrite = may_overwrite
         self._entries: list[SearchEntry] = []
         """Search entries that have not been appended to the srch log yet."""
+        self._logged_entries = 0
+        """Number of `_entries` that `take_record` has returned."""
         self._tree_leaves: int | None = None
         """Cached value of `_leaves`."""
         self._payload = b""
@@ -118,6 +123,25 @@ class NodeTransaction:
     def add_search_entry(self, entry: SearchEntry) -> None:
         """Queue an entry for the srch log, which indexes extended attributes by name."""
         self._entries.append(entry)
+
+    def find_log(self) -> LogArea:
+        """Return the place of this transaction's intent log.  Raises DamagedBlock, DeviceError or NotCached."""
+        return find_log(self._writer, self._parsed)
+
+    def take_record(self, cache: ItemCache, items_max: int) -> Record | None:
+        """Return the changes since the last call, for the intent log, or None if they have more than `items_max` items.
+
+        A record without items is empty, and need not be written.  Does no I/O.
+        """
+        items = cache.take_unlogged(items_max)
+        if items is None:
+            return None
+        if not items.keys:
+            return Record(items, (), (), (), self.inodes)
+        entries = self._entries[self._logged_entries :]
+        self._logged_entries = len(self._entries)
+        allocated, freed = self.space.take_unlogged()
+        return Record(items, allocated, freed, entries, self.inodes)
 
     def blocks_left(self, cache: ItemCache) -> int:
         """Return the number of metadata blocks left for further operations; negative if a commit must come first.

@@ -22,6 +22,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.format.extent import Extent
 from scoutfs.format.logs import LogTrees
 from scoutfs.format.net import Command
+from scoutfs.host.waiting import Promptly
 from scoutfs.log import Log, RepeatFilter
 from scoutfs.metadata.writer import BlockWriter
 from scoutfs.storage.volume import Volume
@@ -129,6 +130,8 @@ class Transactions:
         """Dirty file data, which is written to the device before the transaction is committed."""
         self.reads = InflightReads()
         """File data reads in flight.  A commit waits for them, because it lets other nodes reuse freed blocks."""
+        self.logging = Promptly(trio.Lock())
+        """Lock that is held while a record of the intent log is in flight.  A commit waits for it."""
         self._volume = volume
         self._writer = writer
         self._cache = cache
@@ -342,6 +345,9 @@ class Transactions:
             self._opened = trio.Event()
             self._wanted = trio.Event()  # this commit satisfies all requests made so far
             self._count_shortage(transaction)
+        self._begin_step(f"commit of transaction {transaction.seq} is waiting for a write to the intent log")
+        async with self.logging:
+            pass  # the commit may hand the log's blocks to another node, which a late record would then overwrite
         self._begin_step(f"commit of transaction {transaction.seq} is waiting for a server")
         self._is_empty_commit = self._is_unchanged()
         self._is_empty_commit_waiting = self._is_empty_commit

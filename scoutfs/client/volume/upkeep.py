@@ -45,8 +45,8 @@ class Upkeep:
         return result
 
     def has_other_changes(self, ino: int) -> bool:
-        """Return True if an inode has uncommitted changes that are not upkeep."""
-        if not self._cache.is_inode_dirty(ino):
+        """Return True if an inode has unsynced changes that are not upkeep."""
+        if not self._cache.is_inode_unsynced(ino):
             return False
         if self._seq != self._cache.transaction_seq or ino not in self._states:
             return True

@@ -24,6 +24,7 @@ from scoutfs.client.volume.growth import Growth
 from scoutfs.client.volume.held_locks import Holding, KernelSide, OperationLocks, RevokedLock, is_in_lock_order
 from scoutfs.client.volume.ino_pools import BATCH, INO_MAX, InoPools
 from scoutfs.client.volume.inodes import OpenInodes
+from scoutfs.client.volume.intent_log import IntentLog
 from scoutfs.client.volume.item_cache import ItemCache, RootsNeeded
 from scoutfs.client.volume.last_commit import commit_for_the_last_time
 from scoutfs.client.volume.lock_client import Downgrade, Holder
@@ -162,6 +163,9 @@ class VolumeClient:
         self.dirty_data = self.transactions.data
         self.reads = self.transactions.reads
         self._writeback = Writeback(self.dirty_data, log)
+        self.intent_log = IntentLog(
+            volume, self.transactions, self._cache, self._versions, self._mutex, self._writeback, log
+        )
         self.quotas = NodeQuotas(time.monotonic)
         self.recounts = Recounts(
             volume, self.transactions, self._mutex, partial(self.finish_deletions, DELETION_TIMEOUT)
@@ -392,13 +396,19 @@ class VolumeClient:
         if ino is None or self._cache.is_inode_dirty(ino):
             await self.transactions.sync()
 
+    async def fsync(self, ino: int) -> None:
+        """Make an inode's changes durable, and all earlier ones, like fsync(2).  A record may replace the commit."""
+        self._locking.check_alive()
+        if self._cache.is_inode_unsynced(ino) and not await self.intent_log.sync():
+            await self.sync(ino)
+
     async def sync_data(self, ino: int) -> None:
         """Make a file's data durable, like fdatasync(2).  No commit is needed if it was only overwritten in place."""
         self._locking.check_alive()
         flush_is_enough = self.transactions.is_open and self._versions.is_only_overwritten(ino, self.fmt_vers)
         if flush_is_enough and await self._writeback.sync():
             return
-        await self.sync(ino)
+        await self.fsync(ino)
 
     async def with_durable_version(self, inode: InodeItem) -> InodeItem:
         """Close a file's data version if it is open, commit the file's changes, and return the up-to-date inode.
@@ -430,19 +440,18 @@ class VolumeClient:
             await self.worker.finish_deletions(timeout)
 
     def unsynced_inodes(self) -> set[int]:
-        """Return the inodes that have uncommitted changes made by programs, as opposed to mere upkeep."""
-        firsts = (key_fields(start)[1] for start in self._cache.dirty_locks() if start[0] == Zone.FS)
-        inos = (ino for first in firsts for ino in range(first, first + LOCK_GROUP))
+        """Return the inodes whose changes by programs, as opposed to mere upkeep, a fence would discard."""
+        inos = {key_fields(key)[1] for key in self._cache.unsynced_items().keys if key[0] == Zone.FS}
         return set(filter(self.upkeep.has_other_changes, inos))
 
     def unsynced_links(self) -> list[Link]:
-        """Return the directory entries that were created but are not committed yet."""
-        changed = self._cache.dirty_items(0)[0]
+        """Return the new directory entries that a fence would discard."""
+        changed = self._cache.unsynced_items()
         return list(links_among(zip(changed.keys, changed.values)))
 
     def has_unsynced_quota_rules(self) -> bool:
-        """Return True if the quota rules have uncommitted changes, which `unsynced_inodes` does not cover."""
-        return self._cache.is_dirty(QUOTA_LOCK.start)
+        """Return True if a fence would discard changes of the quota rules, which `unsynced_inodes` does not cover."""
+        return any(key[0] == Zone.QUOTA for key in self._cache.unsynced_items().keys)
 
     async def commit(self) -> None:
         """Commit even if nothing has changed.  An old open transaction holds back the index listings of all nodes."""
@@ -540,11 +549,12 @@ class VolumeClient:
     # -- start and end ---------------------------------------------------------------------------------------------
 
     async def serve(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run the lock, transaction and write-back tasks until cancelled.  `Client.run` must run concurrently."""
+        """Run the tasks for locks, commits and writes until cancelled.  `Client.run` must run concurrently."""
         async with trio.open_nursery() as nursery:
             self._locking.background = nursery
             nursery.start_soon(self.transactions.run)
             nursery.start_soon(self._writeback.run)
+            nursery.start_soon(self.intent_log.run)
             task_status.started()
             await trio.sleep_forever()  # a node whose farewell is delayed must still be able to release locks
 
@@ -638,6 +648,7 @@ class VolumeClient:
         error = NodeEnded(self.client.lease.ended)
         self.transactions.fail(error)
         self._writeback.stop(error)
+        self.intent_log.stop()
         self._locking.abandon()
 
     def answered(self, response: Response) -> None:

@@ -25,8 +25,8 @@ RETRY_PAUSE = 2.0
 """Seconds between a failed write or flush and its retry."""
 
 
-class _Sync:
-    """One write-and-flush cycle, shared by all tasks that called `Writeback.sync` since the previous one started."""
+class SharedSync:
+    """One cycle of writes to stable storage, shared by all tasks that asked for it since the previous one started."""
 
     def __init__(self) -> None:
         self.wanted = trio.Event()
@@ -47,7 +47,7 @@ class Writeback:
         self._flushed = trio.Event()
         """Event that is set whenever no background flush is in progress."""
         self._flushed.set()
-        self._next_sync = _Sync()
+        self._next_sync = SharedSync()
         self._is_running = False
         """True while `run` is active, and so will wait for a durable write before the node ends."""
         self._stopped: ScoutfsError | None = None
@@ -127,7 +127,7 @@ class Writeback:
         while True:
             await self._next_sync.wanted.wait()
             sync = self._next_sync
-            self._next_sync = _Sync()
+            self._next_sync = SharedSync()
             try:
                 with suppress(DeviceError):
                     sync.has_succeeded = await self._data.make_stable()

@@ -80,7 +80,7 @@ def clear_in_block(batch: WriteBatch, inode: InodeItem, start: int, end: int, ca
 
     The old data may have been synced, so it must survive if this transaction never commits.  The block is therefore
     copied on write, even if the bytes are already zero, because a later append would overwrite them.  It is modified in
-    place only if this transaction allocated it or no block is free.
+    place only if it was allocated after the last sync, or no block is free.
 
     Call this after `written_by`.  Raises DeviceError, the errors of `check_overwrite`, and errors from reading items.
     """
