@@ -45,6 +45,7 @@ class Write:
     ended: infinite while the call is running
     has_succeeded: False if the call has failed or is running; it may have taken effect nevertheless
     durable_since: time at which a sync of it has returned
+    committed_since: time by which it was certainly committed, which an fsync need not do on a volume with intent logs
     is_store: True for a store to a mapping.  As on ext4, it is lost if the device fails its write-back.
     """
 
@@ -54,6 +55,7 @@ class Write:
     ended: float = math.inf
     has_succeeded: bool = False
     durable_since: float = math.inf
+    committed_since: float = math.inf
     is_store: bool = False
 
     def __str__(self) -> str:
@@ -68,7 +70,7 @@ class Write:
     def must_be_seen(self, reader: NodeHistory, started: float) -> bool:
         """Return True if a read that has begun at a time must return this write, or a later one."""
         if reader.is_read_only:
-            return self.durable_since + READ_ONLY_DELAY < started or self.node is None
+            return self.committed_since + READ_ONLY_DELAY < started or self.node is None
         if not self.has_succeeded or self.ended >= started:
             return False
         if self.is_durable:
@@ -128,10 +130,19 @@ class Model:
         write.has_succeeded = True
         return write
 
-    def synced(self, writes: Iterable[Write]) -> None:
+    def synced(self, writes: Iterable[Write], *, is_syncfs: bool = False) -> None:
         """Record that a sync of these writes has succeeded, even if it ran on a later node."""
         for write in writes:
             write.durable_since = min(write.durable_since, self._world.now)
+            if not self._world.has_intent_log or (is_syncfs and not write.node.may_have_lost_changes):
+                write.committed_since = min(write.committed_since, self._world.now)
+
+    def all_committed(self) -> None:
+        """Record that every synced write has been committed."""
+        for register in self.registers.values():
+            for write in register.writes:
+                if write.is_durable:
+                    write.committed_since = min(write.committed_since, self._world.now)
 
     def read(self, key: Any, is_returned: Callable[[Any], bool], node: NodeHistory, started: float, seen: Any) -> None:
         """Judge a read that ends now.

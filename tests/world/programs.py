@@ -313,7 +313,8 @@ class Program:
                 raise
             self._unsynced.clear()
             return
-        self._model.synced(write for covered_by, write in self._unsynced if path in (None, covered_by))
+        writes = [write for covered_by, write in self._unsynced if path in (None, covered_by)]
+        self._model.synced(writes, is_syncfs=path is None)
         self._unsynced = [entry for entry in self._unsynced if not entry[1].is_durable]
 
     # -- helpers -------------------------------------------------------------------------------------------------------

@@ -14,10 +14,16 @@ KINDS = (ArchiveSearch, Search, Search, ModuleSearch, ArchiveSearch, Search, Sea
 """Kinds by the last digit of the seed."""
 
 
+def has_intent_log(seed: int) -> bool:
+    """Return True if the volume of a seed has intent logs: every other ten, but none with the kernel module."""
+    return seed // len(KINDS) % 2 == 1 and KINDS[seed % len(KINDS)] is not ModuleSearch
+
+
 def search(world: World) -> Counter[str]:
     """Run one search in a world; return the numbers of faults and commands by kind."""
     kind = KINDS[world.scheduler.seed % len(KINDS)]
-    world.note(kind.__name__)
+    world.has_intent_log = has_intent_log(world.scheduler.seed)
+    world.note(f"{kind.__name__}, with intent logs" if world.has_intent_log else kind.__name__)
     if kind is ArchiveSearch:
         return ArchiveSearch(world).run(archive_search.DURATION)
     return kind(world).run()
