@@ -31,15 +31,23 @@ def find_log(writer: BlockWriter, trees: Any) -> LogArea:
     return LogArea(writer.fsid, trees.rid, trees.get_trans_seq, head.ref.seq, blknos)
 
 
-def read_log(device: Device, area: LogArea) -> ParsedLog:
-    """Read and decode a log.  A block that cannot be read counts as damage, because it may hold records."""
+def read_log(device: Device, area: LogArea, *, is_strict: bool = False) -> ParsedLog:
+    """Read and decode a log.  A block that cannot be read counts as damage, because it may hold records.
+
+    is_strict: raise DeviceError or DamagedBlock instead of returning a damaged log
+    """
     blocks = []
     for blkno in area.blknos:
         try:
             blocks.append(device.read(blkno * LARGE_BLOCK_SIZE, LARGE_BLOCK_SIZE))
         except DeviceError as error:
+            if is_strict:
+                raise
             return ParsedLog(parse_log(area, b"".join(blocks)).records, str(error))
-    return parse_log(area, b"".join(blocks))
+    log = parse_log(area, b"".join(blocks))
+    if log.damage and is_strict:
+        raise DamagedBlock(f"{device.path}: {log.damage}")
+    return log
 
 
 def prepare_commit(

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 from scoutfs.format.logs import LogTrees
-from scoutfs.metadata.blocks import DamagedBlock
 from scoutfs.metadata.intent_log import find_log, prepare_commit, read_log
 from scoutfs.server.trees.log_trees import (
     commit_transaction,
@@ -28,10 +27,8 @@ def replay(volume: ServerVolume, rid: int, *, accepts_loss: bool = False) -> int
     trees = _open_trees(volume, rid)
     if trees is None:
         return 0
-    device = volume.writer.reader.device
-    records, damage = read_log(device, find_log(volume.writer, trees))
-    if damage and not accepts_loss:
-        raise DamagedBlock(f"{device.path}: {damage.removeprefix(f'{device.path}: ')}")
+    area = find_log(volume.writer, trees)
+    records = read_log(volume.writer.reader.device, area, is_strict=not accepts_loss).records
     if records:
         payload = prepare_commit(volume.writer, trees, records, volume.total_meta_blocks, volume.total_data_blocks)
         commit_transaction(volume, rid, LogTrees.parse(payload))
