@@ -108,6 +108,17 @@ def test_opening_with_a_rotation_of_the_worked_example() -> None:
     assert allocator.remaining_freed == 8184
 
 
+def test_reserved_entries_are_not_allocated_and_stay_last() -> None:
+    device = Device(TOTAL * LARGE_BLOCK_SIZE)
+    writer = device.writer()
+    allocator = ListAllocator(writer, put_list(device, 9000, [90, 91, 70, 60, 50, 41, 40]), NO_LIST, TOTAL, reserved=2)
+    assert (allocator.room, allocator.remaining_avail) == (5, 5)
+    assert allocator.exchange(3) == [50, 60, 70]
+    with pytest.raises(NoBlocks):
+        allocator.exchange(1)
+    assert stored(device, allocator.avail, writer) == [[41, 40]]
+
+
 def test_blocks_are_allocated_in_device_order() -> None:
     device = Device(TOTAL * LARGE_BLOCK_SIZE)
     avail = put_list(device, 9000, [50, 40, 70, 30, 60])

@@ -213,6 +213,21 @@ def test_locks_of_a_leaving_client_are_granted_to_others() -> None:
     assert list(driver.server.entries()) == []
 
 
+@pytest.mark.parametrize("is_revoked", [False, True])
+@pytest.mark.parametrize(("held", "is_kept"), [(READ, False), (WRITE, True), (WRITE_ONLY, True)])
+def test_a_client_with_an_unreplayed_log_keeps_its_write_locks(held: LockMode, is_kept: bool, is_revoked: bool) -> None:
+    driver = Driver()
+    driver.ask(A, held)
+    if is_revoked:
+        driver.ask(B, WRITE)
+    driver.server.leave(A, keeps_write_locks=True)
+    if not is_revoked:
+        driver.ask(B, WRITE)
+    assert driver.lists()["granted"] == ([] if is_kept else [(B, WRITE)])
+    driver.server.leave(A)
+    assert driver.lists()["granted"] == [(B, WRITE)]
+
+
 def test_lock_status_line_format() -> None:
     """Spec 05 §3.4."""
     driver = Driver()

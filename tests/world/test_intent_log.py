@@ -8,6 +8,8 @@ from __future__ import annotations
 import errno
 import os
 import stat
+from functools import partial
+from typing import Any
 
 import pytest
 import trio
@@ -20,6 +22,10 @@ from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.format import intent_log as log_format
 from scoutfs.format.intent_log import LogArea
+from scoutfs.server.trees import replay as replay_module
+from scoutfs.server.trees.items import Declined
+from scoutfs.server.trees.log_trees import commit_transaction, newest
+from scoutfs.server.trees.replay import replay
 from scoutfs.server.trees.replay_view import replay_in_memory
 from scoutfs.storage.volume import Volume, read_super_block
 from tests.mount.requests import Failed
@@ -59,6 +65,10 @@ def append(calls: SystemCalls, path: str, data: bytes) -> None:
     with calls.opened(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT) as file:
         calls.write(file, 0, data)
         calls.fsync(file)
+
+
+def discard(leader: Machine, rid: str, word: bytes = b"discard\n") -> None:
+    leader.run(SystemCalls.write_file, f".scoutfs/fence/{rid}/intent_log", word)
 
 
 def after_a_crash(world: World) -> Filesystem:
@@ -328,6 +338,51 @@ def test_a_waiting_reader_gets_what_a_lost_node_had_synced(world: World, fails: 
 
 
 @simulated
+def test_the_commit_of_a_replayed_transaction_is_refused(world: World) -> None:
+    """The node could resend it to the next server, which must not take it for a repetition."""
+    leader, host = started(world)
+    host.run(append, "log", b"a")
+    rid = host.inside.client.rid
+    host.freeze()
+    server = leader.server
+    resent = server.call(server.commits.change, partial(newest, rid=rid))
+    for expected in (1, 0):
+        assert server.call(server.commits.change, partial(replay, rid=rid)) == expected
+    with pytest.raises(Declined):
+        server.call(server.commits.change, partial(commit_transaction, rid=rid, committed=resent))
+
+
+@simulated
+def test_a_leader_that_cannot_read_the_log_leaves_it_to_another(world: World) -> None:
+    leader, follower, reader, host = started(world, 3, 1)
+    crash_with_three_records(world, host)
+    read_log = replay_module.read_log
+
+    def fail_on_the_leader(*arguments: Any, **keywords: Any) -> Any:
+        if world.scheduler.current.process.machine is leader:
+            leader.adapter.failing.add((META, "read"))
+        return read_log(*arguments, **keywords)
+
+    replay_module.read_log = fail_on_the_leader
+    assert read(reader, "log", 120.0) == b"abc"
+    assert count_in_logs(REPLAYED, follower, reader) == 1
+
+
+@simulated
+def test_a_log_is_discarded_if_not_even_its_start_can_be_replayed(world: World) -> None:
+    leader, host = started(world)
+    avail = host.inside.files.transactions.current._parsed.data_avail.root.ref.blkno
+    rid = crash_with_three_records(world, host)
+    world.storage.images[META].write(avail << 16, bytes(4096))
+    leader.server.call(leader.server.commits.change, lambda volume: volume.writer.reader.cache.drop(avail))
+    reader = leader.start(SystemCalls.listdir, "")
+    world.await_log(leader, NOT_REPLAYED)
+    discard(leader, rid)
+    assert reader.result(DEADLINE) == []
+    assert count_in_logs("except for its first 0 records", leader) == 1
+
+
+@simulated
 def test_a_replay_works_on_a_full_volume(world: World) -> None:
     world.has_intent_log = True
     leader, host = world.start(1, 1, data_blocks=1 << 12)
@@ -369,10 +424,6 @@ def test_a_damaged_last_record_is_the_end_of_the_log(world: World) -> None:
     leader, host = started(world)
     crash_with_three_records(world, host, damaged=2)
     assert read(leader, "log", 60.0) == b"ab"
-
-
-def discard(leader: Machine, rid: str, word: bytes = b"discard\n") -> None:
-    leader.run(SystemCalls.write_file, f".scoutfs/fence/{rid}/intent_log", word)
 
 
 @simulated

@@ -65,7 +65,10 @@ class ChangedItems:
         self._keys = _SortedKeys([])
         self._dirty = defaultdict[bytes, set[bytes]](set)
         """Keys of the dirty items by lock."""
-        """Numbers of dirty items by the first `INODE_END` bytes of their keys."""
+        self._unlogged: set[bytes] = set()
+        """Keys of the items that were put since the last commit or call of `take_unlogged`."""
+        self._being_logged: set[bytes] = set()
+        """Keys that `take_unlogged` has returned since the last commit or call of `mark_logged`."""
 
     def __len__(self) -> int:
         return len(self._items)
@@ -113,11 +116,14 @@ class ChangedItems:
         item.value, item.seq, item.persistent = value, seq, persistent
         item.is_deletion, item.is_delta = is_deletion, is_delta
         item.is_complete |= is_new_inode
+        self._unlogged.add(key)
 
     def drop(self, key: bytes) -> None:
         """Drop an item without a deletion item.  Raises KeyError if there is none."""
         item = self._items.pop(key)
         self._keys.remove(key)
+        self._unlogged.discard(key)
+        self._being_logged.discard(key)
         if item.dirty:
             self.dirty_count -= 1
             self.dirty_bytes -= ITEM_OVERHEAD + len(item.value)
@@ -164,7 +170,37 @@ class ChangedItems:
                 if item.is_delta:
                     self.drop(key)
         self._dirty.clear()
+        self._unlogged.clear()
+        self._being_logged.clear()
         self.dirty_count = self.dirty_bytes = 0
+
+    def take_unlogged(self, limit: int) -> Columns | None:
+        """Return the items for a record of the intent log, or None if there are more than `limit`."""
+        if len(self._unlogged) > limit:
+            return None
+        taken, self._unlogged = self._unlogged, set()
+        self._being_logged |= taken
+        for key in taken:
+            self._items[key].persistent = True
+        return self._columns(taken)
+
+    def mark_logged(self) -> None:
+        """Record that the items from `take_unlogged` are durable."""
+        self._being_logged.clear()
+
+    def unsynced_items(self) -> Columns:
+        """Return the items that are neither committed nor durable in the intent log."""
+        return self._columns(self._unlogged | self._being_logged)
+
+    def is_inode_unsynced(self, key: bytes) -> bool:
+        """Return True if the inode that a key belongs to has unsynced items from that key on."""
+        unsynced = (each for keys in (self._unlogged, self._being_logged) for each in keys)
+        return any(each >= key and each[:INODE_END] == key[:INODE_END] for each in unsynced)
+
+    def _columns(self, keys: set[bytes]) -> Columns:
+        items = [self._items[key] for key in sorted(keys)]
+        flags = [int(item.is_deletion) for item in items]
+        return sorted(keys), [item.seq for item in items], flags, [item.value for item in items]
 
     def drop_committed(self) -> None:
         """Drop all items that are not dirty."""

@@ -64,7 +64,11 @@ def test_random_changes_have_the_same_effect(seed: int) -> None:
                 commit = ("mark_committed", log, set(following))
                 both(*chance.choice((commit, commit, commit, ("drop_committed",), ("drop_under", lock))))
                 assert list(contents(compiled).items()) == sorted(contents(reference).items())
+            if chance.random() < 0.05:
+                both(*chance.choice((("take_unlogged", chance.randrange(60)), ("mark_logged",))))
+                both("unsynced_items")
             key, lock = random_key(chance)
+            both("is_inode_unsynced", key)
             for question in (("is_dirty", lock), ("is_inode_dirty", key), ("is_complete", key), ("__len__",)):
                 both(*question)
             assert (compiled.dirty_count, compiled.dirty_bytes) == (reference.dirty_count, reference.dirty_bytes)

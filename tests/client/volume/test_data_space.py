@@ -53,7 +53,17 @@ def test_every_block_is_in_one_place(seed: int) -> None:
     rng = random.Random(seed)
     world = World((64, 5000), (6000, 300), (7000, 9000))
     everything, used, let_go = blocks(world.avail), set[int](), set[int]()
+    logged_used, logged_freed = set[int](), set[int]()
     for _ in range(300):
+        if rng.random() < 0.1:
+            for logged, extents in zip((logged_used, logged_freed), world.space.take_unlogged()):
+                new = {block for extent in extents for block in range(extent.start, extent.last + 1)}
+                assert new.isdisjoint(logged)
+                logged |= new
+            assert (logged_used, logged_freed) == (used | let_go, let_go)
+        if used:
+            block = rng.choice(tuple(used))
+            assert world.space.is_new(block, 1) == (block not in logged_used)
         if rng.random() < 0.6:
             taken: list[tuple[int, int]] = []
             with suppress(CommitNeeded):
