@@ -121,7 +121,7 @@ def _up(args: argparse.Namespace) -> int:
             )
             undo.callback(_clean_up, new)
             try:
-                new.create(args.data_size)
+                new.create(args.data_size, has_intent_log=args.intent_log)
             except ScoutfsError as error:
                 if not separate or args.isolated:
                     raise
@@ -236,7 +236,8 @@ def _terminated_by_exception() -> Iterator[None]:
 def _parser() -> CommandParser:
     parser = CommandParser(
         prog="scoutfs cluster",
-        usage="scoutfs cluster up [--isolated | --one-host] [--ipv6] [--clients N] [-o OPTIONS] [--json] N DIR\n"
+        usage="scoutfs cluster up [--isolated | --one-host] [--ipv6] [--clients N] [--intent-log]\n"
+        "                          [-o OPTIONS] [--json] N DIR\n"
         "       scoutfs cluster add|status [--json] DIR\n"
         "       scoutfs cluster run DIR N PROGRAM [ARGUMENT...]\n"
         f"       scoutfs cluster {'|'.join(_ACTIONS)} DIR N...\n"
@@ -255,6 +256,7 @@ def _parser() -> CommandParser:
             hosts.add_argument("--isolated", action="store_true", help="fail if separate hosts are not possible")
             hosts.add_argument("--one-host", action="store_true", help="put all members on this host")
             action.add_argument("--ipv6", action="store_true", help="give the members IPv6 addresses")
+            action.add_argument("--intent-log", action="store_true", help="create the volume with intent logs")
             action.add_argument(
                 "--clients", metavar="N", type=_clients, default=0, help="add N nodes that have no quorum slot"
             )

@@ -147,10 +147,10 @@ class LocalCluster:
             return {host.nr: slot for host in hosts for slot in present if slot[1].address == host.address}
         return {nr: slot for nr, address in self._first_slots.items() for slot in present if slot[1] == address}
 
-    def create(self, data_size: int = IMAGE_SIZE) -> None:
+    def create(self, data_size: int = IMAGE_SIZE, *, has_intent_log: bool = False) -> None:
         """Create the volume, with `data_size` bytes of data space, and any simulated hosts.  Raises ScoutfsError."""
         with reported(self.directory):
-            make_volume(self.meta_image, self.data_image, self._first_slots, data_size)
+            make_volume(self.meta_image, self.data_image, self._first_slots, data_size, has_intent_log=has_intent_log)
             if self.separate:
                 self.separate.create([self.meta_image, self.data_image])
 
@@ -334,7 +334,12 @@ class LocalCluster:
 
 
 def make_volume(
-    meta_image: Path, data_image: Path, slots: Mapping[int, SlotAddress], data_size: int = IMAGE_SIZE
+    meta_image: Path,
+    data_image: Path,
+    slots: Mapping[int, SlotAddress],
+    data_size: int = IMAGE_SIZE,
+    *,
+    has_intent_log: bool = False,
 ) -> None:
     """Create a volume in two new sparse files.  Raises ScoutfsError or OSError."""
     for image in (meta_image, data_image):
@@ -348,6 +353,7 @@ def make_volume(
         meta_blocks=IMAGE_SIZE // LARGE_BLOCK_SIZE,
         data_blocks=data_size // SMALL_BLOCK_SIZE,
         slots=slots,
+        has_intent_log=has_intent_log,
     )
     with (
         Device.open(meta_image, writable=True, sharing=Sharing.EXCLUSIVE) as meta,

@@ -62,7 +62,10 @@ def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None) -> in
         old = read_meta_super(meta)
         identify_for_writing([meta])
         config = old.quorum_config
-        if belong and (obstacle := module_obstacle(config.slots, uses_reservations=old.uses_reservations)):
+        obstacle = module_obstacle(
+            config.slots, uses_reservations=old.uses_reservations, has_intent_log=old.has_intent_log
+        )
+        if belong and obstacle:
             raise ScoutfsError(f"{meta.path}: {obstacle}", errno.EINVAL)
 
         def is_dead(fsid: int, rid: int) -> bool:
@@ -85,10 +88,12 @@ def _parser() -> CommandParser:
     return parser
 
 
-def module_obstacle(slots: Mapping[int, SlotAddress], *, uses_reservations: bool) -> str:
+def module_obstacle(slots: Mapping[int, SlotAddress], *, uses_reservations: bool, has_intent_log: bool = False) -> str:
     """Return why the kernel module could not mount a volume with these settings, or "" if it could."""
     if uses_reservations:
         return "the kernel module cannot use persistent reservations: choose the fencing method daemon"
+    if has_intent_log:
+        return "the kernel module cannot replay an intent log, and would lose synced changes: do without the intent log"
     if any(":" in slot.address for slot in slots.values()):
         return "the kernel module cannot use IPv6: give the quorum slots IPv4 addresses"
     return ""

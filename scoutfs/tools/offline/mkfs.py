@@ -74,6 +74,7 @@ _OPTIONS = (
     Option("root-owner", takes_value=True),
     Option("fencing", takes_value=True),
     Option("kernel-hosts"),
+    Option("intent-log"),
     Option("quiet", "q"),
     Option("json"),
     Option("version"),
@@ -106,6 +107,8 @@ As in the other commands, two devices can also be given as -m META-DEVICE DATA-D
                                      reservations if they work
       --kernel-hosts                 hosts with the kernel module will mount the volume too; implies
                                      --fencing daemon
+      --intent-log                   make fsync faster with a log for each node; the kernel module and
+                                     version 0.2.0 of this program then refuse the volume
   -q, --quiet                        print only errors and warnings
       --json                         print the result as JSON
   -h, --help                         print this help
@@ -139,6 +142,7 @@ class _Request:
     root_owner: tuple[int, int] | None = None
     fencing: str = AUTO
     kernel_hosts: bool = False
+    intent_log: bool = False
     quiet: bool = False
     json: bool = False
 
@@ -179,7 +183,9 @@ def _parse(arguments: Sequence[str], program: str) -> _Request:
     if request.metadata_size and len(request.paths) == 2:
         raise UsageError("--metadata-size is only valid for a volume on one device")
     if request.kernel_hosts:
-        obstacle = module_obstacle(request.slots, uses_reservations=request.fencing == RESERVATIONS)
+        obstacle = module_obstacle(
+            request.slots, uses_reservations=request.fencing == RESERVATIONS, has_intent_log=request.intent_log
+        )
         if obstacle:
             raise UsageError(obstacle)
         request.fencing = DAEMON
@@ -214,6 +220,8 @@ def _take(request: _Request, name: str, value: str, program: str) -> None:
             request.fencing = value
         case "kernel-hosts":
             request.kernel_hosts = True
+        case "intent-log":
+            request.intent_log = True
         case "quiet":
             request.quiet = True
         case "json":
@@ -247,14 +255,17 @@ def _rounded(value: str, what: str, unit: int) -> int:
     return rounded
 
 
-def _size_warnings(meta_size: int, members: int) -> list[str]:
-    """Return a warning if the metadata is too small for our server, or for the kernel module's with `members` nodes."""
+def _size_warnings(meta_size: int, members: int, *, admits_module: bool) -> list[str]:
+    """Return a warning if the metadata is too small for our server, or for the kernel module's with `members` nodes.
+
+    admits_module: False if the kernel module will refuse the volume, so that its needs do not matter
+    """
     prefix = f"warning: {size_text(meta_size)} of metadata is"
     kernel_min = size_text(KERNEL_META_SIZE_MIN)
     if meta_size < SERVER_META_SIZE_MIN:
-        needed = f"{size_text(SERVER_META_SIZE_MIN)}, the kernel module about {kernel_min}"
-        return [f"{prefix} too small: user-space servers need {needed}"]
-    if meta_size < KERNEL_META_SIZE_MIN + (members - 1) * KERNEL_META_SIZE_PER_MOUNT:
+        module = f", the kernel module about {kernel_min}" if admits_module else ""
+        return [f"{prefix} too small: user-space servers need {size_text(SERVER_META_SIZE_MIN)}{module}"]
+    if admits_module and meta_size < KERNEL_META_SIZE_MIN + (members - 1) * KERNEL_META_SIZE_PER_MOUNT:
         needed = f"about {kernel_min} and {size_text(KERNEL_META_SIZE_PER_MOUNT)} more for each node after the first"
         text = f"too small for the kernel module, which needs {needed}"
         return [f"{prefix} {text}: with less, every create fails with ENOSPC"]
@@ -273,7 +284,7 @@ def _make(request: _Request, io: SystemIO, environment: Mapping[str, str]) -> No
         data_size = _usable_size("data", data.size, request.data_limit, DATA_BLOCKS_MIN * SMALL_BLOCK_SIZE, request)
         data_blocks = data_size // SMALL_BLOCK_SIZE
         _check_zone(request.zone_blocks, data_blocks)
-        warnings += _size_warnings(meta_size, len(request.slots))
+        warnings += _size_warnings(meta_size, len(request.slots), admits_module=not request.intent_log)
         warnings += slot_warnings(request.slots)
         if request.root_owner is None and os.geteuid():
             text = "only root can write to this volume: to own its root directory, use --root-owner"
@@ -297,6 +308,7 @@ def _make(request: _Request, io: SystemIO, environment: Mapping[str, str]) -> No
             request.root_owner or (0, 0),
             method == RESERVATIONS,
             request.kernel_hosts,
+            request.intent_log,
         )
         write_volume(meta, data, new)
         if request.force:
@@ -445,6 +457,7 @@ def _summary(new: NewVolume, meta: Device, data: Device) -> str:
             f"  fsid:                   {new.fsid:x}",
             f"  uuid:                   {uuid.UUID(bytes=new.uuid)}",
             f"  format version:         {new.fmt_vers}",
+            *(["  intent log:             on"] if new.has_intent_log else []),
             f"  64KB metadata blocks:   {_blocks(new.meta_blocks, LARGE_BLOCK_SIZE)}",
             f"  4KB data blocks:        {_blocks(new.data_blocks, SMALL_BLOCK_SIZE)}",
             f"  quorum config version:  {new.quorum_config.version}",
@@ -469,6 +482,7 @@ def _as_json(new: NewVolume, meta: Device, data: Device) -> dict[str, Any]:
         "data_alloc_zone_blocks": new.zone_blocks,
         "fencing": RESERVATIONS if new.uses_reservations else DAEMON,
         "kernel_hosts": new.has_kernel_hosts,
+        "intent_log": new.has_intent_log,
         "quorum_config_version": new.quorum_config.version,
         "slots": [{"slot": nr} | json_address(address) for nr, address in sorted(new.slots.items())],
     }

@@ -405,6 +405,7 @@ def test_json(capsys):
         "data_alloc_zone_blocks": 0,
         "fencing": "daemon",
         "kernel_hosts": False,
+        "intent_log": False,
         "quorum_config_version": 1,
         "slots": [
             {"slot": 0, "address": "127.0.0.1", "port": 12345},
