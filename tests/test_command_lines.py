@@ -139,6 +139,7 @@ def test_all_commands_take_two_devices_in_the_same_way(tmp_path: Path, monkeypat
         f"change-quorum-config --offline -Q {SLOT} {{}}",
         "change-fencing daemon {}",
         "change-kernel-hosts no {}",
+        "change-intent-log on {}",
         "fsck -n {}",
         "trim -m 1M {} -n",
         "print {}",

@@ -71,6 +71,7 @@ MOUNT_OR_DEVICE = [
 NEED_A_DEVICE = [
     "change-fencing daemon {}",
     "change-format-version --offline {}",
+    "change-intent-log on {}",
     "change-kernel-hosts no {}",
     f"change-quorum-config --offline -Q {SLOT} {{}}",
     "check-fencing {}",

@@ -54,13 +54,15 @@ GROUPS: Mapping[str, tuple[Subcommand, ...]] = MappingProxyType(
             ),
             Subcommand("offline.change_quorum_config", "replace all quorum slots of a volume", devices="META"),
             Subcommand(
-                "offline.change_format_version",
-                "upgrade the format version of an unmounted volume",
-                devices="META DATA",
-            ),
-            Subcommand(
                 "offline.check_fencing",
                 "test from two hosts whether devices support fencing by persistent reservations",
+                devices="META DATA",
+            ),
+        ),
+        "Reconfigure an unmounted volume": (
+            Subcommand(
+                "offline.change_format_version",
+                "upgrade the format version of an unmounted volume",
                 devices="META DATA",
             ),
             Subcommand(
@@ -71,6 +73,11 @@ GROUPS: Mapping[str, tuple[Subcommand, ...]] = MappingProxyType(
             Subcommand(
                 "offline.change_kernel_hosts",
                 "record whether hosts running the kernel module share a volume",
+                devices="META",
+            ),
+            Subcommand(
+                "offline.change_intent_log",
+                "turn the intent log of an unmounted volume on or off, for a faster fsync",
                 devices="META",
             ),
             Subcommand(

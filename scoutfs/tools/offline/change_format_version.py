@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 
 from scoutfs.errors import ScoutfsError, UsageError
-from scoutfs.format.superblock import EXCLUDES_MODULE, FORMAT_VERSION_MAX
+from scoutfs.format.superblock import FORMAT_VERSION_MAX, VERSION_BITS
 from scoutfs.storage import Device, DeviceError, SystemIO
 from scoutfs.storage.volume import SUPER_OFFSET
 from scoutfs.tools.arguments import Option, Refusal, scan_names
@@ -135,7 +135,7 @@ def _change(meta: Device, data: Device, wanted: int, is_dead: IsDead) -> None:
     for device, super_block in ((meta, meta_super), (data, data_super)):
         if super_block.fmt_vers == wanted:
             continue
-        fmt_vers = wanted | (super_block.raw.fmt_vers & EXCLUDES_MODULE)
+        fmt_vers = wanted | (super_block.raw.fmt_vers & VERSION_BITS)
         try:
             device.write(SUPER_OFFSET, changed_super(super_block, {"fmt_vers": fmt_vers}), durable=True)
         except DeviceError as error:

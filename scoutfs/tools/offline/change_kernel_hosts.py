@@ -13,20 +13,21 @@ from types import MappingProxyType
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import SMALL_BLOCK_SIZE
 from scoutfs.format.quorum import SlotAddress
-from scoutfs.format.superblock import EXCLUDES_MODULE, SuperBlock, SuperFlag
+from scoutfs.format.superblock import EXCLUDES_MODULE, INTENT_LOG, SuperBlock, SuperFlag
 from scoutfs.storage import Device, SystemIO, read_quorum_block
-from scoutfs.storage.confirmations import is_confirmed
 from scoutfs.storage.volume import QUORUM_OFFSET, SUPER_OFFSET
 from scoutfs.tools.offline.contents import identify_for_writing
 from scoutfs.tools.offline.super_blocks import (
     changed_super,
-    check_unused,
-    is_dead_here,
+    check_stopped,
     mark_members_stopped,
     open_device,
     read_meta_super,
 )
 from scoutfs.tools.parser import CommandParser
+
+MODULE_CANNOT_REPLAY = "the kernel module cannot replay an intent log, and would lose synced changes"
+"""The reason why a volume cannot have both kernel hosts and intent logs."""
 
 _DESCRIPTION = """\
 Record whether hosts running the kernel module share a volume, which must be unmounted.
@@ -52,6 +53,9 @@ _RESULTS = MappingProxyType(
         "never": "the kernel module refuses the volume now, and so does version 0.2.0 of this program",
     }
 )
+_NO_WITH_INTENT_LOG = (
+    "no hosts with the kernel module share the volume now, and the module refuses it while the intent log is on"
+)
 
 
 def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None) -> int:
@@ -62,22 +66,19 @@ def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None) -> in
         old = read_meta_super(meta)
         identify_for_writing([meta])
         config = old.quorum_config
-        obstacle = module_obstacle(
-            config.slots, uses_reservations=old.uses_reservations, has_intent_log=old.has_intent_log
-        )
-        if belong and obstacle:
+        if belong and old.has_intent_log:
+            remedy = "first run 'scoutfs change-intent-log off META-DEVICE'"
+            raise ScoutfsError(f"{meta.path}: {MODULE_CANNOT_REPLAY}: {remedy}", errno.EINVAL)
+        if belong and (obstacle := module_obstacle(config.slots, uses_reservations=old.uses_reservations)):
             raise ScoutfsError(f"{meta.path}: {obstacle}", errno.EINVAL)
-
-        def is_dead(fsid: int, rid: int) -> bool:
-            return is_dead_here(fsid, rid) or is_confirmed(meta, fsid, config, rid)
-
-        check_unused(meta, old, "change its hosts", is_dead)
+        check_stopped(meta, old, "change its hosts")
         if not belong:
             _forget_members(meta, old)
         flags = old.raw.flags & ~int(SuperFlag.KERNEL_HOSTS) | SuperFlag.KERNEL_HOSTS * belong
-        fmt_vers = old.fmt_vers | (EXCLUDES_MODULE if args.answer == "never" else 0)
+        fmt_vers = old.fmt_vers | (old.raw.fmt_vers & INTENT_LOG) | (EXCLUDES_MODULE if args.answer == "never" else 0)
         meta.write(SUPER_OFFSET, changed_super(old, {"flags": flags, "fmt_vers": fmt_vers}), durable=True)
-    print(f"{meta.path}: {_RESULTS[args.answer]}")
+    result = _NO_WITH_INTENT_LOG if args.answer == "no" and old.has_intent_log else _RESULTS[args.answer]
+    print(f"{meta.path}: {result}")
     return 0
 
 
@@ -88,12 +89,10 @@ def _parser() -> CommandParser:
     return parser
 
 
-def module_obstacle(slots: Mapping[int, SlotAddress], *, uses_reservations: bool, has_intent_log: bool = False) -> str:
+def module_obstacle(slots: Mapping[int, SlotAddress], *, uses_reservations: bool) -> str:
     """Return why the kernel module could not mount a volume with these settings, or "" if it could."""
     if uses_reservations:
         return "the kernel module cannot use persistent reservations: choose the fencing method daemon"
-    if has_intent_log:
-        return "the kernel module cannot replay an intent log, and would lose synced changes: do without the intent log"
     if any(":" in slot.address for slot in slots.values()):
         return "the kernel module cannot use IPv6: give the quorum slots IPv4 addresses"
     return ""

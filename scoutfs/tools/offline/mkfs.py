@@ -34,7 +34,7 @@ from scoutfs.tools.arguments import (
     version,
 )
 from scoutfs.tools.json_output import json_address, json_id, json_line, json_name
-from scoutfs.tools.offline.change_kernel_hosts import module_obstacle
+from scoutfs.tools.offline.change_kernel_hosts import MODULE_CANNOT_REPLAY, module_obstacle
 from scoutfs.tools.offline.contents import refuse_contents, running_node_warnings, wipe_signatures
 from scoutfs.tools.offline.fencing_method import AUTO, DAEMON, RESERVATIONS, choose_method
 from scoutfs.tools.offline.live_mounts import refuse_mounted
@@ -183,9 +183,9 @@ def _parse(arguments: Sequence[str], program: str) -> _Request:
     if request.metadata_size and len(request.paths) == 2:
         raise UsageError("--metadata-size is only valid for a volume on one device")
     if request.kernel_hosts:
-        obstacle = module_obstacle(
-            request.slots, uses_reservations=request.fencing == RESERVATIONS, has_intent_log=request.intent_log
-        )
+        if request.intent_log:
+            raise UsageError(f"{MODULE_CANNOT_REPLAY}: give either --kernel-hosts or --intent-log")
+        obstacle = module_obstacle(request.slots, uses_reservations=request.fencing == RESERVATIONS)
         if obstacle:
             raise UsageError(obstacle)
         request.fencing = DAEMON

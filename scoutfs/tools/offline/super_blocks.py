@@ -15,6 +15,7 @@ from scoutfs.format.quorum import Event, EventRecord, QuorumBlock
 from scoutfs.format.superblock import FORMAT_VERSION_MAX, FORMAT_VERSION_MIN, SuperBlock, SuperBlockStruct
 from scoutfs.quorum.leaders import greatest_fence, with_nodes_ended
 from scoutfs.storage import Device, DeviceError, Sharing, SystemIO, read_quorum_block
+from scoutfs.storage.confirmations import is_confirmed
 from scoutfs.storage.volume import QUORUM_OFFSET, SUPER_OFFSET
 from scoutfs.tools.arguments import parse_number, run_command
 from scoutfs.tools.offline.contents import has_super_block
@@ -156,6 +157,15 @@ def check_unused(device: Device, super_block: SuperBlock, purpose: str, is_dead:
         )
         raise ScoutfsError("\n".join(lines), errno.EBUSY)
     return {slot: block for slot, block in found.items() if isinstance(block, BlockError)}
+
+
+def check_stopped(device: Device, super_block: SuperBlock, purpose: str) -> dict[int, BlockError]:
+    """Call `check_unused`, and count a member as dead if this host proves it or `scoutfs confirm-dead` has named it."""
+
+    def is_dead(fsid: int, rid: int) -> bool:
+        return is_dead_here(fsid, rid) or is_confirmed(device, fsid, super_block.quorum_config, rid)
+
+    return check_unused(device, super_block, purpose, is_dead)
 
 
 def mark_members_stopped(device: Device, super_block: SuperBlock) -> None:

@@ -56,6 +56,7 @@ def fields(report: StatusReport) -> dict[str, Any]:
             "votes_needed": votes_needed(volume, leader),
             "quorum_config_version": volume.quorum.config.version,
             "change_in_progress": volume.quorum.change or None,
+            "intent_log": volume.has_intent_log,
             "log_trees": None if trees is None else trees.log_trees,
             "log_trees_to_merge": None if trees is None else trees.finalized,
             "merging": None if trees is None else trees.merging,
@@ -172,6 +173,8 @@ def _volume_lines(report: StatusReport) -> list[str]:
         trees = report.volume.trees
         merging = "; a merge is running" if trees.merging else ""
         rows.append(("Log trees", f"{trees.log_trees}, {trees.finalized} of them waiting for a merge{merging}"))
+    if report.volume is not None and report.volume.has_intent_log:
+        rows.append(("Intent log", "on"))
     if any(mount.view and mount.view.is_leader for mount in report.mounts):
         # Only the leader knows about pending fence requests.
         fences = [f"node {fence.rid:016x} at {fence.address}: {fence.state}" for fence in report.fences]

@@ -45,6 +45,7 @@ class VolumeState:
 
     dead: the rids of recorded members on this host whose processes are known to have exited
     trees: None if they were not read; if that is because of an error, `damage` describes it
+    has_intent_log: see `SuperBlock`; False if only the quorum was read
     """
 
     path: str
@@ -52,6 +53,7 @@ class VolumeState:
     dead: frozenset[int]
     trees: Trees | None
     damage: str = ""
+    has_intent_log: bool = False
 
 
 def identify(path: str) -> tuple[int, bool]:
@@ -80,6 +82,7 @@ def read_volume(path: str) -> VolumeState:
     """
     with Device.open(path) as device:
         quorum = read_overview(device)
+        has_intent_log = read_super_block(device).has_intent_log
         trees = None
         damage = ""
         try:
@@ -90,7 +93,8 @@ def read_volume(path: str) -> VolumeState:
     recorded = {slot.rid for slot in quorum.slots if slot.may_be_running} - {_NO_RID}
     if quorum.server is not None:
         recorded.add(quorum.server.rid)
-    return VolumeState(path, quorum, frozenset(rid for rid in recorded if fencer.look(rid).dead), trees, damage)
+    dead = frozenset(rid for rid in recorded if fencer.look(rid).dead)
+    return VolumeState(path, quorum, dead, trees, damage, has_intent_log)
 
 
 def _read_trees(device: Device) -> Trees:

@@ -33,6 +33,7 @@ COMMANDS = {
     "change-format-version": ["change-format-version", "--offline"],
     "change-quorum-config": ["change-quorum-config", "--offline", "-Q0,127.0.0.1,6001"],
     "change-kernel-hosts": ["change-kernel-hosts", "yes"],
+    "change-intent-log": ["change-intent-log", "on"],
     "prepare-empty-data-device": ["prepare-empty-data-device"],
     "prepare-empty-data-device -f": ["prepare-empty-data-device", "-f"],
 }
@@ -106,7 +107,7 @@ def _may_write(command: str, paths: tuple[str, ...]) -> set[str]:
             return metas if sorted(names) == ["A.data", "A.meta"] else set()
         case "change-format-version":
             return set(paths) if names in VOLUMES else set()
-        case "change-quorum-config" | "change-kernel-hosts":
+        case "change-quorum-config" | "change-kernel-hosts" | "change-intent-log":
             return metas if len(paths) == 1 else set()
         case _:
             return {paths[1]} if is_pair and command.endswith("-f") else set()
@@ -124,7 +125,8 @@ def test_every_writing_command_on_every_pairing(devices, command, capsys):
         before = {path: Image.of_file(Path(path)) for path in DEVICES}
     # The first device stands for its kind: volume B and the copies are only second ones.
     firsts = [path for path in DEVICES if not path.startswith("B") and path not in COPIES]
-    pairs = [] if command in ("change-quorum-config", "change-kernel-hosts") else itertools.product(firsts, DEVICES)
+    takes_one = command in ("change-quorum-config", "change-kernel-hosts", "change-intent-log")
+    pairs = [] if takes_one else itertools.product(firsts, DEVICES)
     for paths in (*((path,) for path in DEVICES), *pairs):
         status = cli.main([*COMMANDS[command], *paths])
         said = capsys.readouterr()
