@@ -73,13 +73,13 @@ def test_notes_of_user_space_mounts(tmp_path: Path) -> None:
 def test_fence_requests(tmp_path: Path) -> None:
     control = recreate(LEADER, tmp_path / "c")
     add_fence(control, 0xB, elapsed_secs="7", reason="client_recovery", ipv4_addr="10.0.0.2")
-    add_fence(control, 0xA, fenced="1")
+    add_fence(control, 0xA, fenced="1", intent_log="record 1 is damaged\n")
     add_fence(control, 0xC, fenced="1", error="1")
     # A request that disappears while it is read.
     (control / "fence" / "000000000000000d").mkdir()
     view = read_mount(control, "/mnt")
     assert view.fences == (
-        FenceRequest(0xA, "10.0.0.1", "unknown", 0, True, False),
+        FenceRequest(0xA, "10.0.0.1", "unknown", 0, True, False, "record 1 is damaged"),
         FenceRequest(0xB, "10.0.0.2", "client_recovery", 7, False, False),
         FenceRequest(0xC, "10.0.0.1", "unknown", 0, True, True),
     )

@@ -254,6 +254,16 @@ def test_problems_of_mounts(mounts: list[LocalNodeState], severity: ProblemSever
     assert problem in text(report)
 
 
+def test_a_failed_replay_is_critical_and_needs_no_fence() -> None:
+    fence = replace(FENCE, fenced=True, replay_error="record 1 is damaged")
+    report = judge(1, None, (mounted(fences=(fence,)),), Thresholds(warning=99))
+    [problem] = report.problems
+    assert problem.severity is ProblemSeverity.DOWN
+    assert "record 1 is damaged" in problem.text
+    assert problem.text.endswith("echo discard >/mnt/a/.scoutfs/fence/0000000000000007/intent_log")
+    assert "nobody can write" not in text(report)
+
+
 @pytest.mark.parametrize(
     ("warning", "critical", "severity"),
     [
@@ -375,6 +385,17 @@ def test_faults_on_other_hosts(busy: Path, mount: LocalNodeState, verdict: str, 
     lines = text(judge(BUSY_FSID, read_volume(str(busy)), (mount,), Thresholds())).splitlines()
     assert lines[0].endswith(f": {verdict}")
     assert any(each.startswith(line) for each in lines), lines
+
+
+@pytest.mark.parametrize(("has_intent_log", "rid"), [(True, 0x17), (True, 0x18), (False, 0x17)])
+def test_a_follower_suspects_a_failed_replay_if_a_fenced_node_stays_recorded(
+    busy: Path, has_intent_log: bool, rid: int
+) -> None:
+    volume = read_volume(str(busy))
+    trees = replace(volume.trees, clients=volume.trees.clients | {rid: "10.0.0.9"})
+    volume = replace(volume, trees=trees, has_intent_log=has_intent_log)
+    shown = text(judge(BUSY_FSID, volume, (told(NodeFaultKind.EVICTED, 30),), Thresholds()))
+    assert ("run 'scoutfs status' on the leader's host" in shown) == (has_intent_log and rid == 0x17)
 
 
 @pytest.mark.parametrize(

@@ -99,6 +99,7 @@ def fence_fields(fence: FenceRequest) -> dict[str, Any]:
         "reason": fence.reason,
         "age_secs": fence.elapsed,
         "state": fence.state,
+        "replay_error": fence.replay_error or None,
     }
 
 

@@ -155,6 +155,7 @@ def _fences(directory: Path) -> Iterator[FenceRequest]:
                 elapsed=int(_read(request / "elapsed_secs")),
                 fenced=_read(request / "fenced").strip() != "0",
                 error=_read(request / "error").strip() != "0",
+                replay_error=optional_text(request / "intent_log").strip(),
             )
         except FileNotFoundError:
             continue

@@ -12,7 +12,10 @@ from scoutfs.quorum.status import Exchange, QuorumStatus
 
 @dataclass(frozen=True, slots=True)
 class FenceRequest:
-    """A fence request made by this node's server.  `elapsed` is its age in whole seconds."""
+    """A fence request made by this node's server.  `elapsed` is its age in whole seconds.
+
+    replay_error: the reason why the intent log of the fenced node cannot be replayed, or ""
+    """
 
     rid: int
     address: str
@@ -20,6 +23,7 @@ class FenceRequest:
     elapsed: int
     fenced: bool
     error: bool
+    replay_error: str = ""
 
     @property
     def state(self) -> str:

@@ -132,6 +132,8 @@ def _title(report: StatusReport) -> str:
 def _verdict(report: StatusReport) -> str:
     if report.severity is not ProblemSeverity.DOWN:
         return report.severity.name.lower()
+    if any(fence.replay_error for fence in report.fences):
+        return "programs are waiting for an intent log that cannot be replayed"
     # A leader that is only recorded on the device may be serving other hosts, or be just as unreachable for them.
     others_may_write = report.volume is None or (report.leader is not None and not report.volume.quorum.to_fence)
     only_here = others_may_write and any(not mount.is_usable for mount in report.mounts)

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 from enum import IntEnum
 
-from scoutfs.advice import confirm_dead_advice
+from scoutfs.advice import confirm_dead_advice, discard_log_advice
 from scoutfs.archive.status import ArchiveStatus
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE
 from scoutfs.format.faults import NodeFaultKind
@@ -42,7 +42,7 @@ class ProblemSeverity(IntEnum):
     FINE = 0
     DEGRADED = 1
     DOWN = 2
-    """No node can write."""
+    """No node can write, or programs are blocked by an intent log that cannot be replayed."""
     UNKNOWN = 3
     """A node or a device did not respond in time."""
 
@@ -208,6 +208,7 @@ def judge(
         *_problems_of_nodes(mounts),
         *_problems_of_space(space, mounts, thresholds),
         *_problems_of_fencing(fences),
+        *_problems_of_replays(volume, mounts),
         *_problems_of_the_cluster(volume, mounts),
     ]
     if volume is not None and volume.damage:
@@ -416,6 +417,27 @@ def _problems_of_fencing(fences: tuple[FenceRequest, ...]) -> Iterator[Problem]:
             text = f"fencing of node {fence.rid:016x} at {fence.address} {state}: see scoutfs-fenced(8)"
             text += f"; {confirm_dead_advice([fence.rid], fence.address)}"
             yield Problem(ProblemSeverity.DEGRADED, text)
+
+
+def _problems_of_replays(volume: VolumeState | None, mounts: tuple[LocalNodeState, ...]) -> Iterator[Problem]:
+    """Yield a problem for each intent log that the leader cannot replay.
+
+    Only the leader's host knows of the failure.  Other hosts see a fenced node that is still recorded.
+    """
+    for mount in mounts:
+        for fence in mount.view.fences if mount.view else ():
+            if fence.replay_error:
+                text = f"cannot replay the intent log of node {fence.rid:016x} at {fence.address}: {fence.replay_error}"
+                advice = discard_log_advice(fence.rid, mount.directory)
+                yield Problem(ProblemSeverity.DOWN, f"{text}; programs that need its locks wait: {advice}")
+    is_leader_here = any(mount.view and mount.view.is_leader for mount in mounts)
+    if is_leader_here or volume is None or volume.trees is None or not volume.has_intent_log:
+        return
+    for fault in reported_fences(mounts):
+        if fault.rid in volume.trees.clients and fault.seconds >= LONG_WAIT:
+            text = f"node {fault.rid:016x} at {fault.address} is fenced, but the leader has not reclaimed it"
+            advice = "the replay of its intent log may have failed: run 'scoutfs status' on the leader's host"
+            yield Problem(ProblemSeverity.DEGRADED, f"{text}; {advice}")
 
 
 def _problems_of_the_cluster(volume: VolumeState | None, mounts: tuple[LocalNodeState, ...]) -> Iterator[Problem]:
