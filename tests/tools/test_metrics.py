@@ -37,7 +37,7 @@ MONITORING = ROOT / "docs" / "monitoring"
 
 METRICS: dict[str, Any] = {
     "space": {"free_meta_blocks": 1, "total_meta_blocks": 2, "free_data_blocks": 3, "total_data_blocks": 4},
-    "commits": {"count": 5, "total_secs": 0.25, "age_secs": 10.0},
+    "commits": {"count": 5, "total_secs": 0.25, "age_secs": 10.0, "intent_log_records": 7},
     "blocked_requests": {"count": 1, "longest_secs": 2.0},
     "errors": {"damage": 1, "internal": 0},
     "requests": {"bounds_secs": [0.001, 2.5], "kinds": {"read": {"counts": [4, 2, 1], "total_secs": 9.5}}},
@@ -285,4 +285,5 @@ def test_plain_text_has_the_same_metrics(complete: Families) -> None:
     """The textfile collector of node_exporter reads only this older format."""
     text = generate_latest(Fixed(complete)).decode()
     assert "\n# TYPE scoutfs_lock_grants_total counter\n" in text
+    assert "\n# TYPE scoutfs_intent_log_records_total counter\n" in text
     assert "# EOF" not in text

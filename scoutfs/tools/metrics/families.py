@@ -245,6 +245,8 @@ def _add_work(found: Families, mount: LocalNodeState, labels: Mapping[str, str])
         found.summary("scoutfs_commit_duration_seconds", text, labels, commits["count"], commits["total_secs"])
         text = "Time at which the node last committed or had no need to, in seconds since 1970."
         found.gauge("scoutfs_last_commit_timestamp_seconds", text, labels, mount.read_at - commits["age_secs"])
+        text = "Records that the node has written to its intent log instead of a commit."
+        found.counter("scoutfs_intent_log_records", text, labels, mount.number("commits", "intent_log_records"))
     for name in ("lock", "transaction"):
         text = "Time for which the node has been waiting for a cluster lock, or for a step of its transaction."
         found.gauge("scoutfs_wait_seconds", text, {**labels, "for": name}, mount.number("waits", f"{name}_secs"))
