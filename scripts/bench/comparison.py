@@ -267,8 +267,9 @@ def make_tree(directory: Path, files: int) -> Path:
     return archive
 
 
-def synced_appends(path: Path, count: int) -> float:
-    """Return the appends of 4 KiB per second to a new file, each with an fsync."""
+@contextlib.contextmanager
+def appender(path: Path) -> Iterator[Callable[[int], None]]:
+    """Create a file, and yield a function that appends the block of 4 KiB with a given number and calls fsync."""
     fd = os.open(path, os.O_CREAT | os.O_RDWR)
     block = os.urandom(4096)
 
@@ -277,9 +278,15 @@ def synced_appends(path: Path, count: int) -> float:
         os.fsync(fd)
 
     try:
-        return rate(count, append)
+        yield append
     finally:
         os.close(fd)
+
+
+def synced_appends(path: Path, count: int) -> float:
+    """Return the appends of 4 KiB per second to a new file, each with an fsync."""
+    with appender(path) as append:
+        return rate(count, append)
 
 
 def cpu_seconds(mount: Mount) -> float:

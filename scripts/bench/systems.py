@@ -1,0 +1,55 @@
+"""Filesystems that benchmarks compare side by side: a follower and ext4, on the same kind of device."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from comparison import DATA_SIZE, allocate, give_to_user, home_of, mount_follower, mount_leader, new_volume
+
+from tests.mounted.cluster import Cluster
+
+META_SIZE = 160 << 30
+"""Size in bytes of a sparse metadata device."""
+
+Attach = Callable[[Cluster, Path], str]
+"""Function that returns the path of a device for an image."""
+Rates = dict[str, dict[str, list[float]]]
+"""Results of the rounds, by work and system."""
+
+
+def data_device(cluster: Cluster, attach: Attach) -> str:
+    """Return a device whose blocks are all allocated."""
+    device = attach(cluster, cluster.image("data.img", DATA_SIZE))
+    allocate(device, DATA_SIZE)
+    return device
+
+
+@contextlib.contextmanager
+def ext4(cluster: Cluster, attach: Attach) -> Iterator[Path]:
+    """Mount a new ext4 filesystem, and yield its root directory, which belongs to the user."""
+    device, directory = data_device(cluster, attach), cluster.directory / "m"
+    directory.mkdir()
+    cluster.run("mkfs.ext4", "-qF", "-E", "nodiscard,lazy_itable_init=0,lazy_journal_init=0", device)
+    cluster.run("mount", device, str(directory))
+    try:
+        yield give_to_user(directory)
+    finally:
+        cluster.run("umount", str(directory))
+
+
+def mounted(cluster: Cluster, attach: Attach) -> Path:
+    """Mount a new volume on two nodes, and return the user's directory on the follower."""
+    meta = attach(cluster, cluster.image("meta.img", META_SIZE))
+    volume = new_volume(cluster, meta, data_device(cluster, attach))
+    mount_leader(cluster, volume)
+    return home_of(mount_follower(cluster, volume))
+
+
+def by_turns(job: Callable[[Path], dict[str, float]], systems: dict[str, Path], rounds: int, rates: Rates) -> None:
+    """Run a job in the directory of each system, reversing the order in each round; add its results to `rates`."""
+    for number in range(rounds):
+        for system, directory in list(systems.items())[:: -1 if number % 2 else 1]:
+            for work, value in job(directory).items():
+                rates.setdefault(work, {}).setdefault(system, []).append(value)
