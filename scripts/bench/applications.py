@@ -3,19 +3,51 @@
 from __future__ import annotations
 
 import contextlib
+import grp
+import os
+import pwd
+import smtplib
 import sqlite3
 import subprocess
 import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from tests.mounted.cluster import wait_until
+
 PGBENCH_SECONDS = 5
 """Duration of a round of pgbench."""
 INSERT = "INSERT INTO rows VALUES (2)"
 """Statement that adds a row to a `sqlite_database`."""
+LMTP_SERVER = Path("/usr/lib/dovecot/lmtp")
+"""Program from Debian's package dovecot-lmtpd."""
 
 Timed = Callable[[float], float]
 """Function that works for a number of seconds, and returns its operations per second."""
+
+_MAIL = b"From: a@example.org\r\nSubject: benchmark\r\n\r\n" + (b"x" * 62 + b"\r\n") * 64
+_DOVECOT_SETTINGS = """\
+protocols = lmtp
+ssl = no
+base_dir = {run}/sockets
+state_dir = {run}
+log_path = {run}/log
+mail_location = maildir:~/Maildir
+default_internal_user = {user}
+default_internal_group = {group}
+default_login_user = {user}
+service anvil {{
+  chroot =
+}}
+passdb {{
+  driver = static
+}}
+userdb {{
+  driver = static
+  args = uid={user} gid={group} home={home} allow_all_users=yes
+}}
+"""
+"""Settings of Dovecot 2.3 for a server that needs no root, and listens only on Unix sockets."""
 
 
 @contextlib.contextmanager
@@ -52,7 +84,30 @@ def postgresql(directory: Path) -> Iterator[Timed]:
 @contextlib.contextmanager
 def sqlite_database(path: Path, synchronous: str = "FULL") -> Iterator[sqlite3.Connection]:
     """Yield a new database with a rollback journal and the table `rows`.  Each statement is a transaction."""
-    with contextlib.closing(sqlite3.connect(path, isolation_level=None)) as database:
+    with contextlib.closing(sqlite3.connect(path, isolation_level=None, check_same_thread=False)) as database:
         database.execute(f"PRAGMA synchronous = {synchronous}")
         database.execute("CREATE TABLE rows AS SELECT 1 AS data")
         yield database
+
+
+@contextlib.contextmanager
+def dovecot(home: Path) -> Iterator[Callable[[int], object]]:
+    """Start Dovecot, and yield a function that delivers a mail of 4 KiB to a Maildir in `home`, over LMTP."""
+    user = pwd.getpwuid(os.getuid()).pw_name
+    group = grp.getgrgid(os.getgid()).gr_name
+    with tempfile.TemporaryDirectory() as run, smtplib.LMTP(local_hostname="localhost", timeout=60) as client:
+
+        def deliver(_number: int) -> object:
+            return client.sendmail("a@example.org", "b@example.org", _MAIL)
+
+        settings = Path(run, "settings.conf")
+        settings.write_text(_DOVECOT_SETTINGS.format(run=run, home=home, user=user, group=group))
+        server = subprocess.Popen(["/usr/sbin/dovecot", "-F", "-c", settings], cwd="/")
+        try:
+            wait_until(lambda: client.connect(f"{run}/sockets/lmtp"), "the start of Dovecot")
+            deliver(0)  # creates the Maildir
+            yield deliver
+            client.quit()
+        finally:
+            server.terminate()
+            server.wait(30)

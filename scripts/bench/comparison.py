@@ -239,10 +239,10 @@ def allocate(path: str | Path, size: int) -> None:
         os.fsync(file.fileno())
 
 
-def new_volume(cluster: Cluster, meta: str | Path, data: str | Path) -> Volume:
-    """Make a volume with one slot on two images or devices."""
+def new_volume(cluster: Cluster, meta: str | Path, data: str | Path, *options: str) -> Volume:
+    """Make a volume with one slot on two images or devices; `options` go to mkfs.scoutfs."""
     addresses = cluster.slot_addresses(1)
-    cluster.run("mkfs.scoutfs", "--allow-small-size", "-Q", f"0,{addresses[0]}", str(meta), str(data))
+    cluster.run("mkfs.scoutfs", "--allow-small-size", *options, "-Q", f"0,{addresses[0]}", str(meta), str(data))
     return Volume(str(data), addresses, str(meta))
 
 

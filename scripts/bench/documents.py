@@ -48,6 +48,7 @@ def generated() -> dict[Path, str]:
     parts = {
         "chart": f"![Speed of one node, relative to ext4 on the same disk]({CHART.relative_to(TOP)})",
         "overview": f"{_origins(results)}\n\n{_side_by_side(rows['overview'], rows.get('array', []))}",
+        "syncs": _syncs(rows["syncs"]) if "syncs" in rows else "Not measured yet.",
         "size": "Not measured yet.",
         "targets": "\n\n".join(f"### {it['title']}\n\n{_targets(it['rows'])}" for it in with_targets),
     }
@@ -89,6 +90,12 @@ def _side_by_side(on_loop: list[Row], on_array: list[Row]) -> str:
     systems = list(dict.fromkeys(name for each in rates.values() for name in each))
     cells = [[work, *(each.get(name, "") for name in systems)] for work, each in rates.items()]
     return _table(["Per second", *systems], cells)
+
+
+def _syncs(rows: list[Row]) -> str:
+    fields = "without_log", "ours", "other"
+    cells = [[row["what"].partition(" : ")[0], *(_number(row[name]) for name in fields)] for row in rows]
+    return _table(["Per second", "Default", "Intent log", "ext4"], cells)
 
 
 def _targets(rows: list[Row]) -> str:

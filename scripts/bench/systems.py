@@ -6,9 +6,9 @@ import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from comparison import DATA_SIZE, allocate, give_to_user, home_of, mount_follower, mount_leader, new_volume
+from comparison import DATA_SIZE, allocate, give_to_user, mount_follower, mount_leader, new_volume
 
-from tests.mounted.cluster import Cluster
+from tests.mounted.cluster import Cluster, Mount
 
 META_SIZE = 160 << 30
 """Size in bytes of a sparse metadata device."""
@@ -19,17 +19,18 @@ Rates = dict[str, dict[str, list[float]]]
 """Results of the rounds, by work and system."""
 
 
-def data_device(cluster: Cluster, attach: Attach) -> str:
-    """Return a device whose blocks are all allocated."""
-    device = attach(cluster, cluster.image("data.img", DATA_SIZE))
-    allocate(device, DATA_SIZE)
+def data_device(cluster: Cluster, attach: Attach, size: int) -> str:
+    """Return a device of `size` bytes, all of them allocated."""
+    device = attach(cluster, cluster.image("data.img", size))
+    allocate(device, size)
     return device
 
 
 @contextlib.contextmanager
-def ext4(cluster: Cluster, attach: Attach) -> Iterator[Path]:
+def ext4(cluster: Cluster, attach: Attach, size: int = DATA_SIZE) -> Iterator[Path]:
     """Mount a new ext4 filesystem, and yield its root directory, which belongs to the user."""
-    device, directory = data_device(cluster, attach), cluster.directory / "m"
+    device = data_device(cluster, attach, size)
+    directory = cluster.directory / "m"
     directory.mkdir()
     cluster.run("mkfs.ext4", "-qF", "-E", "nodiscard,lazy_itable_init=0,lazy_journal_init=0", device)
     cluster.run("mount", device, str(directory))
@@ -39,12 +40,12 @@ def ext4(cluster: Cluster, attach: Attach) -> Iterator[Path]:
         cluster.run("umount", str(directory))
 
 
-def mounted(cluster: Cluster, attach: Attach) -> Path:
-    """Mount a new volume on two nodes, and return the user's directory on the follower."""
+def mounted(cluster: Cluster, attach: Attach, *options: str, size: int = DATA_SIZE) -> Mount:
+    """Mount a new volume on two nodes, and return the follower; `options` go to mkfs.scoutfs."""
     meta = attach(cluster, cluster.image("meta.img", META_SIZE))
-    volume = new_volume(cluster, meta, data_device(cluster, attach))
+    volume = new_volume(cluster, meta, data_device(cluster, attach, size), *options)
     mount_leader(cluster, volume)
-    return home_of(mount_follower(cluster, volume))
+    return mount_follower(cluster, volume)
 
 
 def by_turns(job: Callable[[Path], dict[str, float]], systems: dict[str, Path], rounds: int, rates: Rates) -> None:
