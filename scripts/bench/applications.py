@@ -15,8 +15,6 @@ from pathlib import Path
 
 from tests.mounted.cluster import wait_until
 
-PGBENCH_SECONDS = 5
-"""Duration of a round of pgbench."""
 INSERT = "INSERT INTO rows VALUES (2)"
 """Statement that adds a row to a `sqlite_database`."""
 LMTP_SERVER = Path("/usr/lib/dovecot/lmtp")
@@ -51,8 +49,11 @@ userdb {{
 
 
 @contextlib.contextmanager
-def postgresql(directory: Path) -> Iterator[Timed]:
-    """Start PostgreSQL, and yield a function that runs pgbench with 8 clients.  Later calls reuse the database."""
+def postgresql(directory: Path, scale: int) -> Iterator[Timed]:
+    """Start PostgreSQL, and yield a function that runs pgbench with 8 clients.
+
+    The first call creates the database, with 15 MiB for each unit of `scale`.  Later calls reuse it.
+    """
 
     def run(program: str, *words: str | Path) -> str:
         path = max(Path("/usr/lib/postgresql").glob(f"*/bin/{program}"))
@@ -75,7 +76,7 @@ def postgresql(directory: Path) -> Iterator[Timed]:
         run("pg_ctl", "-D", data, "-l", f"{sockets}/log", "-o", f"-k {sockets} -h ''", "start")
         try:
             if is_new:
-                run("pgbench", "--initialize", "--scale=10")
+                run("pgbench", "--initialize", f"--scale={scale}")
             yield transactions
         finally:
             run("pg_ctl", "-D", data, "stop")
