@@ -3,25 +3,53 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Mapping
+import heapq
+from collections.abc import Iterator, Mapping
+from itertools import groupby
 
 from scoutfs.format.checksum import Buffer
 from scoutfs.storage.device import ALIGNMENT, Device, DeviceError
+from scoutfs.storage.lease import Lease
 
 
-class Overlay(Device):
+class _View(Device):
+    """View of `device`, which may itself be a view.  No read bypasses the method `read`."""
+
+    def __init__(self, device: Device) -> None:
+        super().__init__(device._file, device.start, device._size)
+        self._device = device
+
+    @property
+    def aio_descriptor(self) -> None:
+        """None, because asynchronous I/O would read the device itself."""
+        return None
+
+    def read_into(self, offset: int, buffer: memoryview) -> None:
+        """Read like `Device.read_into`, with the changes applied to the result."""
+        buffer[:] = self.read(offset, len(buffer))
+
+    def part(self, start: int, size: int | None = None) -> Device:
+        """Raise DeviceError, because the result would lack the changes."""
+        raise DeviceError(self.path, "is a view that cannot be divided", errno.EINVAL)
+
+    def under(self, lease: Lease) -> Device:
+        """Raise DeviceError, because the result would lack the changes."""
+        raise DeviceError(self.path, "is a view that no node can use", errno.EINVAL)
+
+
+class Overlay(_View):
     """Read-only view of `device` with some byte ranges replaced by new contents.
 
     changes: new contents by byte offset
     """
 
     def __init__(self, device: Device, changes: Mapping[int, bytes]) -> None:
-        super().__init__(device._file, device.start, device._size)
+        super().__init__(device)
         self._changes = changes
 
     def read(self, offset: int, length: int) -> bytes:
         """Read like `Device.read`, with the changes applied to the result."""
-        found = super().read(offset, length)
+        found = self._device.read(offset, length)
         for start, data in self._changes.items():
             if start < offset + length and offset < start + len(data):
                 merged = bytearray(found)
@@ -36,7 +64,7 @@ class Overlay(Device):
         raise DeviceError(self.path, "is a view that cannot be written", 30)
 
 
-class Draft(Device):
+class Draft(_View):
     """View of `device` whose writes stay in memory, for as long as one block of the device keeps its contents.
 
     That block is the superblock.  Once another process has changed it, the blocks that the draft has overwritten may be
@@ -46,7 +74,7 @@ class Draft(Device):
     """
 
     def __init__(self, device: Device, offset: int, contents: bytes) -> None:
-        super().__init__(device._file, device.start, device._size)
+        super().__init__(device)
         self.sizes = device.sizes
         self.pages: dict[int, bytes] = {}
         """The 4 KiB pages that were written, by byte offset."""
@@ -61,7 +89,7 @@ class Draft(Device):
 
     def read(self, offset: int, length: int) -> bytes:
         """Read like `Device.read`, with the writes applied to the result."""
-        found = super().read(offset, length)
+        found = self._device.read(offset, length)
         if offset <= self._offset < offset + length and not found.startswith(self._contents, self._offset - offset):
             self._is_outdated = True
             self.pages = {}
@@ -69,6 +97,13 @@ class Draft(Device):
         if not pages:
             return found
         return b"".join(pages.get(offset + at) or found[at : at + ALIGNMENT] for at in range(0, length, ALIGNMENT))
+
+    def blocks_with_data(self, block_size: int, first: int = 0, end: int | None = None) -> Iterator[int]:
+        """Yield block numbers like `Device.blocks_with_data`, including the blocks that only the draft has."""
+        wanted = range(first, self.size // block_size if end is None else end)
+        written = sorted(offset // block_size for offset in self.pages if offset // block_size in wanted)
+        merged = heapq.merge(written, self._device.blocks_with_data(block_size, first, end))
+        return (blkno for blkno, _ in groupby(merged))
 
     def write(self, offset: int, *parts: Buffer, durable: bool = False) -> None:
         """Keep the data in memory.  Raises DeviceError."""
