@@ -162,6 +162,11 @@ class SuperBlock:
         return bool(self.raw.fmt_vers & INTENT_LOG)
 
     @property
+    def may_have_records(self) -> bool:
+        """True if an intent log may hold changes, because the volume has the option and a node is recorded."""
+        return self.has_intent_log and bool(self.raw.mounted_clients.ref.blkno)
+
+    @property
     def is_meta(self) -> bool:
         """True if this is the superblock of the metadata device."""
         return bool(self.raw.flags & SuperFlag.IS_META_BDEV)

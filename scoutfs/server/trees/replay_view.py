@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import secrets
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import partial
+from typing import Any
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import SMALL_BLOCK_SIZE, BlockError
+from scoutfs.format.intent_log import LogArea, ParsedLog
 from scoutfs.format.logs import LogTrees
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.metadata.blocks import BlockReader
@@ -30,19 +33,35 @@ class Replayed:
     meta: the metadata device as a server would leave it after the replays
     records: by rid, the number of records that were replayed; nodes without any are omitted
     losses: by rid, the reason why all or part of a log could not be replayed.  Rid 0 stands for unknown nodes.
+    log_blocks: the 64 KiB blocks of all logs that were found
+    is_used: True if one of these logs has records or is damaged
     """
 
     meta: Draft
     records: dict[int, int] = field(default_factory=dict)
     losses: dict[int, str] = field(default_factory=dict)
+    log_blocks: set[int] = field(default_factory=set)
+    is_used: bool = False
+
+    def loss_texts(self) -> dict[int, str]:
+        """Return, by rid, a message for each of the `losses` that names the node, the cause and the consequence."""
+        texts = {}
+        for rid, reason in self.losses.items():
+            node = f"node {rid:016x}" if rid else "a node"
+            cause = reason.removeprefix(f"{self.meta.path}: ")
+            effect = "what it synced in its last seconds may be missing"
+            texts[rid] = f"the intent log of {node} cannot be replayed ({cause}), so {effect}"
+        return texts
 
 
-def replay_in_memory(meta: Device) -> Replayed:
+def replay_in_memory(meta: Device, only: int | None = None) -> Replayed:
     """Replay the intent logs of all nodes with the server's own code, without writing to the device.
 
     A damaged log is replayed up to the damage.  If a server commits, now or later, the volume is in use and needs no
     replay.  The result then shows the device as it is, and so it does if the superblock is damaged.  Raises
     DeviceError if the superblock cannot be read.
+
+    only: the rid of the one node whose records are replayed; None for all nodes
     """
     block = meta.read(SUPER_OFFSET, SMALL_BLOCK_SIZE)
     replayed = Replayed(Draft(meta, SUPER_OFFSET, block))
@@ -50,20 +69,19 @@ def replay_in_memory(meta: Device) -> Replayed:
         super_block = SuperBlock.parse(block)
     except BlockError:
         return replayed
-    if not (super_block.has_intent_log and super_block.raw.mounted_clients.ref.blkno):
+    if not super_block.may_have_records:
         return replayed
-    volume = Volume(replayed.meta, replayed.meta, super_block, single_device=False, is_whole=False)
+    volume = _MetadataOnly(replayed.meta, replayed.meta, super_block, single_device=False, is_whole=False)
+    rids = [rid for rid in _nodes_with_records(volume, replayed) if only in (None, rid)]
+    changes = {rid: QueuedChange(partial(replay, rid=rid, accepts_loss=True)) for rid in rids}
     try:
-        rids = _nodes_with_records(volume, replayed.losses)
+        if changes:
+            OpenTransactions(volume).run(changes.values())
     except ScoutfsError as error:
-        replayed.losses[0] = str(error)
-        rids = []
-    for rid in rids:
-        change = QueuedChange(partial(replay, rid=rid, accepts_loss=True))
-        try:
-            OpenTransactions(volume).run([change])
-        except ScoutfsError as error:
+        replayed.meta.pages.clear()
+        for change in changes.values():
             change.error = error
+    for rid, change in changes.items():
         if change.error is not None:
             replayed.losses[rid] = str(change.error)
         elif change.result:
@@ -73,27 +91,59 @@ def replay_in_memory(meta: Device) -> Replayed:
     return replayed
 
 
-def _nodes_with_records(volume: Volume, losses: dict[int, str]) -> list[int]:
-    """Return the nodes whose logs have records, and add those whose logs are damaged to `losses`."""
+class _MetadataOnly(Volume):
+    """A volume whose data device is not available."""
+
+    def read_data_blocks(self) -> int:
+        """Return the number of 4 KiB data blocks in the superblock, without comparing it with a device."""
+        return self.super.total_data_blocks
+
+
+def _nodes_with_records(volume: Volume, replayed: Replayed) -> list[int]:
+    """Return the nodes whose logs have records.  Add the damage and the blocks of all logs to `replayed`."""
     reader = BlockReader(volume.meta, volume.fsid)
     writer = BlockWriter(reader, partial(secrets.randbits, 64))
     rids = []
-    for item in Btree(reader, Root.of(volume.super.raw.logs_root)).items():
-        if len(item.value) != LogTrees.sizeof():
-            raise wrong_size(volume.meta.path, item.key, item.value, LogTrees.sizeof())
-        trees = LogTrees.parse(item.value)
-        if is_finalized(trees) or not is_open(trees):
-            continue
+    for trees in _open_transactions(reader, volume.super, replayed.losses):
         try:
             area = find_log(writer, trees)
         except ScoutfsError as error:
-            losses[trees.rid] = str(error)
+            replayed.losses[trees.rid] = str(error)
             continue
-        log = read_log(volume.meta, area)
+        replayed.log_blocks.update(area.blknos)
+        log = _read_settled(volume.meta, area)
+        replayed.is_used |= bool(log.records or log.damage)
         if log.damage:
-            log = read_log(volume.meta, area)  # a running node may have filled the gap while we read past it
-        if log.damage:
-            losses[trees.rid] = log.damage
+            replayed.losses[trees.rid] = log.damage
         if log.records:
             rids.append(trees.rid)
     return rids
+
+
+def _open_transactions(reader: BlockReader, super_block: SuperBlock, losses: dict[int, str]) -> Iterator[Any]:
+    """Yield the parsed `LogTrees` of each open transaction.  Add damage that may hide others to `losses`."""
+    try:
+        for item in Btree(reader, Root.of(super_block.raw.logs_root)).items():
+            if len(item.value) != LogTrees.sizeof():
+                losses[0] = str(wrong_size(reader.device.path, item.key, item.value, LogTrees.sizeof()))
+                continue
+            trees = LogTrees.parse(item.value)
+            if is_open(trees) and not is_finalized(trees):
+                yield trees
+    except ScoutfsError as error:
+        losses[0] = str(error)
+
+
+def _read_settled(meta: Device, area: LogArea) -> ParsedLog:
+    """Read a log that a running node may still be writing.
+
+    The node may write two records after we have read the place of the first and before we read that of the second.
+    This looks like damage, but the next read finds the first record.  So damage is real only if the log has not grown.
+    """
+    log = read_log(meta, area)
+    while log.damage:
+        earlier = log
+        log = read_log(meta, area)
+        if len(log.records) <= len(earlier.records):
+            break
+    return log
