@@ -16,6 +16,7 @@ from scoutfs.advice import forced_unmount_advice
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing import daemon
 from scoutfs.fencing.registration import HostIdentity, NodeRecord, live_mounts
+from scoutfs.files.replayed import with_logs_replayed
 from scoutfs.format.quorum import QuorumBlock
 from scoutfs.host.addresses import is_local
 from scoutfs.host.mount_table import mount_of, mount_table, mounted_at
@@ -108,6 +109,7 @@ def prepare_volume(
             say(text)
 
         volume = open_readable(source, metadata, report=report, sharing=Sharing.IF_FREE, io=io)
+        volume = with_logs_replayed(volume, report)
     else:
         volume = Volume.open(source, metadata, sharing=Sharing.SHARED, io=io)
     try:

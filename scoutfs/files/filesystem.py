@@ -17,6 +17,7 @@ from scoutfs.files.namespace import directory, links
 from scoutfs.files.namespace.directory import DirectoryEntry, Listed
 from scoutfs.files.namespace.links import Link, read_target
 from scoutfs.files.rebuild import rebuild
+from scoutfs.files.replayed import with_logs_replayed
 from scoutfs.files.xattr import indexes, reading, search
 from scoutfs.files.xattr.indexes import FIRST_INDEXED, LAST_INDEXED, IndexedInode, Total
 from scoutfs.files.xattr.reading import XattrName
@@ -88,7 +89,9 @@ class Filesystem:
         cache_bytes: int = DEFAULT_CACHE_BYTES,
         report_damage: Report | None = None,
     ) -> Self:
-        """Open a volume for reading.  Raises VolumeError, DeviceError.
+        """Open a volume for reading, with the changes in its intent logs.  Raises VolumeError, DeviceError.
+
+        Without `report_damage`, a log that cannot be replayed raises DamagedBlock.
 
         metadata_path: metadata device, or None if the volume is on one device
         report_damage: see `__init__`
@@ -97,7 +100,7 @@ class Filesystem:
             volume = Volume.open(data_path, metadata_path, writable=False)
         else:
             volume = open_readable(data_path, metadata_path, report=report_damage)
-        return cls(volume, cache_bytes=cache_bytes, report_damage=report_damage)
+        return cls(with_logs_replayed(volume, report_damage), cache_bytes=cache_bytes, report_damage=report_damage)
 
     def open_file(
         self,

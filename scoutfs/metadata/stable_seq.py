@@ -15,6 +15,8 @@ def read_stable_seq(volume: Volume) -> int:
 
     No new index item with this or a lower seq can appear later.  Raises VolumeError, DeviceError or DamagedBlock.
     """
+    # A replay in memory ends a transaction, but its node may still be running and adding items with that seq.
+    volume = volume.committed or volume
     previous = None
     while True:
         super_block = volume.read_super()

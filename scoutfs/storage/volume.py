@@ -50,6 +50,8 @@ class Volume(VolumeSizes):
     is_whole: False if the data device is missing, truncated, or unverified; see `damaged.open_readable`
     is_doubtful: predicate for data blocks that may have lost their contents; see `damaged.doubtful_blocks`
     is_unproven: True if the data device might belong to another volume
+    committed: for a view with replayed intent logs (`files.replayed`), the volume as it is on the devices
+    log_losses: a message for each intent log that could not be replayed completely for this view
     key: the reservation key of a writable node on devices with persistent reservations; closed with the volume
     """
 
@@ -72,6 +74,8 @@ class Volume(VolumeSizes):
         self.is_whole = is_whole
         self.is_doubtful: Callable[[int], bool] | None = None
         self.is_unproven = False
+        self.committed: Volume | None = None
+        self.log_losses: tuple[str, ...] = ()
         self.key: NodeKey | None = None
 
     @classmethod

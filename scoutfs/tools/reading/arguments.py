@@ -8,10 +8,12 @@ its changes, and the command then reads the mount's devices.
 from __future__ import annotations
 
 import argparse
+import errno
 import os
 import re
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from scoutfs.errors import ScoutfsError
@@ -147,9 +149,21 @@ def operand(text: str) -> bytes:
     return os.fsencode(text)
 
 
-def open_volume(args: argparse.Namespace) -> Filesystem:
-    """Open the volume that `args` names. Raises the errors of `open_location`."""
-    return open_location(args).files
+@contextmanager
+def open_volume(args: argparse.Namespace) -> Iterator[Filesystem]:
+    """Open the volume that `args` names for a query about all of it. Raises the errors of `open_location`.
+
+    After the query, it raises the error of `check_logs`.
+    """
+    with open_location(args).files as files:
+        yield files
+    check_logs(files)
+
+
+def check_logs(files: Filesystem) -> None:
+    """Raise ScoutfsError if an intent log could not be replayed, for a command that does not count problems."""
+    if files.volume.log_losses:
+        raise ScoutfsError("the result may lack changes that were synced", errno.EIO)
 
 
 def number(text: str) -> int:

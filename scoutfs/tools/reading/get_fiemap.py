@@ -16,7 +16,7 @@ from scoutfs.host.quoting import shown
 from scoutfs.ioctl.client import ROOM, MountedPath
 from scoutfs.tools.arguments import run_command
 from scoutfs.tools.json_output import json_line
-from scoutfs.tools.reading.arguments import Parser, add_device, add_json, mount_to_ask, open_location
+from scoutfs.tools.reading.arguments import Parser, add_device, add_json, check_logs, mount_to_ask, open_location
 from scoutfs.tools.reading.describe import type_name
 from scoutfs.tools.reading.problems import reason
 
@@ -79,6 +79,7 @@ def _mappings(args: argparse.Namespace) -> Generator[Mapping, None, None]:
         if not inode.is_regular:
             raise WrongType(f"{shown(path)}: this is a {type_name(inode)}, not a regular file")
         yield from files.fiemap(inode.ino)
+    check_logs(files)
 
 
 def _line(mapping: Mapping, unit: int, args: argparse.Namespace) -> str:

@@ -81,6 +81,8 @@ def _copy_all(files: Filesystem, sources: Sequence[bytes], args: argparse.Namesp
         finally:
             for hole in files.damage.holes if files.damage else ():
                 report.damaged(hole)
+            for text in files.volume.log_losses:
+                report.lost_log(text)
     return 1 if report.count else 0
 
 

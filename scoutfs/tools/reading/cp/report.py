@@ -74,6 +74,13 @@ class CopyReport:
             found = {"what": "damage", "error": str(hole), "first_key": first, "last_key": last}
             self._stream.write(json_line(found))
 
+    def lost_log(self, text: str) -> None:
+        """Record an intent log that cannot be replayed completely."""
+        self.count += 1
+        self._kinds["damage", text] += 1
+        if self._stream is not None:
+            self._stream.write(json_line({"what": "damage", "error": text}))
+
     def fatal(self, text: str) -> None:
         """Record the reason why the copy stopped early."""
         self._fatal = text
