@@ -17,4 +17,5 @@ inodes, xattrs, quota
                     items of each inode, and quota rules
 links               references between inodes and indexes
 check               the driver, which runs all checks in order
+replayed            the same check after a replay of the intent logs in memory
 """

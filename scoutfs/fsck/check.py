@@ -15,6 +15,7 @@ from scoutfs.format.block import (
     LARGE_BLOCK_SIZE,
     META_START_BLKNO,
     SMALL_BLOCK_SIZE,
+    BlockHeader,
     Ref,
 )
 from scoutfs.format.btree import BlockItem
@@ -96,6 +97,7 @@ class Outcome:
     attempts: more than 1 if the volume changed during the check
     super_block: superblock that was checked, None if it is damaged
     evidence: the state of the metadata blocks; None if there is no usable superblock
+    is_replayed: True if the findings include the intent logs; see `check_replayed`
     """
 
     report: Report
@@ -103,6 +105,7 @@ class Outcome:
     attempts: int = 1
     super_block: SuperBlock | None = None
     evidence: Evidence | None = None
+    is_replayed: bool = False
 
 
 def check_volume(
@@ -111,7 +114,7 @@ def check_volume(
     *,
     progress: Callable[[Progress], None] = lambda progress: None,
 ) -> Outcome:
-    """Check a volume.
+    """Check the committed state of a volume, without its intent logs.
 
     meta: metadata device
     data: data device, None if it is not available
@@ -447,7 +450,9 @@ class _Check:
     def _changed(self) -> bool:
         """Return True if the superblock on disk has changed since the check began."""
         fresh = self._meta.read(SUPER_OFFSET, SMALL_BLOCK_SIZE)
-        return int.from_bytes(fresh[16:24], "little") != self._raw.hdr.seq
+        # A replay in memory and the server's next commit give their superblocks the same write counter.
+        header = BlockHeader.parse(fresh[: BlockHeader.sizeof()])
+        return (header.seq, header.crc) != (self._raw.hdr.seq, self._raw.hdr.crc)
 
     def _read_blocks(self, count: int) -> None:
         self._progress(Progress(self._walk_number, count, self._expected))

@@ -101,6 +101,8 @@ class Kind(Enum):
     LOG_UNFINALIZED = "log-unfinalized"
     LOG_FINALIZED_SPACE = "log-finalized-space"
     LOG_ABANDONED = "log-abandoned"
+    INTENT_LOG = "intent-log"
+    INTENT_LOG_DAMAGED = "intent-log-damaged"
     BLOOM_MISSING = "bloom-missing"
     BLOOM_COUNT = "bloom-count"
     MERGE_COUNT = "merge-count"

@@ -291,6 +291,15 @@ MESSAGES: Mapping[str, FindingText] = MappingProxyType(
             "All committed changes of the node are present. The next server finalizes the tree and reclaims the free"
             " space.",
         ),
+        "intent-log": note(
+            "node {rid:016x} has uncommitted records: {records}",
+            "The check includes these synced changes.",
+        ),
+        "intent-log-damaged": error(
+            "{problem}",
+            "The node's files stay locked. If no host has the volume mounted, 'fsck.scoutfs -y --offline DEVICES' gives"
+            " up these changes.",
+        ),
         "bloom-missing": error(
             "the bloom block lacks the bits of {lock}, although the tree has items under that lock",
             "Nodes skip this tree: they show old versions of files until the tree is merged.",

@@ -14,6 +14,7 @@ from scoutfs.format.superblock import GENERATION_TAG_BITS, SuperBlock
 from scoutfs.fsck import quorum
 from scoutfs.fsck.check import Outcome, Progress, check_volume
 from scoutfs.fsck.kinds import Kind
+from scoutfs.fsck.replayed import check_replayed
 from scoutfs.fsck.report import Report
 from scoutfs.repair.erased import files_in, searching_super_block
 from scoutfs.repair.policy import IN_PLACE, MOUNTS, NOT_REPAIRED, WITHOUT_USER_DATA, errors_of
@@ -45,6 +46,9 @@ _NEW_SUPER_BLOCK = (
     " mkfs, if they are known; 'scoutfs quorum META-DEVICE' shows the slots, and 'scoutfs change-quorum-config"
     " --offline -Q NR,ADDRESS,PORT META-DEVICE', with one -Q for every slot, sets them"
 )
+_LOGS_ARE_OFF = "if the volume had intent logs, they are now off, and changes that were only in them are lost"
+_LOG_NEEDS_YES = "an intent log cannot be replayed: to give up the synced changes in it, repair with -y"
+_UNDO_KEEPS_REPLAY = "'scoutfs undo' returns to the state after the replay of the intent logs"
 
 
 @dataclass
@@ -52,7 +56,9 @@ class Repaired:
     """Result of a repair.
 
     before, after: the checks before and after the repair; identical if nothing was changed
-    changed: True if the volume was changed
+    changed: True if the volume was changed, other than by a replay
+    replayed: by rid, the number of records in the node's intent log that were committed
+    lost_logs: by rid, a message for each intent log that was given up in whole or in part; see `Replayed.losses`
     rebuilt: results of the rebuilds
     overwritten: files whose data was in an overwritten part of the data device
     advice: follow-up steps for the administrator
@@ -62,6 +68,8 @@ class Repaired:
     before: Outcome
     after: Outcome
     changed: bool = False
+    replayed: dict[int, int] = field(default_factory=dict)
+    lost_logs: dict[int, str] = field(default_factory=dict)
     rebuilt: list[Rebuilt] = field(default_factory=list)
     overwritten: AffectedFiles = field(default_factory=AffectedFiles)
     advice: list[str] = field(default_factory=list)
@@ -93,19 +101,22 @@ def repair_volume(
     """Repair the errors that a check has found.  The volume must not be mounted on any host.
 
     meta, data: writable devices that are known to belong to the volume, see `storage.identity`
-    outcome: result of the check
+    outcome: result of `check_volume` or `check_replayed`
     now: nanoseconds since the epoch
     identity: result of `identify` for the devices; without it, a lost superblock is not replaced
     is_confirmed: True if the administrator has confirmed that `data` is the data device
     automatic: fix only errors that affect no user data and have a single correct result
     undo: path of a file to create, in which the old contents of blocks that are overwritten in place are saved
 
-    Raises ScoutfsError, in which case the volume still has the same files as before.
+    A rebuild is preceded by a replay of the intent logs, which the undo file does not revert.  Raises ScoutfsError, in
+    which case the volume still has the same files as before.
     """
     is_doubtful = doubtful_blocks(identity) if identity is not None else None
     is_unproven = identity is not None and identity.is_unproven and not is_confirmed
     repair = _Repair(meta, data, identity, now, automatic, undo, progress)
     result = Repaired(outcome, outcome)
+    if outcome.is_replayed:
+        result.after = repair.check_again(outcome)
     # A second round would reuse the blocks of the old trees, making it impossible to undo the first.
     for _ in range(1 if undo else _ROUNDS_MAX):
         if not repair.step(result):
@@ -119,6 +130,12 @@ def repair_volume(
             result.advice.append(f"only its size suggests that {data.path} is the data device: inspect some files")
     if result.rebuilt:
         result.advice += result.rebuilt[-1].advice
+    elif not result.changed and not result.replayed:
+        result.after = outcome
+    elif result.after.super_block is not None and result.after.super_block.may_have_records:
+        result.after = check_replayed(meta, data, progress=progress)
+    if undo is not None and result.changed and result.replayed:
+        result.advice.append(_UNDO_KEEPS_REPLAY)
     return result
 
 
@@ -165,12 +182,20 @@ class _Repair:
             return False
         structural = kinds - IN_PLACE - NOT_REPAIRED
         rebuilt = None
+        lost_logs: dict[int, str] = {}
         if structural and self._automatic and not structural <= WITHOUT_USER_DATA:
             result.reason = _NEEDS_YES
         elif structural or Kind.MOUNTED_CLIENT in mounts:
-            if known.super_block is not None:
-                self._check_unused(known)
-                known = replace(known, super_block=count_write(self._meta, known.super_block))
+            if super_block.may_have_records:
+                left_behind = self._replay(result, before)
+                if left_behind is None:
+                    return self.step(result)
+                if left_behind and self._automatic:
+                    result.reason = _LOG_NEEDS_YES
+                    return False
+                lost_logs = left_behind
+            if is_readable:
+                known = self._before_writing_free_blocks(known)
                 super_block = counted(super_block)
             rebuilt = self._rebuild(super_block, before)
         new = new_super_block(super_block, before.report, rebuilt.fields if rebuilt else {})
@@ -199,9 +224,49 @@ class _Repair:
         result.changed = True
         if rebuilt is not None:
             result.rebuilt.append(rebuilt)
+            result.lost_logs |= lost_logs
         if is_searched:
-            result.advice.append(_NEW_SUPER_BLOCK)
+            result.advice += _NEW_SUPER_BLOCK, _LOGS_ARE_OFF
         return bool(left)
+
+    def check_again(self, known: Outcome) -> Outcome:
+        """Check the committed state.  Raises ScoutfsError if a node has mounted the volume since the check `known`."""
+        outcome = check_volume(self._meta, self._data, progress=self._progress)
+        self._check_unused(known)
+        return outcome
+
+    def _replay(self, result: Repaired, before: Outcome) -> dict[int, str] | None:
+        """Commit intent logs, update `result` and return None; or return the losses if nothing is to be committed.
+
+        An automatic repair commits nothing if there are losses.
+
+        before: a check of the trees, with the recovered or corrected superblock if the one on the device is damaged
+        """
+        # Other volumes need none of the server's code, which takes long to import.
+        from scoutfs.repair.intent_logs import plan_replay, write_replay
+
+        assert before.super_block is not None
+        assert before.evidence is not None
+        plan = plan_replay(self._meta, new_super_block(before.super_block, before.report, {}), before.evidence)
+        if not plan.records or (plan.losses and self._automatic):
+            # Keep the rebuild out of the logs, so that they are still there if it is interrupted or undone.
+            for blkno in plan.log_blocks if plan.losses else ():
+                if blkno in before.evidence.free:
+                    before.evidence.used.add(blkno)
+            return plan.loss_texts()
+        if result.after.super_block is not None:
+            self._before_writing_free_blocks(result.after)
+        written = write_replay(self._meta, plan.meta)
+        result.replayed |= plan.records
+        result.lost_logs |= {rid: text for rid, text in plan.loss_texts().items() if rid in plan.records}
+        result.after = self.check_again(replace(before, super_block=written))
+        return None
+
+    def _before_writing_free_blocks(self, known: Outcome) -> Outcome:
+        """Verify that the volume is still unused, and call `count_write`.  Return `known` with the new superblock."""
+        assert known.super_block is not None
+        self._check_unused(known)
+        return replace(known, super_block=count_write(self._meta, known.super_block))
 
     def _with_possible_totals(self, known: Outcome) -> Outcome:
         """Check the volume again with corrected block counts, if the superblock's counts do not fit the devices.
@@ -232,7 +297,12 @@ class _Repair:
         # Reject candidates that leak blocks, because those blocks may be trees whose roots were lost.
         outcomes = [outcome for outcome in outcomes if Kind.BLOCK_LEAKED not in outcome.report.counts]
         best = min(outcomes, key=lambda outcome: outcome.report.errors, default=None)
-        return best if best is not None and best.report.errors <= _PLAUSIBLE_ERRORS else None
+        if best is None or best.super_block is None or best.report.errors > _PLAUSIBLE_ERRORS:
+            return None
+        from scoutfs.repair.intent_logs import with_lost_mark
+
+        marked = with_lost_mark(self._meta, best.super_block)
+        return best if marked is None else replace(best, super_block=marked)
 
     def _rebuild(self, super_block: SuperBlock, before: Outcome) -> Rebuilt:
         evidence = before.evidence

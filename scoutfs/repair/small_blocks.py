@@ -87,7 +87,7 @@ def possible_super_blocks(meta: Device, data: Device) -> list[SuperBlock]:
         fixed.hdr = raw.hdr.copy()
         fixed.hdr.fsid = other.fsid
         fixed.update({name: other.raw[name] for name in _FIXED})
-        # The data device never has EXCLUDES_MODULE, so keep our field, with that bit, if the version in it is intact.
+        # The data device never has the VERSION_BITS, so keep our field, with those bits, if its version is intact.
         if SuperBlock(raw).fmt_vers != other.fmt_vers:
             fixed.fmt_vers = other.fmt_vers
         possible.append(SuperBlock(fixed))

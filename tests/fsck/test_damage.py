@@ -53,5 +53,5 @@ def test_consequences_of_a_damaged_block_are_not_reported(name):
 
 def test_every_kind_of_damage_has_a_test():
     tested = set().union(*(damage.errors for damage in DAMAGE.values()))
-    others = {"block-unreadable", "data-unaccounted"}
+    others = {"block-unreadable", "data-unaccounted", "intent-log-damaged"}
     assert {kind.code for kind in Kind if kind.severity is Severity.ERROR} - tested == others

@@ -280,7 +280,7 @@ def test_a_device_without_a_volume(capsys):
 
 
 @pytest.mark.parametrize(("error", "text"), [(MemoryError, "out of memory"), (AssertionError, "internal error")])
-@pytest.mark.parametrize("function", ["check_volume", "repair_volume"])
+@pytest.mark.parametrize("function", ["check_replayed", "repair_volume"])
 def test_an_internal_error_is_an_operational_error(damaged, capsys, monkeypatch, function, error, text):
     def fail(*_arguments, **_options):
         raise error
@@ -294,7 +294,7 @@ def test_an_interrupt(clean, capsys, monkeypatch):
     def interrupt(*_arguments, **_options):
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(fsck, "check_volume", interrupt)
+    monkeypatch.setattr(fsck, "check_replayed", interrupt)
     assert fsck.main(["/m", "/d"], io=clean) == 32
     assert "interrupted" in capsys.readouterr().err
 

@@ -14,7 +14,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from scoutfs.errors import ScoutfsError, UsageError
-from scoutfs.fsck.check import Outcome, check_volume
+from scoutfs.fsck.check import Outcome
+from scoutfs.fsck.replayed import check_replayed
 from scoutfs.host.standard_streams import open_missing_streams
 from scoutfs.repair.policy import MOUNTS
 from scoutfs.repair.repair import Repaired, repair_volume
@@ -188,7 +189,7 @@ def _check(request: _Request, program: str, io: SystemIO | None) -> int:
         for point in points:
             warning = f"the volume is mounted on {point}: only committed changes are checked"
             print(f"{program}: warning: {warning}", file=sys.stderr)
-        outcome = check_volume(meta, data, progress=progress)
+        outcome = check_replayed(meta, data, progress=progress)
     ends_mounts = request.offline and not MOUNTS.isdisjoint(outcome.report.counts)
     repairs = (bool(outcome.report.errors) or ends_mounts) and mode != "no-change"
     if not request.json:

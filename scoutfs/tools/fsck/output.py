@@ -85,11 +85,14 @@ def repair_lines(path: str, result: Repaired) -> Iterator[str]:
     for reason, meaning in _REASONS.items():
         if seen[reason]:
             yield f"{seen[reason]} {_code(reason)}: {meaning}"
+    for rid, records in result.replayed.items():
+        lines.append(f"{path}: the intent log of node {rid:016x} was replayed (records: {records})")
+    lines += [f"{path}: {loss}: these changes are now lost" for loss in result.lost_logs.values()]
     found = result.before.report.errors
     left = result.after.report.errors
     errors = "error" if found == 1 else "errors"
     if not result.changed:
-        lines.append(f"{path}: nothing was changed")
+        lines.append(f"{path}: nothing {'else ' if result.replayed else ''}was changed")
     elif not found:
         lines.append(f"{path}: the records of all nodes were removed")
     elif left:
@@ -129,7 +132,8 @@ def _code(reason: Reason) -> str:
 def _repair(result: Repaired) -> dict[str, Any]:
     files = list(result.files())
     return {
-        "changed": result.changed,
+        "changed": result.changed or bool(result.replayed),
+        **_intent_logs(result),
         "errors_left": result.after.report.errors,
         "reason": result.reason or None,
         "advice": result.advice,
@@ -143,6 +147,15 @@ def _repair(result: Repaired) -> dict[str, Any]:
         ],
         "counts": dict(sum((Counter(rebuilt.counts) for rebuilt in result.rebuilt), Counter())),
     }
+
+
+def _intent_logs(result: Repaired) -> dict[str, Any]:
+    """Return the field that describes the replayed and lost intent logs, or no field if there were none."""
+    logs = [
+        {"rid": f"{rid:016x}", "records": result.replayed.get(rid, 0), "lost": result.lost_logs.get(rid)}
+        for rid in sorted({*result.replayed, *result.lost_logs})
+    ]
+    return {"intent_logs": logs} if logs else {}
 
 
 def _finding(finding: Finding, repaired: Container[Kind]) -> dict[str, Any]:
