@@ -48,7 +48,7 @@ _NEW_SUPER_BLOCK = (
 )
 _LOGS_ARE_OFF = "if the volume had intent logs, they are now off, and changes that were only in them are lost"
 _LOG_NEEDS_YES = "an intent log cannot be replayed: to give up the synced changes in it, repair with -y"
-_UNDO_KEEPS_REPLAY = "'scoutfs undo' returns to the state after the replay of the intent logs"
+_UNDO_KEEPS_REPLAY = "undoing the repair returns to the state after the replay of the intent logs"
 
 
 @dataclass
