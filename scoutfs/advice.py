@@ -6,7 +6,6 @@ therefore begins with the condition that the administrator must check.
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterable
 
 
@@ -20,11 +19,10 @@ def confirm_dead_advice(rids: Iterable[int], host: str) -> str:
     return f"only if {host} is powered off or has rebooted, not merely unreachable, run: scoutfs confirm-dead {names}"
 
 
-def discard_log_advice(rid: int, mount_point: str) -> str:
-    """Return the advice for an intent log that cannot be replayed.  `mount_point` is that of the leader."""
-    path = shlex.quote(f"{mount_point}/.scoutfs/fence/{rid:016x}/intent_log")
-    loss = "what the node synced in its last 10 s"
-    return f"check this host's storage; only if you accept the loss of {loss}, run on this host: echo discard >{path}"
+def discard_log_advice(rid: int) -> str:
+    """Return the advice, for the leader's host, about an intent log that cannot be replayed."""
+    condition = "only if you accept the loss of what the node synced in its last 10 s"
+    return f"check this host's storage; {condition}, run 'scoutfs member discard-log {rid:016x}' on this host"
 
 
 def forced_unmount_advice(condition: str) -> str:

@@ -25,6 +25,7 @@ COMMAND = r"(?:scoutfs [a-z]|(?:fsck|mkfs)\.scoutfs(?![(.]))"
 ADVICE = re.compile(rf"['`]({COMMAND}[^'`]*)['`]|\b(?:run:?|use|see|with|one:) ({COMMAND}[^,;:\n]*)")
 VALUES = {
     "confirm-dead {}": "confirm-dead RID",
+    "discard-log {}": "discard-log RID",
     "-m {} {}": "-m META RID",
     "-m DEVICE {}": "-m META RID",
     "archive {} --remove": "archive pin --remove",
@@ -101,7 +102,9 @@ def test_messages_suggest_complete_commands(accepts: Callable[[str], bool]) -> N
     assert [line for line in lines if not accepts(line)] == []
 
 
-DESTRUCTIVE = re.compile(r"umount -f|scoutfs confirm-dead [^\n]|scoutfs member take-over|--clear |-y --offline")
+DESTRUCTIVE = re.compile(
+    r"umount -f|scoutfs confirm-dead [^\n]|scoutfs member (take-over|discard-log)|--clear |-y --offline"
+)
 CONDITION = re.compile(r"only if|[Ii]f no host")
 
 

@@ -56,6 +56,7 @@ MOUNT_OR_DEVICE = [
     "member remove 1 2 {}",
     "member replace 1 host4 {}",
     "member take-over {}",
+    "member discard-log 0123456789abcdef {}",
     "metrics {}",
     "quorum {}",
     "quorum watch --once {}",

@@ -155,6 +155,8 @@ class Membership:
             elif order.verb is Verb.KEYS:
                 async with self._role_change:
                     await self._change_keys(order.path)
+            elif order.verb is Verb.DISCARD_LOG:
+                await self._discard_log(order.rid, wait)
             elif order.verb is Verb.TAKE_OVER:
                 async with self._role_change:
                     await self._take_over(wait)
@@ -163,6 +165,21 @@ class Membership:
                     await self._change_role(order, wait)
             return
         raise ScoutfsError(f"timed out after {order.timeout:g} s: {last}", errno.ETIMEDOUT)
+
+    async def _discard_log(self, rid: int, wait: Wait) -> None:
+        """Let this node's server give up the intent log of a fenced node, and wait until it has done so."""
+
+        def replay_error() -> str:
+            return next((fence.replay_error for fence in self._member.fences if fence.rid == rid), "")
+
+        if not replay_error():
+            text = f"no replay of the intent log of node {rid:016x} has failed here"
+            raise ScoutfsError(f"{text}: run 'scoutfs status' on the leader's host", errno.ENOENT)
+        self._member.answer_fence(rid, "discard")
+        while error := replay_error():
+            await wait(error)
+        if not self._member.is_leader:
+            raise ScoutfsError("this node is no longer the leader: run 'scoutfs status' on the new one", errno.EAGAIN)
 
     async def _ask_until_done(self, request: MembersRequest, wait: Wait) -> None:
         """Repeat a request until a server has carried it out, across changes of leader.  Raises ScoutfsError."""

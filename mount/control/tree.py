@@ -105,7 +105,7 @@ class ShownMember(Protocol):
     def is_leader(self) -> bool: ...
     @property
     def fences(self) -> Iterable[Fence]: ...
-    def answer_fence(self, rid: int, answer: Literal["fenced", "error", "discard"], /) -> None: ...
+    def answer_fence(self, rid: int, answer: Literal["fenced", "error"], /) -> None: ...
 
 
 class LiveOptions(Protocol):
@@ -382,12 +382,7 @@ def _fence(mount: ShownNode, member: ShownMember, fence: Fence) -> Directory:
         # Any write counts as the answer, even "0" (spec 02 §6.2).
         return lambda data: member.answer_fence(fence.rid, which)
 
-    def discard(data: bytes) -> None:
-        if data.strip() != b"discard":
-            raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
-        member.answer_fence(fence.rid, "discard")
-
-    intent_log = {"intent_log": _text_file(lambda: f"{fence.replay_error}\n", discard)} if fence.replay_error else {}
+    intent_log = {"intent_log": _text_file(lambda: f"{fence.replay_error}\n")} if fence.replay_error else {}
     return _fixed(
         {
             **intent_log,

@@ -40,6 +40,8 @@ class Verb(StrEnum):
     """Take the slot whose address belongs to this host, as with `quorum_slot_nr=auto`."""
     KEYS = "keys"
     """Switch to the shared keys in a file."""
+    DISCARD_LOG = "discard-log"
+    """Let this node's server give up an intent log that it cannot replay."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +52,7 @@ class Order:
     config, force: for SLOTS, see `MembersRequest`
     timeout: seconds after which the node gives up
     path: for KEYS, the key file
+    rid: for DISCARD_LOG, the fenced node
     """
 
     verb: Verb
@@ -58,21 +61,25 @@ class Order:
     force: bool = False
     timeout: float = TIMEOUT_DEFAULT
     path: str = ""
+    rid: int = 0
 
     def build(self) -> bytes:
         """Encode the order as one line."""
         slots = [[nr, address.address, address.port] for nr, address in self.config.slots.items()]
-        return encode("order", [self.verb, self.slot, self.config.version, slots, self.force, self.timeout, self.path])
+        fields = [self.verb, self.slot, self.config.version, slots, self.force, self.timeout, self.path]
+        # A mount that was started before an upgrade may know only these seven fields.
+        return encode("order", [*fields, self.rid] if self.rid else fields)
 
     @classmethod
     def parse(cls, payload: Any) -> Order:
         """Decode the payload of a line.  Raises ScoutfsError (EPROTO)."""
         try:
-            verb, slot, version, slots, force, timeout, path = payload
+            verb, slot, version, slots, force, timeout, path, *rid = payload
             if slot not in (None, *range(QUORUM_MAX_SLOTS)) or not timeout > 0:
                 raise ValueError(f"slot {slot}, timeout {timeout}")
             addresses = {int(nr): SlotAddress(str(address), int(port)) for nr, address, port in slots}
-            return cls(Verb(verb), slot, QuorumConfig(int(version), addresses), bool(force), float(timeout), str(path))
+            config = QuorumConfig(int(version), addresses)
+            return cls(Verb(verb), slot, config, bool(force), float(timeout), str(path), *map(int, rid))
         except (ValueError, TypeError, OverflowError) as error:
             raise ScoutfsError(f"invalid order: {error}", errno.EPROTO) from error
 

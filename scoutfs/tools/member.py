@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import errno
+import re
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -54,6 +55,10 @@ _ACTIONS = {
         "after the loss of a majority: make this host the leader, fence all nodes that it cannot reach, even"
         " running ones, and remove their slots"
     ),
+    "discard-log": (
+        "on the leader's host: give up the damaged part of a fenced node's intent log, and with it changes that the"
+        " node had synced"
+    ),
 }
 
 
@@ -69,6 +74,8 @@ def main(argv: Sequence[str] | None = None) -> int:
             _take_over(report, args)
         elif args.action == "lead":
             _send(_mount(report), Order(Verb.LEAD, _used_slot(report, args.slot), timeout=args.timeout))
+        elif args.action == "discard-log":
+            _send(_leader_mount(report), Order(Verb.DISCARD_LOG, timeout=args.timeout, rid=args.rid))
         elif args.action != "list":
             slots, added = _wanted(report, args)
             _change(report, slots, force=args.force, timeout=args.timeout)
@@ -181,6 +188,11 @@ def _mount(report: StatusReport) -> LocalNodeState:
     return max(mounts, key=lambda mount: (mount.is_served, bool(mount.view and mount.view.status)))
 
 
+def _leader_mount(report: StatusReport) -> LocalNodeState:
+    """Choose the local node that is the leader, or else any local node, which will refuse the order."""
+    return next((mount for mount in report.mounts if mount.view and mount.view.is_leader), None) or _mount(report)
+
+
 def _used_slot(report: StatusReport, word: str) -> int:
     config = _quorum(report).config
     slot = _slot_number(word)
@@ -237,6 +249,8 @@ def _parser() -> CommandParser:
         action = actions.add_parser(name, help=text, description=text, prog=f"scoutfs member {name}")
         if name in ("replace", "lead"):
             action.add_argument("slot", metavar="SLOT", help="slot number")
+        if name == "discard-log":
+            action.add_argument("rid", metavar="RID", type=_rid, help="the node, as 'scoutfs status' names it")
         if name == "remove":
             action.add_argument("slots", metavar="SLOT", nargs="+", help="slot number")
         if name in ("add", "replace"):
@@ -258,6 +272,12 @@ def _parser() -> CommandParser:
             text = f"seconds to wait, for example for a fence; {TIMEOUT_DEFAULT:g} by default"
             action.add_argument("--timeout", metavar="SECONDS", type=_seconds, default=TIMEOUT_DEFAULT, help=text)
     return parser
+
+
+def _rid(text: str) -> int:
+    if not re.fullmatch("[0-9a-fA-F]{16}", text):
+        raise argparse.ArgumentTypeError(f"'{text}' is not a rid of 16 hexadecimal digits")
+    return int(text, 16)
 
 
 def _seconds(text: str) -> float:

@@ -260,7 +260,7 @@ def test_a_failed_replay_is_critical_and_needs_no_fence() -> None:
     [problem] = report.problems
     assert problem.severity is ProblemSeverity.DOWN
     assert "record 1 is damaged" in problem.text
-    assert problem.text.endswith("echo discard >/mnt/a/.scoutfs/fence/0000000000000007/intent_log")
+    assert problem.text.endswith("run 'scoutfs member discard-log 0000000000000007' on this host")
     assert "nobody can write" not in text(report)
 
 

@@ -22,6 +22,7 @@ from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.format import intent_log as log_format
 from scoutfs.format.intent_log import LogArea
+from scoutfs.member.orders import Order, Verb
 from scoutfs.server.trees import replay as replay_module
 from scoutfs.server.trees.items import Declined
 from scoutfs.server.trees.log_trees import commit_transaction, newest
@@ -31,7 +32,7 @@ from scoutfs.storage.volume import Volume, read_super_block
 from tests.mount.requests import Failed
 from tests.world.machine import Machine
 from tests.world.operations import Operations
-from tests.world.steps import AUTO, DEADLINE, count_in_logs, finish, read, start, write
+from tests.world.steps import AUTO, DEADLINE, carry_out, count_in_logs, finish, read, start, write
 from tests.world.storage import DATA, META
 from tests.world.system_calls import SystemCalls
 from tests.world.world import World, simulated
@@ -67,8 +68,8 @@ def append(calls: SystemCalls, path: str, data: bytes) -> None:
         calls.fsync(file)
 
 
-def discard(leader: Machine, rid: str, word: bytes = b"discard\n") -> None:
-    leader.run(SystemCalls.write_file, f".scoutfs/fence/{rid}/intent_log", word)
+def discard(leader: Machine, rid: str) -> None:
+    carry_out(leader.world, leader, Order(Verb.DISCARD_LOG, rid=int(rid, 16)))
 
 
 def after_a_crash(world: World) -> Filesystem:
@@ -379,7 +380,7 @@ def test_a_log_is_discarded_if_not_even_its_start_can_be_replayed(world: World) 
     world.await_log(leader, NOT_REPLAYED)
     discard(leader, rid)
     assert reader.result(DEADLINE) == []
-    assert count_in_logs("except for its first 0 records", leader) == 1
+    assert count_in_logs("from record 0 on", leader) == 1
 
 
 @simulated
@@ -439,8 +440,7 @@ def test_a_damaged_log_blocks_only_its_locks_until_it_is_discarded(world: World)
     assert "record 1, at byte" in leader.control(f"fence/{rid}/intent_log")
     shell.call("write", unrelated, 0, b"the lost node had a read lock on this")
     shell.call("fsync", unrelated)
-    with pytest.raises(Failed):
-        discard(leader, rid, b"1\n")
+    assert "no replay" in world.order(leader, Order(Verb.DISCARD_LOG, rid=7))
     world.sleep(60.0)
     assert not reader.has_ended
     assert count_in_logs(NOT_REPLAYED, leader) == 1
@@ -453,10 +453,12 @@ def test_a_damaged_log_blocks_only_its_locks_until_it_is_discarded(world: World)
 @simulated
 def test_a_damaged_log_can_be_discarded_after_a_blackout(world: World) -> None:
     [host] = started(world, 1, 0)
+    client = world.add_host()
     rid = crash_with_three_records(world, host, damaged=1)
     host.heal()
-    host.mount(AUTO)
-    reader = host.start(SystemCalls.read_file, "log")
+    host.mount(f"ro,{AUTO}")  # the control files of such a leader cannot be written
+    client.mount()
+    reader = client.start(SystemCalls.read_file, "log")
     world.await_log(host, NOT_REPLAYED)
     world.sleep(60.0)
     assert not reader.has_ended

@@ -7,6 +7,7 @@ from functools import partial
 
 import trio
 
+from scoutfs.advice import discard_log_advice
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.requests import FenceRequests, FenceView
 from scoutfs.log import Log, RepeatFilter
@@ -61,7 +62,7 @@ class Replays:
             if not may_discard:
                 raise
             kept = await self._salvage(rid)
-            text = f"discarded {log_name} except for its first {kept} records, so synced changes may be lost: {error}"
+            text = f"discarded {log_name} from record {kept} on, so synced changes may be lost: {error}"
             self._log(logging.WARNING, text)
         else:
             if records:
@@ -78,8 +79,4 @@ class Replays:
 
 def _failure_text(rid: int, error: ScoutfsError) -> str:
     effect = f"programs that need its locks wait, and the replay is retried every {RETRY_INTERVAL:.0f} s"
-    command = f"echo discard >MOUNTPOINT/.scoutfs/fence/{rid:016x}/intent_log"
-    remedy = (
-        f"check this host's storage; to give up what the node synced in its last 10 s, run '{command}' on this host"
-    )
-    return f"cannot replay the intent log of node {rid:016x}: {error}; {effect}: {remedy}"
+    return f"cannot replay the intent log of node {rid:016x}: {error}; {effect}: {discard_log_advice(rid)}"

@@ -428,7 +428,7 @@ def _problems_of_replays(volume: VolumeState | None, mounts: tuple[LocalNodeStat
         for fence in mount.view.fences if mount.view else ():
             if fence.replay_error:
                 text = f"cannot replay the intent log of node {fence.rid:016x} at {fence.address}: {fence.replay_error}"
-                advice = discard_log_advice(fence.rid, mount.directory)
+                advice = discard_log_advice(fence.rid)
                 yield Problem(ProblemSeverity.DOWN, f"{text}; programs that need its locks wait: {advice}")
     is_leader_here = any(mount.view and mount.view.is_leader for mount in mounts)
     if is_leader_here or volume is None or volume.trees is None or not volume.has_intent_log:
