@@ -103,7 +103,7 @@ test-hosts: $(ready) deb ## Inject faults into virtual hosts on iSCSI and NVMe t
 test-preempt: $(ready) ## Check coherence on a preemptible kernel, emulated by QEMU (root); ARGS go to pytest
 	@scripts/test-preempt $(ARGS)
 
-test-apps: $(ready) ## Run databases and other applications under faults (root, 30 minutes); ARGS="sqlite fenced" selects tests
+test-apps: $(ready) ## Run databases and other applications under faults (root, 30 minutes); ARGS="sqlite --intent-log" selects tests and options
 	@scripts/test-apps $(ARGS)
 
 rpm: ## Build an RPM package into dist/

@@ -34,6 +34,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1, help="seed of the faults (1)")
     parser.add_argument("--faults", type=int, default=5, metavar="N", help="least number of faults in each run (5)")
     parser.add_argument("--seconds", type=float, default=0, metavar="S", help="least duration of each run (0)")
+    parser.add_argument("--intent-log", action="store_true", help="use volumes with intent logs")
     parser.add_argument("--idle", action="store_true", help="do not keep the processors busy")
     parser.add_argument("--verbose", "-v", action="store_true", help="print the timelines")
     parser.add_argument("--packages", action="store_true", help="only print the Debian packages that they need")
@@ -58,31 +59,36 @@ def main() -> int:
 def _run(name: str, args: argparse.Namespace) -> tuple[str, list[str]]:
     """Return the summary and the violations of a run."""
     if name == virtual_machines.NAME:
-        return _follow_the_page()
+        return _follow_the_page(args)
     if name in tools.TOOLS:
-        return _try_tool(name)
+        return _try_tool(name, args)
     if name in fenced.RUNS:
-        return fenced.run(name, [sys.stdout] * args.verbose)
+        return fenced.run(name, [sys.stdout] * args.verbose, has_intent_log=args.intent_log)
     return _under_faults(name, args)
 
 
 def _under_faults(name: str, args: argparse.Namespace) -> tuple[str, list[str]]:
     plan, outputs = plan_of(name, args.seed), [sys.stdout] * args.verbose
-    summary = run(name, args.seed, plan, outputs, faults=args.faults, seconds=args.seconds)
+    summary = run(
+        name, args.seed, plan, outputs, faults=args.faults, seconds=args.seconds, has_intent_log=args.intent_log
+    )
     counts = f"{summary.faults.total()} faults, {summary.counts['fences']} fences"
+    if args.intent_log:
+        counts += f", at least {summary.counts['records']} records, {summary.counts['replays']} logs replayed"
     return f"{summary.load['load']}, {counts}", summary.violations
 
 
-def _follow_the_page() -> tuple[str, list[str]]:
+def _follow_the_page(args: argparse.Namespace) -> tuple[str, list[str]]:
     try:
-        return f"{virtual_machines.NAME}, {virtual_machines.follow_the_page()} steps", []
+        steps = virtual_machines.follow_the_page(has_intent_log=args.intent_log)
+        return f"{virtual_machines.NAME}, {steps} steps", []
     except Failed as error:
         return virtual_machines.NAME, [str(error)]
 
 
-def _try_tool(name: str) -> tuple[str, list[str]]:
+def _try_tool(name: str, args: argparse.Namespace) -> tuple[str, list[str]]:
     try:
-        tools.try_tool(name)
+        tools.try_tool(name, has_intent_log=args.intent_log)
     except Failed as error:
         return name, [str(error)]
     return name, []

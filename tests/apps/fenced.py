@@ -31,16 +31,18 @@ _TOKENS = 5
 _TIMEOUT = 240.0
 
 
-def run(name: str, outputs: Sequence[TextIO]) -> tuple[str, list[str]]:
+def run(name: str, outputs: Sequence[TextIO], *, has_intent_log: bool = False) -> tuple[str, list[str]]:
     """Do one of `RUNS` on new hosts, and return its summary and its violations.  The logs stay after a violation."""
     directory = Path(tempfile.mkdtemp(prefix=f"scoutfs-{name}.")).resolve()
     directory.chmod(0o755)  # servers do not run as root
     try:
         with (
-            hosts_in(directory, MEMBERS, HOSTS - MEMBERS, options=()) as hosts,
+            hosts_in(directory, MEMBERS, HOSTS - MEMBERS, options=(), has_intent_log=has_intent_log) as hosts,
             (directory / "timeline").open("w") as timeline,
         ):
             summary = _Scenario(RUNS[name], hosts, [timeline, *outputs]).run()
+            if has_intent_log:
+                summary += f", {hosts.replays()} logs replayed"
     except (AssertionError, ScoutfsError, TimeoutError, subprocess.TimeoutExpired) as error:
         return name, [str(error) or repr(error), f"logs: {directory}"]
     finally:

@@ -26,14 +26,23 @@ HAND_OVER = Round(0, (Fault(Kind.LEAD, 1, 0.0, 0.0), Fault(Kind.LEAD, 2, 2.0, 2.
 
 
 def run(
-    name: str, seed: int, plan: Iterable[Round], outputs: Sequence[TextIO], *, faults: int = 1, seconds: float = 0.0
+    name: str,
+    seed: int,
+    plan: Iterable[Round],
+    outputs: Sequence[TextIO],
+    *,
+    faults: int = 1,
+    seconds: float = 0.0,
+    has_intent_log: bool = False,
 ) -> Summary:
     """Run an application on new hosts, with the arguments of `Nemesis`.  The logs stay after a violation."""
     directory = Path(tempfile.mkdtemp(prefix=f"scoutfs-{name}.")).resolve()
     directory.chmod(0o755)  # servers do not run as root
     load = partial(ApplicationLoad, name)
     try:
-        summary = run_in(directory, seed, plan, outputs, faults=faults, seconds=seconds, load=load)
+        summary = run_in(
+            directory, seed, plan, outputs, faults=faults, seconds=seconds, load=load, has_intent_log=has_intent_log
+        )
     finally:
         APPLICATIONS[name].clean_up(common_directory(directory))
     if summary.violations:

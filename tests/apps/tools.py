@@ -46,11 +46,11 @@ class Tool(NamedTuple):
     packages: tuple[str, ...]
 
 
-def try_tool(name: str) -> None:
+def try_tool(name: str, *, has_intent_log: bool = False) -> None:
     """Run a check of `TOOLS` on a new volume, and then fsck.  Raises Failed; the logs then stay."""
     directory = Path(tempfile.mkdtemp(prefix="scoutfs-tool.")).resolve()
     with contextlib.contextmanager(cluster_in)(directory) as cluster:
-        volume = cluster.volume(1)
+        volume = cluster.volume(1, has_intent_log=has_intent_log)
         mounts = [cluster.mount(volume, 0), cluster.mount(volume, None)]
         cluster.await_usable(mounts)
         (directory / "local").mkdir()

@@ -30,7 +30,7 @@ _REFUSALS = ('Failed to get "write" lock', "Migration without shared storage is 
 _TIMEOUT = 240.0
 
 
-def follow_the_page() -> int:
+def follow_the_page(*, has_intent_log: bool = False) -> int:
     """Run all commands, and return their number.  Raises Failed at the first difference; the logs then stay."""
     page = _PAGE.read_text()
     (option,) = re.findall(r"Mount the volume with `(.*?)`", page)
@@ -38,7 +38,7 @@ def follow_the_page() -> int:
     steps = _STEP.findall(page)
     directory = Path(tempfile.mkdtemp(prefix="scoutfs-vm.")).resolve()
     directory.chmod(0o755)
-    with hosts_in(directory, options=[option]) as hosts:
+    with hosts_in(directory, options=[option], has_intent_log=has_intent_log) as hosts:
         hosts.start()
         top = hosts.mounts[0].directory
         os.chown(top, NOBODY, NOBODY)

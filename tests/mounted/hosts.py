@@ -47,10 +47,10 @@ class Hosts:
         self.mounts: dict[int, Mount] = {}
         self._slots = separate_slots(network, members)
 
-    def create(self, *, fence_daemons: bool) -> None:
+    def create(self, *, fence_daemons: bool, has_intent_log: bool = False) -> None:
         """Make the volume, and boot the hosts."""
         self.directory.mkdir(exist_ok=True)
-        make_volume(*self.images, self._slots)
+        make_volume(*self.images, self._slots, has_intent_log=has_intent_log)
         self.separate.create(self.images, fence_daemons=fence_daemons)
         slots = {nr: f"{slot.address},{slot.port}" for nr, slot in self._slots.items()}
         self.volumes = [Volume(host.storage.devices[1], slots, host.storage.devices[0]) for host in self]
@@ -118,6 +118,11 @@ class Hosts:
         """Return the host of each mount that was fenced so far; the command may run twice for one."""
         return list({fence.rid: fence.host for fence in self.separate.fences()}.values())
 
+    def replays(self) -> int:
+        """Return the number of intent logs with records that the servers have replayed so far."""
+        files = (self.log_file(host.nr) for host in self)
+        return sum(file.read_bytes().count(b"replayed the intent log") for file in files if file.exists())
+
     def runs_fence_command(self) -> bool:
         """Return True while a fence daemon runs its command."""
         command = os.fsencode(self.separate.fence_command)
@@ -151,10 +156,11 @@ def hosts_in(
     options: Sequence[str] = FAST,
     fence_daemons: bool = True,
     ipv6: bool = False,
+    has_intent_log: bool = False,
 ) -> Iterator[Hosts]:
     """Yield booted hosts without mounts."""
     with contextlib.closing(Hosts(directory, members, clients, options, ipv6=ipv6)) as hosts:
-        hosts.create(fence_daemons=fence_daemons)
+        hosts.create(fence_daemons=fence_daemons, has_intent_log=has_intent_log)
         yield hosts
 
 

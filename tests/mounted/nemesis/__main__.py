@@ -25,6 +25,7 @@ examples:
   python -m tests.mounted.nemesis --seed 7 --faults 1000 --seconds 10800
   python -m tests.mounted.nemesis --seed 7 --round 212         only that round
   python -m tests.mounted.nemesis --kinds reboot,cut --faults 20
+  python -m tests.mounted.nemesis --intent-log --faults 20
 """
 
 
@@ -43,12 +44,23 @@ def main() -> int:
     parser.add_argument("--kinds", type=_kinds, default=possible_kinds(), help=f"some of {','.join(Kind)}")
     text = f"share of the rounds with a second fault at a step of rejoining ({REJOINS})"
     parser.add_argument("--rejoins", type=float, default=REJOINS, metavar="SHARE", help=text)
+    parser.add_argument("--intent-log", action="store_true", help="use a volume with intent logs")
     args = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     directory = Path(tempfile.mkdtemp(prefix="scoutfs-nemesis.")).resolve()
     print(f"logs: {directory}", flush=True)
     plan = rounds(args.seed, args.kinds, args.round, args.rejoins)
-    summary = run_in(directory, args.seed, plan, [sys.stdout], faults=args.faults, seconds=args.seconds)
+    summary = run_in(
+        directory,
+        args.seed,
+        plan,
+        [sys.stdout],
+        faults=args.faults,
+        seconds=args.seconds,
+        has_intent_log=args.intent_log,
+    )
+    if args.intent_log and not summary.counts["records"]:
+        summary.violations.append("no node has written a record to its intent log")
     print(f"\n{summary}")
     if not summary.violations:
         shutil.rmtree(directory)
@@ -69,10 +81,11 @@ def run_in(
     faults: int,
     seconds: float = 0.0,
     load: Callable[[Hosts], Load] = Files,
+    has_intent_log: bool = False,
 ) -> Summary:
-    """Make hosts in a directory, and run the nemesis on them; the arguments are those of `Nemesis`."""
+    """Make hosts in a directory, and run the nemesis on them; the other arguments are those of `Nemesis`."""
     with (
-        hosts_in(directory, MEMBERS, HOSTS - MEMBERS, options=OPTIONS) as hosts,
+        hosts_in(directory, MEMBERS, HOSTS - MEMBERS, options=OPTIONS, has_intent_log=has_intent_log) as hosts,
         (directory / "timeline").open("w") as timeline,
     ):
         return Nemesis(hosts, load(hosts), seed, [timeline, *outputs]).run(plan, faults=faults, seconds=seconds)

@@ -38,6 +38,15 @@ def untruths_without(hosts: Hosts, observer: int, lost: int) -> list[str]:
     return _differences(expected, status, metrics | {"is fine": is_fine, "leader is lost": is_leader})
 
 
+def intent_log_records(hosts: Hosts) -> dict[str, int]:
+    """Return, by rid, the number of records that the present node of each host has written."""
+    records = {}
+    for mount in hosts.mounts.values():
+        commits = json.loads(mount.read("metrics")).get("commits") or {}
+        records[mount.rid] = commits.get("intent_log_records", 0)
+    return records
+
+
 def _ask(hosts: Hosts, observer: int) -> tuple[dict[str, Any], dict[str, float]]:
     directory = str(hosts.mounts[observer].directory)
     status = json.loads(hosts.scoutfs(observer, "status", "--json", directory).stdout)

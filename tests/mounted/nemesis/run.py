@@ -104,6 +104,7 @@ class Summary:
             "hosts rejoined": f"{counts['rejoined']:,} times",
             "faults at a step of that": f"{steps}; {counts['missed']} did not meet their step",
             "all hosts wrote again": f"after {statistics.median(times):.1f} s (median), at most {max(times):.1f} s",
+            "intent logs": f"at least {counts['records']:,} records written; {counts['replays']:,} logs replayed",
             "status and metrics": f"compared {counts['reports']:,} times",
             "fsck": "clean" if counts["fsck"] else "not reached, or not clean",
             "violations": str(len(self.violations)),
@@ -142,6 +143,8 @@ class Nemesis:
         self._active: list[_Active] = []
         self._own_faults, self._storage_faults, self._lonely_leaders = Excuses(), Excuses(), Excuses()
         self._buried: list[_Life] = []
+        self._records: dict[str, int] = {}
+        """By rid, the number of records in intent logs that a node had written when it was last asked."""
         self._errors: list[Complaint] = []
         self._fences_seen = self._round = 0
         self._keeps_fenced = self._mounts_stay = False
@@ -171,6 +174,8 @@ class Nemesis:
         finally:
             self.summary.seconds = time.monotonic() - started
             self.summary.load = self._load.summary()
+            self.summary.counts["records"] = sum(self._records.values())
+            self.summary.counts["replays"] = self._hosts.replays()
         return self.summary
 
     def _start(self) -> None:
@@ -546,6 +551,7 @@ class Nemesis:
                 break
             self._await_writes(range(HOSTS), time.time())
         self.summary.counts["reports"] += 1
+        self._records |= reports.intent_log_records(self._hosts)
 
     def _check_reports_during(self, active: _Active) -> None:
         lost, *others = active.hosts

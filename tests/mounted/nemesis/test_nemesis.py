@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.budget import SEED, budget, soak
+from tests.budget import SEED, budget, only_soak, soak
 from tests.mounted.nemesis.__main__ import possible_kinds, run_in
 from tests.mounted.nemesis.blame import GRACE, Excuses
 from tests.mounted.nemesis.ledger import Ledger
@@ -28,6 +28,18 @@ def test_a_cluster_survives_the_nemesis(tmp_path: Path):
     print(summary)
     assert not summary.violations, f"{summary}\nlogs: {tmp_path}"
     assert summary.counts["fsck"]
+
+
+@pytest.mark.timeout(8 * 3600)
+@only_soak
+def test_a_cluster_with_intent_logs_survives_the_nemesis(tmp_path: Path):
+    plan = rounds(SEED, possible_kinds(), rejoins=REJOINS)
+    summary = run_in(tmp_path, SEED, plan, [], faults=budget(30, 500), has_intent_log=True)
+    print(summary)
+    assert not summary.violations, f"{summary}\nlogs: {tmp_path}"
+    assert summary.counts["fsck"]
+    assert summary.counts["records"]
+    assert summary.counts["replays"]
 
 
 def test_a_round_depends_only_on_the_seed_and_its_number():
