@@ -7,7 +7,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from tests.memory import PAGE, Image
+from scoutfs.format.block import QUORUM_BLKNO, QUORUM_MAX_SLOTS, SUPER_BLKNO
+from tests.memory import PAGE, Image, MemoryIO
 
 SECTOR = 512
 ZEROS = bytes(PAGE)
@@ -24,11 +25,31 @@ class Write(NamedTuple):
     data: bytes
     durable: bool
 
+    @property
+    def is_atomic(self) -> bool:
+        """True for the durable write of a superblock or a quorum block, which the device must never tear."""
+        return self.durable and SUPER_BLKNO <= self.offset // PAGE < QUORUM_BLKNO + QUORUM_MAX_SLOTS
+
 
 class Flush(NamedTuple):
     """Flush: all earlier completed writes to the device are on stable storage."""
 
     device: str
+
+
+class LoggingIO(MemoryIO):
+    """Devices in memory, with a `log` of their writes and flushes."""
+
+    def __init__(self, images: dict[str, Image]) -> None:
+        super().__init__(images)
+        self.log: list[Write | Flush] = []
+
+    def pwrite(self, fd, buffer, offset, *, durable=False):
+        self.log.append(Write(self._opened[fd], offset, bytes(buffer), durable))
+        return super().pwrite(fd, buffer, offset, durable=durable)
+
+    def flush(self, fd):
+        self.log.append(Flush(self._opened[fd]))
 
 
 class TrackedImage(Image):
@@ -82,7 +103,7 @@ def cuts(base: dict[str, Image], log: Sequence[Write | Flush], seed: int, random
     """Yield possible contents of the devices after a cut at each place of a log; each is valid until the next is taken.
 
     Of the unflushed writes there survive: none; all; and `random_cuts` times a random selection in any order, whole or
-    torn between pages of 4 KiB or sectors of 512 bytes.  Durable writes are never torn: super block and quorum blocks.
+    torn between pages of 4 KiB or sectors of 512 bytes.  Only atomic writes are never torn.
     """
     rng = random.Random(seed)
     stable = {name: image.copy() for name, image in base.items()}
@@ -97,7 +118,7 @@ def cuts(base: dict[str, Image], log: Sequence[Write | Flush], seed: int, random
             continue
         pending.append(entry)
         yield Cut(place, "everything", stable, _overlay(stable, pending))
-        for _ in range(random_cuts if len(pending) > 1 or not entry.durable else 1):
+        for _ in range(random_cuts if len(pending) > 1 or not entry.is_atomic else 1):
             yield Cut(place, "random", stable, _some(stable, pending, rng))
         if entry.durable:
             stable[entry.device].write(entry.offset, entry.data)
@@ -130,11 +151,11 @@ def _some(stable: dict[str, Image], pending: Sequence[Write], rng: random.Random
     overlay: Pages = {}
     for write in rng.sample(pending, rng.randint(0, len(pending))):
         first, count = write.offset // PAGE, len(write.data) // PAGE
-        torn = not write.durable and rng.random() < 0.5
+        torn = not write.is_atomic and rng.random() < 0.5
         for number in rng.sample(range(count), rng.randint(0, count)) if torn else range(count):
             data = write.data[number * PAGE : (number + 1) * PAGE]
             key = write.device, first + number
-            if torn and rng.random() < 0.2:
+            if torn and rng.random() < (0.8 if write.durable else 0.2):
                 old = overlay.get(key)
                 data = _torn(stable[write.device].pages.get(key[1], ZEROS) if old is None else old, data, rng)
             overlay[key] = data

@@ -90,7 +90,7 @@ class _Submission:
 def _requests(transfer: Any, start: int) -> Iterator[tuple[int, memoryview]]:
     """Yield the offset and the buffer of each request.
 
-    A durable write is split into pages, because `tests.client.power_cuts` never tears a durable request.
+    A durable write is split into pages, which reach the medium in any order.
     """
     size = PAGE if transfer.durable else REQUEST_MAX
     for offset, buffer in transfer.spans:
