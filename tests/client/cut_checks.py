@@ -6,19 +6,20 @@ from bisect import bisect_right
 from collections import defaultdict
 from dataclasses import dataclass, field
 
-import trio
-
+from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.inode import BLOCK_SIZE
+from scoutfs.files.items import NUMBER_MAX
+from scoutfs.files.xattr.indexes import IndexedInode
+from scoutfs.format.keys import InodeIndexType
 from scoutfs.fsck.check import check_volume
-from scoutfs.fsck.kinds import Severity
-from scoutfs.server.trees.mounted_clients import recorded_nodes
+from scoutfs.fsck.kinds import Kind, Severity
 from scoutfs.storage import Device
-from scoutfs.storage.volume import SUPER_OFFSET
+from scoutfs.storage.volume import SUPER_OFFSET, Volume
 from tests.client.file_trees import ABSENT, Found, State, found_tree
-from tests.client.power_cuts import SECTOR, Cut, TrackedImage
+from tests.client.power_cuts import SECTOR, ZEROS, Cut, Flush, TrackedImage, Write
+from tests.client.recovery import LogReader, recover, replayed_volume
 from tests.memory import PAGE, Image, MemoryIO
 from tests.memory_volume import snapshot
-from tests.server.mounts import Server
 
 SUPER_PAGE = SUPER_OFFSET // PAGE
 
@@ -46,6 +47,18 @@ class History:
         first = max((count for time, count in self.synced if time < place), default=0)
         return range(first, bisect_right(self.begun, place) + 1)
 
+    def last_change(self, ino: int, count: int) -> int:
+        """Return the number of operations, at most `count`, after which an inode last changed; 0 if it never did."""
+        while count and _of_inode(self.states[count], ino) == _of_inode(self.states[count - 1], ino):
+            count -= 1
+        return count
+
+    def first_with_size(self, ino: int, count: int) -> int:
+        """Return the least number of operations after which a file had the size that it has after `count`."""
+        size = len(self.states[count].contents[ino])
+        sizes = (len(state.contents[ino]) if ino in state.contents else None for state in self.states)
+        return next(number for number, each in enumerate(sizes) if each == size)
+
     def with_shape(self, shape: frozenset) -> list[int]:
         """Return the numbers of operations after which the tree had this shape."""
         for number in range(self._known, len(self.states)):
@@ -54,45 +67,77 @@ class History:
         return self._by_shape.get(shape, [])
 
 
+def _of_inode(state: State, ino: int) -> tuple[set[tuple], bytes | None]:
+    return {fields for fields in state.shape if fields[0] == ino}, state.contents.get(ino)
+
+
 @dataclass
 class Opened:
-    """Volume opened after a cut: the metadata pages that were read, and the trees that were found."""
+    """Volume that was recovered after a cut.
+
+    pages: the metadata pages that were read, except for those of intent logs
+    found: the trees, by name
+    images: the devices after the recovery
+    log: the writes of the recovery
+    records: for each node that had records in its intent log, the number that was replayed
+    """
 
     pages: dict[int, bytes]
     found: dict[bytes, Found]
     images: dict[str, Image]
+    log: list[Write | Flush]
+    records: list[int]
 
 
 class Checker:
     """Checks the cuts of one run.
 
     The result of a recovery and a check depends only on the pages that they read.  If all these pages are the same as
-    after another cut, the result is the same.  So the volume is opened once for each pair of superblocks; for other
-    cuts only the pages are compared.  Every `sample`-th cut is opened in any case.
+    after another cut, the result is the same.  So the volume is opened once for each pair of superblocks and each
+    number of records in the intent logs; for other cuts only the pages are compared.  Every `sample`-th cut is opened
+    in any case.
+
+    seed: see `recover`; a checker of the recovery's own cuts needs another one than the checker that made it
+    only_replays: save the time for a recovery and fsck if there are no records, and just read the trees
+
+    The attribute `replays` counts the opened volumes on which records were replayed.
     """
 
-    def __init__(self, histories: list[History], sample: int) -> None:
+    def __init__(self, histories: list[History], sample: int, *, seed: int = 0, only_replays: bool = False) -> None:
         self.histories, self.sample = histories, sample
-        self.known: dict[tuple[bytes, bytes], Opened] = {}
+        self.seed = seed
+        self.only_replays = only_replays
+        self.known: dict[tuple[bytes, bytes, tuple[int, ...]], Opened] = {}
         self.count = self.opened = 0
+        self.replays = 0
+        self.logs = LogReader()
 
     def check(self, cut: Cut) -> Opened:
         """Check the volume after a cut."""
         self.count += 1
-        superblocks = cut.page("meta", SUPER_PAGE), cut.page("data", SUPER_PAGE)
-        known = self.known.get(superblocks)
+        key = cut.page("meta", SUPER_PAGE), cut.page("data", SUPER_PAGE), self.logs.records(cut)
+        known = self.known.get(key)
         where = self._where(cut)
         if known is None or self.count % self.sample == 0 or not self._same(cut, known):
             self.opened += 1
             known = self.reopened(cut)
-            self.known.setdefault(superblocks, known)
+            self.replays += bool(known.records)
+            self.known.setdefault(key, known)
         for history in self.histories:
             self._check_tree(cut, history, known.found[history.name], where)
         return known
 
     def reopened(self, cut: Cut) -> Opened:
         """Open the volume after a cut, on independent images."""
-        return trio.run(opened, cut.built(), [history.name for history in self.histories], self._where(cut))
+        names = [history.name for history in self.histories]
+        records = sorted(filter(None, self.logs.records(cut)))
+        if self.only_replays and not records:
+            return _only_read(cut.built(), names)
+        after = opened(cut.built(), names, self._where(cut), seed=self.count + self.seed)
+        assert sorted(after.records) == records
+        for number in self.logs.pages(cut):
+            after.pages.pop(number, None)
+        return after
 
     def _where(self, cut: Cut) -> str:
         return f"cut {self.count} ({cut.kind} of what was pending) at {cut.place}"
@@ -154,30 +199,61 @@ def nearest(history: History, found: State) -> str:
 
 
 def damage(images: dict[str, Image]) -> list[str]:
-    """Return the errors that `fsck` finds."""
+    """Return the errors that `fsck` finds, and any search entry that has outlived its attribute."""
     io = MemoryIO(images)
     with Device.open("meta", io=io) as meta, Device.open("data", io=io) as data:
         findings = check_volume(meta, data).report.findings()
-    return [finding.text for finding in findings if finding.kind.severity is Severity.ERROR]
+    return [each.text for each in findings if each.kind.severity is Severity.ERROR or each.kind is Kind.SRCH_STALE]
 
 
-async def opened(images: dict[str, Image], names: list[bytes], where: str) -> Opened:
-    """Recover a volume whose nodes are all dead; check it before and after the recovery."""
+def opened(images: dict[str, Image], names: list[bytes], where: str, seed: int) -> Opened:
+    """Recover a volume whose nodes are all dead; check it before and after the recovery.
+
+    fsck compares the totals, the search entries, the indexes, the inode count and the free space with the files.
+    """
     found_damage = damage(images)
     assert not found_damage, f"{where}: {found_damage}"
     meta = images["meta"]
     assert isinstance(meta, TrackedImage)
-    before = dict(meta.pages)
-    server = Server(images)
-    async with server.running():
-        for node in await server.volume.change(recorded_nodes):
-            await server.requests.reclaim(node.rid)
-        assert await server.volume.change(recorded_nodes) == []
-    found = {}
-    items = snapshot(server.device_volume)
-    for name in names:
-        found[name] = found_tree(server.device_volume, items, name)
+    before = {name: image.copy() for name, image in images.items()}
+    log, records = recover(images, seed)
+    volume = _volume(images)
+    items = snapshot(volume)
+    found = {name: found_tree(volume, items, name) for name in names}
     found_damage = damage(images)
     assert not found_damage, f"{where}, recovered: {found_damage}"
-    zeros = bytes(PAGE)
-    return Opened({number: before.get(number, zeros) for number in meta.read_pages}, found, images)
+    if records:
+        _check_indexes(Filesystem(_volume(before)), Filesystem(volume), where)
+        in_memory = snapshot(replayed_volume(_volume(before)))
+        assert list(in_memory.items()) == list(items.items()), f"{where}: the replay in memory gives other items"
+    pages = {number: before["meta"].pages.get(number, ZEROS) for number in meta.read_pages}
+    return Opened(pages, found, images, log, records)
+
+
+def _only_read(images: dict[str, Image], names: list[bytes]) -> Opened:
+    """Read the committed trees of a volume, without a recovery."""
+    volume = _volume(images)
+    items = snapshot(volume)
+    found = {name: found_tree(volume, items, name) for name in names}
+    meta = images["meta"]
+    assert isinstance(meta, TrackedImage)
+    return Opened({number: meta.pages.get(number, ZEROS) for number in meta.read_pages}, found, images, [], [])
+
+
+def _volume(images: dict[str, Image]) -> Volume:
+    return Volume.open("data", "meta", io=MemoryIO(images))
+
+
+def _check_indexes(committed: Filesystem, replayed: Filesystem, where: str) -> None:
+    """Assert that an archiver which had walked up to the stable seq before a replay finds all that the replay did."""
+    first = IndexedInode(committed.last_stable_seq() + 1, 0)
+    last = IndexedInode(replayed.last_stable_seq(), NUMBER_MAX)
+    inos = [entry.ino for entry in replayed.walk_inodes(InodeIndexType.META_SEQ)]
+    old = committed.inodes(inos)
+    changed = {ino: inode for ino, inode in replayed.inodes(inos).items() if inode != old.get(ino)}
+    missed = changed.keys() - {entry.ino for entry in replayed.walk_inodes(InodeIndexType.META_SEQ, first, last)}
+    assert not missed, f"{where}: an archiver misses the changes of the inodes {missed}"
+    files = {ino for ino, inode in changed.items() if inode.is_regular and inode.nlink}
+    written = {ino for ino in files if ino not in old or old[ino].data_seq != changed[ino].data_seq}
+    missed = written - {entry.ino for entry in replayed.walk_inodes(InodeIndexType.DATA_SEQ, first, last)}
+    assert not missed, f"{where}: an archiver misses the data of the inodes {missed}"

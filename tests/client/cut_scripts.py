@@ -2,22 +2,30 @@
 
 from __future__ import annotations
 
+import random
 import threading
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
+import pytest
+import trio
+
+from scoutfs.client.background import worker as background
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.format.net import Command
 from scoutfs.format.superblock import VolumeOptions
+from scoutfs.server.trees import get_log_trees
 from scoutfs.server.trees.volume_options import ZONE_BLOCKS_MIN
-from tests.client.cut_checks import History
-from tests.client.file_trees import Tree
+from tests.client.cut_checks import History, Opened
+from tests.client.file_trees import Tree, found_tree
 from tests.client.power_cuts import Flush, Write
 from tests.memory import Image
+from tests.memory_volume import snapshot
 from tests.world.clients import add_client, logged_errors, resize
-from tests.world.inside import Inside
+from tests.world.inside import Inside, Task
 from tests.world.machine import Job, Machine
 from tests.world.steps import AUTO, DEADLINE
+from tests.world.storage import LATENCY
 from tests.world.system_calls import SystemCalls
 from tests.world.world import World, simulate
 
@@ -77,6 +85,34 @@ class Worker:
             if self._last is node:
                 self._last = None
 
+    def do(self, node: Inside, operation: Callable[[VolumeClient], Awaitable[None]]) -> None:
+        """Run a particular operation of a tree that only this node changes."""
+        node.call(self._do, operation, node.files)
+        self.done[node] = len(self.history.ended)
+
+    async def sync(self, node: Inside, kind: str = "log") -> None:
+        """Sync the node's changes of the tree, and add to the history what that guarantees.
+
+        kind: "fsync" or "fdatasync" for an inode that was changed lately, "log" for a record of all changes
+        """
+        history = self.history
+        count = self.done.get(node, 0)
+        state = history.states[count]
+        inos = state.contents.keys() if kind == "fdatasync" else {fields[0] for fields in state.shape} - {"rule"}
+        if kind == "log" or not inos:
+            if not await node.files.intent_log.sync():
+                await node.files.sync()
+        else:
+            changes = sorted((history.last_change(ino, count), ino) for ino in inos)
+            last_change, ino = self.tree.random.choice(changes[-2:])
+            if kind == "fsync":
+                count = last_change
+                await node.files.fsync(ino)
+            else:
+                count = history.first_with_size(ino, count)  # `test_versions.py` checks data that was overwritten
+                await node.files.sync_data(ino)
+        history.synced.append((len(self.log), count))
+
     async def _do(self, operation: Callable[[VolumeClient], Awaitable[None]], files: VolumeClient) -> None:
         self.history.begun.append(len(self.log))
         await operation(files)
@@ -94,7 +130,7 @@ class Worker:
 
 def one_node(world: World, workers: list[Worker], steps: int) -> None:
     """Work on one client."""
-    _mount_leader(world)
+    mount_leader(world)
     host = add_client(world)
     host.run(_work, host.inside, workers[0], workers[0], steps)
 
@@ -145,12 +181,13 @@ def administered(world: World, workers: list[Worker], steps: int) -> None:
         job.result()
 
 
-def _mount_leader(world: World) -> None:
+def mount_leader(world: World) -> None:
+    """Mount the only member read-only, so that it has no transaction."""
     world.hosts[0].mount(f"ro,{AUTO}")
 
 
 def _start_on_two_clients(world: World, workers: list[Worker], steps: int) -> list[Job[None]]:
-    _mount_leader(world)
+    mount_leader(world)
     return _start_on([add_client(world), add_client(world)], workers, steps)
 
 
@@ -177,6 +214,8 @@ def _await_operations(world: World, workers: list[Worker], count: int) -> None:
 
 
 def _work(calls: SystemCalls, node: Inside, own: Worker, shared: Worker, steps: int) -> None:
+    """Run operations and syncs.  With intent logs, whatever forces a commit is rare, so that records accumulate."""
+
     async def sync() -> None:
         done = {worker: worker.done.get(node, 0) for worker in (own, shared)}
         await node.files.sync()
@@ -184,20 +223,47 @@ def _work(calls: SystemCalls, node: Inside, own: Worker, shared: Worker, steps: 
             worker.history.synced.append((len(worker.log), count))
 
     rng = own.tree.random
+    has_intent_log = node.node.resources.prepared.volume.has_intent_log
+    tasks: list[Task[None]] = []
     for _ in range(steps):
-        worker = shared if rng.random() < 0.3 else own
+        worker = shared if rng.random() < (0.15 if has_intent_log else 0.3) else own
         worker.step(node)
-        if rng.random() < 0.25:
+        if has_intent_log:
+            tasks += _start_syncs(node, worker, rng)
+        if rng.random() < (0.02 if has_intent_log else 0.25):
             node.call(sync)
-        if rng.random() < 0.08:
+        if rng.random() < (0.01 if has_intent_log else 0.08):
             node.call(node.files.trim, 0, FIRST_BLOCKS, 0)
+    for task in tasks:
+        task.result()
 
 
-def record(script: Script, seed: int, steps: int, kind: type[Tree]) -> Recording:
-    """Run a script and return its log."""
+def _start_syncs(node: Inside, worker: Worker, rng: random.Random) -> list[Task[None]]:
+    """Start a write-back and a sync at random, and return them; the next operations may overtake their writes."""
+    tasks = []
+    if rng.random() < 0.3:
+        tasks.append(node.start(node.files.dirty_data.write_back))
+    if rng.random() < 0.8:
+        tasks.append(node.start(worker.sync, node, rng.choice(("fsync", "fsync", "fdatasync", "log"))))
+    node.call(trio.sleep, rng.choice((0, 0, 0.5, 1, 2, 6)) * LATENCY)
+    return tasks
+
+
+def record(
+    script: Script,
+    seed: int,
+    steps: int,
+    kind: type[Tree],
+    *,
+    has_intent_log: bool = False,
+    meta_blocks: int = META_BLOCKS,
+    data_blocks: int = DATA_BLOCKS,
+) -> Recording:
+    """Run a script on a new volume, and return its log."""
 
     def scenario(world: World) -> Recording:
-        world.create(1, meta_blocks=META_BLOCKS, data_blocks=DATA_BLOCKS)
+        world.has_intent_log = has_intent_log
+        world.create(1, meta_blocks=meta_blocks, data_blocks=data_blocks)
         for image in world.storage.images.values():
             image.size += ROOM_TO_GROW
         base = world.storage.copy_volume()
@@ -210,3 +276,36 @@ def record(script: Script, seed: int, steps: int, kind: type[Tree]) -> Recording
     run = simulate(scenario, seed)
     assert not run.failure, run.report()
     return run.value
+
+
+def work_eagerly(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run log merges, compactions and orphan scans continuously."""
+    monkeypatch.setattr(get_log_trees, "LEVELS_OF_LARGE_TREE", 0)
+    monkeypatch.setattr(background, "MERGE_INTERVAL", 0.01)
+    monkeypatch.setattr(background.Background, "_compact_delay", lambda self: 0.02)
+    monkeypatch.setattr(background.Background, "_scan_delay", lambda self: 0.02)
+
+
+def assert_usable(after: Opened, seed: int, kind: type[Tree]) -> None:
+    """Assert that a recovered volume can be mounted and changed again."""
+
+    def scenario(world: World) -> None:
+        world.storage.load_volume(after.images)
+        host = world.add_host()
+        host.mount(AUTO)
+        node = host.inside
+        trees = [kind.of(name, seed, found.root, found.state) for name, found in after.found.items() if found.root]
+        for tree in trees:
+            node.call(tree.grow, node.files)
+            for _ in range(5):
+                node.call(tree.step, node.files)
+        node.call(node.files.sync)
+        volume = world.volume()
+        for tree in trees:
+            assert found_tree(volume, snapshot(volume), tree.name).state == tree.state()
+        assert logged_errors(world) == []
+        world.check()
+
+    # Another seed gives the node another rid than those of the recording.
+    run = simulate(scenario, seed + 1_000_000)
+    assert not run.failure, run.report()

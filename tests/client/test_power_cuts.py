@@ -10,22 +10,28 @@ from zlib import crc32
 
 import pytest
 
-from scoutfs.client.background import worker as background
 from scoutfs.files.data.extents import read_data
 from scoutfs.files.data.move_blocks import Move, move_blocks
 from scoutfs.files.inode import read_inode
-from scoutfs.server.trees import get_log_trees
 from tests.budget import SEED, budget, soak
 from tests.client.archive_trees import ArchiveTree
-from tests.client.cut_checks import SUPER_PAGE, Checker, Opened
-from tests.client.cut_scripts import Script, administered, another_server, on_the_leader, one_node, record, two_nodes
-from tests.client.file_trees import Tree, found_tree
+from tests.client.cut_checks import SUPER_PAGE, Checker
+from tests.client.cut_scripts import (
+    Script,
+    administered,
+    another_server,
+    assert_usable,
+    on_the_leader,
+    one_node,
+    record,
+    two_nodes,
+    work_eagerly,
+)
+from tests.client.file_trees import Tree
 from tests.client.power_cuts import cuts
 from tests.memory_volume import snapshot
-from tests.world.clients import logged_errors
 from tests.world.operations import Operations
-from tests.world.steps import AUTO
-from tests.world.world import World, simulate, simulated
+from tests.world.world import World, simulated
 
 CUTS = budget(1, 15_000)
 """Minimum number of cuts for each script; one run has more than a thousand."""
@@ -33,11 +39,7 @@ CUTS = budget(1, 15_000)
 
 @pytest.fixture(autouse=True)
 def eager(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Run log merges, compactions and orphan scans continuously."""
-    monkeypatch.setattr(get_log_trees, "LEVELS_OF_LARGE_TREE", 0)
-    monkeypatch.setattr(background, "MERGE_INTERVAL", 0.01)
-    monkeypatch.setattr(background.Background, "_compact_delay", lambda self: 0.02)
-    monkeypatch.setattr(background.Background, "_scan_delay", lambda self: 0.02)
+    work_eagerly(monkeypatch)
 
 
 @soak
@@ -92,28 +94,3 @@ def test_writes_to_moved_blocks_do_not_change_the_old_file(world: World) -> None
     inode = read_inode(items, source, 2)
     assert inode is not None
     assert read_data(volume, items, inode, 0, inode.size) in (old, bytes(8192) + old[8192:])
-
-
-def assert_usable(after: Opened, seed: int, kind: type[Tree]) -> None:
-    """Assert that a recovered volume can be mounted and changed again."""
-
-    def scenario(world: World) -> None:
-        world.storage.load_volume(after.images)
-        host = world.add_host()
-        host.mount(AUTO)
-        node = host.inside
-        trees = [kind.of(name, seed, found.root, found.state) for name, found in after.found.items() if found.root]
-        for tree in trees:
-            node.call(tree.grow, node.files)
-            for _ in range(5):
-                node.call(tree.step, node.files)
-        node.call(node.files.sync)
-        volume = world.volume()
-        for tree in trees:
-            assert found_tree(volume, snapshot(volume), tree.name).state == tree.state()
-        assert logged_errors(world) == []
-        world.check()
-
-    # Another seed gives the node another rid than those of the recording.
-    run = simulate(scenario, seed + 1_000_000)
-    assert not run.failure, run.report()

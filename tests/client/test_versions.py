@@ -23,11 +23,13 @@ from scoutfs.files.errors import Stale
 from scoutfs.files.inode import BLOCK_SIZE, Inode, read_inode
 from scoutfs.files.versions import is_open
 from scoutfs.files.xattr.writing import CAPABILITIES, remove_xattr, set_xattr
+from scoutfs.format import intent_log
 from scoutfs.format.inode import InodeFlag
 from scoutfs.storage.volume import Volume
 from tests.budget import SEED, budget, soak
 from tests.client.cut_checks import SUPER_PAGE
 from tests.client.power_cuts import Cut, Flush, Write, cuts
+from tests.client.recovery import LogReader, replayed_volume
 from tests.memory import Image, MemoryIO
 from tests.memory_volume import snapshot
 from tests.world.clients import crash_server, start_clients
@@ -36,6 +38,9 @@ from tests.world.world import World, simulate, simulated
 
 OLD, NEW = b"o" * BLOCK_SIZE, b"N" * BLOCK_SIZE
 USER = Caller(1000, 1000, frozenset({1000}), Capability(0))
+KINDS = ["overwrite"] * 6 + ["sync"] * 4 + ["write back"] * 2
+KINDS += ["append", "size", "fill", "report", "set-id", "change a new block"]
+"""Kinds of calls that a `Program` makes; likely ones appear more than once."""
 
 
 def start(world: World) -> Operations:
@@ -81,25 +86,33 @@ class Program:
     synced: list[tuple[int, int]] = field(default_factory=lambda: [(-1, 0)])
     """Time at which a sync has returned, and the index of the state before it."""
     versions: dict[int, bytes] = field(default_factory=dict)
+    planned: list[str] = field(default_factory=list)
+    """Kinds of the next calls, if they are not random."""
+    trusted: set[bytes] = field(default_factory=set)
+    """Contents that root has made set-user-ID.  A user makes all changes of the contents."""
 
     async def step(self, files: VolumeClient) -> None:
         rng = self.rng
         ino = self.ino
         begun = len(self.log)
         _, contents = self.states[-1]
-        kind = rng.choice(["overwrite"] * 6 + ["sync"] * 4 + ["write back"] * 2 + ["append", "size", "fill", "report"])
-        if kind in ("overwrite", "append"):
-            at = len(contents) if kind == "append" else rng.randrange(len(contents) + 1)
-            data = rng.choice((bytes, rng.randbytes))(rng.choice((1, 700, 700, BLOCK_SIZE)))
-            await files.run(write, ino, at, data, ROOT)
+        kind = self.planned.pop(0) if self.planned else rng.choice(KINDS)
+        if kind == "change a new block":
+            self.planned = ["report", "new block", "sync", rng.choice(("last bytes", "size")), "write back"]
+        elif kind in ("overwrite", "append", "new block", "last bytes"):
+            at, data = self._next_write(kind, len(contents))
+            await files.run(write, ino, at, data, USER)
             self.states.append((begun, contents[:at] + data + contents[at + len(data) :]))
         elif kind == "size":
             size = max(len(contents) + rng.choice((-3000, -300, -1, 300, 9000)), 0)
-            await files.run(set_size, ino, size, ROOT)
+            await files.run(set_size, ino, size, USER)
             assert await files.run(finish_truncate, ino)
             self.states.append((begun, contents[:size].ljust(size, b"\0")))
         elif kind == "fill":
             await files.run(preallocate, ino, 0, len(contents) + 9000, ROOT, keep_size=True)
+        elif kind == "set-id":
+            await files.run(set_attributes, ino, NewAttributes(mode=0o4777), ROOT)
+            self.trusted.add(contents)
         elif kind == "write back":
             await files.dirty_data.write_back()
         elif kind == "report":
@@ -109,10 +122,21 @@ class Program:
             await files.sync_data(ino)
             self.synced.append((len(self.log), len(self.states) - 1))
 
+    def _next_write(self, kind: str, size: int) -> tuple[int, bytes]:
+        """Return the offset and the data for a write to a file of this size."""
+        rng = self.rng
+        if kind == "new block":
+            return size, rng.randbytes(BLOCK_SIZE + 700)
+        if kind == "last bytes":
+            return size - 10, rng.randbytes(10)
+        at = size if kind == "append" else rng.randrange(size + 1)
+        return at, rng.choice((bytes, rng.randbytes))(rng.choice((1, 700, 700, BLOCK_SIZE)))
+
     def check(self, cut: Cut, inode: Inode, contents: bytes) -> None:
         """Check the file as a reader without locks finds it, or any node after a crash."""
         if not is_open(inode):
             assert self.versions.setdefault(inode.data_version, contents) == contents, "one version, two contents"
+        assert not inode.mode & stat.S_ISUID or contents in self.trusted, "a user's data is set-user-ID"
         first = max(index for time, index in self.synced if time < cut.place)
         possible = [state for time, state in self.states[first:] if time <= cut.place]
         assert len(contents) in map(len, possible), "a synced size is lost"
@@ -124,15 +148,17 @@ class Program:
 
 
 def found_after(cuts: Iterator[Cut], ino: int) -> Iterator[tuple[Cut, Inode, bytes]]:
-    """Yield each cut with the committed inode and its contents."""
-    known: dict[bytes, tuple[Inode, list[DataExtent]]] = {}
+    """Yield each cut with the inode and its contents after the replay of any intent logs."""
+    known: dict[tuple[bytes, tuple[int, ...]], tuple[Inode, list[DataExtent]]] = {}
+    logs = LogReader()
     for cut in cuts:
-        if (super_page := cut.page("meta", SUPER_PAGE)) not in known:
-            volume = Volume.open("data", "meta", io=MemoryIO(cut.built()))
+        key = cut.page("meta", SUPER_PAGE), logs.records(cut)
+        if key not in known:
+            volume = replayed_volume(Volume.open("data", "meta", io=MemoryIO(cut.built())))
             inode = read_inode(items := snapshot(volume), ino, 2)
             assert inode is not None
-            known[super_page] = inode, list(read_extents(items, ino, volume.data.size // BLOCK_SIZE))
-        inode, extents = known[super_page]
+            known[key] = inode, list(read_extents(items, ino, volume.data.size // BLOCK_SIZE))
+        inode, extents = known[key]
         blocks = {e.start + at: e.blkno + at for e in extents if e.written for at in range(e.length)}
         pages = (blocks.get(block) for block in range(-(-inode.size // BLOCK_SIZE)))
         contents = b"".join(bytes(BLOCK_SIZE) if page is None else cut.page("data", page) for page in pages)
@@ -142,7 +168,21 @@ def found_after(cuts: Iterator[Cut], ino: int) -> Iterator[tuple[Cut, Inode, byt
 @soak
 @pytest.mark.parametrize("seed", range(SEED, SEED + budget(6, 300)))
 def test_a_closed_version_has_one_content_and_synced_data_survives(seed: int) -> None:
+    check_program(seed, has_intent_log=False)
+
+
+@soak
+@pytest.mark.parametrize("seed", range(SEED, SEED + budget(2, 300)))
+def test_a_replay_keeps_versions_and_synced_data(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    monkeypatch.setattr(intent_log, "BLOCKS_MAX", 1)  # a small log is read faster
+    check_program(seed, has_intent_log=True)
+
+
+def check_program(seed: int, *, has_intent_log: bool) -> None:
+    """Run a `Program` on two nodes by turns, and check its file after each power cut."""
+
     def scenario(world: World) -> tuple[dict[str, Image], Program]:
+        world.has_intent_log = has_intent_log
         nodes = [Operations(host) for host in world.start(1, 1)]
         ino = new_file(nodes[0])
         base = world.storage.copy_volume()
@@ -150,6 +190,7 @@ def test_a_closed_version_has_one_content_and_synced_data_survives(seed: int) ->
         for step in range(150):
             node = nodes[step // 40 % 2]
             node.inside.call(program.step, node.files)
+        assert any(node.files.intent_log.records for node in nodes) == has_intent_log
         return base, program
 
     run = simulate(scenario, seed)

@@ -1,6 +1,6 @@
 """The intent log (spec 07 §13): when a node writes a record, and what the cluster finds after the node has failed.
 
-`tests/client/test_power_cuts.py` checks the state after a power cut at every write.
+`tests/client/test_logged_power_cuts.py` checks the state after a power cut at every write.
 """
 
 from __future__ import annotations
