@@ -5,6 +5,7 @@ from __future__ import annotations
 import stat
 import struct
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from scoutfs.client.volume.volume_client import VolumeClient
@@ -330,8 +331,7 @@ class ArchiveTree(Tree):
         if entry is not None:
             directory, name, ino = entry
             user = self.random.choice(self.users)
-            async with user.locked(inode_request(ino // LOCK_GROUP, LockMode.READ)):
-                user.keep_inode(ino)
+            await self.run_on(user, partial(_keep_open, ino))
             await files.run(unlink, directory, name)
             del self.nodes[directory].names[name]
             del self.nodes[ino]
@@ -343,8 +343,17 @@ class ArchiveTree(Tree):
         """Write to an unlinked file and close it."""
         if self.open:
             user, ino = self.open.pop(self.random.randrange(len(self.open)))
-            await truncated(user, ino, lambda: user.run(write, ino, None, b"last words", ROOT))
-            user.drop_inode(ino, unlinked=True)
+            await self.run_on(user, partial(_write_and_close, ino))
+
+
+async def _keep_open(ino: int, files: VolumeClient) -> None:
+    async with files.locked(inode_request(ino // LOCK_GROUP, LockMode.READ)):
+        files.keep_inode(ino)
+
+
+async def _write_and_close(ino: int, files: VolumeClient) -> None:
+    await truncated(files, ino, lambda: files.run(write, ino, None, b"last words", ROOT))
+    files.drop_inode(ino, unlinked=True)
 
 
 def _inode_and_extents(items: Any, ino: int) -> tuple[Inode, list[DataExtent]]:

@@ -17,7 +17,7 @@ from scoutfs.format.superblock import VolumeOptions
 from scoutfs.server.trees import get_log_trees
 from scoutfs.server.trees.volume_options import ZONE_BLOCKS_MIN
 from tests.client.cut_checks import History, Opened
-from tests.client.file_trees import Tree, found_tree
+from tests.client.file_trees import Action, Tree, found_tree
 from tests.client.power_cuts import Flush, Write
 from tests.memory import Image
 from tests.memory_volume import snapshot
@@ -62,11 +62,14 @@ class Worker:
         """By node, the number of operations that had ended after its last one."""
         self._busy = threading.Lock()
         self._last: Inside | None = None
+        self._nodes: dict[VolumeClient, Inside] = {}
         tree.between = self._between
+        tree.run_on = self._run_on
 
     def step(self, node: Inside) -> None:
         """Run an operation; operations on one tree do not overlap."""
         with self._busy:
+            self._nodes[node.files] = node
             if not self.tree.root:
                 node.call(self._do, self.tree.begin, node.files)
             elif self._last is not None and node is not self._last:
@@ -117,6 +120,12 @@ class Worker:
         self.history.begun.append(len(self.log))
         await operation(files)
         self._has_ended()
+
+    async def _run_on(self, files: VolumeClient, action: Action) -> None:
+        task = self._nodes[files].start(action, files)
+        while not task.has_ended:
+            await trio.sleep(POLL)
+        task.result()
 
     def _has_ended(self) -> None:
         self.history.ended.append(len(self.log))

@@ -87,6 +87,8 @@ class Tree:
         """Limits of the quota rules for this tree."""
         self.between: Callable[[], None] = lambda: None
         """Callback between the steps of an operation that takes several transactions."""
+        self.run_on: Callable[[VolumeClient, Action], Awaitable[None]] = lambda files, action: action(files)
+        """Function that runs an action in the event loop of a node, which may be another than the caller's."""
 
     @classmethod
     def of(cls, name: bytes, seed: int, root: int, state: State) -> Tree:
