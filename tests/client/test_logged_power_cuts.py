@@ -13,7 +13,7 @@ from functools import partial
 import pytest
 
 from scoutfs.client.volume.volume_client import VolumeClient
-from scoutfs.files.acl import remove_attribute, set_attribute
+from scoutfs.files.acl import set_attribute
 from scoutfs.files.caller import ROOT
 from scoutfs.files.data.truncate import finish_truncate
 from scoutfs.files.data.writing import preallocate, write
@@ -337,21 +337,19 @@ def test_a_replay_has_enough_blocks_for_a_transaction_at_its_limit() -> None:
 def test_a_replay_works_on_a_volume_that_is_out_of_metadata_blocks() -> None:
     def script(world: World, workers: list[Worker], steps: int) -> None:
         mount_leader(world)
-        worker = workers[0]
-        tree = worker.tree
-        node = start_worker(world, worker)
+        node = start_worker(world, workers[0])
         filler = Operations(world.hosts[-1])
-        ino = filler.make(b"filler")
-        names = []
         with suppress(NoSpace):
             for number in itertools.count():
-                filler.run(set_attribute, ino, b"user.%d" % number, bytes(60_000), ROOT)
-                names.append(b"user.%d" % number)
-        records = node.files.intent_log.records
-        for name in names[:: len(names) // steps]:
-            filler.run(remove_attribute, ino, name, ROOT)
-            sync_after(node, worker, tree.chmod_root)
-        assert node.files.intent_log.records > records
+                ino = filler.make(b"%d" % number)
+                filler.run(set_attribute, ino, b"user.long", bytes(60_000), ROOT)
+        for number in range(steps):
+            filler.remove(b"%d" % number)
+            node.call(node.files.finish_deletions)
+            node.call(workers[0].sync, node)
+            if node.files.intent_log.records and node.files.transactions.current.low:
+                return
+        raise AssertionError("no record was written while the volume was full")
 
     recording = record(script, SEED, 30, Tree, has_intent_log=True, meta_blocks=TINY)
-    check_recovery(recording, last_cuts_of_logs(recording)[0], sample=1000)
+    check_recovery(recording, last_cuts_of_logs(recording)[-1], sample=1000)
