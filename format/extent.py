@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from enum import IntEnum
 from typing import NamedTuple
 
@@ -34,6 +35,17 @@ class Extent(NamedTuple):
     def last(self) -> int:
         """Last block of the extent."""
         return self.start + self.length - 1
+
+    def outside(self, others: Iterable[Extent]) -> Iterator[Extent]:
+        """Yield the parts of the extent that lie in none of the `others`, which are sorted by their first blocks."""
+        start = self.start
+        for other in others:
+            if other.start <= self.last and other.last >= start:
+                if other.start > start:
+                    yield Extent(start, other.start - start)
+                start = other.last + 1
+        if start <= self.last:
+            yield Extent(start, self.last + 1 - start)
 
 
 def extent_order(length: int) -> int:

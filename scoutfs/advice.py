@@ -22,7 +22,8 @@ def confirm_dead_advice(rids: Iterable[int], host: str) -> str:
 def discard_log_advice(rid: int) -> str:
     """Return the advice, for the leader's host, about an intent log that cannot be replayed."""
     condition = "only if you accept the loss of what the node synced in its last 10 s"
-    return f"check this host's storage; {condition}, run 'scoutfs member discard-log {rid:016x}' on this host"
+    first = "check this host's storage; unless a record is damaged, a repair with fsck.scoutfs(8) can save the log"
+    return f"{first}; {condition}, run 'scoutfs member discard-log {rid:016x}' on this host"
 
 
 def forced_unmount_advice(condition: str) -> str:

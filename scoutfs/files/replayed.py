@@ -10,7 +10,7 @@ from scoutfs.storage.volume import Volume
 
 _WHAT_TO_DO = (
     "'scoutfs cp -r [-m META] DEVICE / TARGET' copies everything else; if no host has the volume mounted,"
-    " 'fsck.scoutfs -y --offline DEVICES' gives up these changes"
+    " 'fsck.scoutfs -y --offline DEVICES' keeps the records that can be read"
 )
 
 

@@ -297,8 +297,8 @@ MESSAGES: Mapping[str, FindingText] = MappingProxyType(
         ),
         "intent-log-damaged": error(
             "{problem}",
-            "The node's files stay locked. If no host has the volume mounted, 'fsck.scoutfs -y --offline DEVICES' gives"
-            " up these changes.",
+            "The node's files stay locked. If no host has the volume mounted, 'fsck.scoutfs -y --offline DEVICES' keeps"
+            " the records that can be read, and gives up the rest.",
         ),
         "bloom-missing": error(
             "the bloom block lacks the bits of {lock}, although the tree has items under that lock",

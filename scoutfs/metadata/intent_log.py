@@ -63,7 +63,7 @@ def prepare_commit(
     meta_blocks, data_blocks: size of the volume
     """
     path = writer.reader.device.path
-    items = _latest_items(records)
+    items = latest_items(records)
     locks = {_lock_name(path, key, value) for key, value in zip(items.keys, items.values)}
     freed = [extent for record in records for extent in record.freed]
     for extent in freed:
@@ -78,7 +78,7 @@ def prepare_commit(
     return tree.prepare(DirtyItems(items, NO_ITEMS), sorted(locks), entries, records[-1].inodes)
 
 
-def _latest_items(records: Sequence[Record]) -> Leaf:
+def latest_items(records: Sequence[Record]) -> Leaf:
     """Return the last version of each item in the records, sorted by key."""
     latest = {}
     for record in records:

@@ -12,7 +12,6 @@ archived            files whose lost data can be recalled from an archive
 new_blocks, tree, free_space
                     new blocks, trees and lists of free blocks
 rebuild             the driver for the modules above
-intent_logs         the replay of the intent logs, before a rebuild
 small_blocks        quorum blocks, superblocks
 erased              devices whose start was overwritten
 transaction         in-place writes, and the undo file

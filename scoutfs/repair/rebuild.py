@@ -11,6 +11,7 @@ import struct
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
+from types import MappingProxyType
 from typing import Any
 
 from scoutfs.files.inode import decode_inode
@@ -38,7 +39,7 @@ from scoutfs.repair.free_space import free_metadata, free_tree
 from scoutfs.repair.inodes import InodeMender
 from scoutfs.repair.new_blocks import NewBlocks, new_seq
 from scoutfs.repair.output import NEW_SEQ, NewItems
-from scoutfs.repair.surviving import SurvivingItems
+from scoutfs.repair.surviving import LogRecords, SurvivingItems
 from scoutfs.repair.suspect_inodes import AffectedFiles, Reason
 from scoutfs.repair.table import ROOT, InodeTable
 from scoutfs.repair.tree import TreeBuilder
@@ -74,12 +75,14 @@ def rebuild(
     evidence: Evidence,
     now: int,
     progress: Callable[[int], None] = lambda blocks: None,
+    records: LogRecords = MappingProxyType({}),
 ) -> Rebuilt:
     """Write new metadata to free blocks on `meta`, and copy cross-linked file data to free blocks on `data`.
 
     evidence: the state of the blocks, from a check of `super_block`
     now: nanoseconds since the epoch
     progress: called with the number of blocks read
+    records: the contents of the intent logs
 
     The volume does not change until the caller writes the result to the superblock.  Raises NoBlocks or DeviceError.
     """
@@ -88,7 +91,7 @@ def rebuild(
     output = NewItems(seq_max)
     table = InodeTable()
     data_total = min(super_block.total_data_blocks, data.size // SMALL_BLOCK_SIZE)
-    survivors = SurvivingItems(meta, super_block, evidence, progress)
+    survivors = SurvivingItems(meta, super_block, evidence, progress, records)
     named = AffectedFiles()
     entries = Entries(table, output, survivors.doubts, named)
     extents = Extents(max(data_total, DATA_START_BLKNO), output, named)

@@ -10,7 +10,8 @@ from pathlib import Path
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import SMALL_BLOCK_SIZE
-from scoutfs.format.superblock import GENERATION_TAG_BITS, SuperBlock
+from scoutfs.format.intent_log import Record
+from scoutfs.format.superblock import GENERATION_TAG_BITS, INTENT_LOG, SuperBlock
 from scoutfs.fsck import quorum
 from scoutfs.fsck.check import Outcome, Progress, check_volume
 from scoutfs.fsck.kinds import Kind
@@ -27,6 +28,7 @@ from scoutfs.repair.small_blocks import (
     possible_super_blocks,
     possible_totals,
 )
+from scoutfs.repair.surviving import LogRecords
 from scoutfs.repair.suspect_inodes import AffectedFile, AffectedFiles
 from scoutfs.repair.transaction import Replacement, commit, count_write, counted
 from scoutfs.storage.damaged import doubtful_blocks
@@ -48,7 +50,6 @@ _NEW_SUPER_BLOCK = (
 )
 _LOGS_ARE_OFF = "if the volume had intent logs, they are now off, and changes that were only in them are lost"
 _LOG_NEEDS_YES = "an intent log cannot be replayed: to give up the synced changes in it, repair with -y"
-_UNDO_KEEPS_REPLAY = "undoing the repair returns to the state after the replay of the intent logs"
 
 
 @dataclass
@@ -56,9 +57,9 @@ class Repaired:
     """Result of a repair.
 
     before, after: the checks before and after the repair; identical if nothing was changed
-    changed: True if the volume was changed, other than by a replay
-    replayed: by rid, the number of records in the node's intent log that were committed
-    lost_logs: by rid, a message for each intent log that was given up in whole or in part; see `Replayed.losses`
+    changed: True if the volume was changed
+    replayed: by rid, the number of records in the node's intent log that the rebuild has included
+    lost_logs: by rid, a message for each intent log that was given up in whole or in part; see `Logs.losses`
     rebuilt: results of the rebuilds
     overwritten: files whose data was in an overwritten part of the data device
     advice: follow-up steps for the administrator
@@ -108,8 +109,7 @@ def repair_volume(
     automatic: fix only errors that affect no user data and have a single correct result
     undo: path of a file to create, in which the old contents of blocks that are overwritten in place are saved
 
-    A rebuild is preceded by a replay of the intent logs, which the undo file does not revert.  Raises ScoutfsError, in
-    which case the volume still has the same files as before.
+    Raises ScoutfsError, in which case the volume still has the same files as before.
     """
     is_doubtful = doubtful_blocks(identity) if identity is not None else None
     is_unproven = identity is not None and identity.is_unproven and not is_confirmed
@@ -130,12 +130,10 @@ def repair_volume(
             result.advice.append(f"only its size suggests that {data.path} is the data device: inspect some files")
     if result.rebuilt:
         result.advice += result.rebuilt[-1].advice
-    elif not result.changed and not result.replayed:
+    elif not result.changed:
         result.after = outcome
     elif result.after.super_block is not None and result.after.super_block.may_have_records:
         result.after = check_replayed(meta, data, progress=progress)
-    if undo is not None and result.changed and result.replayed:
-        result.advice.append(_UNDO_KEEPS_REPLAY)
     return result
 
 
@@ -182,22 +180,21 @@ class _Repair:
             return False
         structural = kinds - IN_PLACE - NOT_REPAIRED
         rebuilt = None
+        records: dict[int, list[Record]] = {}
         lost_logs: dict[int, str] = {}
         if structural and self._automatic and not structural <= WITHOUT_USER_DATA:
             result.reason = _NEEDS_YES
         elif structural or Kind.MOUNTED_CLIENT in mounts:
             if super_block.may_have_records:
-                left_behind = self._replay(result, before)
-                if left_behind is None:
-                    return self.step(result)
-                if left_behind and self._automatic:
-                    result.reason = _LOG_NEEDS_YES
-                    return False
-                lost_logs = left_behind
-            if is_readable:
-                known = self._before_writing_free_blocks(known)
+                records, lost_logs = self._read_logs(before)
+            if lost_logs and self._automatic:
+                result.reason = _LOG_NEEDS_YES
+                return False
+            if known.super_block is not None:
+                self._check_unused(known)
+                known = replace(known, super_block=count_write(self._meta, known.super_block))
                 super_block = counted(super_block)
-            rebuilt = self._rebuild(super_block, before)
+            rebuilt = self._rebuild(super_block, before, records)
         new = new_super_block(super_block, before.report, rebuilt.fields if rebuilt else {})
         if rebuilt is not None and rebuilt.counts["copied_extents"]:
             # Advance the generation, because earlier copies of either device do not have the copied blocks.
@@ -224,6 +221,7 @@ class _Repair:
         result.changed = True
         if rebuilt is not None:
             result.rebuilt.append(rebuilt)
+            result.replayed |= {rid: len(each) for rid, each in records.items()}
             result.lost_logs |= lost_logs
         if is_searched:
             result.advice += _NEW_SUPER_BLOCK, _LOGS_ARE_OFF
@@ -235,38 +233,21 @@ class _Repair:
         self._check_unused(known)
         return outcome
 
-    def _replay(self, result: Repaired, before: Outcome) -> dict[int, str] | None:
-        """Commit intent logs, update `result` and return None; or return the losses if nothing is to be committed.
+    def _read_logs(self, before: Outcome) -> tuple[dict[int, list[Record]], dict[int, str]]:
+        """Return, by rid, the records in the intent logs and a message for each loss.
 
-        An automatic repair commits nothing if there are losses.
-
-        before: a check of the trees, with the recovered or corrected superblock if the one on the device is damaged
+        Also marks the blocks of the logs as used, so that they are still there if the repair is interrupted or undone.
         """
         # Other volumes need none of the server's code, which takes long to import.
-        from scoutfs.repair.intent_logs import plan_replay, write_replay
+        from scoutfs.server.trees.replay_view import loss_texts, read_logs
 
         assert before.super_block is not None
         assert before.evidence is not None
-        plan = plan_replay(self._meta, new_super_block(before.super_block, before.report, {}), before.evidence)
-        if not plan.records or (plan.losses and self._automatic):
-            # Keep the rebuild out of the logs, so that they are still there if it is interrupted or undone.
-            for blkno in plan.log_blocks if plan.losses else ():
-                if blkno in before.evidence.free:
-                    before.evidence.used.add(blkno)
-            return plan.loss_texts()
-        if result.after.super_block is not None:
-            self._before_writing_free_blocks(result.after)
-        written = write_replay(self._meta, plan.meta)
-        result.replayed |= plan.records
-        result.lost_logs |= {rid: text for rid, text in plan.loss_texts().items() if rid in plan.records}
-        result.after = self.check_again(replace(before, super_block=written))
-        return None
-
-    def _before_writing_free_blocks(self, known: Outcome) -> Outcome:
-        """Verify that the volume is still unused, and call `count_write`.  Return `known` with the new superblock."""
-        assert known.super_block is not None
-        self._check_unused(known)
-        return replace(known, super_block=count_write(self._meta, known.super_block))
+        logs = read_logs(self._meta, before.super_block)
+        for blkno in logs.blocks:
+            if blkno < before.evidence.total:
+                before.evidence.used.add(blkno)
+        return logs.records, loss_texts(self._meta.path, logs.losses)
 
     def _with_possible_totals(self, known: Outcome) -> Outcome:
         """Check the volume again with corrected block counts, if the superblock's counts do not fit the devices.
@@ -299,19 +280,21 @@ class _Repair:
         best = min(outcomes, key=lambda outcome: outcome.report.errors, default=None)
         if best is None or best.super_block is None or best.report.errors > _PLAUSIBLE_ERRORS:
             return None
-        from scoutfs.repair.intent_logs import with_lost_mark
+        from scoutfs.server.trees.replay_view import read_logs
 
-        marked = with_lost_mark(self._meta, best.super_block)
-        return best if marked is None else replace(best, super_block=marked)
+        # The data device does not have the mark, so only the logs can show that the damage has cleared it.
+        if not best.super_block.has_intent_log and read_logs(self._meta, best.super_block).blocks:
+            best.super_block.raw.fmt_vers |= INTENT_LOG
+        return best
 
-    def _rebuild(self, super_block: SuperBlock, before: Outcome) -> Rebuilt:
+    def _rebuild(self, super_block: SuperBlock, before: Outcome, records: LogRecords) -> Rebuilt:
         evidence = before.evidence
         assert evidence is not None
 
         def progress(blocks: int) -> None:
             self._progress(Progress(1, blocks, evidence.total))
 
-        return rebuild(self._meta, self._data, super_block, evidence, self._now, progress)
+        return rebuild(self._meta, self._data, super_block, evidence, self._now, progress, records)
 
     def _check_unused(self, before: Outcome) -> None:
         """Raise ScoutfsError if a node has mounted the volume since the check."""

@@ -1,15 +1,18 @@
 """Recovery of every filesystem item that can still be read.
 
-The current version of an item is the newest one in the main tree and all log trees.  The leaves below a corrupt parent
-block are intact but unreachable.  The check sees them as neither used nor free, so scanning such blocks finds them.  If
-a leaf itself is corrupt, an older version of it may survive in a free block; the inodes in it that have not changed
-since are kept.  Every inode whose items may be missing or outdated is added to `Doubts`.
+The current version of an item is the newest one in the main tree, all log trees and all intent logs.  The records of an
+intent log are read like one more tree, because the free lists that their commit would need may be damaged.
+
+The leaves below a corrupt parent block are intact but unreachable.  The check sees them as neither used nor free, so
+scanning such blocks finds them.  If a leaf itself is corrupt, an older version of it may survive in a free block; the
+inodes in it that have not changed since are kept.  Every inode whose items may be missing or outdated is added to
+`Doubts`.
 """
 
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from itertools import groupby
 from operator import itemgetter
 from typing import Any, NamedTuple
@@ -19,6 +22,7 @@ from scoutfs.format.block import LARGE_BLOCK_SIZE, META_START_BLKNO, SMALL_BLOCK
 from scoutfs.format.btree import BlockItem, ItemFlag, read_items
 from scoutfs.format.checksum import checksum
 from scoutfs.format.extent import Extent, free_extent
+from scoutfs.format.intent_log import Record
 from scoutfs.format.keys import FsType, InodeIndexType, Key, Zone
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.fsck.allocators import FREE_EXTENTS
@@ -30,6 +34,7 @@ from scoutfs.fsck.report import Report
 from scoutfs.fsck.space import MetadataSpace
 from scoutfs.fsck.tree import TreeRules, Walker, is_misplaced
 from scoutfs.host.sorter import Sorter
+from scoutfs.metadata.intent_log import latest_items
 from scoutfs.metadata.salvage import Search
 from scoutfs.repair.suspect_inodes import Doubts, Ranges
 from scoutfs.storage.device import Device, DeviceError
@@ -49,6 +54,9 @@ _LEVEL_OFFSET = 40
 _MASK = 2**64 - 1
 _ANY_RID = range(1 << 64)
 
+LogRecords = Mapping[int, Sequence[Record]]
+"""The records in the intent log of each node, by rid."""
+
 
 class SurvivingItems:
     """Iterable over the readable inode and quota rule items, in key order.
@@ -59,8 +67,14 @@ class SurvivingItems:
     """
 
     def __init__(
-        self, meta: Device, super_block: SuperBlock, evidence: Evidence, progress: Callable[[int], None]
+        self,
+        meta: Device,
+        super_block: SuperBlock,
+        evidence: Evidence,
+        progress: Callable[[int], None],
+        records: LogRecords,
     ) -> None:
+        self._records = records
         self._meta = meta
         self._super = super_block
         self._evidence = evidence
@@ -77,6 +91,8 @@ class SurvivingItems:
     def __iter__(self) -> Iterator[BlockItem]:
         sources = [_versions(self._items(root), order) for order, root in enumerate(self._roots())]
         sources.append(_versions(map(_unpacked, self._salvaged), len(sources)))
+        for records in self._records.values():
+            sources.append(_versions(self._logged(records), len(sources)))
         logs_are_damaged = self._walker.damaged.copy()
         self._walker.damaged.clear()
         yield from _newest(sources)
@@ -85,11 +101,28 @@ class SurvivingItems:
 
     def free_data(self) -> Iterator[Extent]:
         """Yield the free data extents from all free space records that are still readable."""
-        allocators = [tree.parsed[name] for tree in self._trees for name in ("data_avail", "data_freed")]
-        for allocator in (self._super.raw.data_alloc, *allocators):
-            for item in self._walker.items(allocator.root, TreeRules("", FREE_EXTENTS)):
-                if item.key.zone == Zone.FREE_EXTENT_BLKNO:
-                    yield free_extent(item.key)
+        yield from self._extents(self._super.raw.data_alloc)
+        for tree in self._trees:
+            records = () if tree.finalized else self._records.get(tree.parsed.rid, ())
+            allocated = sorted(extent for record in records for extent in record.allocated)
+            for extent in self._extents(tree.parsed.data_avail):
+                yield from extent.outside(allocated)
+            yield from self._extents(tree.parsed.data_freed)
+        for records in self._records.values():
+            yield from (extent for record in records for extent in record.freed)
+
+    def _extents(self, allocator: Any) -> Iterator[Extent]:
+        for item in self._walker.items(allocator.root, TreeRules("", FREE_EXTENTS)):
+            if item.key.zone == Zone.FREE_EXTENT_BLKNO:
+                yield free_extent(item.key)
+
+    def _logged(self, records: Sequence[Record]) -> Iterator[BlockItem]:
+        """Yield the valid filesystem items in the records of one node, in key order."""
+        items = latest_items(records)
+        for key, seq, flags, value in zip(items.keys, items.seqs, items.flags, items.values):
+            item = BlockItem(Key.from_sort_bytes(key), value, seq, flags, 0, 0, 0, 0, 0, 0)
+            if item.key.zone in _KEPT and self._problem_of(item) is None:
+                yield item
 
     def close(self) -> None:
         """Discard the items that were salvaged from unreachable leaves."""

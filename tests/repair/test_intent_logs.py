@@ -285,6 +285,7 @@ def test_a_commit_during_the_check_is_not_mistaken_for_damage(crashed: Crashed):
 def test_a_repair_commits_the_logs(crashed: Crashed, check: Callable[..., Outcome]):
     result = repair_volume(crashed.meta, crashed.data, check(crashed.meta, crashed.data), now=0, automatic=True)
     assert result.replayed == {area.rid: 3 for area in crashed.areas}
+    assert not list(result.files())
     assert not crashed.check().report.counts
     assert crashed.files(replays=False) == SYNCED
     assert crashed.super.has_intent_log
@@ -298,8 +299,6 @@ def test_a_repair_survives_a_power_cut_at_every_write(crashed: Crashed, original
         if cut.kind == "nothing":
             assert not after.repair().after.report.errors
             assert after.files(replays=False) == SYNCED
-    writes = [entry for entry in crashed.io.log if isinstance(entry, Flush) or entry.offset == SUPER_OFFSET]
-    assert [type(entry) for entry in writes[:3]] == [Write, Flush, Write]
 
 
 def test_only_yes_gives_up_a_damaged_log(crashed: Crashed, capsys):
@@ -313,14 +312,27 @@ def test_only_yes_gives_up_a_damaged_log(crashed: Crashed, capsys):
     assert crashed.files(replays=False) == SYNCED | {"0": b"a"}
 
 
-def test_a_replay_never_overwrites_a_block_that_is_in_use(crashed: Crashed, capsys):
+def test_a_repair_does_not_trust_the_free_list_of_a_log(crashed: Crashed):
     crashed.list_a_used_block_as_free()
     used = crashed.super.raw.fs_root.ref.blkno * LARGE_BLOCK_SIZE
-    assert crashed.fsck("-y", "--offline", "--json") == fsck.CORRECTED
-    logs = {int(log["rid"], 16): log for log in json.loads(capsys.readouterr().out)["repair"]["intent_logs"]}
-    assert "in use" in logs[crashed.areas[0].rid]["lost"]
+    assert crashed.fsck("-y", "--offline") == fsck.CORRECTED
     assert used not in [entry.offset for entry in crashed.io.log if isinstance(entry, Write)]
-    assert crashed.files(replays=False) == SYNCED | {"0": b""}
+    assert crashed.files(replays=False) == SYNCED
+
+
+@pytest.mark.parametrize("damaged", ["meta_freed", "bloom_ref", "data_avail", "server_meta_avail", "server_meta_freed"])
+def test_a_repair_keeps_the_records_if_their_commit_would_fail(crashed: Crashed, damaged: str, capsys):
+    raw = crashed.super.raw
+    trees = [LogTrees.parse(item.value) for item in tree_of(crashed.volume(), raw.logs_root).items()]
+    for field in raw[damaged] if damaged.startswith("server") else [each[damaged] for each in trees]:
+        ref = field.get("root", field).get("ref", field)
+        if ref.blkno:
+            crashed.images["meta"].write(ref.blkno * LARGE_BLOCK_SIZE, b"\xdd" * PAGE)
+    assert crashed.fsck("-y", "--offline", "--json") == fsck.CORRECTED
+    repair = json.loads(capsys.readouterr().out)["repair"]
+    assert [(log["records"], log["lost"]) for log in repair["intent_logs"]] == [(3, None)] * 2
+    assert not repair["files"]
+    assert crashed.files(replays=False) == SYNCED
 
 
 def test_a_rebuild_spares_a_log_that_it_gives_up(crashed: Crashed, monkeypatch):
@@ -364,13 +376,12 @@ def test_a_rebuilt_superblock_is_reported_to_lose_the_logs(crashed: Crashed, cap
     assert "changes that were only in them are lost" in capsys.readouterr().out
 
 
-def test_undo_returns_to_the_state_after_the_replay(crashed: Crashed, tmp_path: Path, capsys):
+def test_undo_brings_the_logs_back(crashed: Crashed, tmp_path: Path):
     assert crashed.fsck("-y", "--offline", "--undo", str(tmp_path / "undo")) == fsck.CLEAN
-    assert "returns to the state after the replay" in capsys.readouterr().out
     undo.main([str(tmp_path / "undo"), "meta", "data"], io=crashed.io)
     report = crashed.check().report
-    assert (report.errors, report.counts[Kind.MOUNTED_CLIENT]) == (0, 2)
-    assert crashed.files(replays=False) == SYNCED
+    assert (report.errors, report.counts[Kind.INTENT_LOG]) == (0, 2)
+    assert crashed.files() == SYNCED
 
 
 # -- other commands ----------------------------------------------------------------------------------------------------

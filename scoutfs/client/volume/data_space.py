@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Iterator
 
 from scoutfs.client.volume.dirty_data import DirtyData
 from scoutfs.files.data.extent_map import Piece
@@ -191,7 +190,7 @@ class DataAllocator:
         The allocated blocks then no longer count as new, because a replay makes them visible as a commit does.
         """
         unused = sorted(self._cached)
-        allocated = [part for extent in self._taken for part in _outside(extent, unused)]
+        allocated = [part for extent in self._taken for part in extent.outside(unused)]
         self._taken = unused
         freed = self._pending_frees[self._logged_frees :]
         self._logged_frees = len(self._pending_frees)
@@ -205,15 +204,3 @@ class DataAllocator:
         self._avail.add_all(self._cached)
         self._freed.add_all(self._pending_frees, self._avail)
         return self._avail.root, self._freed.root
-
-
-def _outside(extent: Extent, others: list[Extent]) -> Iterator[Extent]:
-    """Yield the parts of an extent that lie in none of the `others`, which are sorted and do not overlap."""
-    start = extent.start
-    for other in others:
-        if other.start <= extent.last and other.last >= start:
-            if other.start > start:
-                yield Extent(start, other.start - start)
-            start = other.last + 1
-    if start <= extent.last:
-        yield Extent(start, extent.last + 1 - start)

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import SMALL_BLOCK_SIZE, BlockError
-from scoutfs.format.intent_log import LogArea, ParsedLog
+from scoutfs.format.intent_log import LogArea, ParsedLog, Record
 from scoutfs.format.logs import LogTrees
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.metadata.blocks import BlockReader
@@ -27,41 +27,54 @@ from scoutfs.storage.volume import SUPER_OFFSET, Volume
 
 
 @dataclass
+class Logs:
+    """The contents of all intent logs of a volume.
+
+    records: by rid, the records up to the end of the log or the first damage; nodes without any are omitted
+    losses: by rid, the reason why all or part of a log cannot be read.  Rid 0 stands for unknown nodes.
+    blocks: the 64 KiB blocks of the logs that have records or are damaged
+    """
+
+    records: dict[int, list[Record]] = field(default_factory=dict)
+    losses: dict[int, str] = field(default_factory=dict)
+    blocks: set[int] = field(default_factory=set)
+
+
+@dataclass
 class Replayed:
     """The result of `replay_in_memory`.
 
     meta: the metadata device as a server would leave it after the replays
     records: by rid, the number of records that were replayed; nodes without any are omitted
-    losses: by rid, the reason why all or part of a log could not be replayed.  Rid 0 stands for unknown nodes.
-    log_blocks: the 64 KiB blocks of all logs that were found
-    is_used: True if one of these logs has records or is damaged
+    losses: `Logs.losses`, and the reasons why the commits of other logs have failed
     """
 
     meta: Draft
     records: dict[int, int] = field(default_factory=dict)
     losses: dict[int, str] = field(default_factory=dict)
-    log_blocks: set[int] = field(default_factory=set)
-    is_used: bool = False
 
     def loss_texts(self) -> dict[int, str]:
-        """Return, by rid, a message for each of the `losses` that names the node, the cause and the consequence."""
-        texts = {}
-        for rid, reason in self.losses.items():
-            node = f"node {rid:016x}" if rid else "a node"
-            cause = reason.removeprefix(f"{self.meta.path}: ")
-            effect = "what it synced in its last seconds may be missing"
-            texts[rid] = f"the intent log of {node} cannot be replayed ({cause}), so {effect}"
-        return texts
+        """Return a message for each of the `losses`, by rid."""
+        return loss_texts(self.meta.path, self.losses)
 
 
-def replay_in_memory(meta: Device, only: int | None = None) -> Replayed:
+def loss_texts(path: str, losses: Mapping[int, str]) -> dict[int, str]:
+    """Return, by rid, a message that names the node, the cause and the consequence of a loss on the device `path`."""
+    texts = {}
+    for rid, reason in losses.items():
+        node = f"node {rid:016x}" if rid else "a node"
+        cause = reason.removeprefix(f"{path}: ")
+        effect = "what it synced in its last seconds may be missing"
+        texts[rid] = f"the intent log of {node} cannot be replayed ({cause}), so {effect}"
+    return texts
+
+
+def replay_in_memory(meta: Device) -> Replayed:
     """Replay the intent logs of all nodes with the server's own code, without writing to the device.
 
     A damaged log is replayed up to the damage.  If a server commits, now or later, the volume is in use and needs no
     replay.  The result then shows the device as it is, and so it does if the superblock is damaged.  Raises
     DeviceError if the superblock cannot be read.
-
-    only: the rid of the one node whose records are replayed; None for all nodes
     """
     block = meta.read(SUPER_OFFSET, SMALL_BLOCK_SIZE)
     replayed = Replayed(Draft(meta, SUPER_OFFSET, block))
@@ -72,8 +85,9 @@ def replay_in_memory(meta: Device, only: int | None = None) -> Replayed:
     if not super_block.may_have_records:
         return replayed
     volume = _MetadataOnly(replayed.meta, replayed.meta, super_block, single_device=False, is_whole=False)
-    rids = [rid for rid in _nodes_with_records(volume, replayed) if only in (None, rid)]
-    changes = {rid: QueuedChange(partial(replay, rid=rid, accepts_loss=True)) for rid in rids}
+    logs = read_logs(meta, super_block)
+    replayed.losses = logs.losses
+    changes = {rid: QueuedChange(partial(replay, rid=rid, accepts_loss=True)) for rid in logs.records}
     try:
         if changes:
             OpenTransactions(volume).run(changes.values())
@@ -99,25 +113,25 @@ class _MetadataOnly(Volume):
         return self.super.total_data_blocks
 
 
-def _nodes_with_records(volume: Volume, replayed: Replayed) -> list[int]:
-    """Return the nodes whose logs have records.  Add the damage and the blocks of all logs to `replayed`."""
-    reader = BlockReader(volume.meta, volume.fsid)
+def read_logs(meta: Device, super_block: SuperBlock) -> Logs:
+    """Read the intent logs of all open transactions, whether or not the superblock has the mark."""
+    reader = BlockReader(meta, super_block.fsid)
     writer = BlockWriter(reader, partial(secrets.randbits, 64))
-    rids = []
-    for trees in _open_transactions(reader, volume.super, replayed.losses):
+    logs = Logs()
+    for trees in _open_transactions(reader, super_block, logs.losses):
         try:
             area = find_log(writer, trees)
         except ScoutfsError as error:
-            replayed.losses[trees.rid] = str(error)
+            logs.losses[trees.rid] = str(error)
             continue
-        replayed.log_blocks.update(area.blknos)
-        log = _read_settled(volume.meta, area)
-        replayed.is_used |= bool(log.records or log.damage)
+        log = _read_settled(meta, area)
         if log.damage:
-            replayed.losses[trees.rid] = log.damage
+            logs.losses[trees.rid] = log.damage
         if log.records:
-            rids.append(trees.rid)
-    return rids
+            logs.records[trees.rid] = log.records
+        if log.damage or log.records:
+            logs.blocks.update(area.blknos)
+    return logs
 
 
 def _open_transactions(reader: BlockReader, super_block: SuperBlock, losses: dict[int, str]) -> Iterator[Any]:

@@ -92,7 +92,7 @@ def repair_lines(path: str, result: Repaired) -> Iterator[str]:
     left = result.after.report.errors
     errors = "error" if found == 1 else "errors"
     if not result.changed:
-        lines.append(f"{path}: nothing {'else ' if result.replayed else ''}was changed")
+        lines.append(f"{path}: nothing was changed")
     elif not found:
         lines.append(f"{path}: the records of all nodes were removed")
     elif left:
@@ -132,7 +132,7 @@ def _code(reason: Reason) -> str:
 def _repair(result: Repaired) -> dict[str, Any]:
     files = list(result.files())
     return {
-        "changed": result.changed or bool(result.replayed),
+        "changed": result.changed,
         **_intent_logs(result),
         "errors_left": result.after.report.errors,
         "reason": result.reason or None,
