@@ -76,6 +76,8 @@ def main(argv: Sequence[str] | None = None) -> int:
             _send(_mount(report), Order(Verb.LEAD, _used_slot(report, args.slot), timeout=args.timeout))
         elif args.action == "discard-log":
             _send(_leader_mount(report), Order(Verb.DISCARD_LOG, timeout=args.timeout, rid=args.rid))
+            text = f"the locks of node {args.rid:016x} are released; the leader's log says which records were lost"
+            print(f"scoutfs member: {text}", file=sys.stderr)
         elif args.action != "list":
             slots, added = _wanted(report, args)
             _change(report, slots, force=args.force, timeout=args.timeout)
