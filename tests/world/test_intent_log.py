@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import stat
@@ -18,6 +19,7 @@ from scoutfs.client.volume import intent_log
 from scoutfs.files.caller import ROOT
 from scoutfs.files.data import writing
 from scoutfs.files.data.truncate import finish_truncate, set_size
+from scoutfs.files.errors import NoSpace
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.format import intent_log as log_format
@@ -389,7 +391,7 @@ def test_a_replay_works_on_a_full_volume(world: World) -> None:
     leader, host = world.start(1, 1, data_blocks=1 << 12)
     node = Operations(host)
     ino = node.make(b"file")
-    with pytest.raises(Exception, match="no free data block"):  # noqa: PT012 - the loop ends with the error
+    with contextlib.suppress(NoSpace):
         while True:
             node.write(ino, None, b"x" * (1 << 18))
             fsync(node, ino)
@@ -400,6 +402,21 @@ def test_a_replay_works_on_a_full_volume(world: World) -> None:
     assert leader.run(SystemCalls.size, "file") == size
     assert count_in_logs(REPLAYED, leader) == 1
     world.check()
+
+
+@simulated
+def test_space_that_a_synced_truncation_frees_on_a_full_volume_reaches_other_nodes(world: World) -> None:
+    world.has_intent_log = True
+    first, second = map(Operations, world.start(1, 1, data_blocks=1 << 12))
+    freed = first.make(b"freed", bytes(1 << 22))
+    filler = second.make(b"filler")
+    with contextlib.suppress(NoSpace):
+        while True:
+            second.write(filler, None, bytes(1 << 18))
+    first.run(set_size, freed, 0, ROOT)
+    first.run(finish_truncate, freed)
+    fsync(first, freed)
+    second.write(filler, None, bytes(1 << 18))
 
 
 @simulated

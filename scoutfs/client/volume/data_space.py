@@ -89,6 +89,14 @@ class DataAllocator:
         """Number of freed extents that are not in the `freed` tree yet."""
         return len(self._pending_frees)
 
+    @property
+    def withholds_space(self) -> bool:
+        """True if the transaction has freed more blocks than it can still allocate.
+
+        The server cannot recall freed blocks before their commit, so on a full volume other nodes would get ENOSPC.
+        """
+        return sum(extent.length for extent in self._pending_frees) > self.available
+
     def lent(self) -> list[Extent]:
         """Return the extents that the server lent for a trim, in ascending order.  Only valid before `finish`."""
         return list(self._freed.extents())

@@ -129,10 +129,13 @@ class NodeTransaction:
         return find_log(self._writer, self._parsed)
 
     def take_record(self, cache: ItemCache, items_max: int) -> Record | None:
-        """Return the changes since the last call, for the intent log, or None if they have more than `items_max` items.
+        """Return the changes since the last call, for the intent log, or None if a commit is better.  Does no I/O.
 
-        A record without items is empty, and need not be written.  Does no I/O.
+        A commit is better with more than `items_max` items, or if it returns scarce space.  A record without items is
+        empty, and need not be written.
         """
+        if self.space.withholds_space:
+            return None
         items = cache.take_unlogged(items_max)
         if items is None:
             return None
