@@ -36,10 +36,12 @@ class Dovecot(Application):
             run(*_doveadm(site), "save", input=mail)
             ask(". NOOP")
             uids = re.findall(r"^\* SEARCH (\d+)$", ask(f'. UID SEARCH UNSEEN SUBJECT "<{token}>"'), re.MULTILINE)
-            if len(uids) != 1 or mail not in ask(f". UID FETCH {uids[0]} BODY[]"):
-                raise WrongData(f"the session does not show the mail {token} as it was delivered")
+            is_shown = len(uids) == 1 and mail in ask(f". UID FETCH {uids[0]} BODY[]")
+            # Errors come first: if its mount has gone, Dovecot logs that, and still answers a search with OK.
             if errors := re.findall(r"(?:Error|Fatal|Panic): .*", log.read()):
                 raise Failed(errors[0])
+            if not is_shown:
+                raise WrongData(f"the session does not show the mail {token} as it was delivered")
 
         with (site.local / "log").open() as log, _session(site) as ask:
             log.seek(0, os.SEEK_END)
