@@ -26,7 +26,7 @@ from scoutfs.fencing.leases import Grants
 from scoutfs.fencing.requests import Answer, FenceRequests
 from scoutfs.format.quorum import Event, QuorumConfig, SlotAddress
 from scoutfs.host.threads import NoThread, start_thread
-from scoutfs.host.workers import offload
+from scoutfs.host.workers import offload, run_in_thread
 from scoutfs.keys.current import CurrentKeys
 from scoutfs.keys.ring import can_talk
 from scoutfs.log import DamageLog, Log
@@ -396,7 +396,9 @@ class ServerRun:
             # Our node is new, so its data device could be a recent snapshot.  The running nodes compare generations
             # when they connect, which happens before our node joins.  Without this step they would see no mismatch and
             # keep running alongside the snapshot.
-            await self._step("advance the generation", offload(step_now, transactions))
+            # Like every commit, it is awaited even if the server is told to stop.  A leader that has recorded its stop
+            # is not fenced, so a late write would land among those of the next leader.
+            await self._step("advance the generation", run_in_thread(step_now, transactions))
         self._volume = GroupCommit(transactions)
         of_module = [slot for slot, block in blocks.items() if block.is_of_module and slot != own.slot]
         if of_module and not server.keys.ring.keys:  # a stray node must not lock out the nodes that have the key

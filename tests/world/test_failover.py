@@ -6,8 +6,11 @@ import errno
 
 import pytest
 
+from scoutfs.server import lifecycle
+from scoutfs.server.trees.group_commit import OpenTransactions
 from tests.mount.requests import Failed
 from tests.world import steps
+from tests.world.storage import META
 from tests.world.system_calls import SystemCalls
 from tests.world.world import World, simulated
 
@@ -102,3 +105,27 @@ def test_followers_use_a_changed_heartbeat_timeout(world: World) -> None:
     unmounted_at = world.now
     world.wait_until(lambda: any(follower.is_leader for follower in followers), "another leader", steps.DEADLINE)
     assert world.now - unmounted_at > 1.0, "a new leader before the heartbeat timeout of two seconds"
+
+
+@simulated
+def test_a_starting_server_does_not_stop_while_its_first_commit_is_in_flight(world: World) -> None:
+    """A leader that has recorded its stop is not fenced, so its late writes would land among those of the next one."""
+    leader, _ = world.start(1, 1)
+    step_now = lifecycle.step_now
+
+    def slow_step(transactions: OpenTransactions) -> None:
+        leader.adapter.delay_next("write", META, 5.0, "scoutfs-member")
+        step_now(transactions)
+
+    lifecycle.step_now = slow_step  # the scenario runs in a process of its own
+    leader.power_off()
+    leader.heal()
+    first_server = leader.server
+    leader.start_mount("quorum_slot_nr=auto")
+    world.wait_until(lambda: leader.server is not first_server, "the next server", interval=0.001)
+    world.sleep(1.0)
+    since = len(leader.log)
+    leader.server.run.stop()
+    world.sleep(3.0)
+    assert not any("server stopped" in line for line in leader.log[since:])
+    world.await_log(leader, "server stopped", since)
