@@ -370,7 +370,8 @@ class SystemCalls:
         return run(self._connection.ioctl(file.inode.ino, number, argument, file.handle, who=self._thread.who))
 
     def _write_dirty_pages(self, inode: Inode) -> None:
-        if any(page.is_dirty for page in inode.pages.values()):
+        # Linux also waits for pages that an invalidation is writing back, which are no longer dirty.
+        if any(page.is_dirty for page in inode.pages.values()) or not inode.write_back.value:
             run(inode.unmap(self._thread))
 
     def _write_back(self, file: File) -> None:
