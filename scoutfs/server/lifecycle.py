@@ -469,7 +469,11 @@ class ServerRun:
         doubts = DoubtCheck(own.slot, own.term)
 
         async def check_leads() -> bool:
-            return doubts.passes(await offload(leaders, own.term))
+            found = await offload(leaders, own.term)
+            # The next leader will not wait for the leases of one that has stopped.
+            if own.slot in found and found[own.slot].event(Event.STOP).term >= own.term:
+                raise ScoutfsError("a tool such as fsck.scoutfs has recorded this leader's stop", errno.ESTALE)
+            return doubts.passes(found)
 
         earlier_end = earlier_leases_end(blocks, own.slot, self._elected, self._doubt, self._began)
         return Authority(check_leads, Grants(lease_length(blocks[own.slot], own.term), earlier_end))

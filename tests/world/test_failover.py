@@ -6,6 +6,7 @@ import errno
 
 import pytest
 
+from scoutfs.quorum.leaders import with_nodes_ended
 from scoutfs.server import lifecycle
 from scoutfs.server.trees.group_commit import OpenTransactions
 from tests.mount.requests import Failed
@@ -129,3 +130,11 @@ def test_a_starting_server_does_not_stop_while_its_first_commit_is_in_flight(wor
     world.sleep(3.0)
     assert not any("server stopped" in line for line in leader.log[since:])
     world.await_log(leader, "server stopped", since)
+
+
+@simulated
+def test_a_leader_whose_stop_a_tool_has_recorded_shuts_its_server_down(world: World) -> None:
+    """`fsck.scoutfs --offline` does that, if it is wrongly assured that no node is running."""
+    [leader] = steps.start(world, 1, can_fence=False)
+    world.volume().write_quorum_block(with_nodes_ended(steps.quorum_block(world, 0)))
+    world.wait_until(lambda: steps.count_in_logs("has recorded this leader's stop", leader), "the shutdown", 10.0)
