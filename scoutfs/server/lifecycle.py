@@ -470,8 +470,9 @@ class ServerRun:
 
         async def check_leads() -> bool:
             found = await offload(leaders, own.term)
+            own_block = found.get(own.slot)
             # The next leader will not wait for the leases of one that has stopped.
-            if own.slot in found and found[own.slot].event(Event.STOP).term >= own.term:
+            if own_block is not None and own_block.event(Event.STOP).term >= own.term:
                 raise ScoutfsError("a tool such as fsck.scoutfs has recorded this leader's stop", errno.ESTALE)
             return doubts.passes(found)
 
