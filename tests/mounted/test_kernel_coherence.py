@@ -506,11 +506,13 @@ def test_a_read_of_offline_data_blocks(mount: MemoryMount):
     assert path.read_text().count("a") == 4096
     other_mount(mount, ino, "archive", ino, 12288)
     assert path.stat().st_blocks == 24
+    # Each uses another page, because the kernel sends only one request for a page.  The last page comes first, or the
+    # readahead of `cat` could take it.
+    killed = subprocess.Popen(["dd", f"if={path}", "bs=4096", "skip=2"])
+    wait_until(lambda: f"thread {killed.pid}" in mount.control("requests"), "the read of the last page")
     reader = subprocess.Popen(["cat", path], stdout=subprocess.PIPE)
-    # each uses another page: the kernel sends only one request for a page
     write = ["dd", f"of={path}", "bs=4096", "seek=1", "conv=notrunc", "status=none"]
     writer = subprocess.Popen(write, stdin=subprocess.PIPE)
-    killed = subprocess.Popen(["dd", f"if={path}", "bs=4096", "skip=2"])
     writer.stdin.write(b"written")
     writer.stdin.close()
     waiting = {reader.pid, writer.pid, killed.pid}
