@@ -190,7 +190,7 @@ def a_fenced_mount_ends(hosts: Hosts, *options: str) -> None:
         for expression in ("os.pread(fd, 1, 0)", "os.stat(path)", "os.listdir(os.path.dirname(path))"):
             assert reader(expression) == "EIO"
     assert "was fenced" in mount.read("waiting")
-    assert FENCED in errors_of(mount)[-1]
+    assert any(FENCED in line for line in errors_of(mount))  # the member may log its own finding afterwards
     assert mount.log().count(FENCED) == 1
     assert mount.read("errors") == ""
     mount.umount()
