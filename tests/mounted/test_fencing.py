@@ -134,7 +134,11 @@ def everything(cluster: Cluster) -> None:
         mount.umount("-f")
     mounts = [mount_again(cluster, volume, mount, AGENT) for mount in mounts]
     assert all(answers(mount) for mount in mounts)
-    assert daemon.rids()[:1] == [rid]  # on a busy machine, the recovery of the others may already have timed out
+    fenced = daemon.rids()
+    # On a busy machine, the recovery of the others may already have timed out.
+    logs = "".join(mount.log() for mount in mounts)
+    timed_out = [other for other in others if f"recovery timed out, fencing rid {other}" in logs]
+    assert [each for each in fenced if each not in timed_out] == [rid]
     # the volume records mounted clients: one that does not return in time is fenced
     await_fenced(daemon, [rid, *others])
     [successor] = [mount for mount in mounts[:3] if mount.is_leader]

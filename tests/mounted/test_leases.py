@@ -190,7 +190,9 @@ def a_fenced_mount_ends(hosts: Hosts, *options: str) -> None:
         for expression in ("os.pread(fd, 1, 0)", "os.stat(path)", "os.listdir(os.path.dirname(path))"):
             assert reader(expression) == "EIO"
     assert "was fenced" in mount.read("waiting")
-    assert any(FENCED in line for line in errors_of(mount))  # the member may log its own finding afterwards
+    # The member process logs its own finding, before or after the mount process.
+    errors = [line for line in errors_of(mount) if "the quorum blocks show that this node was fenced" not in line]
+    assert FENCED in errors[-1]
     assert mount.log().count(FENCED) == 1
     assert mount.read("errors") == ""
     mount.umount()
