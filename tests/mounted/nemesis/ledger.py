@@ -46,6 +46,7 @@ class Complaint:
     host: int
     is_wrong_data: bool
     text: str
+    is_failed_sync: bool = False
 
 
 class Ledger:
@@ -103,8 +104,8 @@ class Ledger:
                 if int(number) in self._counted[name]:
                     yield Complaint(float(at), journal.host, True, f"two holders of a lock have counted {text}")
                 self._counted[name].add(int(number))
-            elif event in ("error", "wrong"):
-                yield Complaint(float(at), journal.host, event == "wrong", text)
+            elif event in ("error", "unsynced", "wrong"):
+                yield Complaint(float(at), journal.host, event == "wrong", text, event == "unsynced")
             elif event != "trimmed":
                 self.cover(journal)
                 if event == "appended":

@@ -49,6 +49,7 @@ from tests.mounted.nemesis.plan import (
     Kind,
     Round,
 )
+from tests.mounted.nemesis.worker import SHARED_FILES
 
 OPTIONS = ("quorum_heartbeat_timeout_ms=3000", "tcp_keepalive_timeout_ms=4000", "evict_timeout_ms=5000", AUTO)
 CONSTANTS = {
@@ -129,6 +130,8 @@ class _Life:
     worker: Worker
     log_start: int
     rejoins: bool
+    loss_reports: int = 0
+    """Number of syncs that may still fail to report what an earlier life has lost (docs/design.md#lost-changes)."""
 
 
 class Nemesis:
@@ -375,7 +378,7 @@ class Nemesis:
                 self._say(f"host {nr} has rejoined")
                 self.summary.counts["rejoined"] += 1
                 del self._rejoining[nr]
-                self._lives[nr] = _Life(self._load.start(nr), start + at + 1, True)
+                self._lives[nr] = _Life(self._load.start(nr), start + at + 1, True, len(SHARED_FILES))
 
     def _is_running(self, nr: int) -> bool:
         return not {Kind.PAUSE, Kind.FREEZE} & set(self._kinds(nr))
@@ -528,7 +531,12 @@ class Nemesis:
             for complaint in life.worker.complaints():
                 if complaint.is_wrong_data:
                     raise Failure(f"host {complaint.host} has read wrong data: {complaint.text}")
-                if not self._storage_faults.covers(complaint.host, complaint.time):
+                if self._storage_faults.covers(complaint.host, complaint.time):
+                    continue
+                if complaint.is_failed_sync and life.loss_reports:
+                    life.loss_reports -= 1
+                    self._say(f"a sync has failed on host {complaint.host} after its rejoin: {complaint.text}")
+                else:
                     self._errors.append(complaint)
         for life in ended:
             self._buried.remove(life)

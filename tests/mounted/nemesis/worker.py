@@ -10,7 +10,8 @@ lines of the time and one of these:
     appended NUMBER     its record of that number is in the shared log, and is synced
     counted FILE NUMBER it has raised a counter to that number under a lock, and synced it
     trimmed BYTES       it has discarded free blocks
-    error TEXT          a system call has failed
+    unsynced TEXT       the sync of a file that all workers change has failed
+    error TEXT          another system call has failed
     wrong TEXT          a read has returned wrong or stale data
 
 Uses only the standard library, to start quickly.
@@ -40,12 +41,18 @@ COUNTERS = {"flock": fcntl.flock, "fcntl": fcntl.lockf}
 """Files with a number, and the call that locks each."""
 DATABASE = "sqlite"
 """Database whose rows are numbered without a gap."""
+SHARED_FILES = (LOG, *COUNTERS, DATABASE, f"{DATABASE}-journal", ".")
+"""Files that all workers change and sync."""
 
 _SIZES = (1, 700, 4096, 20_000, 70_000, 300_000)
 _KEPT = 12
 _PAUSE = 0.1
 _TAIL = 4096
 _FITRIM, _TRIM_RANGE = 0xC0185879, struct.Struct("=QQQ")
+
+
+class SyncFailed(Exception):
+    """Failure to sync one of `SHARED_FILES`."""
 
 
 def contents(path: str) -> bytes:
@@ -98,8 +105,9 @@ class Worker:
         for step in itertools.cycle((*steps, self._trim, *steps)):
             try:
                 step()
-            except (OSError, sqlite3.Error) as error:
-                self._report(f"error {step.__name__[1:]}: {error}")
+            except (SyncFailed, OSError, sqlite3.Error) as error:
+                event = "unsynced" if isinstance(error, SyncFailed) else "error"
+                self._report(f"{event} {step.__name__[1:]}: {error}")
                 time.sleep(_PAUSE)
             time.sleep(_PAUSE * self._random.random())
 
@@ -107,7 +115,7 @@ class Worker:
         number = next(self._numbers)
         with opened(LOG, os.O_WRONLY | os.O_APPEND) as fd:
             os.write(fd, record(self._name, number))
-            os.fsync(fd)
+            _sync_shared(fd)
             self._report(f"appended {number}")
 
     def _count(self) -> None:
@@ -117,7 +125,7 @@ class Worker:
                 number = int(os.pread(fd, RECORD_SIZE, 0)) + 1
                 time.sleep(_PAUSE * self._random.random() / 4)  # so that faults hit holders
                 os.pwrite(fd, b"%d" % number, 0)
-                os.fsync(fd)
+                _sync_shared(fd)
                 self._report(f"counted {name} {number}")
 
     def _insert(self) -> None:
@@ -128,6 +136,8 @@ class Worker:
                 rows.execute("COMMIT")
                 self._report(f"counted {DATABASE} {number}")
         except sqlite3.OperationalError as error:
+            if error.sqlite_errorcode in (sqlite3.SQLITE_IOERR_FSYNC, sqlite3.SQLITE_IOERR_DIR_FSYNC):
+                raise SyncFailed(error.sqlite_errorname) from error
             if error.sqlite_errorcode != sqlite3.SQLITE_BUSY:
                 raise
 
@@ -179,6 +189,13 @@ class Worker:
 
     def _report(self, text: str) -> None:
         os.write(self._journal, f"{time.time():.3f} {text}\n".encode())
+
+
+def _sync_shared(fd: int) -> None:
+    try:
+        os.fsync(fd)
+    except OSError as error:
+        raise SyncFailed(error) from error
 
 
 def _log_has(wanted: bytes) -> bool:
