@@ -106,7 +106,8 @@ def kill_at(hosts: Hosts, change: str, step: str, role: str, part: str) -> Write
         hosts.mounts[nr].note_pids()
         (hosts.directory / step).touch()
         command = in_background(hosts.scoutfs, asking, "member", *map(str, words))
-        wait_until(lambda: reached.exists() or command.done(), step)
+        # The command can succeed before the affected hosts have noticed the change, and have reached their steps.
+        wait_until(lambda: reached.exists() or (command.done() and command.result().returncode != 0), step)
         assert reached.exists(), command.result().stderr
         if (role, step) == ("leaving", "after END"):
             wait_until(lambda: joining in hosts.slots(), "the next use of the slot")
