@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import errno
 import logging
+import time
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
@@ -59,7 +60,7 @@ from scoutfs.mount.readwrite.staging_waiters import DataWaiters, KernelLocks, Wa
 SCAN_INTERVAL = 0.25
 """Seconds between two scans for blocked threads.  A thread counts as blocked if two scans find it in the same sleep."""
 SCAN_SHARE = 0.05
-"""Largest fraction of time to spend on these scans, which matters on hosts with very many threads."""
+"""Largest fraction of one processor to spend on these scans, which matters on hosts with very many threads."""
 LOOKERS_MAX = 1000
 """Maximum number of threads that are remembered as having looked up one file."""
 LINKS_MAX = 1000
@@ -238,9 +239,8 @@ class StagingWaits:
                 watch.is_used = ino in waited_for
                 watch.yielders = set()
             if waiters:
-                begun = trio.current_time()
-                found = await in_own_thread(sleeps)
-                pause = max(SCAN_INTERVAL, (trio.current_time() - begun) / SCAN_SHARE)
+                found, cost = await in_own_thread(_scan)
+                pause = max(SCAN_INTERVAL, cost / SCAN_SHARE)
                 await self._give_way(waiters, found & before)
                 before = found
 
@@ -333,6 +333,16 @@ class StagingWaits:
                 await self._cache.expire_dentries(names)
         watch.is_used = True
         return watch
+
+
+def _scan() -> tuple[set[Sleep], float]:
+    """Return the threads in uninterruptible sleep, and the CPU seconds that it took to find them.  Blocks.
+
+    The elapsed time is no measure of the cost, because on a busy host a scan mostly waits.
+    """
+    begun = time.thread_time()
+    found = sleeps()
+    return found, time.thread_time() - begun
 
 
 async def _call_of(pid: int) -> bytes:

@@ -1,0 +1,30 @@
+"""The pace of the scans for threads that a waiting request blocks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from unittest import mock
+
+import pytest
+import trio
+
+from scoutfs.files.errors import OfflineError
+from scoutfs.mount.readwrite import staging
+from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waits
+
+
+async def test_a_stalled_scan_does_not_postpone_the_next_one(autojump_clock: object, monkeypatch: pytest.MonkeyPatch):
+    async def on_a_busy_host(scan: Callable[[], object]) -> object:
+        await trio.sleep(2)
+        return scan()
+
+    sleeps = mock.Mock(return_value=set())
+    monkeypatch.setattr(staging, "sleeps", sleeps)
+    monkeypatch.setattr(staging, "in_own_thread", on_a_busy_host)
+    monkeypatch.setattr(staging.StagingWaits, "_give_way", mock.AsyncMock())
+    waits = staging.StagingWaits(mock.Mock(), mock.Mock(), mock.Mock(), mock.Mock())
+    waits.watched[7] = mock.Mock()
+    waits.waiters.add(OfflineError(7, 0, 0), Waits.WRITE, KernelLocks(1, inode=True), None)
+    with trio.move_on_after(30):
+        await waits.run()
+    assert sleeps.call_count > 1
