@@ -339,15 +339,17 @@ def test_a_replay_works_on_a_volume_that_is_out_of_metadata_blocks() -> None:
         mount_leader(world)
         node = start_worker(world, workers[0])
         filler = Operations(world.hosts[-1])
-        with suppress(NoSpace):
-            for number in itertools.count():
-                ino = filler.make(b"%d" % number)
-                filler.run(set_attribute, ino, b"user.long", bytes(60_000), ROOT)
+        names = (b"%d" % number for number in itertools.count())
         for number in range(steps):
+            # Merges return blocks, so the volume does not stay full by itself.
+            with suppress(NoSpace):
+                for name in names:
+                    filler.run(set_attribute, filler.make(name), b"user.long", bytes(60_000), ROOT)
+            records = node.files.intent_log.records
             filler.remove(b"%d" % number)
             node.call(node.files.finish_deletions)
             node.call(workers[0].sync, node)
-            if node.files.intent_log.records and node.files.transactions.current.low:
+            if node.files.intent_log.records > records and node.files.transactions.current.low:
                 return
         raise AssertionError("no record was written while the volume was full")
 
