@@ -206,7 +206,8 @@ def _check_unneeded(volume: ArchivedVolume, force: bool) -> None:
 def _checked_target(volume: ArchivedVolume, policy: Policy) -> Target:
     if policy.target.startswith("/"):
         if not os.path.isdir(policy.target):
-            raise ScoutfsError(f"{policy.target} is not a directory: create it, or mount its storage", errno.ENOENT)
+            remedy = "create it, or mount its storage; write an S3 target as s3://BUCKET/PREFIX"
+            raise ScoutfsError(f"{policy.target} is not a directory: {remedy}", errno.ENOENT)
         fsid = (volume.root / ".scoutfs/fsid").read_text()
         place = Path(policy.target).resolve()
         # Another mount of the same volume has a different st_dev, so compare the fsids too.

@@ -179,6 +179,8 @@ def _diagnose(error: Exception) -> tuple[type[TargetError], int, str, str]:
         remedy = "if the server does not use TLS on this port, begin the endpoint with http://"
     elif text.startswith("Invalid endpoint"):
         remedy = "write it as https://SERVER or http://SERVER:PORT"
+    elif ".amazonaws.com" in text:
+        remedy = "check the network; if the bucket is not at AWS, name its server with --endpoint-url"
     else:
         remedy = "check the server and the network"
     return TargetError, errno.EHOSTUNREACH, text, remedy
