@@ -39,6 +39,9 @@ class TrialUnit(Unit, Protocol):
     def promises_to_keep_keys(self) -> bool:
         """Return True if the device reports that its current keys survive a power loss."""
 
+    def is_linux_target(self) -> bool:
+        """Return True if Linux's SCSI target serves the unit, so that `preempt` aborts no commands."""
+
 
 class Undecided(ScoutfsError):
     """The trial was inconclusive: it did not show whether the devices can fence (EAGAIN)."""

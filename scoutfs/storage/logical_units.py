@@ -158,6 +158,10 @@ class LogicalUnit:
             return self._on_any_path("reading its capabilities", lambda port: port.is_persistent())
         return False
 
+    def is_linux_target(self) -> bool:
+        """Return True if Linux's SCSI target serves the unit, so that `preempt` aborts no commands."""
+        return any(map(_is_linux_target, self._disks()))
+
     def _disks(self) -> list[Path]:
         """Return the directories in sysfs of all paths."""
         return list((self._directory / "slaves").glob("*")) if self._is_multipath else [self._directory]
@@ -203,7 +207,7 @@ class LogicalUnit:
     def _port(self, path: str) -> Iterator[Port]:
         kind: Callable[[int], Port] = NvmePort
         if self.vocabulary() is SCSI:
-            kind = partial(ScsiPort, is_linux_target=any(map(_is_linux_target, self._disks())))
+            kind = partial(ScsiPort, is_linux_target=self.is_linux_target())
         if not self._is_multipath:
             yield kind(self._fd)
             return

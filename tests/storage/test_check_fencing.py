@@ -104,6 +104,15 @@ def test_good_devices_pass_in_any_order_of_commands(
     assert (result["verdict"], len(result["passed"]), start_of(storage)) == ("works", 5, before)
 
 
+@pytest.mark.parametrize("is_linux", [False, True])
+def test_the_verdict_warns_of_a_target_that_cannot_abort_writes(
+    storage: Storage, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], is_linux: bool
+) -> None:
+    monkeypatch.setattr(reservation_model.ModelUnit, "is_linux_target", lambda unit: is_linux)
+    assert on_two_hosts(storage) == [0, 0]
+    assert ("can overwrite newer data" in capsys.readouterr().out) == is_linux
+
+
 @pytest.mark.parametrize(
     ("owner", "name", "fault", "text"),
     [

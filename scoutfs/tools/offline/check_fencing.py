@@ -25,6 +25,11 @@ from scoutfs.tools.wrong_paths import refuse_directory
 
 _POLL = 0.1
 
+_LINUX_TARGET = (
+    "Note that Linux's SCSI target cannot abort writes: if one hangs in the target's own disk until its host is fenced,"
+    " it can overwrite newer data."
+)
+
 _STEP_TIMEOUT = 60.0
 """Seconds to wait for each step of the other host once it has joined the test, and for storage to come back up."""
 
@@ -95,6 +100,8 @@ def main(
                 with interruptions.allowed():
                     _wait_for_restart()
             verdict, text = _check_persistence(trial, units, wait, is_restarted=args.restart)
+            if any(unit.is_linux_target() for unit in units):
+                text += f" {_LINUX_TARGET}"
         except (NoReservations, ReservationError) as error:
             remedy = "fix that, or create the volume with --fencing daemon and use scoutfs-fenced(8)"
             verdict = _Verdict.FAILS
