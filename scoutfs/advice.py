@@ -27,5 +27,8 @@ def discard_log_advice(rid: int) -> str:
 
 
 def forced_unmount_advice(condition: str) -> str:
-    """Return the advice to force an unmount only if `condition` holds, with a warning about the consequences."""
-    return f"only if {condition}, use 'umount -f', which discards unsynced changes and can get this host fenced"
+    """Return the advice to force an unmount only if `condition` holds, with a warning about the consequences.
+
+    It names our helper, because umount(8) does not find a node whose mount point has been detached.
+    """
+    return f"only if {condition}, use 'umount.scoutfs -f', which discards unsynced changes and can get this host fenced"

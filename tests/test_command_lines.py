@@ -103,7 +103,7 @@ def test_messages_suggest_complete_commands(accepts: Callable[[str], bool]) -> N
 
 
 DESTRUCTIVE = re.compile(
-    r"umount -f|scoutfs confirm-dead [^\n]|scoutfs member (take-over|discard-log)|--clear |-y --offline"
+    r"umount\S* -f|scoutfs confirm-dead [^\n]|scoutfs member (take-over|discard-log)|--clear |-y --offline"
 )
 CONDITION = re.compile(r"only if|[Ii]f no host")
 

@@ -195,6 +195,8 @@ def check_not_a_copy(volume: Volume) -> None:
             if device.place != place:
                 text = f"this volume is mounted at {record.mount_point} from {' and '.join(record.devices)}"
                 remedy = "mount a copy only with ro,norecovery, and give all other mounts of a host the same devices"
+                if not all(map(os.path.exists, record.devices)):
+                    remedy = forced_unmount_advice("the device of that mount is gone, as after an iSCSI logout")
                 raise ScoutfsError(f"{device.path}: {text}: {remedy}", errno.EBUSY)
 
 

@@ -31,6 +31,8 @@ SCATTERED_MAX = 64 << 10
 ALIGNMENT = 4096
 """Required alignment in bytes for the offset and length of all I/O.  It satisfies O_DIRECT on any device."""
 
+_REMOVED = "the device is gone, as after an iSCSI logout, and cannot return while it is in use"
+
 _Result = TypeVar("_Result")
 
 
@@ -327,6 +329,7 @@ class _OpenFile:
         self._buffers = AlignedBuffers()
         self.descriptors: list[int] = []
         self.visitor: Visitor | None = None
+        self.known_size = 0
         self._fd = -1
         try:
             self._fd = self._open_direct()
@@ -423,8 +426,8 @@ class _OpenFile:
                 # The lease expired during the read, so the blocks may have been reused for another file.  Read again.
                 continue
             if count <= 0:
-                text = f"reading {length} bytes at {offset}: it ended after {done} bytes"
-                raise DeviceError(self.path, text, errno.EIO)
+                reason = _REMOVED if self._is_removed() else f"it ended after {done} bytes"
+                raise DeviceError(self.path, f"reading {length} bytes at {offset}: {reason}", errno.EIO)
             done += count
 
     def write(self, offset: int, parts: Sequence[Buffer], length: int, durable: bool, lease: Lease | None) -> None:
@@ -537,7 +540,16 @@ class _OpenFile:
                 # Writers have flushed their data, and the descriptor is closed even after an error.
                 continue
 
+    def _is_removed(self) -> bool:
+        """Return True if the device has shrunk to nothing, which is how Linux treats a disk that is removed in use."""
+        try:
+            return self.known_size > 0 and self._io.size(self._fd) == 0
+        except OSError:
+            return False
+
     def _reason(self, error: OSError) -> str:
+        if error.errno in (errno.ENOSPC, errno.EIO) and self._is_removed():
+            return _REMOVED
         if error.errno != errno.EBADE:
             return os.strerror(error.errno) if error.errno else str(error)
         text = "a persistent reservation denies this host access"

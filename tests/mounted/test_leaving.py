@@ -197,7 +197,7 @@ def test_a_node_that_cannot_commit_reports_the_reason(cluster: Cluster):
         held = Umount(mount)
         why = held.held_back()
         assert why.startswith(failed)
-        assert "; only if the cause cannot be repaired, use 'umount -f', which discards unsynced changes" in why
+        assert "; only if the cause cannot be repaired, use 'umount.scoutfs -f', which discards unsynced" in why
     assert held.returns() == ""
     mount = cluster.mount(volume, 0, "wait=20")
     assert (mount.directory / "f").read_text() == "changed"

@@ -159,7 +159,7 @@ def whatever_is_asked_has_an_end(cluster: Cluster) -> None:
     def unmounting_it_fails() -> None:
         done = follower.umount(check=False)
         assert done.returncode == 32
-        assert "umount -f" in done.stderr
+        assert "umount.scoutfs -f" in done.stderr
         assert follower.is_mounted()
 
     at_once(

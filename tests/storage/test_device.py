@@ -158,6 +158,23 @@ def test_a_file_without_write_permission(file):
     assert caught.value.errno == errno.EACCES
 
 
+def test_errors_say_that_a_removed_device_is_gone(file):
+    class CannotGrow(SystemIO):
+        def pwrite(self, *arguments, **options):
+            raise OSError(errno.ENOSPC, "as past the end of a block device")
+
+        pwritev = pwrite
+
+    with opened(file, io=CannotGrow()) as device:
+        with pytest.raises(DeviceError, match="No space left"):
+            device.write(0, bytes(4096))
+        os.truncate(file, 0)
+        with pytest.raises(DeviceError, match="the device is gone"):
+            device.write(0, bytes(4096))
+        with pytest.raises(DeviceError, match="the device is gone"):
+            device.read(0, 4096)
+
+
 class NoDirect(SystemIO):
     """Filesystem without O_DIRECT, which fails at open or only at reads."""
 

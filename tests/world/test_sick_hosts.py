@@ -37,5 +37,5 @@ def test_healthy_hosts_continue(world: World, fault: str, role: str) -> None:
     # After a commit just before the fault, a node without storage may still release its locks.
     may_stay = healthy.run(SystemCalls.exists, "unsynced")
     assert steps.fenced(world) in ([[sick], []] if may_stay else [[sick]])
-    for advice in ("umount -f", "confirm-dead"):
+    for advice in ("umount.scoutfs -f", "confirm-dead"):
         assert not steps.count_in_logs(advice, *hosts), "the cluster recovers without an administrator"

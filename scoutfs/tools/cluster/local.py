@@ -125,7 +125,8 @@ class LocalCluster:
         except OSError as error:
             raise _failed(directory, error) from error
         except (ValueError, KeyError, TypeError, AttributeError) as error:
-            text = "is damaged: run 'umount.scoutfs -f DIR' for each mount in this directory, then delete it"
+            text = "is damaged: only if you can give up this cluster, run 'umount.scoutfs -f DIR' for each mount"
+            text += " in this directory, then delete it"
             raise ScoutfsError(f"{directory / _DESCRIPTION}: {text}", errno.EINVAL) from error
 
     def mount_point(self, nr: int) -> Path:

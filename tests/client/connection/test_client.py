@@ -475,7 +475,7 @@ async def test_a_farewell_without_a_server_is_reported_as_pending(autojump_clock
             await trio.sleep(30)
             assert not cluster.left.is_set()
             assert "cannot notify a server that this node is leaving: " in cluster.held_back[-1]
-            assert "'umount -f'" in cluster.held_back[-1]
+            assert "'umount.scoutfs -f'" in cluster.held_back[-1]
             async with cluster.server(2, C, 6, votes_needed=1):
                 await cluster.left.wait()
 

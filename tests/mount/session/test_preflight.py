@@ -7,6 +7,7 @@ import hashlib
 import mmap
 import os
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -17,7 +18,7 @@ from scoutfs.format.block import FormatError
 from scoutfs.host.mount_table import MountEntry
 from scoutfs.mount.host import syscalls
 from scoutfs.mount.options import parse_options
-from scoutfs.mount.session.preflight import MountRequest, check_directory, prepare
+from scoutfs.mount.session.preflight import MountRequest, check_directory, check_not_a_copy, prepare
 from scoutfs.storage.device import Device
 from scoutfs.storage.system import SystemIO
 from scoutfs.storage.volume import Volume
@@ -90,6 +91,14 @@ def test_an_image_without_direct_io_is_refused_for_several_hosts(images, tmp_pat
     with pytest.raises(ScoutfsError, match=f"{images[1]}: its filesystem does not support O_DIRECT"):
         prepare(member, silent, io=Cached())
     prepare(request(images, tmp_path, "ro,norecovery"), silent, io=Cached()).volume.close()
+
+
+@pytest.mark.parametrize(("device", "advice"), [("/dev/null", "mount a copy only"), ("/dev/gone", "umount.scoutfs -f")])
+def test_a_volume_that_is_mounted_from_another_device_is_refused(monkeypatch, device: str, advice: str):
+    record = mock.Mock(fsid=7, devices=[device], places=["elsewhere"])
+    monkeypatch.setattr("scoutfs.mount.session.preflight.live_mounts", lambda *_: [record])
+    with pytest.raises(ScoutfsError, match=advice):
+        check_not_a_copy(mock.Mock(fsid=7))
 
 
 @needs_loop_devices
