@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Iterable, Iterator
 
 from tests.apps.application import Application, Site, WrongData, run
@@ -15,6 +16,8 @@ INSERT INTO counter VALUES (0);
 """
 _CHANGES = "INSERT INTO tokens VALUES ('{}', randomblob(2000)); UPDATE counter SET count = count + 1;"
 _DIFFERENCE = "SELECT count - (SELECT count(*) FROM tokens) FROM counter;"
+_PAUSE = 15.0 if os.cpu_count() == 1 else 1.0
+"""Longest pause in seconds after a commit.  SQLite polls for its lock, so a host starves if it is rarely free."""
 
 
 class SQLite(Application):
@@ -33,7 +36,7 @@ class SQLite(Application):
             # filesystem.  `PRAGMA synchronous = EXTRA` does the same as this.
             run("sync", site.shared)
 
-        site.repeat(store, pause=1.0)
+        site.repeat(store, pause=_PAUSE)
 
     @contextlib.contextmanager
     def transaction(self, site: Site, token: str) -> Iterator[None]:
