@@ -31,7 +31,7 @@ SCATTERED_MAX = 64 << 10
 ALIGNMENT = 4096
 """Required alignment in bytes for the offset and length of all I/O.  It satisfies O_DIRECT on any device."""
 
-_REMOVED = "the device is gone, as after an iSCSI logout, and cannot return while it is in use"
+_REMOVED = "the device is gone (as after an iSCSI logout; it has to be mounted again)"
 
 _Result = TypeVar("_Result")
 
