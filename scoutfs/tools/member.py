@@ -157,7 +157,7 @@ def _send(mount: LocalNodeState, order: Order) -> None:
 
 
 def _report(target: str | None) -> StatusReport:
-    reports = read_reports(target, Thresholds(), _READ_TIMEOUT, may_guess=False)
+    reports = read_reports(target, Thresholds(), _READ_TIMEOUT, may_guess=False, with_archive=False)
     if len(reports) > 1:
         raise ScoutfsError("several volumes are mounted on this host: name a mount point", errno.EINVAL)
     _quorum(reports[0])

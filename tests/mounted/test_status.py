@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import signal
 import socket
@@ -10,10 +11,12 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from scoutfs import cli
+from scoutfs.host.isolated import NoAnswer
 from scoutfs.tools.cluster.storage import StorageFault, can_hang
 from tests.budget import only_soak
 from tests.mounted.cluster import Cluster, Mount, Volume, wait_until
@@ -102,6 +105,9 @@ def test_the_state_of_a_cluster(
         for name in ("SCOUTFS_RUN_DIR", "SCOUTFS_STATE_DIR"):
             patches.setenv(name, cluster.environment[name])
         assert cli.main(["status", *PATIENT]) == 0
+        # An archive that was not read may have a conflict.
+        patches.setattr("scoutfs.tools.status.gather.Isolated", mock.Mock(side_effect=NoAnswer("late", errno.ETIME)))
+        assert cli.main(["status", *PATIENT]) == 3
     shown = capsys.readouterr().out
     assert all(str(member.directory) in shown for member in members)
 

@@ -14,13 +14,13 @@ from scoutfs.tools.status.collector import CollectedVolume, NotMounted, StateCol
 from scoutfs.tools.status.report import Problem, ProblemSeverity, StatusReport, Thresholds, judge, unreachable
 
 _ARCHIVE_TIMEOUT = 3.0
-"""Timeout in seconds for reading the archive's state.  That needs the server, which may have failed unnoticed."""
+"""Timeout in seconds for reading the archive's state if the volume has other problems, which may block that read."""
 _ON_THE_DEVICE = "members, log trees, and leaders of other hosts"
 """Parts of a report that come only from the metadata device."""
 
 
 def read_reports(
-    target: str | None, thresholds: Thresholds, timeout: float, *, may_guess: bool = True
+    target: str | None, thresholds: Thresholds, timeout: float, *, may_guess: bool = True, with_archive: bool = True
 ) -> list[StatusReport]:
     """Return a report for the volume of a mount or a metadata device, or for every mounted volume if `target` is None.
 
@@ -29,6 +29,7 @@ def read_reports(
 
     timeout: seconds for all reads together
     may_guess: see `StateCollector`
+    with_archive: also read the state of the archive and the quotas, which waits for the server
 
     Raises ScoutfsError if the target is not a usable device, or if there is no target and nothing is mounted.
     """
@@ -39,7 +40,8 @@ def read_reports(
         return [unreachable(str(error), ProblemSeverity.UNKNOWN)]
     except NotMounted as error:
         return [unreachable(str(error), ProblemSeverity.DOWN)]
-    return [_with_archive(_report(collected, thresholds), deadline) for collected in volumes]
+    reports = [_report(collected, thresholds) for collected in volumes]
+    return [_with_archive(report, deadline) for report in reports] if with_archive else reports
 
 
 def _report(collected: CollectedVolume, thresholds: Thresholds) -> StatusReport:
@@ -62,10 +64,15 @@ def _with_archive(report: StatusReport, deadline: float) -> StatusReport:
     roots = [mount.directory for mount in report.mounts if mount.metrics and mount.is_usable and not mount.is_offline]
     if not roots or os.geteuid():
         return report
-    deadline = min(deadline, time.monotonic() + _ARCHIVE_TIMEOUT)
+    if report.problems:
+        deadline = min(deadline, time.monotonic() + _ARCHIVE_TIMEOUT)
     try:
         archive = Isolated(roots[0], read_status, *roots).result(deadline)
     except ScoutfsError as error:
-        return replace(report, notes=(*report.notes, f"archive and quotas: {error}"))
+        text = f"archive and quotas: {error}"
+        if report.problems or not isinstance(error, NoAnswer):
+            return replace(report, notes=(*report.notes, text))
+        # The archive may have problems, so "fine" would be a guess.
+        return replace(report, problems=(Problem(ProblemSeverity.UNKNOWN, text),))
     problems = [Problem(ProblemSeverity.DEGRADED, text) for text in archive.problems()] if archive else []
     return replace(report, archive=archive, problems=(*report.problems, *problems))
