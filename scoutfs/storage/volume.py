@@ -284,8 +284,6 @@ def read_super_block(device: Device) -> SuperBlock:
     magic = int.from_bytes(raw[4:8], "little")
     if magic != Magic.SUPER:
         text = f"not a ScoutFS volume, or {_DAMAGED}: check the device name; if it is right, {_WHAT_TO_DO}"
-        if not any(raw):
-            text += "; only a device that never had a volume needs mkfs.scoutfs"
         raise VolumeError(f"{place}: magic is {magic:#x}, expected {int(Magic.SUPER):#x}: {text}")
     try:
         return SuperBlock.parse(raw, place)
