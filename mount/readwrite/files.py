@@ -62,6 +62,11 @@ _PERMISSIONS = 0o7777
 _ACCESS = Access.READ, Access.WRITE, Access.READ | Access.WRITE, Access.READ | Access.WRITE
 """Permissions that open(2) requires, indexed by its access mode."""
 _CHOWN, _FOWNER = Capability.CHOWN, Capability.FOWNER
+_NAMELESS_TIMEOUT = 1e9
+"""Seconds for which the dentry of an O_TMPFILE file is valid.
+
+It has no name that could change, and none by which an overlay could revalidate it (spec 06 §11.4).
+"""
 
 
 class ReadWriteFiles(FileLookup):
@@ -337,6 +342,7 @@ class ReadWriteFiles(FileLookup):
         ino = await self._new_ino(dir_ino, False)
         inode = await self._client.run(create_unlinked, dir_ino, ino, mode, creator(request), request.umask, self._acl)
         entry = self._entry(inode, dir_ino, 0.0)
+        entry.entry_timeout = _NAMELESS_TIMEOUT
         self._cache.created(ino)
         if not flags & os.O_EXCL:
             self._linkable.add(ino)

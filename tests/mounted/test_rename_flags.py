@@ -124,7 +124,8 @@ def test_exchanges_on_two_nodes_lose_no_file_and_hide_no_name(mounts: list[Mount
 CHANGES = """
 mv link moved; rm -r dir; mkdir dir; rmdir empty; echo more >> file; chmod 700 program
 rm sticky/mine; echo again > sticky/mine; rmdir sticky/directory; mkdir sticky/directory
-find . -printf '%p %y %m %U\\n' | sort; cat file sticky/mine
+exec 3< replaced; echo new > new; mv new replaced; chmod 600 /proc/self/fd/3 || true
+find . -printf '%p %y %m %U\\n' | sort; cat file sticky/mine replaced
 """
 CAP_NET_RAW = struct.pack("<5I", 0x02000000, 1 << 13, 0, 0, 0)
 """Value of security.capability, see capabilities(7)."""
@@ -150,6 +151,7 @@ def test_a_volume_is_the_upper_layer_of_an_overlay(mounts: list[Mount], tmp_path
         (top / "sticky/directory").mkdir(parents=True)
         (top / "sticky/mine").touch()
         (top / "program").write_text("code")
+        (top / "replaced").write_text("old")
         for path in (top, upper, *top.rglob("*")):
             os.lchown(path, uid, uid)
         os.setxattr(top / "program", "security.capability", CAP_NET_RAW)

@@ -65,3 +65,8 @@ async def test_a_tmpfile_is_refused_over_quota_and_in_the_control_directory():
     mounted.world.rule_list = [parse_rule("1 7,L,- 8,L,- 9,L,- I 99 -")]
     await refused(errno.EDQUOT, mounted.operations.tmpfile(1, 0o600, os.O_RDWR, CALLER))
     mounted.world.check()
+
+
+async def test_the_dentry_of_a_tmpfile_outlasts_an_overlay():
+    _, entry = await Mounted().operations.tmpfile(1, 0o600, os.O_WRONLY, CALLER)
+    assert entry.entry_timeout > 10 * 365 * 86400
