@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 import signal
 import statistics
 import subprocess
@@ -72,6 +73,7 @@ _UNFENCED = 3.0
 """Seconds that a fenced mount gets to do damage."""
 _ENDED = "all requests fail"
 _REJOINED = "rejoining the cluster with"
+_LOST_FILES = re.compile(rb"it lost the unsynced changes of (\d+) file")
 _TICK = 0.05
 
 
@@ -141,6 +143,8 @@ class Nemesis:
         self.summary = Summary(seed)
         self._hosts, self._load, self._outputs = hosts, load, outputs
         self._lives: dict[int, _Life] = {}
+        self._mount_starts = dict.fromkeys(range(HOSTS), 0)
+        """Size of each host's log before its current mount."""
         self._rejoining: dict[int, int] = {}
         """Hosts whose mount is between two lives, with the size of their log before the end of the last one."""
         self._active: list[_Active] = []
@@ -378,7 +382,12 @@ class Nemesis:
                 self._say(f"host {nr} has rejoined")
                 self.summary.counts["rejoined"] += 1
                 del self._rejoining[nr]
-                self._lives[nr] = _Life(self._load.start(nr), start + at + 1, True, len(SHARED_FILES))
+                self._lives[nr] = _Life(self._load.start(nr), start + at + 1, True, self._loss_reports(nr))
+
+    def _loss_reports(self, nr: int) -> int:
+        """Return how many syncs may fail after a rejoin: one for each shared file that the mount may have lost."""
+        counts = _LOST_FILES.findall(self._log_from(nr, self._mount_starts[nr]))
+        return min(sum(map(int, counts)), len(SHARED_FILES))
 
     def _is_running(self, nr: int) -> bool:
         return not {Kind.PAUSE, Kind.FREEZE} & set(self._kinds(nr))
@@ -412,7 +421,7 @@ class Nemesis:
                 self._hosts.mounts[nr].umount("-f")
         else:
             host.boot()
-        log_start = self._hosts.log_file(nr).stat().st_size
+        log_start = self._mount_starts[nr] = self._hosts.log_file(nr).stat().st_size
         stays = self._mounts_stay
         try:
             mount = self._hosts.mount(nr, *["on_fence=stay"] * stays)
