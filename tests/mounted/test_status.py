@@ -16,6 +16,7 @@ from unittest import mock
 import pytest
 
 from scoutfs import cli
+from scoutfs.errors import ScoutfsError
 from scoutfs.host.isolated import NoAnswer
 from scoutfs.tools.cluster.storage import StorageFault, can_hang
 from tests.budget import only_soak
@@ -106,8 +107,13 @@ def test_the_state_of_a_cluster(
             patches.setenv(name, cluster.environment[name])
         assert cli.main(["status", *PATIENT]) == 0
         # An archive that was not read may have a conflict.
-        patches.setattr("scoutfs.tools.status.gather.Isolated", mock.Mock(side_effect=NoAnswer("late", errno.ETIME)))
-        assert cli.main(["status", *PATIENT]) == 3
+        for error, status in (
+            (NoAnswer("late", errno.ETIME), 3),
+            (ScoutfsError("damaged settings", errno.EIO), 3),
+            (ScoutfsError("root of a container", errno.EPERM), 0),
+        ):
+            patches.setattr("scoutfs.tools.status.gather.Isolated", mock.Mock(side_effect=error))
+            assert cli.main(["status", *PATIENT]) == status, error
     shown = capsys.readouterr().out
     assert all(str(member.directory) in shown for member in members)
 

@@ -70,7 +70,7 @@ def _with_archive(report: StatusReport, deadline: float) -> StatusReport:
         archive = Isolated(roots[0], read_status, *roots).result(deadline)
     except ScoutfsError as error:
         text = f"archive and quotas: {error}"
-        if report.problems or not isinstance(error, NoAnswer):
+        if report.problems or error.errno in (errno.EPERM, errno.EACCES):
             return replace(report, notes=(*report.notes, text))
         # The archive may have problems, so "fine" would be a guess.
         return replace(report, problems=(Problem(ProblemSeverity.UNKNOWN, text),))
