@@ -11,6 +11,15 @@ groups:
           summary: "{{ $labels.instance }} cannot write to ScoutFS volume {{ $labels.fsid }}"
           description: "There is no leader, the volume is full, or no node on the host is working. Run: scoutfs status"
 
+      - alert: ScoutfsStateUnknown
+        expr: scoutfs_status == 3
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} cannot read the state of ScoutFS volume {{ $labels.fsid }}"
+          description: "Other alerts, such as those of the archive, may be missing. Run: scoutfs status"
+
       - alert: ScoutfsMountDown
         expr: scoutfs_mount_up == 0
         for: 1m

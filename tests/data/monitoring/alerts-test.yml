@@ -26,6 +26,7 @@ tests:
     interval: 1m
     input_series:
       - {series: 'scoutfs_status{fsid="1", instance="a"}', values: "2x180"}
+      - {series: 'scoutfs_status{fsid="1", instance="c"}', values: "3x180"}
       - {series: 'scoutfs_mounts{instance="b"}', values: "0x180"}
       - {series: 'scoutfs_mount_up{fsid="1", instance="a", mountpoint="/mnt"}', values: "0x180"}
       - {series: 'scoutfs_quorum_slots{fsid="1", instance="a"}', values: "3x180"}
@@ -52,4 +53,4 @@ tests:
       - {series: 'scoutfs_archive_on_hold{fsid="1", instance="a"}', values: "1x180"}
     promql_expr_test:
       # each rule of alerts.yml fires
-      - {expr: 'count(count by (alertname) (ALERTS{alertstate="firing"}))', eval_time: 170m, exp_samples: [{labels: "{}", value: 23}]}
+      - {expr: 'count(count by (alertname) (ALERTS{alertstate="firing"}))', eval_time: 170m, exp_samples: [{labels: "{}", value: 24}]}
