@@ -10,7 +10,7 @@ import pytest
 
 from tests.budget import soak
 from tests.keys.rings import NEW, OLD
-from tests.mounted.cluster import at_once, wait_until
+from tests.mounted.cluster import DEADLINE, SLOWDOWN, STATUS_TIMEOUT, at_once, wait_until
 from tests.mounted.hosts import AUTO, Hosts
 from tests.mounted.members import address, await_slot, member, remount, writing
 from tests.mounted.test_shared_key import key_option
@@ -77,7 +77,11 @@ def test_a_lost_host_is_replaced_and_a_lost_majority_taken_over(make_hosts: Call
     hosts[leader].power_off()
     hosts[follower].cut()  # it still writes its quorum block
     advice = f"scoutfs member take-over --keep-slots {hosts.mounts[spare].directory}\n"
-    wait_until(lambda: advice in hosts.scoutfs(spare, "status").stdout, "the advice to take over")
+    wait_until(
+        lambda: advice in hosts.scoutfs(spare, "status", *STATUS_TIMEOUT).stdout,
+        "the advice to take over",
+        DEADLINE * SLOWDOWN,
+    )
     assert [slot["slot"] for slot in member(hosts, spare, "take-over")["slots"]] == [lost]
     assert sorted(hosts.fenced()) == [0, 1, 2]
     (hosts.mounts[spare].directory / "after").write_text("x")
