@@ -24,8 +24,8 @@ from scoutfs.mount.session.host import Host
 from tests.budget import SOAK
 from tests.faults import NthFails
 
-LONGEST = 30.0
-"""Timeout in seconds for one mount."""
+LONGEST = 100.0
+"""Timeout in seconds for one mount.  Six at once can take over a minute in user-mode Linux."""
 
 RUNS_MAX = 200
 

@@ -35,7 +35,7 @@ def fail_each(cluster: Cluster, first: int) -> None:
     assert len(runs) > 2
     for run in runs:
         # one line has the reason, unless the mount recovered
-        assert run["code"] in (0, 32), run
+        assert run["code"] in (0, 32), json.dumps(run, indent=1)
         assert len(run["said"]) == (run["code"] != 0), run
         assert not any("internal error" in line or "Traceback" in line for line in run["log"]), run
     last = runs[-1]
