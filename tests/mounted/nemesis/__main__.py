@@ -80,6 +80,7 @@ def run_in(
     *,
     faults: int,
     seconds: float = 0.0,
+    replays: int = 0,
     load: Callable[[Hosts], Load] = Files,
     has_intent_log: bool = False,
 ) -> Summary:
@@ -88,7 +89,8 @@ def run_in(
         hosts_in(directory, MEMBERS, HOSTS - MEMBERS, options=OPTIONS, has_intent_log=has_intent_log) as hosts,
         (directory / "timeline").open("w") as timeline,
     ):
-        return Nemesis(hosts, load(hosts), seed, [timeline, *outputs]).run(plan, faults=faults, seconds=seconds)
+        nemesis = Nemesis(hosts, load(hosts), seed, [timeline, *outputs])
+        return nemesis.run(plan, faults=faults, seconds=seconds, replays=replays)
 
 
 def _kinds(text: str) -> list[Kind]:

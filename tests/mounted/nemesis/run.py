@@ -159,13 +159,17 @@ class Nemesis:
         self._fewest_members = MEMBERS
         """Lower bound of the running members in this round, apart from faults."""
 
-    def run(self, rounds: Iterable[Round], *, faults: int, seconds: float) -> Summary:
-        """Run rounds until there were `faults` faults and `seconds` have passed, or until a `Failure`."""
+    def run(self, rounds: Iterable[Round], *, faults: int, seconds: float, replays: int = 0) -> Summary:
+        """Run rounds until there were `faults` faults and `seconds` have passed, or until a `Failure`.
+
+        replays: also continue until this many intent logs were replayed, which depends on the timing of the faults
+        """
         started = time.monotonic()
         try:
             self._start()
             for each in rounds:
-                if self.summary.faults.total() >= faults and time.monotonic() - started >= seconds:
+                is_long_enough = self.summary.faults.total() >= faults and time.monotonic() - started >= seconds
+                if is_long_enough and self._hosts.replays() >= replays:
                     break
                 self._round, self._mounts_stay = each.number, each.number % 3 == 0 and not each.step
                 self.summary.counts["rounds"] += 1

@@ -34,7 +34,7 @@ def test_a_cluster_survives_the_nemesis(tmp_path: Path):
 @only_soak
 def test_a_cluster_with_intent_logs_survives_the_nemesis(tmp_path: Path):
     plan = rounds(SEED, possible_kinds(), rejoins=REJOINS)
-    summary = run_in(tmp_path, SEED, plan, [], faults=budget(30, 500), has_intent_log=True)
+    summary = run_in(tmp_path, SEED, plan, [], faults=budget(30, 500), replays=1, has_intent_log=True)
     print(summary)
     assert not summary.violations, f"{summary}\nlogs: {tmp_path}"
     assert summary.counts["fsck"]
