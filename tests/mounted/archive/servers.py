@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import http.client
 import json
 import random
 import secrets
+import socket
 import subprocess
 import threading
 from collections.abc import Callable, Iterator
@@ -56,14 +58,31 @@ def flipped(data: bytes) -> bytes:
     return data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]
 
 
+def _reserve_ports() -> int:
+    """Return the first of four ports that no other SeaweedFS gets until this process exits.
+
+    It also listens on /tmp/seaweedfs-*-PORT.sock, through which servers with equal ports would meet.
+    """
+    while True:
+        port = 10_000 + 4 * secrets.randbelow(2500)
+        with socket.socket(socket.AF_UNIX) as claim:
+            try:
+                claim.bind(f"\0scoutfs-tests-seaweedfs-{port}")
+            except OSError as error:
+                if error.errno != errno.EADDRINUSE:
+                    raise
+            else:
+                claim.detach()
+                return port
+
+
 class SeaweedFS:
     """Server with the bucket `bucket`, on the address `host`, or else on a loopback address of its own."""
 
     def __init__(self, directory: Path, host: str = "") -> None:
         self._directory = directory
         self._host = host or f"127.{random.randrange(1, 255)}.{random.randrange(256)}.250"
-        # it also listens on /tmp/seaweedfs-*-PORT.sock, through which servers with equal ports would meet
-        self._ports = dict(zip(("s3", "master", "volume", "filer"), count(random.randrange(10_000, 20_000, 4))))
+        self._ports = dict(zip(("s3", "master", "volume", "filer"), count(_reserve_ports())))
         self.address = f"{self._host}:{self._ports['s3']}"
         self.client = s3_client(self.address)
         directory.mkdir(exist_ok=True)
