@@ -1,6 +1,6 @@
 """Mounts whose n-th device operation fails, each in its own process.
 
-    faulty_mount KIND FIRST STEP DEVICE DIRECTORY OPTIONS
+    faulty_mount KIND FIRST STEP TIMEOUT DEVICE DIRECTORY OPTIONS
 
 Mounts and unmounts with n = FIRST, FIRST + STEP ... until no operation fails.  Prints a line of JSON for each: `n`,
 `happened` (the failed operations: the n-th of the mount process, and that of the member), `ready`, `code`, `said` (the
@@ -23,9 +23,6 @@ from scoutfs.mount.session import preflight, setup
 from scoutfs.mount.session.host import Host
 from tests.budget import SOAK
 from tests.faults import NthFails
-
-LONGEST = 100.0
-"""Timeout in seconds for one mount.  Six at once can take over a minute in user-mode Linux."""
 
 RUNS_MAX = 200
 
@@ -75,8 +72,8 @@ def mount_once(io: Noted, device: str, directory: str, options: str) -> dict[str
     return {"code": int(code), "ready": readiness.was_ready, "said": readiness.said}
 
 
-def in_a_child(n: int, kind: str, words: list[str]) -> dict[str, Any]:
-    """Mount once in a child process; the code of a child that crashes or hangs is None."""
+def in_a_child(n: int, kind: str, timeout: float, words: list[str]) -> dict[str, Any]:
+    """Mount once in a child process; the code of a child that crashes or exceeds `timeout` seconds is None."""
     with tempfile.TemporaryDirectory() as scratch:
         notes, log, result = (Path(scratch) / name for name in ("notes", "log", "result"))
         notes.touch()
@@ -86,7 +83,7 @@ def in_a_child(n: int, kind: str, words: list[str]) -> dict[str, Any]:
             os.dup2(fd, 2)
             result.write_text(json.dumps(mount_once(Noted(n, kind, notes), *words)))
             os._exit(0)
-        deadline = time.monotonic() + LONGEST
+        deadline = time.monotonic() + timeout
         while os.waitpid(child, os.WNOHANG) == (0, 0):
             if time.monotonic() > deadline:
                 os.kill(child, signal.SIGKILL)
@@ -96,11 +93,11 @@ def in_a_child(n: int, kind: str, words: list[str]) -> dict[str, Any]:
 
 
 def main() -> int:
-    kind, first, step, *words = sys.argv[1:]
+    kind, first, step, timeout, *words = sys.argv[1:]
     for count, n in enumerate(range(int(first), RUNS_MAX, int(step))):
         if n >= OPENED and (count + n) % 2 and not SOAK:
             continue
-        found = in_a_child(n, kind, words)
+        found = in_a_child(n, kind, float(timeout), words)
         print(json.dumps(found), flush=True)
         if not found["happened"]:
             break

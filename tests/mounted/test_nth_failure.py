@@ -16,6 +16,8 @@ from tests.budget import soak
 from tests.mounted.cluster import SLOWDOWN, Cluster, at_once
 
 STEP = 6
+LONGEST = 30.0 * SLOWDOWN
+"""Timeout in seconds for one mount."""
 
 
 @soak
@@ -28,7 +30,7 @@ def fail_each(cluster: Cluster, first: int) -> None:
     volume = cluster.volume(1, loop=False)
     directory = cluster.directory / "m"
     directory.mkdir()
-    words = ["EIO", str(first), str(STEP), volume.device, str(directory), volume.options(0, "wait=4")]
+    words = ["EIO", str(first), str(STEP), str(LONGEST), volume.device, str(directory), volume.options(0, "wait=4")]
     done = cluster.run("faulty_mount", *words, timeout=120 * SLOWDOWN)
     assert done.stderr == ""
     runs = [json.loads(line) for line in done.stdout.splitlines()]
