@@ -33,8 +33,10 @@ def test_a_cluster_survives_the_nemesis(tmp_path: Path):
 @pytest.mark.timeout(8 * 3600)
 @only_soak
 def test_a_cluster_with_intent_logs_survives_the_nemesis(tmp_path: Path):
-    plan = rounds(SEED, possible_kinds(), rejoins=REJOINS)
-    summary = run_in(tmp_path, SEED, plan, [], faults=budget(30, 500), replays=1, has_intent_log=True)
+    faults = budget(30, 500)
+    # The plan is finite, so that the test fails in time if no log is ever replayed.
+    plan = itertools.islice(rounds(SEED, possible_kinds(), rejoins=REJOINS), faults + 50)
+    summary = run_in(tmp_path, SEED, plan, [], faults=faults, replays=1, has_intent_log=True)
     print(summary)
     assert not summary.violations, f"{summary}\nlogs: {tmp_path}"
     assert summary.counts["fsck"]
