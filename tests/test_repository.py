@@ -98,6 +98,15 @@ def test_modules_have_no_import_cycles() -> None:
     tuple(graphlib.TopologicalSorter(needs).static_order())
 
 
+@pytest.mark.parametrize("suite", ["apps", "hosts", "kubernetes"])
+def test_suites_outside_ci_can_be_imported(suite: str) -> None:
+    """They share helpers and parse the guides, so a change elsewhere can break them."""
+    paths = sorted((ROOT / "tests" / suite).glob("[a-z]*.py"))
+    assert paths
+    for path in paths:
+        importlib.import_module(f"tests.{suite}.{path.stem}")
+
+
 def test_each_public_class_has_its_own_name() -> None:
     texts = [path.read_text() for path in _sources()]
     names = Counter(name for text in texts for name in re.findall(r"^(?:cdef )?class ([A-Z]\w*)", text, re.MULTILINE))

@@ -9,7 +9,7 @@ from tests.kubernetes.cluster import KubernetesCluster
 
 _PAGE = Path(__file__).parents[2] / "docs/how-to/kubernetes.md"
 
-OPTIONS, MOUNT, LABEL, FIRST_CLAIM, SECOND_CLAIM, START_COUNTER, DRAIN, UNCORDON = indented_blocks(_PAGE)
+OPTIONS, MOUNT, LABEL, FIRST_CLAIM, SECOND_CLAIM, START_COUNTER, DRAIN, UNCORDON = indented_blocks(_PAGE.read_text())
 
 _KEY = "/etc/scoutfs/key"
 
