@@ -111,7 +111,7 @@ def test_the_state_of_a_cluster(
             (NoAnswer("late", errno.ETIME), 3),
             (ScoutfsError("damaged settings", errno.EIO), 3),
             (ScoutfsError("root of a container", errno.EPERM), 0),
-            (ScoutfsError("bind mount of the control directory", errno.ENOENT), 0),
+            (ScoutfsError("bind mount of the control directory", errno.ENOENT), 3),
         ):
             patches.setattr("scoutfs.tools.status.gather.Isolated", mock.Mock(side_effect=error))
             assert cli.main(["status", *PATIENT]) == status, error

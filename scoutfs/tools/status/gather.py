@@ -15,8 +15,6 @@ from scoutfs.tools.status.report import Problem, ProblemSeverity, StatusReport, 
 
 _ARCHIVE_TIMEOUT = 3.0
 """Timeout in seconds for reading the archive's state if the volume has other problems, which may block that read."""
-_OUT_OF_REACH = errno.EPERM, errno.EACCES, errno.ENOENT
-"""Errors that are no fault of the volume: the caller lacks a privilege, or the path is not, or no longer, its root."""
 _ON_THE_DEVICE = "members, log trees, and leaders of other hosts"
 """Parts of a report that come only from the metadata device."""
 
@@ -72,7 +70,7 @@ def _with_archive(report: StatusReport, deadline: float) -> StatusReport:
         archive = Isolated(roots[0], read_status, *roots).result(deadline)
     except ScoutfsError as error:
         text = f"archive and quotas: {error}"
-        if report.problems or error.errno in _OUT_OF_REACH:
+        if report.problems or error.errno in (errno.EPERM, errno.EACCES):
             return replace(report, notes=(*report.notes, text))
         # The archive may have problems, so "fine" would be a guess.
         return replace(report, problems=(Problem(ProblemSeverity.UNKNOWN, text),))

@@ -44,7 +44,7 @@ class ProblemSeverity(IntEnum):
     DOWN = 2
     """No node can write, or programs are blocked by an intent log that cannot be replayed."""
     UNKNOWN = 3
-    """A node or a device did not respond in time."""
+    """A node or a device did not respond in time, or reading the state of the archive failed."""
 
     @property
     def rank(self) -> float:
