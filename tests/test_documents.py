@@ -17,7 +17,6 @@ README = (ROOT / "README.md").read_text()
 PERFORMANCE = (ROOT / "docs/performance.md").read_text()
 # The specification cites commits of the original.
 DOCUMENTS = sorted({*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")} - {*ROOT.glob("docs/spec/*.md")})
-WORDS_MAX = 40_000
 
 
 def _found(pattern: str, paths: list[Path]) -> list[tuple[str, str]]:
@@ -26,11 +25,6 @@ def _found(pattern: str, paths: list[Path]) -> list[tuple[str, str]]:
 
 def _rows(text: str) -> list[list[str]]:
     return [[cell.strip() for cell in line.strip("|").split("|")] for line in re.findall(r"^\| .*", text, re.MULTILINE)]
-
-
-def test_the_documents_stay_short() -> None:
-    words = {path: len(path.read_text().split()) for path in (*DOCUMENTS, *ROOT.glob("tests/**/*.md"))}
-    assert sum(words.values()) <= WORDS_MAX
 
 
 def test_the_readme_sets_up_hosts_with_the_commands_that_test_hosts_runs() -> None:

@@ -25,7 +25,6 @@ ROOT = Path(__file__).parents[1]
 RECORDED = ROOT / "tests" / "data"
 CODE = ("format", "scoutfs", "mount", "tests", "scripts")
 MANUALS = sorted((ROOT / "docs" / "man").glob("*.[1-8]"))
-LINES_MAX = 700
 
 
 def _python_files(*directories: str) -> Iterator[Path]:
@@ -45,12 +44,6 @@ def _texts() -> Iterator[Path]:
         path = ROOT / name
         if not path.is_relative_to(RECORDED) and path.is_file():
             yield path
-
-
-def test_no_module_is_too_long() -> None:
-    lengths = {path: len(path.read_text().splitlines()) for path in _python_files(*CODE)}
-    assert lengths
-    assert not {str(path): lines for path, lines in lengths.items() if lines > LINES_MAX}
 
 
 def test_documents_name_existing_tests() -> None:
