@@ -52,6 +52,7 @@ class Command(IntEnum):
     LEND = 156
     POST_RECALLS = 160
     TAKE_RECALLS = 161
+    SYNCED = 164
 
 
 _COMMANDS = frozenset(Command)
@@ -87,6 +88,7 @@ class GreetingFlag(IntFlag):
     NONE = 0
     FAREWELL = 1
     QUORUM = 2
+    SYNCED = 1 << 49
     OPEN_VERSIONS = 1 << 50
     COMMITS = 1 << 51
     RECALLS = 1 << 52
@@ -114,6 +116,7 @@ EXTENSIONS = (
     | GreetingFlag.RECALLS
     | GreetingFlag.COMMITS
     | GreetingFlag.OPEN_VERSIONS
+    | GreetingFlag.SYNCED
 )
 """The extensions that a client offers in its greeting.  The server replies with the subset it supports (spec 07 §3)."""
 

@@ -138,6 +138,7 @@ class RequestDispatcher:
             Command.FILE_LOCKS: _Route(locks.file_lock_messages, _ANY_SIZE),
             Command.GROWTH: _Route(locks.open_ino_map, _ANY_SIZE),
             Command.LEND: _Route(task(volume.lend), NetLend),
+            Command.SYNCED: _Route(task(volume.synced)),
             Command.POST_RECALLS: _Route(partial(_recalls, board.post), _ANY_SIZE),
             Command.TAKE_RECALLS: _Route(partial(_recalls, board.take), _ANY_SIZE),
         }

@@ -241,6 +241,11 @@ class VolumeRequests:
         """
         return await self._change(rid, partial(lending.lend, rid=rid, wanted=NetLend.parse(payload)))
 
+    async def synced(self, rid: int, payload: bytes) -> bytes:
+        """Note that a node has made changes durable without a commit, so that the generation advances."""
+        await self._volume.change(ServerVolume.owe_step)
+        return b""
+
     def _ask_to_commit(self, opened: Opened) -> None:
         for rid, seq in opened.active:
             if self._asked.get(rid) != seq:

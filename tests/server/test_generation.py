@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import errno
+
 import pytest
 import trio
 from trio.testing import MockClock
 
+from scoutfs.errors import ScoutfsError
 from scoutfs.format.superblock import Generation, SuperBlock
 from scoutfs.server.generations import STEP_INTERVAL, advance_generation
+from scoutfs.server.trees.group_commit import OpenTransactions, QueuedChange
+from scoutfs.server.trees.volume import ServerVolume
 from scoutfs.storage import Volume, VolumeError
 from scoutfs.storage.damaged import open_readable
 from scoutfs.storage.volume import is_earlier_metadata
@@ -122,3 +127,13 @@ async def test_a_server_does_not_make_an_earlier_copy_current(autojump_clock: Mo
         await server.mounted(2)
     with pytest.raises(VolumeError, match="earlier copy of the data device"):
         _open(images["meta"], images["data"])
+
+
+def test_a_rollback_keeps_the_owed_step() -> None:
+    def broken(volume: ServerVolume) -> None:
+        raise ScoutfsError("the middle of a change", errno.EIO)
+
+    transactions = OpenTransactions(Volume.open("data", "meta", io=MemoryIO(new_images())))
+    transactions.run([QueuedChange(ServerVolume.owe_step), QueuedChange(broken)])
+    transactions.run([QueuedChange(broken)])
+    assert transactions.current.owes_step

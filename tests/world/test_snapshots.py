@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import os
+from collections.abc import Callable
+
 import pytest
 
 from scoutfs.member.orders import Order, Verb
 from scoutfs.server import generations
+from scoutfs.server.trees import idle_nodes
 from tests.world import steps
 from tests.world.machine import Machine
 from tests.world.storage import DATA, META
+from tests.world.system_calls import SystemCalls
 from tests.world.world import World, simulated
 
 EACH_FENCING = pytest.mark.parametrize("can_fence", [True, False], ids=["reservations", "daemon"])
@@ -61,3 +66,37 @@ def test_snapshot_with_an_earlier_leader_does_not_fence_the_current_one(world: W
     steps.write(current, "file")
     assert not steps.count_in_logs("left to the fence daemon", earlier, current)
     assert steps.fenced(world) == []
+
+
+def append_and_sync(calls: SystemCalls, number: int) -> None:
+    calls.write_file(f"letter{number}", b"text", syncs=True)
+
+
+def overwrite_and_sync(calls: SystemCalls, number: int) -> None:
+    with calls.opened("file", os.O_WRONLY) as file:
+        calls.write(file, 0, b"%4d" % number)
+        calls.fsync(file, data_only=True)
+
+
+@pytest.mark.parametrize("change", [append_and_sync, overwrite_and_sync])
+@pytest.mark.parametrize("is_leader", [True, False], ids=["leader", "client"])
+@simulated
+def test_snapshot_that_lacks_uncommitted_syncs_is_refused_after_a_crash(
+    world: World, monkeypatch: pytest.MonkeyPatch, change: Callable[[SystemCalls, int], None], is_leader: bool
+) -> None:
+    monkeypatch.setattr(idle_nodes, "transactions_to_renew", lambda volume: [])  # which would cause a commit
+    world.has_intent_log = True
+    leader, client = steps.start(world, 1, 1)
+    writer = leader if is_leader else client
+    steps.write(writer, "file")
+    writer.run(change, 0)
+    writer.run(SystemCalls.syncfs)
+    world.sleep(2 * generations.STEP_INTERVAL)
+    copy = snapshot(world, DATA)
+    commits = writer.inside.files.transactions.commits
+    writer.run(change, 1)
+    world.sleep(generations.STEP_INTERVAL + 0.5)
+    assert writer.inside.files.transactions.commits == commits
+    client.power_off()
+    steps.reboot(leader)
+    assert_refused(world, leader, copy, steps.AUTO)

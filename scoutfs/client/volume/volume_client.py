@@ -34,6 +34,7 @@ from scoutfs.client.volume.open_versions import OpenVersions
 from scoutfs.client.volume.quotas import NodeQuotas, RecountNeeded, TotalsNeeded
 from scoutfs.client.volume.recounts import Recounts
 from scoutfs.client.volume.roots import RootsRefresher
+from scoutfs.client.volume.sync_reports import SyncReports
 from scoutfs.client.volume.transactions import ServerLink, Transactions
 from scoutfs.client.volume.trim import Trim
 from scoutfs.client.volume.upkeep import Upkeep
@@ -166,6 +167,7 @@ class VolumeClient:
         self.intent_log = IntentLog(
             volume, self.transactions, self._cache, self._versions, self._mutex, self._writeback, log
         )
+        self._sync_reports = SyncReports(client)
         self.quotas = NodeQuotas(time.monotonic)
         self.recounts = Recounts(
             volume, self.transactions, self._mutex, partial(self.finish_deletions, DELETION_TIMEOUT)
@@ -399,7 +401,11 @@ class VolumeClient:
     async def fsync(self, ino: int) -> None:
         """Make an inode's changes durable, and all earlier ones, like fsync(2).  A record may replace the commit."""
         self._locking.check_alive()
-        if self._cache.is_inode_unsynced(ino) and not await self.intent_log.sync():
+        if not self._cache.is_inode_unsynced(ino):
+            return
+        if await self.intent_log.sync():
+            self._sync_reports.note()
+        else:
             await self.sync(ino)
 
     async def sync_data(self, ino: int) -> None:
@@ -407,6 +413,7 @@ class VolumeClient:
         self._locking.check_alive()
         flush_is_enough = self.transactions.is_open and self._versions.is_only_overwritten(ino, self.fmt_vers)
         if flush_is_enough and await self._writeback.sync():
+            self._sync_reports.note()
             return
         await self.fsync(ino)
 
@@ -555,6 +562,7 @@ class VolumeClient:
             nursery.start_soon(self.transactions.run)
             nursery.start_soon(self._writeback.run)
             nursery.start_soon(self.intent_log.run)
+            nursery.start_soon(self._sync_reports.run)
             task_status.started()
             await trio.sleep_forever()  # a node whose farewell is delayed must still be able to release locks
 

@@ -228,7 +228,9 @@ class OpenTransactions:
 
     def _reopen(self, super_block: SuperBlock) -> None:
         """Undo all changes that are not in `super_block`; sequence numbers are not reused."""
+        owes_step = self.current.owes_step
         self.current = self._opened(super_block)
+        self.current.owes_step = owes_step
 
     def _opened(self, super_block: SuperBlock) -> ServerVolume:
         targets = AllocatorWatermarks.of_volume(super_block.total_meta_blocks, super_block.total_data_blocks)

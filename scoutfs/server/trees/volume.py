@@ -119,6 +119,10 @@ class ServerVolume:
         has_new_fields = any(getattr(self, name) != raw[name] for name in _FIELDS)
         return self.writer.dirty_bytes > 0 or has_new_fields or self._is_step_due
 
+    def owe_step(self) -> None:
+        """Note that files have changed, so that `advance_generation` makes a step.  This causes no commit."""
+        self.owes_step = True
+
     def request_step(self) -> None:
         """Advance the generation with the next commit."""
         self._is_step_due = True
