@@ -9,7 +9,7 @@ being decoded, and is used only in error messages.
 
   checksum, hashes, keys      basic functions, and the order of keys
   block                       block sizes, types, header and references; sealing and verification; errors
-  superblock, quorum          4 KiB blocks
+  superblock, quorum, backup  4 KiB blocks
   btree, alloc, srch, logs    64 KiB blocks and their roots; `btree_check` is for checkers and tests
   inode, dirent, xattr, extent, quota
                               item values; `parts` splits values that are longer than one item

@@ -39,6 +39,8 @@ class Magic(IntEnum):
     ALLOC_LIST = 0x8A93AC83
     INTENT_LOG = 0x6C1D7E52
     """Extension: a 4 KiB page of an intent log (spec 07 §13.2)."""
+    BACKUP = 0x5B2E91C7
+    """Extension: a 4 KiB page with a second superblock (spec 07 §2.9)."""
 
 
 BlockHeader = FixedStruct(

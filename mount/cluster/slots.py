@@ -14,8 +14,9 @@ from scoutfs.host.addresses import is_local
 from scoutfs.mount.options import NOT_A_MEMBER, MountOptions
 from scoutfs.quorum.leaders import previous_leaders, with_nodes_ended
 from scoutfs.quorum.roster import running_rids
+from scoutfs.storage.backup import write_super_block
 from scoutfs.storage.confirmations import confirmed
-from scoutfs.storage.volume import SUPER_OFFSET, Volume
+from scoutfs.storage.volume import Volume
 
 
 def find_slot(config: QuorumConfig, say: Callable[[str], None]) -> int:
@@ -82,4 +83,4 @@ def move_only_slot(volume: Volume, wanted: QuorumConfig, rid: int) -> None:
     volume.write_quorum_block(with_nodes_ended(block))
     raw.hdr = {**raw.hdr, "seq": raw.hdr.seq + 1}
     raw.qconf = config_to_struct(QuorumConfig(wanted.version + 1, wanted.slots))
-    volume.meta.write(SUPER_OFFSET, SuperBlock(raw).build(), durable=True)
+    write_super_block(volume.meta, SuperBlock(raw).build())

@@ -58,16 +58,26 @@ class ListAllocator:
     freed: list of freed blocks
     total_blocks: number of metadata blocks in the volume, which may be enlarged later
     reserved: number of entries at the end of the first block of `avail` that are never allocated, and stay at its end
+    skipped: the same for entries at its front
     """
 
     def __init__(
-        self, writer: BlockWriter, avail: ListHead, freed: ListHead, total_blocks: int, reserved: int = 0
+        self,
+        writer: BlockWriter,
+        avail: ListHead,
+        freed: ListHead,
+        total_blocks: int,
+        reserved: int = 0,
+        skipped: int = 0,
     ) -> None:
         self.writer = writer
         self._avail = BlockList(avail)
         self._freed = BlockList(freed)
         self._total_blocks = total_blocks
         self._reserved = reserved
+        self._skipped = skipped
+        self._front: list[int] = []
+        """The skipped entries, which are kept out of the list while it is open."""
         self._open: tuple[ListNode, ListNode] | None = None
         """Dirty first blocks of the free and the freed list; None until the transaction opens the lists."""
 
@@ -84,7 +94,7 @@ class ListAllocator:
     @property
     def remaining_avail(self) -> int:
         """Number of blocks that can be allocated in this transaction."""
-        return self.avail.first_nr - self._reserved
+        return self.avail.first_nr - self._reserved - self._skipped
 
     @property
     def remaining_freed(self) -> int:
@@ -136,8 +146,24 @@ class ListAllocator:
 
     def prepare(self) -> tuple[ListHead, ListHead]:
         """End the transaction, and return the heads of the free and the freed list for the caller to store."""
+        if self._open is not None:
+            self._open[0].prepend(self._front)
         self._open = None
         return self.avail, self.freed
+
+    def skip(self, front: Sequence[int], lowest: int) -> None:
+        """Add free blocks to the front of the free list, and skip them from now on.  Raises errors like `exchange`.
+
+        lowest: entries below this block number are moved to the freed list
+        """
+        if self._open is None:
+            self._open = self._opened()
+        available = self._open[0]
+        removed = available.rearrange(front, lowest)
+        self._front = available.take(len(front))
+        self._skipped = len(front)
+        self._avail.counted(len(front) - len(removed))
+        self.exchange(0, removed)
 
     def _opened(self) -> tuple[ListNode, ListNode]:
         """Make the first block of each list dirty, and return both blocks.  Nothing changes if an error is raised."""
@@ -153,8 +179,9 @@ class ListAllocator:
         # Blocks that are still dirty after a failed commit are not copied again.
         copies_avail = not writer.is_dirty(avail.ref)
         copies_freed = rotate or not freed.ref.blkno or not writer.is_dirty(freed.ref)
-        if avail.first_nr < copies_avail + copies_freed:
+        if avail.first_nr - self._skipped < copies_avail + copies_freed:
             raise NoBlocks(f"only {avail.first_nr} metadata blocks are left, two are needed for the lists of them")
+        self._front = available.take(self._skipped)
         blknos = available.take(copies_avail + copies_freed)
         self._avail.counted(-len(blknos))
         available.sort(except_last=self._reserved)
@@ -190,7 +217,13 @@ def has_room(allocator: BudgetedAllocator, extents: int, height: int, blocks: in
 
 
 def fill_list(
-    allocator: RoomyAllocator, list: BlockList, extents: FreeExtents, low: int, target: int, limit: float = math.inf
+    allocator: RoomyAllocator,
+    list: BlockList,
+    extents: FreeExtents,
+    low: int,
+    target: int,
+    limit: float = math.inf,
+    lowest: int = META_START_BLKNO,
 ) -> None:
     """Refill the first block of a list from an extent tree up to `target` entries, if it has fewer than `low`.
 
@@ -198,6 +231,7 @@ def fill_list(
     them are moved to the list, and NoBlocks is raised.
 
     allocator: allocator for the changed blocks; `list` must not be one of its own lists
+    lowest: blocks below this number are freed again instead of being added to the list
     """
     if list.head.first_nr >= low:
         return
@@ -211,8 +245,23 @@ def fill_list(
         if extent.start < META_START_BLKNO or not allocator.writer.reader.is_metadata(extent.last):
             extents.report_damage(f"{extent.start}+{extent.length} is not on the device")
             continue
-        node.add(range(extent.start, extent.start + extent.length))
-        list.counted(extent.length)
+        blknos = range(extent.start, extent.start + extent.length)
+        unwanted = max(lowest - extent.start, 0)
+        if unwanted:
+            allocator.exchange(0, blknos[:unwanted])
+        node.add(blknos[unwanted:])
+        list.counted(len(blknos[unwanted:]))
+
+
+def rearrange_list(allocator: RoomyAllocator, list: BlockList, front: Sequence[int], lowest: int) -> None:
+    """Make the free blocks `front` the first entries of a list, and free its entries below the block number `lowest`.
+
+    allocator: allocator for the changed blocks; `list` must not be one of its own lists
+    """
+    node = _dirty_first(allocator, list)
+    removed = node.rearrange(front, lowest)
+    list.counted(len(node.blknos) - list.head.first_nr)
+    allocator.exchange(0, removed)
 
 
 def empty_list(

@@ -57,12 +57,13 @@ class ListNode:
         self.next = next
         self.blknos = array("Q", blknos)
         self.start = start
-        self._is_sorted = False
+        self._unsorted = len(self.blknos)
+        """Number of entries at the front after which all are known to be in ascending order."""
 
     def copy(self) -> ListNode:
         """Return an independent copy of this block."""
         node = ListNode(self.next, self.blknos, self.start)
-        node._is_sorted = self._is_sorted
+        node._unsorted = self._unsorted
         return node
 
     def add(self, blknos: Sequence[int]) -> None:
@@ -73,21 +74,38 @@ class ListNode:
         in_front.reverse()
         self.blknos[:0] = in_front
         self.start -= len(in_front)
-        self._is_sorted = self._is_sorted and not blknos
+        if blknos:
+            self._unsorted = len(self.blknos)
+
+    def prepend(self, blknos: Sequence[int]) -> None:
+        """Insert entries at the front, in the given order."""
+        self.blknos[:0] = array("Q", blknos)
+        self.start = max(self.start - len(blknos), 0)
+        self._unsorted += len(blknos)
+
+    def rearrange(self, front: Sequence[int], lowest: int) -> list[int]:
+        """Make `front` the first entries.  Remove and return the entries below `lowest`, and those that do not fit."""
+        others = [blkno for blkno in self.blknos if blkno not in front]
+        kept = [*front, *(blkno for blkno in others if blkno >= lowest)]
+        self.blknos = array("Q", kept[:LIST_MAX_BLOCKS])
+        self.start = 0
+        self._unsorted = len(self.blknos)
+        return [blkno for blkno in others if blkno < lowest] + kept[LIST_MAX_BLOCKS:]
 
     def take(self, count: int) -> list[int]:
         """Remove entries from the front and return them."""
         taken = self.blknos[:count].tolist()
         del self.blknos[:count]
         self.start = self.start + count if self.blknos else 0
+        self._unsorted = max(self._unsorted - count, 0)
         return taken
 
     def sort(self, except_last: int = 0) -> None:
         """Sort the entries in ascending order, but leave the last `except_last` entries where they are."""
-        if not self._is_sorted:
+        if self._unsorted:
             count = max(len(self.blknos) - except_last, 0)
             self.blknos[:count] = array("Q", sorted(self.blknos[:count]))
-            self._is_sorted = not except_last
+            self._unsorted = len(self.blknos) if except_last else 0
 
     def run(self) -> int:
         """Return the number of entries at the front that are consecutive block numbers."""

@@ -183,7 +183,7 @@ class Damage:
     def lose_roots(self, reason: str) -> None:
         """Record and report that the roots of all trees are lost."""
         self.logs_lost = reason
-        text = "scanning the whole device for files; recently deleted files may reappear"
+        text = "scanning the whole device for files; old and new states will be mixed, and deleted files may reappear"
         self.report(f"{reason}: {text}", True)
 
     def rebuilt(self, snapshot: DamagedSnapshot) -> Leaf:

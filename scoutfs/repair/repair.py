@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 import secrets
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -31,10 +31,11 @@ from scoutfs.repair.small_blocks import (
 from scoutfs.repair.surviving import LogRecords
 from scoutfs.repair.suspect_inodes import AffectedFile, AffectedFiles
 from scoutfs.repair.transaction import Replacement, commit, count_write, counted
+from scoutfs.storage.backup import COPIED_BLOCKS, Backup
 from scoutfs.storage.damaged import doubtful_blocks
 from scoutfs.storage.device import Device
 from scoutfs.storage.identity import Identity
-from scoutfs.storage.overlay import Overlay
+from scoutfs.storage.overlay import Overlay, Patched
 from scoutfs.storage.volume import SUPER_OFFSET, read_super_block
 
 _ROUNDS_MAX = 3
@@ -47,6 +48,20 @@ _NEW_SUPER_BLOCK = (
     "the superblock was rebuilt: the volume now spans the whole devices and has the quorum slots and options set by"
     " mkfs, if they are known; 'scoutfs quorum META-DEVICE' shows the slots, and 'scoutfs change-quorum-config"
     " --offline -Q NR,ADDRESS,PORT META-DEVICE', with one -Q for every slot, sets them"
+)
+MIXING = (
+    "a merge of all leaves on the device mixes old and new states: deleted files can return, and files can have earlier"
+    " names and contents"
+)
+"""The consequences of a repair with `may_mix`."""
+_NEEDS_MERGE = (
+    "the superblock is lost, and has no current backup: restore the volume from a copy or an archive if you can; the"
+    f" last resort is -y --offline --merge-all-leaves, but {MIXING}"
+)
+_RESTORED = "the start of the device was restored from its backup, which has the last commit"
+_ONLY_THE_START = (
+    "file data has no checksums: if a program has also written to other places than the start of the data device, as"
+    " mkfs does, files that are not listed may be damaged too"
 )
 _LOGS_ARE_OFF = "if the volume had intent logs, they are now off, and changes that were only in them are lost"
 _LOG_NEEDS_YES = "an intent log cannot be replayed: to give up the synced changes in it, repair with -y"
@@ -96,6 +111,7 @@ def repair_volume(
     identity: Identity | None = None,
     is_confirmed: bool = False,
     automatic: bool = False,
+    may_mix: bool = False,
     undo: Path | None = None,
     progress: Callable[[Progress], None] = lambda progress: None,
 ) -> Repaired:
@@ -107,13 +123,14 @@ def repair_volume(
     identity: result of `identify` for the devices; without it, a lost superblock is not replaced
     is_confirmed: True if the administrator has confirmed that `data` is the data device
     automatic: fix only errors that affect no user data and have a single correct result
+    may_mix: if the superblock is lost and has no backup, merge all leaves that the device holds; see `MIXING`
     undo: path of a file to create, in which the old contents of blocks that are overwritten in place are saved
 
     Raises ScoutfsError, in which case the volume still has the same files as before.
     """
     is_doubtful = doubtful_blocks(identity) if identity is not None else None
     is_unproven = identity is not None and identity.is_unproven and not is_confirmed
-    repair = _Repair(meta, data, identity, now, automatic, undo, progress)
+    repair = _Repair(meta, data, identity, now, automatic, may_mix, undo, progress)
     result = Repaired(outcome, outcome)
     if outcome.is_replayed:
         result.after = repair.check_again(outcome)
@@ -126,6 +143,8 @@ def repair_volume(
             result.overwritten = files_in(meta, result.after.super_block, is_doubtful, is_unproven=is_unproven)
         else:
             result.advice.append("files that had data at the start of the data device have lost it")
+        if identity is not None and identity.has_sampled_block:
+            result.advice.append(_ONLY_THE_START)
         if is_unproven:
             result.advice.append(f"only its size suggests that {data.path} is the data device: inspect some files")
     if result.rebuilt:
@@ -145,14 +164,21 @@ class _Repair:
         identity: Identity | None,
         now: int,
         automatic: bool,
+        may_mix: bool,
         undo: Path | None,
         progress: Callable[[Progress], None],
     ) -> None:
+        self._device = meta
         self._meta = meta
+        """The metadata device, with the blocks in `_lost` replaced."""
+        self._backup: Backup | None = None
+        self._lost: dict[int, bytes] = {}
+        """By byte offset, the blocks that this round takes from the backup."""
         self._data = data
         self._identity = identity
         self._now = now
         self._automatic = automatic
+        self._may_mix = may_mix
         self._undo = undo
         self._progress = progress
 
@@ -160,11 +186,13 @@ class _Repair:
         """Run one round of repair, updating `result`.  Return True if it changed the volume but errors remain."""
         known = result.after
         is_readable = known.super_block is not None
-        before = self._with_possible_totals(known) if is_readable else self._recovered()
+        self._use_backup(known.super_block or self._identity)
+        restored = check_volume(self._meta, self._data, progress=self._progress) if self._lost else known
+        before = self._with_possible_totals(restored) if restored.super_block is not None else self._recovered()
         is_searched = before is None
         if before is None and self._identity is not None:
-            if self._automatic:
-                result.reason = _NEEDS_YES
+            if self._automatic or not self._may_mix:
+                result.reason = _NEEDS_MERGE
                 return False
             before = self._checked_with(searching_super_block(self._identity))
         if before is None or before.super_block is None:
@@ -190,6 +218,9 @@ class _Repair:
             if lost_logs and self._automatic:
                 result.reason = _LOG_NEEDS_YES
                 return False
+            if self._backup is not None:
+                # An interrupted or undone repair needs the backup again.
+                _keep(before, [*COPIED_BLOCKS, *self._backup.blocks])
             if known.super_block is not None:
                 self._check_unused(known)
                 known = replace(known, super_block=count_write(self._meta, known.super_block))
@@ -216,13 +247,15 @@ class _Repair:
             return False
         if is_readable:
             self._check_unused(known)
-        commit({"meta": self._meta, "data": self._data}, writes, self._undo)
+        commit({"meta": self._device, "data": self._data}, writes, self._undo)
         result.after = after
         result.changed = True
         if rebuilt is not None:
             result.rebuilt.append(rebuilt)
             result.replayed |= {rid: len(each) for rid, each in records.items()}
             result.lost_logs |= lost_logs
+        if self._lost:
+            result.advice.append(_RESTORED)
         if is_searched:
             result.advice += _NEW_SUPER_BLOCK, _LOGS_ARE_OFF
         return bool(left)
@@ -233,6 +266,12 @@ class _Repair:
         self._check_unused(known)
         return outcome
 
+    def _use_backup(self, volume: SuperBlock | Identity | None) -> None:
+        """Find the backup, and let it stand in for the damaged blocks at the start of the metadata device."""
+        self._backup = None if volume is None else Backup.find(self._device, volume.fsid, skips_unreadable=True)
+        self._lost = {} if self._backup is None else self._backup.lost_blocks(self._device)
+        self._meta = Patched(self._device, self._lost) if self._lost else self._device
+
     def _read_logs(self, before: Outcome) -> tuple[dict[int, list[Record]], dict[int, str]]:
         """Return, by rid, the records in the intent logs and a message for each loss.
 
@@ -242,11 +281,8 @@ class _Repair:
         from scoutfs.server.trees.replay_view import loss_texts, read_logs
 
         assert before.super_block is not None
-        assert before.evidence is not None
         logs = read_logs(self._meta, before.super_block)
-        for blkno in logs.blocks:
-            if blkno < before.evidence.total:
-                before.evidence.used.add(blkno)
+        _keep(before, logs.blocks)
         return logs.records, loss_texts(self._meta.path, logs.losses)
 
     def _with_possible_totals(self, known: Outcome) -> Outcome:
@@ -308,20 +344,37 @@ class _Repair:
             raise ScoutfsError(f"{self._meta.path}: {text}; unmount it and repair again", errno.EBUSY)
 
     def _writes(self, old: SuperBlock, new: SuperBlock) -> list[Replacement]:
-        """Return the in-place writes in the order in which they must be made, with the metadata superblock last."""
-        writes = [
-            Replacement("meta", offset, self._meta.read(offset, SMALL_BLOCK_SIZE), block)
-            for offset, block in new_quorum_blocks(self._meta, old).items()
-        ]
+        """Return the in-place writes in the order in which they must be made, which the metadata superblock commits."""
+        blocks = new_quorum_blocks(self._meta, old)
+        for offset, block in self._lost.items():
+            if offset != SUPER_OFFSET:
+                starts = range(0, len(block), SMALL_BLOCK_SIZE)
+                blocks |= {offset + at: block[at : at + SMALL_BLOCK_SIZE] for at in starts}
+        writes = [self._replacement(offset, block) for offset, block in blocks.items()]
         data_super = new_data_super_block(self._meta, self._data, new)
         if data_super is not None:
             writes.append(
                 Replacement("data", SUPER_OFFSET, self._data.read(SUPER_OFFSET, SMALL_BLOCK_SIZE), data_super)
             )
-        writes.append(Replacement("meta", SUPER_OFFSET, self._meta.read(SUPER_OFFSET, SMALL_BLOCK_SIZE), new.build()))
+        writes.append(self._replacement(SUPER_OFFSET, new.build()))
+        if self._backup is not None:
+            # Until the superblock has been written, the backup may be all that there is.
+            writes.append(self._replacement(self._backup.offset, self._backup.page_for(new.build())))
         return writes
+
+    def _replacement(self, offset: int, block: bytes) -> Replacement:
+        """Return the write of a 4 KiB block on the metadata device."""
+        return Replacement("meta", offset, self._device.read(offset, SMALL_BLOCK_SIZE), block)
 
     def _view(self, role: str, writes: Sequence[Replacement]) -> Overlay:
         """Return a view of a device as it would be after the writes."""
         device = self._meta if role == "meta" else self._data
         return Overlay(device, {write.offset: write.new for write in writes if write.role == role})
+
+
+def _keep(outcome: Outcome, blknos: Iterable[int]) -> None:
+    """Keep a rebuild from overwriting free metadata blocks, by marking them as used."""
+    assert outcome.evidence is not None
+    for blkno in blknos:
+        if blkno < outcome.evidence.total:
+            outcome.evidence.used.add(blkno)

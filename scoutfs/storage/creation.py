@@ -34,6 +34,7 @@ from scoutfs.format.inode import FIRST_READDIR_POS, build_inode
 from scoutfs.format.keys import FsType, InodeIndexType, Key, Zone
 from scoutfs.format.quorum import QuorumBlock, QuorumConfig, SlotAddress, config_to_struct
 from scoutfs.format.superblock import INTENT_LOG, ROOT_INO, SuperBlockStruct, SuperFlag
+from scoutfs.storage.backup import erase_backups
 from scoutfs.storage.device import Device
 from scoutfs.storage.volume import QUORUM_OFFSET, SUPER_OFFSET
 
@@ -237,6 +238,7 @@ def write_volume(meta: Device, data: Device, new: NewVolume) -> None:
     """
     invalidate(meta)
     invalidate(data)
+    erase_backups(meta)
     for offset, block in new.metadata_blocks():
         meta.write(offset, block)
     meta.flush()

@@ -13,6 +13,7 @@ from construct import Container
 
 from scoutfs.cached import cached_property
 from scoutfs.errors import ScoutfsError
+from scoutfs.format.backup import SAMPLED_BLKNO
 from scoutfs.format.block import DATA_START_BLKNO, LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE, SUPER_BLKNO, BlockError, Magic
 from scoutfs.format.superblock import EXTENSION_FLAGS, FORMAT_VERSION_MAX, SuperBlock, SuperBlockStruct, SuperFlag
 from scoutfs.storage.claims import Sharing
@@ -24,6 +25,9 @@ from scoutfs.storage.volume import SUPER_OFFSET, Volume, VolumeError
 
 _DATA_START = DATA_START_BLKNO * SMALL_BLOCK_SIZE
 _PARTITION_ALIGNMENT = 1 << 20
+_LABEL_BYTES = 32 << 10
+"""Size of the area that holds a partition table, or the label of an LVM physical volume."""
+_PADDING = 32
 _ROOTS = (
     *("fs_root", "logs_root", "log_merge", "srch_root", "mounted_clients"),
     *("meta_alloc", "data_alloc", "server_meta_avail", "server_meta_freed"),
@@ -55,6 +59,9 @@ def open_readable(
         paths = [path for path in (metadata_path, data_path) if path is not None]
         devices = [opened.enter_context(Device.open(path, sharing=sharing, io=io)) for path in paths]
         found = identify(devices, _readable)
+        if found.meta_super is None and found.backup is not None:
+            report(f"{_damage_of(found.meta, 'superblock')}: its backup is used, which has the last commit", False)
+        found = found.restored()
         super_block = found.meta_super or rootless_super_block(found)
         meta = _metadata(found, super_block, report)
         data = _data(found, super_block, report, refusal)
@@ -78,7 +85,7 @@ def doubtful_blocks(found: Identity) -> Callable[[int], bool] | None:
         return lambda blkno: True
     if found.data is None or found.proof is Proof.SUPER_BLOCK:
         return None
-    return ErasedStart(found.data).is_doubtful
+    return ErasedStart(found).is_doubtful
 
 
 def rootless_super_block(found: Identity) -> SuperBlock:
@@ -126,18 +133,22 @@ class ErasedStart:
     File data has no checksums, so erased blocks cannot be distinguished from zeros that a file contains.  All blocks
     before the first nonzero one are therefore treated as erased.
 
-    is_overwritten: True if the area before the file data is not all zeros, in which case any block may be wrong
+    is_overwritten: True if the area before the file data is not all zeros, so that foreign data was written
+    is_unbounded: True if that data may extend past the first MiB, in which case any block may be wrong
     """
 
-    def __init__(self, data: Device) -> None:
-        self._data = data
+    def __init__(self, found: Identity) -> None:
+        assert found.data is not None
+        data = self._data = found.data
         self._blocks = data.blocks_with_data(SMALL_BLOCK_SIZE, DATA_START_BLKNO)
         self._end = 0  # All blocks before this one are known to be zero.
         self._is_known = False  # True once `_end` is the exact end of the zeros.
         try:
-            self.is_overwritten = any(data.read(0, _DATA_START))
+            head = data.read(0, _DATA_START)
         except DeviceError:
-            self.is_overwritten = False
+            head = b""
+        self.is_overwritten = any(head)
+        self.is_unbounded = self.is_overwritten and (not found.has_sampled_block or _is_like_a_filesystem(head))
 
     def __contains__(self, blkno: int) -> bool:
         """Return True if this 4 KiB block and all earlier blocks contain only zeros.
@@ -153,7 +164,9 @@ class ErasedStart:
 
     def is_doubtful(self, blkno: int) -> bool:
         """Return True if the 4 KiB block was erased, or may have been overwritten with foreign data."""
-        return self.is_overwritten or blkno in self or self._is_followed_by_signature
+        if self.is_unbounded or (self.is_overwritten and blkno < SAMPLED_BLKNO):
+            return True
+        return blkno in self or self._is_followed_by_signature
 
     @cached_property
     def _is_followed_by_signature(self) -> bool:
@@ -200,6 +213,15 @@ class _Incomplete(Device):
                     raise DeviceError(self.path, f"{what}: the start of the device was erased", errno.EIO)
 
 
+def _is_like_a_filesystem(head: bytes) -> bool:
+    """Return True if the foreign data at the start of a device has padded structures after the area of disk labels.
+
+    Unlike a label or a stream of bytes, a new filesystem also has blocks far from the start.  blkid cannot tell,
+    because a repair requires that the signature has been wiped.
+    """
+    return bytes(_PADDING) in head[_LABEL_BYTES:].rstrip(b"\0")
+
+
 def _metadata(found: Identity, super_block: SuperBlock, report: Callable[[str, bool], None]) -> Device:
     meta = found.meta
     size = super_block.total_meta_blocks * LARGE_BLOCK_SIZE
@@ -218,13 +240,12 @@ def _data(found: Identity, super_block: SuperBlock, report: Callable[[str, bool]
         return _Incomplete(found.meta, size or 1 << 63, 0, "the data device of this volume is missing")
     erased = None
     if found.data_super is None:
-        erased = None if found.proof is Proof.SUPER_BLOCK else ErasedStart(data)
+        erased = None if found.proof is Proof.SUPER_BLOCK else ErasedStart(found)
         is_overwritten = erased is not None and erased.is_overwritten
-        text = (
-            "any file's contents may have been overwritten"
-            if is_overwritten
-            else "contents are correct if this is the data device"
-        )
+        text = "contents are correct if this is the data device"
+        if erased is not None and is_overwritten:
+            contents = "any file's contents" if erased.is_unbounded else "the contents in its first MiB"
+            text = f"{contents} may have been overwritten"
         report(f"{_damage_of(data, 'superblock of the data device')}: {text}", is_overwritten)
     elif found.outdated or super_block.fmt_vers != found.data_super.fmt_vers:
         report(str(refusal), bool(found.outdated))

@@ -1,18 +1,19 @@
 """Identification of devices: their volume and their role (metadata or data), even if superblocks are lost.
 
 An intact superblock records both the volume and the role.  Without a superblock, a metadata device can still be
-recognized by its other blocks, each of which contains the fsid and its own block number.  On a data device, only the
-superblock identifies the volume.
+recognized by its other blocks, each of which contains the fsid and its own block number.  A data device is identified
+by its superblock, or by the sample of it in the metadata device's backup.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from itertools import islice
 
+from scoutfs.format.backup import START_BYTES, sample_of
 from scoutfs.format.block import (
     LARGE_BLOCK_SIZE,
     META_START_BLKNO,
@@ -24,8 +25,10 @@ from scoutfs.format.block import (
     verify_block,
 )
 from scoutfs.format.superblock import SuperBlock, SuperBlockStruct
+from scoutfs.storage.backup import Backup
 from scoutfs.storage.creation import WRITTEN_BLOCKS, single_device_split
 from scoutfs.storage.device import Device, DeviceError
+from scoutfs.storage.overlay import Overlay
 from scoutfs.storage.volume import (
     SUPER_OFFSET,
     VolumeError,
@@ -46,6 +49,8 @@ class Proof(Enum):
 
     SUPER_BLOCK = auto()
     """The superblock, though possibly damaged, identifies the volume."""
+    SAMPLE = auto()
+    """The superblock is lost, but the block after the first MiB is distinctive, and matches the backup's sample."""
     SIZE = auto()
     """The superblock is zeroed, but the device has exactly the expected size and contains no metadata."""
     NONE = auto()
@@ -62,6 +67,7 @@ class Identity:
     data: None if only the metadata device of a two-device volume was given
     meta_super, data_super: the superblock of each device, or None unless it is intact
     proof: the evidence that `data` belongs to the volume
+    backup: the metadata device's backup; None if there is no valid one, or if both superblocks are intact
     """
 
     fsid: int
@@ -70,6 +76,24 @@ class Identity:
     data: Device | None = None
     data_super: SuperBlock | None = None
     proof: Proof = Proof.NONE
+    backup: Backup | None = None
+
+    def restored(self) -> Identity:
+        """Return the identity with a read-only view of `meta` in which the backup has replaced the lost blocks."""
+        if self.backup is None:
+            return self
+        view = Overlay(self.meta, self.backup.lost_blocks(self.meta))
+        return replace(self, meta=view, meta_super=self.meta_super or self.backup.super_block)
+
+    @property
+    def is_proven(self) -> bool:
+        """True if the contents of `data` show that it belongs to the volume."""
+        return self.proof in (Proof.SUPER_BLOCK, Proof.SAMPLE)
+
+    @property
+    def has_sampled_block(self) -> bool:
+        """True if the block after the first MiB of `data` is as the backup expects it."""
+        return self.data is not None and _sampled_block(self.data, self.backup) is not None
 
     @property
     def is_single(self) -> bool:
@@ -79,22 +103,24 @@ class Identity:
     @property
     def is_unproven(self) -> bool:
         """True if `data` might belong to another volume.  A matching size alone is not proof."""
-        return self.data is not None and not self.is_single and self.proof is not Proof.SUPER_BLOCK
+        return self.data is not None and not self.is_single and not self.is_proven
 
     @property
     def outdated(self) -> str:
         """Error message if one device is an outdated copy, otherwise an empty string."""
-        if self.meta_super is None or self.data is None or self.data_super is None:
-            return ""
-        return outdated_text(self.meta, self.meta_super, self.data, self.data_super)
+        return self._compared(outdated_text)
 
     def check_generations(self) -> None:
         """Raise VolumeError if either device might be an outdated copy."""
-        if self.meta_super is None or self.data is None or self.data_super is None:
-            return
-        text = unproven_text(self.meta, self.meta_super, self.data, self.data_super)
+        text = self._compared(unproven_text)
         if text:
             raise VolumeError(text)
+
+    def _compared(self, compare: Callable[[Device, SuperBlock, Device, SuperBlock], str]) -> str:
+        found = self.restored()
+        if found.meta_super is None or self.data is None or self.data_super is None:
+            return ""
+        return compare(found.meta, found.meta_super, self.data, self.data_super)
 
 
 def intact_super_block(device: Device) -> SuperBlock | None:
@@ -142,7 +168,7 @@ def identify(devices: Sequence[Device], read_super: _ReadSuper = intact_super_bl
         raise VolumeError(f"{meta.path}: {text}: the two devices belong to different volumes")
     if data_super is None and _of_one(meta, read_super).data_super is not None:
         raise VolumeError(f"{meta.path}: this volume is on one device: omit {data.path}")
-    return Identity(fsid, meta, meta_super, data, data_super, _proof(data, data_super, fsid, meta_super))
+    return _of_pair(fsid, meta, meta_super, data, data_super)
 
 
 def metadata_fsid(device: Device) -> int | None:
@@ -169,20 +195,29 @@ def _of_one(device: Device, read_super: _ReadSuper) -> Identity:
         text = "this is the data device of a volume on two devices: give its metadata device as well"
         raise DataDeviceOnly(f"{device.path}: {text}")
     fsid = _fsid(device, meta_super)
-    for blocks in _splits(device, meta_super):
+    backup = None if meta_super is not None else Backup.find(device, fsid, skips_unreadable=True)
+    known = meta_super if backup is None else backup.super_block
+    for blocks in _splits(device, known):
         split = blocks * LARGE_BLOCK_SIZE
         if not device.reaches(split + SUPER_OFFSET + SMALL_BLOCK_SIZE):
             continue
         data = device.part(split)
         raw = SuperBlockStruct.parse(_read(data, SUPER_OFFSET, SMALL_BLOCK_SIZE))
-        if meta_super is None and (raw.hdr.magic, raw.hdr.fsid, raw.total_meta_blocks) != (Magic.SUPER, fsid, blocks):
+        if known is None and (raw.hdr.magic, raw.hdr.fsid, raw.total_meta_blocks) != (Magic.SUPER, fsid, blocks):
             continue
-        data_super = read_super(data)
-        proof = _proof(data, data_super, fsid, meta_super)
-        fits = data_super is None and meta_super is not None and _has_size_of_data(data, meta_super)
-        if fits or proof is not Proof.NONE:
-            return Identity(fsid, device.part(0, split), meta_super, data, data_super, proof)
-    return Identity(fsid, device, meta_super)
+        found = _of_pair(fsid, device.part(0, split), meta_super, data, read_super(data))
+        fits = found.data_super is None and known is not None and _has_size_of_data(data, known)
+        if fits or found.proof is not Proof.NONE:
+            return found
+    return Identity(fsid, device, meta_super, backup=backup)
+
+
+def _of_pair(
+    fsid: int, meta: Device, meta_super: SuperBlock | None, data: Device, data_super: SuperBlock | None
+) -> Identity:
+    backup = None if meta_super and data_super else Backup.find(meta, fsid, skips_unreadable=True)
+    known = meta_super or (None if backup is None else backup.super_block)
+    return Identity(fsid, meta, meta_super, data, data_super, _proof(data, data_super, fsid, known, backup), backup)
 
 
 def _splits(device: Device, meta_super: SuperBlock | None) -> Iterator[int]:
@@ -217,17 +252,29 @@ def _first_fsid(device: Device, blknos: Iterable[int]) -> int | None:
     return next((fsid for fsid in found if fsid is not None), None)
 
 
-def _proof(data: Device, data_super: SuperBlock | None, fsid: int, meta_super: SuperBlock | None) -> Proof:
+def _proof(
+    data: Device, data_super: SuperBlock | None, fsid: int, meta_super: SuperBlock | None, backup: Backup | None
+) -> Proof:
     if data_super is not None:
         return Proof.SUPER_BLOCK if data_super.fsid == fsid and not data_super.is_meta else Proof.NONE
     block = _read(data, SUPER_OFFSET, SMALL_BLOCK_SIZE)
     of_metadata = metadata_fsid(data)
     raw = SuperBlockStruct.parse(block)
-    is_named = raw.hdr.fsid == fsid or (meta_super is not None and raw.uuid == meta_super.uuid)
+    is_named = raw.hdr.fsid == fsid or (meta_super is not None and any(raw.uuid) and raw.uuid == meta_super.uuid)
     if is_named and of_metadata != fsid:
         return Proof.SUPER_BLOCK
+    if len(set(_sampled_block(data, backup) or b"")) > 1 and of_metadata is None:
+        return Proof.SAMPLE
     fits = meta_super is not None and _has_size_of_data(data, meta_super)
     return Proof.SIZE if fits and not any(block) and of_metadata is None else Proof.NONE
+
+
+def _sampled_block(data: Device, backup: Backup | None) -> bytes | None:
+    """Return the block after the first MiB of `data` if it matches the backup's sample, otherwise None."""
+    if backup is None:
+        return None
+    block = _read(data, START_BYTES, SMALL_BLOCK_SIZE)
+    return block if sample_of(block) == backup.page.sample else None
 
 
 def _has_size_of_data(data: Device, super_block: SuperBlock) -> bool:

@@ -49,6 +49,8 @@ class Overlay(_View):
 
     def read(self, offset: int, length: int) -> bytes:
         """Read like `Device.read`, with the changes applied to the result."""
+        if len(self._changes.get(offset, b"")) >= length > 0:
+            return self._changes[offset][:length]  # even if the device cannot read that range
         found = self._device.read(offset, length)
         for start, data in self._changes.items():
             if start < offset + length and offset < start + len(data):
@@ -59,9 +61,17 @@ class Overlay(_View):
                 found = bytes(merged)
         return found
 
-    def write(self, offset: int, *parts: object, durable: bool = False) -> None:
+    def write(self, offset: int, *parts: Buffer, durable: bool = False) -> None:
         """Raise DeviceError, because the view is read-only."""
         raise DeviceError(self.path, "is a view that cannot be written", 30)
+
+
+class Patched(Overlay):
+    """An `Overlay` through which the bytes that it does not replace can be written."""
+
+    def write(self, offset: int, *parts: Buffer, durable: bool = False) -> None:
+        """Write to the device.  Raises DeviceError."""
+        self._device.write(offset, *parts, durable=durable)
 
 
 class Draft(_View):

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable
 from typing import Self
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.format.backup import START_BYTES, sample_of
 from scoutfs.format.block import LARGE_BLOCK_SIZE, QUORUM_BLKNO, SMALL_BLOCK_SIZE, SUPER_BLKNO, BlockError, Magic
 from scoutfs.format.quorum import QuorumBlock, QuorumConfig
 from scoutfs.format.superblock import FORMAT_VERSION_MAX, FORMAT_VERSION_MIN, Generation, SuperBlock
@@ -242,6 +243,13 @@ class Volume(VolumeSizes):
         except (VolumeError, DeviceError):
             return False
         return True
+
+    def sample_data(self) -> bytes | None:
+        """Return the digest of the data block that a backup describes (spec 07 §2.9), or None if it cannot be read."""
+        try:
+            return sample_of(self.data.read(START_BYTES, SMALL_BLOCK_SIZE))
+        except DeviceError:
+            return None
 
     @property
     def descriptors(self) -> tuple[int, ...]:

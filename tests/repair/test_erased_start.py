@@ -96,10 +96,10 @@ def test_erased_start_of_the_metadata(original, layout, erased, capsys):
     expected = {path: contents for path, (contents, _) in original.items()}
     assert expected.items() <= _rescued(devices)[0].items()
     assert cli.main(["fsck", "-p", "--offline", *devices]) == 4
-    assert "repair with -y" in capsys.readouterr().out
+    assert "--merge-all-leaves" in capsys.readouterr().out
     assert cli.main(["fsck", "-y", *devices]) == 4
     assert "use --offline" in capsys.readouterr().out
-    named = _repaired(capsys, *devices)
+    named = _repaired(capsys, "--merge-all-leaves", *devices)
     assert cli.main(["fsck", "-n", *devices]) == 0
     found = _rescued(devices, "after")[0]
     assert expected.items() <= found.items()
@@ -172,7 +172,7 @@ def test_a_new_superblock_has_the_generation_of_the_data(capsys):
     with Volume.open("d", "m") as volume:
         assert all(volume.raise_generation(Generation(number)) for number in range(1, 8))
     _erase("m", SUPER, 4096)
-    _repaired(capsys, "m", "d")
+    _repaired(capsys, "--merge-all-leaves", "m", "d")
     with Volume.open("d", "m") as volume:
         assert volume.super.generation == Generation(7)
 
@@ -183,7 +183,7 @@ def test_erased_starts_of_both_devices(original, capsys):
         _erase(path, 0, 256 << 10)
     expected = {path: contents for path, (contents, _) in original.items()}
     assert expected.items() <= _rescued(["d", "m"])[0].items()
-    assert cli.main(["fsck", "-y", "--offline", "--accept-data-device", "d", "m"]) == 5
+    assert cli.main(["fsck", "-y", "--offline", "--accept-data-device", "--merge-all-leaves", "d", "m"]) == 5
     assert "scoutfs change-quorum-config" in capsys.readouterr().out
     assert cli.main(["change-quorum-config", "--offline", "-Q0,127.0.0.1,6000", "m"]) == 0
     assert cli.main(["fsck", "-n", "m", "d"]) == 0

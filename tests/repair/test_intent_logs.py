@@ -27,6 +27,7 @@ from scoutfs.metadata.btree import tree_of
 from scoutfs.repair.repair import Repaired, repair_volume
 from scoutfs.repair.transaction import count_write
 from scoutfs.server.trees.replay_view import replay_in_memory
+from scoutfs.storage.backup import erase_backups
 from scoutfs.storage.device import Device
 from scoutfs.storage.transfers import Transfers
 from scoutfs.storage.volume import SUPER_OFFSET, Volume
@@ -365,6 +366,8 @@ def test_the_logs_are_replayed_under_a_recovered_superblock(crashed: Crashed, fi
     damaged = crashed.super
     damaged.raw.fmt_vers &= {"checksum": -1, "mark": ~INTENT_LOG, "version": 0}[field]
     crashed.images["meta"].write(SUPER_OFFSET, b"junk" + damaged.build()[4:])
+    with Device.open("meta", writable=True, io=crashed.io) as meta:
+        erase_backups(meta)
     assert not crashed.repair().after.report.errors
     assert crashed.files(replays=False) == SYNCED
     assert crashed.super.has_intent_log
@@ -372,7 +375,9 @@ def test_the_logs_are_replayed_under_a_recovered_superblock(crashed: Crashed, fi
 
 def test_a_rebuilt_superblock_is_reported_to_lose_the_logs(crashed: Crashed, capsys):
     crashed.images["meta"].write(SUPER_OFFSET, bytes(PAGE))
-    assert crashed.fsck("-y", "--offline") == fsck.CORRECTED
+    with Device.open("meta", writable=True, io=crashed.io) as meta:
+        erase_backups(meta)
+    assert crashed.fsck("-y", "--offline", "--merge-all-leaves") == fsck.CORRECTED
     assert "changes that were only in them are lost" in capsys.readouterr().out
 
 

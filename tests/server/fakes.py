@@ -48,6 +48,7 @@ class FakeVolume:
         self.meta.write(SUPER_OFFSET, self.super.build())
         self.fsid, self.fmt_vers, self.uuid = self.super.fsid, self.super.fmt_vers, self.super.uuid
         self.read_meta_blocks = self.volume.read_meta_blocks
+        self.sample_data = self.volume.sample_data
         self.probe_writes = self.volume.probe_writes
         self.config = config
         self.blocks: dict[int, QuorumBlock | ScoutfsError | BlockError] = {

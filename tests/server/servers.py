@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import random
 from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 from unittest.mock import patch
 
@@ -32,6 +33,7 @@ from scoutfs.metadata.btree_writer import BtreeWriter
 from scoutfs.metadata.free_extents import AllocatorRoot, FreeExtents, move_extents
 from scoutfs.metadata.merge import merge
 from scoutfs.metadata.writer import BlockWriter, RawBlock
+from scoutfs.server.trees import allocator as server_allocator
 from scoutfs.server.trees.volume import ServerVolume
 from scoutfs.storage import Device
 from scoutfs.storage.creation import NewVolume, write_volume
@@ -75,6 +77,13 @@ class Recording(MemoryIO):
     def flush(self, fd):
         self._step()
         self.log.append(None)
+
+
+@contextmanager
+def other_software() -> Iterator[None]:
+    """Make servers allocate exactly as in spec 04 §6, like the kernel module and version 0.3.0."""
+    with patch.object(server_allocator, "places", lambda total: iter(())):
+        yield
 
 
 def new_volume(meta_blocks: int) -> dict[str, Image]:

@@ -12,6 +12,7 @@ from trio.testing import MockClock
 from scoutfs.format.logs import LogTrees
 from scoutfs.server.trees import get_log_trees
 from scoutfs.server.trees.log_trees import newest
+from scoutfs.storage.volume import SUPER_OFFSET
 from tests.memory import Image
 from tests.server.mounts import Mount, Server, copied, new_images
 from tests.server.servers import crashes, index_key
@@ -120,7 +121,7 @@ async def test_a_server_crashes_in_a_commit_that_opens_the_next_transaction(
         server.io.log.clear()
         await mount.commit()
         log = list(server.io.log)
-        supers = sum(entry is not None and len(entry[1]) == 4096 for entry in log)
+        supers = sum(entry is not None and entry[0] == SUPER_OFFSET for entry in log)
         assert supers == 1
         await mount.begin()
         assert server.io.log == log, "nothing was left to do"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import queue
+import re
 import socket
 
 import pytest
@@ -93,7 +94,7 @@ def test_a_read_error_fails_the_start_and_the_next_start_succeeds(kind: str, rec
             assert seen[-1] is ServerStatus.DOWN
             (error,) = log.errors
             assert error.startswith("server failed to ")
-            assert "m: reading 4096 bytes at" in error
+            assert re.search("m: reading (4096|65536) bytes at", error)
             failed += 1
     assert io.happened is None
     assert failed >= (0 if kind == "short" else 3 + 1), "three quorum blocks and the super block"

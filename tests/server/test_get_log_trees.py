@@ -83,11 +83,12 @@ async def test_space_is_not_low_while_the_other_tree_has_free_blocks(autojump_cl
 
         def begin(volume: ServerVolume, freed: int) -> int:
             allocator, reserved = volume.allocator, volume.targets.reserved(1)
+            taken = []
             for tree in (allocator.meta_avail, allocator.meta_freed):
                 while tree.total_len > reserved:
-                    taken = tree.allocate(tree.total_len - reserved)
+                    taken.append(tree.allocate(tree.total_len - reserved))
             if freed:
-                allocator.meta_freed.insert(Extent(taken.start, freed))
+                allocator.meta_freed.insert(Extent(max(taken, key=lambda extent: extent.length).start, freed))
             flags = LogTrees.parse(get_log_trees(volume, 1, may_wait=True).item).meta_avail.flags
             raise ScoutfsError(f"flags {flags}, and nothing has happened")
 

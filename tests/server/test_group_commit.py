@@ -18,6 +18,7 @@ from scoutfs.server.trees.items import Declined
 from scoutfs.server.trees.log_trees import next_trees, open_transaction
 from scoutfs.server.trees.mounted_clients import RecordedNode, record, recorded_nodes
 from scoutfs.server.trees.volume import ServerVolume
+from scoutfs.storage.backup import Backup
 from scoutfs.storage.volume import SUPER_OFFSET, Volume
 from tests.memory import Image
 from tests.server.mounts import copied, new_images
@@ -209,6 +210,8 @@ def test_a_failed_commit_is_atomic(fails_at: int) -> None:
 def test_a_superblock_whose_write_failed_late_is_written_again() -> None:
     """After a failed write, the device may return data that is only in its cache and can still be lost."""
     world = World()
+    world.run(mount(1))
+    backup = Backup.find(world.volume.meta, world.volume.fsid)
     write = world.io.pwrite
 
     def fails_late(fd, buffer, offset, *, durable=False):
@@ -222,10 +225,10 @@ def test_a_superblock_whose_write_failed_late_is_written_again() -> None:
     world.io.pwrite = fails_late  # type: ignore[method-assign]
     (change,) = world.run(mount(2))
     assert change.error is None
-    assert [entry and entry[0] for entry in world.io.log] == [None, SUPER_OFFSET, None]
-    assert world.rids() == [2]
+    assert [entry and entry[0] for entry in world.io.log] == [None, SUPER_OFFSET, backup.offset, None]
+    assert world.rids() == [1, 2]
     world.run(mount(3))
-    assert world.rids() == [2, 3]
+    assert world.rids() == [1, 2, 3]
     assert damage(world.images) == []
 
 

@@ -16,8 +16,9 @@ from scoutfs.metadata.btree import Btree, Root, TreeItem
 from scoutfs.metadata.writer import NoBlocks
 from scoutfs.server.trees.watermarks import KERNEL_MODULE_TARGETS
 from scoutfs.storage.device import DeviceError
+from scoutfs.storage.volume import SUPER_OFFSET
 from tests.memory import Image
-from tests.server.servers import Cluster, crashes, damage, index_key, new_volume, super_seq
+from tests.server.servers import Cluster, crashes, damage, index_key, new_volume, other_software, super_seq
 
 
 @functools.cache
@@ -66,6 +67,7 @@ def test_a_block_list_with_more_entries_than_its_head_counts_is_corrected() -> N
     assert "its head says that all blocks of the list have 5" in reports[0]
 
 
+@other_software()
 def test_the_first_commit_of_the_worked_example() -> None:
     # Spec 04 §17.8: a metadata device of 8 GiB.
     c = cluster(1 << 17)
@@ -87,6 +89,7 @@ def test_the_first_commit_of_the_worked_example() -> None:
     assert damage(c.images) == []
 
 
+@other_software()
 def test_a_server_cannot_start_on_a_volume_that_is_too_small() -> None:
     # Little more than its own blocks and the first list: the second list has fewer blocks than a change may need.
     c = cluster(1600)
@@ -106,6 +109,7 @@ def test_a_list_below_its_target_is_used_if_it_suffices() -> None:
     assert damage(c.images) == []
 
 
+@other_software()
 def test_the_pairs_and_the_trees_are_swapped() -> None:
     c = cluster()
     allocator = c.server.allocator
@@ -205,12 +209,12 @@ def test_a_crash_at_any_point_leaves_the_old_or_the_new_volume() -> None:
     seq = c.server.stable.raw.hdr.seq
     c.work()
     log = list(c.io.log)
-    supers = [place for place, entry in enumerate(log) if entry is not None and len(entry[1]) == 4096]
+    supers = [place for place, entry in enumerate(log) if entry is not None and entry[0] == SUPER_OFFSET]
     assert len(supers) == 3
     seen = set()
     for place, image in crashes(base, log, seed=5):
         found = super_seq(image)
-        done = sum(1 for written in supers if written + 1 < place)
+        done = sum(1 for written in supers if log.index(None, written) < place)
         begun = sum(1 for written in supers if written < place)
         assert seq + done <= found <= seq + begun
         seen.add(found)

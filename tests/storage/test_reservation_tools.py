@@ -126,7 +126,8 @@ def test_the_fencing_method_survives_other_changes(storage: Storage) -> None:
     assert storage.target.registered() == {1}
     with open(storage.paths[0], "r+b") as file:
         os.pwrite(file.fileno(), bytes(4096), 0x10000)
-    assert fsck.main(["-y", "--offline", *storage.paths], io=Initiator(storage.target, "tool")) == 1
+    arguments = ["-y", "--offline", "--merge-all-leaves", *storage.paths]
+    assert fsck.main(arguments, io=Initiator(storage.target, "tool")) == 1
     assert storage.target.registered() == {PLACEHOLDER}
     assert is_reserved(storage) == [True, True]
     assert storage.open().super.uses_reservations

@@ -133,7 +133,7 @@ def test_a_reservation_conflict_is_an_error_unless_the_key_is_admitted(storage: 
 def repair(storage: Storage) -> int:
     with open(storage.paths[0], "r+b") as file:
         os.pwrite(file.fileno(), bytes(4096), 0x10000)
-    return fsck.main(["-y", "--offline", *storage.paths], io=Initiator(storage.target, "tool"))
+    return fsck.main(["-y", "--offline", "--merge-all-leaves", *storage.paths], io=Initiator(storage.target, "tool"))
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,9 @@
 The last committed superblock still refers to blocks that are being freed now, so they must not be reused before the
 next commit.  A freed block goes on the active pair's freed list.  A later commit moves it to a tree of free extents,
 and the allocator draws from that tree only after swapping the two trees.
+
+If the volume has a backup (spec 07 §2.9), its blocks are the first entries of the two free lists.  They are never
+allocated then, and neither are the blocks at the start of the device, so that the backup's copies of these stay right.
 """
 
 from __future__ import annotations
@@ -11,8 +14,12 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
-from scoutfs.metadata.allocator import ListAllocator, empty_list, fill_list, splice_list
-from scoutfs.metadata.block_lists import NO_LIST, BlockList, ListHead, read_first
+from scoutfs.format.backup import BACKUP_BLOCKS, list_front, places
+from scoutfs.format.block import META_START_BLKNO
+from scoutfs.format.extent import Extent
+from scoutfs.metadata.allocator import ListAllocator, empty_list, fill_list, has_room, rearrange_list, splice_list
+from scoutfs.metadata.block_lists import NO_LIST, BlockList, ListHead, read_first, read_node
+from scoutfs.metadata.blocks import DamagedBlock
 from scoutfs.metadata.free_extents import AllocatorRoot, FreeExtents
 from scoutfs.metadata.writer import BlockWriter, NoBlocks
 from scoutfs.server.trees.watermarks import LISTED_EXTENTS, AllocatorWatermarks
@@ -29,7 +36,7 @@ class ServerAllocator:
     Client blocks bypass the active pair of lists: clients are supplied from `meta_avail`, and the blocks they return go
     to `other_freed`.
 
-    super_block: a parsed `SuperBlockStruct`
+    super_block: a parsed `SuperBlockStruct`.  The constructor raises DeviceError if its lists cannot be read.
     """
 
     def __init__(self, writer: BlockWriter, super_block: Any, targets: AllocatorWatermarks) -> None:
@@ -38,6 +45,8 @@ class ServerAllocator:
         self._total_blocks = super_block.total_meta_blocks
         avail = [ListHead.of(head) for head in super_block.server_meta_avail]
         freed = [ListHead.of(head) for head in super_block.server_meta_freed]
+        self.backup_place = self._find_backup(avail)
+        """The 64 KiB block at which the backup begins, or None if the lists hold none."""
         self._index = int(avail[1].total_nr > avail[0].total_nr)
         self._use(avail[self._index], freed[self._index])
         self.other_avail = BlockList(avail[1 - self._index])
@@ -85,7 +94,23 @@ class ServerAllocator:
 
     def fill(self, list: BlockList, low: int, target: int) -> None:
         """Refill a client's or the server's block list to `target` if it is below `low`; see `fill_list`."""
-        fill_list(self, list, self.meta_avail, low, target, LISTED_EXTENTS)
+        # Avoid the start even before there is a backup: a node might write a block long after the backup has copied it.
+        lowest = BACKUP_BLOCKS if any(places(self._total_blocks)) else META_START_BLKNO
+        fill_list(self, list, self.meta_avail, low, target, LISTED_EXTENTS, lowest)
+
+    def reserve_backup(self) -> None:
+        """Move the blocks of the last free place for a backup to the lists, if there is one.  Call before `prepare`."""
+        for place in reversed(list(places(self._total_blocks))):
+            for tree in self._trees:
+                found = tree.find(place)
+                if found is None or found.start > place or found.end < place + BACKUP_BLOCKS:
+                    continue
+                if has_room(self, 1, tree.tree.root.height, 2 * BACKUP_BLOCKS):
+                    tree.remove(Extent(place, BACKUP_BLOCKS))
+                    self._active.skip(list_front(place, self._index), BACKUP_BLOCKS)
+                    rearrange_list(self, self.other_avail, list_front(place, 1 - self._index), BACKUP_BLOCKS)
+                    self.backup_place = place
+                return
 
     def take_back(self, list: BlockList) -> None:
         """Free the blocks in a list that a client has returned.
@@ -109,11 +134,15 @@ class ServerAllocator:
 
         clients: number of nodes
         """
+        front = self._front(1 - self._index)
+        entries = self.other_avail.head.first_nr
         try:
-            self.fill(self.other_avail, self.targets.server_low, self.targets.server)
+            self.fill(self.other_avail, self.targets.server_low + len(front), self.targets.server)
         except NoBlocks:
-            if self.other_avail.head.first_nr < self.targets.of_change:
+            if self.other_avail.head.first_nr - len(front) < self.targets.of_change:
                 raise
+        if front and self.other_avail.head.first_nr != entries:
+            rearrange_list(self, self.other_avail, front, BACKUP_BLOCKS)  # a refill also prepends entries
         if self.other_freed.head.total_nr >= self.targets.gathered:
             empty_list(self, self.other_freed, self.meta_freed, self.meta_avail, limit=self._emptied_extents(clients))
         self._active.prepare()
@@ -156,4 +185,20 @@ class ServerAllocator:
         return max(LISTED_EXTENTS, self.other_freed.head.total_nr // _BACKLOG_SHARE)
 
     def _use(self, avail: ListHead, freed: ListHead) -> None:
-        self._active = ListAllocator(self.writer, avail, freed, self._total_blocks)
+        skipped = len(self._front(self._index))
+        self._active = ListAllocator(self.writer, avail, freed, self._total_blocks, skipped=skipped)
+
+    def _front(self, index: int) -> tuple[int, ...]:
+        """Return the backup's entries in the free list `index`."""
+        return () if self.backup_place is None else list_front(self.backup_place, index)
+
+    def _find_backup(self, lists: Sequence[ListHead]) -> int | None:
+        """Return the place of the backup whose blocks are at the front of both free lists, or None."""
+        try:
+            entries = [read_node(self.writer, head.ref).blknos if head.ref.blkno else () for head in lists]
+        except DamagedBlock:
+            return None  # which is safe: the first commit then destroys the backup, like that of any other server
+        fronts = [tuple(blknos[: BACKUP_BLOCKS // 2]) for blknos in entries]
+        place = fronts[0][0] if fronts[0] else 0
+        is_backup = place in places(self._total_blocks) and fronts == [list_front(place, 0), list_front(place, 1)]
+        return place if is_backup else None

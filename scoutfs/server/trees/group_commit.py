@@ -27,7 +27,7 @@ from scoutfs.server.trees.items import Declined
 from scoutfs.server.trees.volume import SequenceNumbers, ServerVolume
 from scoutfs.server.trees.watermarks import AllocatorWatermarks
 from scoutfs.storage.device import DeviceError
-from scoutfs.storage.volume import SUPER_OFFSET, Volume, probe_writes
+from scoutfs.storage.volume import Volume, probe_writes
 
 CHANGES_OF_COMMIT = 256
 """Maximum number of changes in one commit."""
@@ -217,7 +217,7 @@ class OpenTransactions:
             found = self._volume.read_super()
             if found.raw.hdr.seq == self.stable.raw.hdr.seq + 1:
                 # Write it again: a page cache below us may return data that it failed to write and will not retry.
-                self._volume.meta.write(SUPER_OFFSET, found.build(), durable=True)
+                self.current.write_super(found.build())
         except ScoutfsError as error:
             text = f"a commit failed, and the superblock cannot be read back: {failure}; {error}"
             raise VolumeLost(text, failure.errno) from error
@@ -236,6 +236,7 @@ class OpenTransactions:
         targets = AllocatorWatermarks.of_volume(super_block.total_meta_blocks, super_block.total_data_blocks)
         opened = ServerVolume(self.reader, super_block, self._new_seq, targets, self.seqs)
         opened.raise_generation = self._volume.raise_generation
+        opened.sample_data = self._volume.sample_data
         return opened
 
 

@@ -19,6 +19,7 @@ from scoutfs.metadata.btree_writer import BtreeWriter
 from scoutfs.metadata.free_extents import AllocatorRoot, FreeExtents
 from scoutfs.metadata.writer import BlockWriter
 from scoutfs.server.trees.allocator import ServerAllocator
+from scoutfs.server.trees.backup import BackupWriter
 from scoutfs.server.trees.watermarks import KERNEL_MODULE_TARGETS, AllocatorWatermarks
 from scoutfs.storage.volume import SUPER_OFFSET
 
@@ -103,6 +104,10 @@ class ServerVolume:
         """Increments to the node's statistics counters, applied when the commit succeeds."""
         self.raise_generation: Callable[[Generation], bool] = lambda generation: False
         """Hook for `Volume.raise_generation`.  A commit calls it when a node joins or leaves, or on request."""
+        self.sample_data: Callable[[], bytes | None] = lambda: None
+        """Hook for `Volume.sample_data`.  A commit calls it after it has advanced the generation."""
+        self._backup: BackupWriter | None = None
+        self._has_committed = False
         self.owes_step = False
         """True if files have changed since the generation was last advanced, or the last attempt to advance failed."""
         self._is_step_due = False
@@ -147,23 +152,50 @@ class ServerVolume:
         clients: number of nodes
         """
         device = self.writer.reader.device
+        has_new_nodes = self.mounted_clients.root != Root.of(self.stable.raw.mounted_clients)
+        # The nodes of an earlier server may have had blocks at the start, so look again whenever one leaves.
+        renews_backup = has_new_nodes or not self._has_committed
+        if renews_backup and self.allocator.backup_place is None:
+            self.allocator.reserve_backup()
+        if self._backup is None and self.allocator.backup_place is not None:
+            self._backup = BackupWriter(device, self.allocator.backup_place, self.stable)
         self.allocator.prepare(clients)
         self.writer.write()
         super_block = self._next_super()
-        if self._is_step_due or super_block.raw.mounted_clients != self.stable.raw.mounted_clients:
+        sample = None
+        if self._is_step_due or has_new_nodes:
             self.owes_step = True
             generation = super_block.generation.next(self._tag)
             if self.raise_generation(generation):
                 super_block.raw.id = generation.id
+                sample = self.sample_data()
         data = super_block.build()
         self.before_flush()
+        if renews_backup and self._backup is not None:
+            self._backup.copy_blocks(data)
         device.flush(since=self.failed_flushes)
-        device.write(SUPER_OFFSET, data, durable=True)
+        self.write_super(data, sample)
+        self._has_committed = True
         if super_block.generation != self.stable.generation:
             self.owes_step = False
         self._is_step_due = False
         self.stable = super_block
         self.allocator.swap(clients)
+
+    def write_super(self, block: bytes, sample: bytes | None = None) -> None:
+        """Durably write the superblock and its backup.  Raises DeviceError.
+
+        sample: see `BackupWriter.write`
+        """
+        device = self.writer.reader.device
+        if self._backup is None:
+            device.write(SUPER_OFFSET, block, durable=True)
+            return
+        # One flush for both is faster than two durable writes.  After a crash, either state is a valid one.
+        failed_flushes = device.health.failed_flushes
+        device.write(SUPER_OFFSET, block)
+        self._backup.write(block, sample)
+        device.flush(since=failed_flushes)
 
     def _next_super(self) -> SuperBlock:
         """Return a superblock that refers to the current trees."""

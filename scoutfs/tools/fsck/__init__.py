@@ -18,7 +18,7 @@ from scoutfs.fsck.check import Outcome
 from scoutfs.fsck.replayed import check_replayed
 from scoutfs.host.standard_streams import open_missing_streams
 from scoutfs.repair.policy import MOUNTS
-from scoutfs.repair.repair import Repaired, repair_volume
+from scoutfs.repair.repair import MIXING, Repaired, repair_volume
 from scoutfs.storage import SystemIO, read_super_block
 from scoutfs.storage.identity import DataDeviceOnly
 from scoutfs.storage.reservations import fence_all_nodes
@@ -43,6 +43,7 @@ _OPTIONS = (
     Option("ask", "r"),
     Option("offline"),
     Option("accept-data-device"),
+    Option("merge-all-leaves"),
     Option("undo", takes_value=True),
     Option("force", "f"),
     Option("verbose", "v"),
@@ -70,6 +71,9 @@ device.  Two devices can be given in any order, or as -m META DATA.  A DEVICE ca
                    If one is, the repair destroys the volume.  No server will fence them afterwards
       --accept-data-device
                    accept a data device without a superblock, or an earlier copy of either device
+      --merge-all-leaves
+                   the last resort if the superblock and its backup are lost: rebuild the volume from all
+                   leaves that the device still holds.  This mixes old and new states of files and directories
   -f           do not warn if the volume seems to be in use
   -v           show all findings, not only the first of each kind
   -C[FD]       show progress even if standard error is not a terminal; with FD, write lines
@@ -95,6 +99,7 @@ class _Request:
     json: bool = False
     offline: bool = False
     accept_data_device: bool = False
+    merge_all_leaves: bool = False
     undo: str = ""
     mode: str = ""
     progress: int | None = None
@@ -194,6 +199,8 @@ def _check(request: _Request, program: str, io: SystemIO | None) -> int:
     repairs = (bool(outcome.report.errors) or ends_mounts) and mode != "no-change"
     if not request.json:
         print(text(meta.path, outcome, show_all=request.verbose, repairs=repairs), flush=True)
+    if repairs and request.merge_all_leaves and outcome.super_block is None and found.backup is None:
+        print(f"{program}: warning: {MIXING}", file=sys.stderr, flush=True)
     result = None
     if repairs and (mode != "ask" or _is_wanted()):
         result = _repair(request, outcome, mode == "automatic", io)
@@ -244,6 +251,7 @@ def _repair(request: _Request, outcome: Outcome, automatic: bool, io: SystemIO |
             identity=found,
             is_confirmed=request.accept_data_device,
             automatic=automatic,
+            may_mix=request.merge_all_leaves,
             undo=undo,
             progress=progress,
         )

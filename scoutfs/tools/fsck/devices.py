@@ -34,7 +34,7 @@ def open_devices(
 def reason_not_to_accept(found: Identity, *, automatic: bool) -> str:
     """Return why a repair must not trust `found.data` to be the volume's data device, or "" if it may."""
     assert found.data is not None
-    if found.proof is Proof.SUPER_BLOCK or (found.proof is Proof.SIZE and not automatic):
+    if found.is_proven or (found.proof is Proof.SIZE and not automatic):
         return ""
     options = "-y" if found.proof is Proof.SIZE else "-y --accept-data-device"
     text = f"nothing proves that {found.data.path} has the data of this volume"

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.superblock import SuperFlag
 from scoutfs.storage import SystemIO
+from scoutfs.storage.backup import write_super_block
 from scoutfs.storage.reservations import distinct, fence_all_nodes
-from scoutfs.storage.volume import SUPER_OFFSET
 from scoutfs.tools.fsck.devices import open_devices
 from scoutfs.tools.offline.fencing_method import DAEMON, RESERVATIONS, no_reservations, try_reservations
 from scoutfs.tools.offline.super_blocks import changed_super, check_unused, is_dead_here, read_super
@@ -54,7 +54,7 @@ def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None) -> in
         # The metadata device's flag is the one that counts, so write it last.
         for device, old in ((data, data_super), (meta, meta_super)):
             flags = old.raw.flags & ~flag | (flag if args.method == RESERVATIONS else 0)
-            device.write(SUPER_OFFSET, changed_super(old, {"flags": flags}), durable=True)
+            write_super_block(device, changed_super(old, {"flags": flags}))
     by = "persistent reservations" if args.method == RESERVATIONS else "scoutfs-fenced"
     print(f"{meta.path}: the hosts of the volume are now fenced by {by}")
     return 0

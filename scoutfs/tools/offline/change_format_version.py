@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from scoutfs.errors import ScoutfsError, UsageError
 from scoutfs.format.superblock import FORMAT_VERSION_MAX, VERSION_BITS
 from scoutfs.storage import Device, DeviceError, SystemIO
-from scoutfs.storage.volume import SUPER_OFFSET
+from scoutfs.storage.backup import write_super_block
 from scoutfs.tools.arguments import Option, Refusal, scan_names
 from scoutfs.tools.offline.contents import identify_for_writing
 from scoutfs.tools.offline.super_blocks import (
@@ -137,7 +137,7 @@ def _change(meta: Device, data: Device, wanted: int, is_dead: IsDead) -> None:
             continue
         fmt_vers = wanted | (super_block.raw.fmt_vers & VERSION_BITS)
         try:
-            device.write(SUPER_OFFSET, changed_super(super_block, {"fmt_vers": fmt_vers}), durable=True)
+            write_super_block(device, changed_super(super_block, {"fmt_vers": fmt_vers}))
         except DeviceError as error:
             if not written:
                 raise

@@ -17,7 +17,7 @@ from scoutfs.metadata.btree import Btree, Root
 from scoutfs.metadata.log_trees import wrong_size
 from scoutfs.server.trees.log_trees import is_finalized, is_open
 from scoutfs.storage import Device, SystemIO, read_quorum_block
-from scoutfs.storage.volume import SUPER_OFFSET
+from scoutfs.storage.backup import write_super_block
 from scoutfs.tools.offline.contents import identify_for_writing
 from scoutfs.tools.offline.super_blocks import changed_super, check_stopped, open_device, read_meta_super
 from scoutfs.tools.parser import CommandParser
@@ -60,7 +60,7 @@ def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None) -> in
         _check_no_transaction(meta, old)
         if turns_on:
             _check_no_kernel_hosts(meta, old, corrupt_slots)
-        meta.write(SUPER_OFFSET, changed_super(old, {"fmt_vers": old.raw.fmt_vers ^ INTENT_LOG}), durable=True)
+        write_super_block(meta, changed_super(old, {"fmt_vers": old.raw.fmt_vers ^ INTENT_LOG}))
     print(f"{meta.path}: {_RESULTS[args.setting]}")
     return 0
 

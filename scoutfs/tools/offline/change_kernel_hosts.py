@@ -15,7 +15,8 @@ from scoutfs.format.block import SMALL_BLOCK_SIZE
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.format.superblock import EXCLUDES_MODULE, INTENT_LOG, SuperBlock, SuperFlag
 from scoutfs.storage import Device, SystemIO, read_quorum_block
-from scoutfs.storage.volume import QUORUM_OFFSET, SUPER_OFFSET
+from scoutfs.storage.backup import write_super_block
+from scoutfs.storage.volume import QUORUM_OFFSET
 from scoutfs.tools.offline.contents import identify_for_writing
 from scoutfs.tools.offline.super_blocks import (
     changed_super,
@@ -76,7 +77,7 @@ def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None) -> in
             _forget_members(meta, old)
         flags = old.raw.flags & ~int(SuperFlag.KERNEL_HOSTS) | SuperFlag.KERNEL_HOSTS * belong
         fmt_vers = old.fmt_vers | (old.raw.fmt_vers & INTENT_LOG) | (EXCLUDES_MODULE if args.answer == "never" else 0)
-        meta.write(SUPER_OFFSET, changed_super(old, {"flags": flags, "fmt_vers": fmt_vers}), durable=True)
+        write_super_block(meta, changed_super(old, {"flags": flags, "fmt_vers": fmt_vers}))
     result = _NO_WITH_INTENT_LOG if args.answer == "no" and old.has_intent_log else _RESULTS[args.answer]
     print(f"{meta.path}: {result}")
     return 0

@@ -13,7 +13,7 @@ from scoutfs.format.block import BlockError
 from scoutfs.format.quorum import QuorumConfig, SlotAddress, config_to_struct
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.storage import Device, SystemIO
-from scoutfs.storage.volume import SUPER_OFFSET
+from scoutfs.storage.backup import write_super_block
 from scoutfs.tools.arguments import Option, scan_names
 from scoutfs.tools.offline.change_kernel_hosts import module_obstacle
 from scoutfs.tools.offline.contents import identify_for_writing
@@ -124,7 +124,7 @@ def _change(request: _Request, io: SystemIO, is_dead: IsDead) -> None:
         if not request.dry_run:
             mark_members_stopped(device, old)
             mark_members_stopped(device, new)  # The block of a slot that another tool removed may still name a leader.
-            device.write(SUPER_OFFSET, block, durable=True)
+            write_super_block(device, block)
         for line in (*map(_replaced, damaged.values()), *slot_warnings(request.slots)):
             print(line, file=sys.stderr)
         print(_summary(device, new, request.dry_run))

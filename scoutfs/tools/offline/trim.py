@@ -20,6 +20,7 @@ from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.btree import Btree, Root
 from scoutfs.repair.transaction import count_write
 from scoutfs.storage import Device, DeviceError, SystemIO
+from scoutfs.storage.backup import Backup
 from scoutfs.storage.identity import Identity
 from scoutfs.storage.volume import SUPER_OFFSET, read_super_block
 from scoutfs.tools.arguments import BadValue, parse_size
@@ -163,6 +164,9 @@ def _free_space(found: Identity, progress: Callable[[Progress], None]) -> list[_
         raise ScoutfsError(f"{meta.path}: {text}", errno.EIO)
     if found.meta_super is None or outcome.super_block.build() != found.meta_super.build():
         raise ScoutfsError(f"{meta.path}: the volume has changed during the check: it is in use", errno.EBUSY)
+    if backup := Backup.find(meta, found.fsid):
+        for blkno in backup.blocks:
+            outcome.evidence.used.add(blkno)
     return [
         _Part("metadata", meta, LARGE_BLOCK_SIZE, _free_metadata(outcome.evidence)),
         _Part("data", data, SMALL_BLOCK_SIZE, _free_data(meta, outcome.super_block)),

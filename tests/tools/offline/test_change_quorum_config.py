@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 
 from scoutfs import cli
 from scoutfs.fencing.registration import Registration
+from scoutfs.format.backup import places
 from scoutfs.format.block import SMALL_BLOCK_SIZE, seal
 from scoutfs.format.quorum import Event, QuorumBlock, SlotAddress
 from scoutfs.format.superblock import SuperBlock
@@ -467,7 +468,7 @@ class FailingMemory(NthFails, MemoryIO):
 def test_each_call_fails_in_turn(kind, capsys):
     """After any failure the old super block is unchanged; exit status 0 means that the new one is written."""
     old, new = load("v2-1slot", "meta"), load("v2-changed-quorum", "meta")
-    for n in range(1, 100):
+    for n in range(1, 200):
         images = {"m": old.copy()}
         io = FailingMemory(images, n, kind)
         status = change_quorum_config.main([*NEW, "m"], io=io)
@@ -483,7 +484,8 @@ def test_each_call_fails_in_turn(kind, capsys):
         assert "m" in err
         assert err.endswith(f"scoutfs: change-quorum-config failed: {os.strerror(code)} ({code})\n")
     assert images["m"] == new
-    assert n == 15, "open, stat, lock, lock_bytes, 2 size, drop_cache, 6 pread, pwrite: 14 calls can fail"
+    searched = 1 + len(list(places(old.size >> 16)))  # for a backup: the size, and a read of each place
+    assert n - searched == 15, "open, stat, lock, lock_bytes, 2 size, drop_cache, 6 pread, pwrite: 14 calls can fail"
 
 
 def test_the_change_is_one_durable_write():

@@ -1,0 +1,215 @@
+"""Repair and rescue of a volume that has lost the first MiB of its devices, but has its backup (spec 07 §2.9)."""
+
+from __future__ import annotations
+
+import functools
+import json
+import os
+import random
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from scoutfs import cli
+from scoutfs.files.filesystem import Filesystem
+from scoutfs.files.walk import walk
+from scoutfs.storage import Device, Volume
+from scoutfs.storage.backup import Backup
+from tests.memory import PAGE, Image
+from tests.server.servers import other_software
+from tests.server.test_backup import commit, count, server
+from tests.world import steps
+from tests.world.storage import DATA, META
+from tests.world.system_calls import SystemCalls
+from tests.world.world import World, simulate
+
+MIB = 1 << 20
+JOBS = 12
+CONTENTS = {f"/done/job{number}": random.Random(number).randbytes(100_000) for number in range(JOBS)}
+FILLS = {
+    "zeros": bytes(MIB),
+    "random": random.Random(0).randbytes(MIB),
+    "label": (bytes(512) + b"label" * 1000).ljust(MIB, b"\0"),
+}
+
+
+def _deliver(calls: SystemCalls, paths: list[str]) -> None:
+    """Write each file twice under another name, and then move it into place."""
+    for path in paths:
+        for contents in (b"draft", CONTENTS[path]):
+            calls.write_file("done/draft", contents, syncs=True)
+        calls.rename("done/draft", os.path.basename(path))
+        calls.sync_directory("done")
+
+
+@pytest.fixture(scope="module")
+def aged(tmp_path_factory: pytest.TempPathFactory):
+    """A function that returns the images of a volume with `CONTENTS`, after an "unmount", a "crash", or "records"."""
+
+    @functools.cache
+    def images(ending: str) -> dict[str, Image]:
+        path = tmp_path_factory.mktemp(ending)
+
+        def scenario(world: World) -> None:
+            world.has_intent_log = ending == "records"
+            [host] = steps.start(world, 1)
+            host.run(SystemCalls.mkdir, "done")
+            host.run(_deliver, list(CONTENTS)[:-2])
+            world.sleep(3)
+            host.run(_deliver, list(CONTENTS)[-2:])
+            if ending == "unmount":
+                steps.unmount(world, host)
+            else:
+                host.power_off()
+                world.storage.lose_cache()
+            _store({"meta": world.storage.images[META], "data": world.storage.images[DATA]}, path)
+
+        assert not simulate(scenario, 1).failure
+        return {name: Image.of_file(path / name) for name in ("meta", "data")}
+
+    return images
+
+
+@pytest.fixture(autouse=True)
+def _in_a_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def _store(images: dict[str, Image], directory: Path = Path(), *, is_single: bool = False) -> list[str]:
+    """Write the images to files, and return the paths."""
+    for name, start in (("meta", 0), ("data", images["meta"].size if is_single else 0)):
+        with open(directory / ("meta" if is_single else name), "r+b" if start else "wb") as file:
+            file.truncate(start + images[name].size)
+            for number, page in images[name].pages.items():
+                os.pwrite(file.fileno(), page, start + number * PAGE)
+    return ["meta"] if is_single else ["meta", "data"]
+
+
+def _overwrite(path: str, data: bytes, offset: int = 0) -> None:
+    with open(path, "r+b") as file:
+        os.pwrite(file.fileno(), data, offset)
+
+
+def _files(devices: list[str], **keywords) -> tuple[dict[str, bytes], set[str]]:
+    """Return the contents of all files, and the paths of those with data in the first MiB."""
+    with Filesystem.open(*reversed(devices), **keywords) as files:
+        inodes = {os.fsdecode(each.path): each.inode for each in walk(files, files.inode(1), b"/")}
+        inodes = {path: inode for path, inode in inodes.items() if inode.is_regular}
+        early = {path for path, inode in inodes.items() if any(each.blkno < 256 for each in files.extents(inode.ino))}
+        return {path: files.read(inode.ino, 0, inode.size) for path, inode in inodes.items()}, early
+
+
+def _repair(capsys: pytest.CaptureFixture[str], *arguments: str) -> dict[str, list[str]]:
+    capsys.readouterr()
+    assert cli.main(["fsck", "-y", "--offline", "--json", *arguments]) == 1
+    return {file["path"]: file["reasons"] for file in json.loads(capsys.readouterr().out)["repair"]["files"]}
+
+
+def _settings(devices: list[str]) -> dict[str, object]:
+    with Volume.open(*reversed(devices), writable=False) as volume:
+        names = ("uuid", "fmt_vers", "flags", "qconf", "volopt", "total_meta_blocks", "total_data_blocks")
+        return {name: volume.super.raw[name] for name in names}
+
+
+@pytest.mark.parametrize(
+    ("ending", "lost", "fill"),
+    [
+        ("unmount", ["meta"], "zeros"),
+        ("unmount", ["data"], "random"),
+        ("unmount", ["meta", "data"], "label"),
+        ("crash", ["meta", "data"], "zeros"),
+        ("records", ["meta"], "random"),
+        ("records", ["meta", "data"], "random"),
+    ],
+)
+def test_only_data_in_the_first_mib_is_lost(aged, capsys, ending: str, lost: list[str], fill: str) -> None:
+    devices = _store(aged(ending))
+    settings = _settings(devices)
+    contents, early = _files(devices)
+    assert contents == CONTENTS
+    assert 0 < len(early) < JOBS
+    for path in lost:
+        _overwrite(path, FILLS[fill])
+    named = _repair(capsys, *devices)
+    assert named == {path: ["overwritten"] for path in early if "data" in lost}
+    contents, _ = _files(devices)
+    assert contents.keys() == CONTENTS.keys()
+    assert {path for path in CONTENTS if contents[path] != CONTENTS[path]} == named.keys()
+    assert _settings(devices) == settings
+    assert cli.main(["fsck", "-n", *devices]) == 0
+
+
+@pytest.mark.parametrize("is_single", [False, True], ids=["two devices", "one device"])
+def test_rescue_and_undo(aged, capsys, is_single: bool) -> None:
+    devices = _store(aged("records"), is_single=is_single)
+    _overwrite("meta", FILLS["random"])
+    reports: list[bool] = []
+    assert _files(devices, report_damage=lambda text, lost: reports.append(lost))[0] == CONTENTS
+    assert reports == [False]
+    assert _repair(capsys, "--undo", "undo", *devices) == {}
+    assert cli.main(["undo", "undo", *devices]) == 0
+    assert _repair(capsys, *devices) == {}
+    assert _files(devices)[0] == CONTENTS
+
+
+def test_commands_keep_the_backup_current(aged, capsys) -> None:
+    devices = _store(aged("unmount"))
+    assert cli.main(["change-quorum-config", "--offline", "-Q3,127.0.0.9,6000", "meta"]) == 0
+    assert cli.main(["change-intent-log", "on", "meta"]) == 0
+    assert cli.main(["trim", *devices]) == 0
+    settings = _settings(devices)
+    for _ in range(2):
+        _overwrite("meta", bytes(MIB))
+        assert _repair(capsys, *devices) == {}
+        assert _settings(devices) == settings
+    assert _files(devices)[0] == CONTENTS
+
+
+def test_a_rebuild_ends_the_backup(aged, capsys) -> None:
+    """The new free lists do not hold the backup, so other software would leave it intact but outdated."""
+    devices = _store(aged("crash"))
+    assert cli.main(["fsck", "-y", "--offline", *devices]) == 0
+    with Device.open("meta") as meta, Volume.open("data", "meta", writable=False) as volume:
+        assert Backup.find(meta, volume.fsid) is None
+
+
+def test_leaves_are_merged_only_on_request(aged, capsys) -> None:
+    images = {name: image.copy() for name, image in aged("unmount").items()}
+    with other_software():
+        commit(server(images), count)
+    devices = _store(images)
+    _overwrite("meta", bytes(4096), 65536)
+    before = Image.of_file(Path("meta"))
+    assert cli.main(["fsck", "-y", "--offline", *devices]) == 4
+    assert "--merge-all-leaves, but a merge of all leaves on the device mixes old and new" in capsys.readouterr().out
+    assert Image.of_file(Path("meta")) == before
+    assert cli.main(["fsck", "-y", "--offline", "--merge-all-leaves", *devices]) == 1
+    assert "warning: a merge of all leaves on the device mixes old and new" in capsys.readouterr().err
+
+
+def test_an_earlier_copy_of_the_metadata_is_refused_without_its_superblock(aged, capsys) -> None:
+    devices = _store(aged("unmount"))
+    with Volume.open("data", "meta") as volume:
+        later = volume.super.generation.next(1)
+        assert volume.raise_generation(later)
+        assert volume.raise_generation(later.next(1))
+    _overwrite("meta", bytes(MIB))
+    assert cli.main(["fsck", "-y", "--offline", *devices]) == 8
+    assert "earlier copy of the metadata device" in capsys.readouterr().err
+
+
+def test_foreign_data_past_the_first_mib_makes_all_files_doubtful(aged, capsys) -> None:
+    devices = _store(aged("unmount"))
+    _overwrite("data", FILLS["random"] + b"more")
+    assert cli.main(["fsck", "-y", "--offline", *devices]) == 4
+    assert _repair(capsys, "--accept-data-device", *devices).keys() == CONTENTS.keys()
+
+
+def test_a_wiped_filesystem_makes_all_files_doubtful(aged, capsys) -> None:
+    devices = _store(aged("unmount"))
+    sampled = Image.of_file(Path("data")).read(MIB, PAGE)
+    subprocess.run(["/sbin/mkfs.ext4", "-qF", "-E", "nodiscard", "data"], check=True)
+    subprocess.run(["/sbin/wipefs", "-qa", "data"], check=True)
+    _overwrite("data", sampled, MIB)  # which other filesystems leave alone
+    assert _repair(capsys, "--accept-data-device", *devices).keys() == CONTENTS.keys()
