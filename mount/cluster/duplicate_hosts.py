@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import time
 from collections.abc import Collection
 
 import trio
@@ -12,26 +11,20 @@ import trio
 from scoutfs.client.connection.discovery import has_left, read_quorum
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import LocalFencer
-from scoutfs.format.block import SMALL_BLOCK_SIZE
 from scoutfs.format.quorum import Event
-from scoutfs.format.twins import build_question, question_offset
 from scoutfs.host.addresses import is_local
 from scoutfs.host.workers import offload
 from scoutfs.metadata.btree import tree_of
 from scoutfs.metadata.mounts import NO_ADDRESS, node_addresses
 from scoutfs.quorum.leaders import fenced_rids
 from scoutfs.quorum.roster import Roster
+from scoutfs.storage import questions
 from scoutfs.storage.confirmations import is_confirmed
 from scoutfs.storage.reservations import NodeKey
 from scoutfs.storage.volume import Volume
 
 ANSWER_INTERVAL = 1.0
 """Seconds between checks of the disk for a liveness query from another node."""
-
-ANSWER_TIMEOUT = 5.0
-"""Seconds to wait for the answer to a liveness query.  A node that stays silent is fenced like any lost node."""
-
-_POLL = 0.1
 
 
 def check_initiators(volume: Volume, key: NodeKey) -> set[int]:
@@ -84,33 +77,22 @@ async def answer_questions(volume: Volume, rid: int, ended: trio.Event) -> None:
     """Answer the on-disk liveness queries that new nodes address to the node `rid`, until `ended` is set."""
     while not ended.is_set():
         with contextlib.suppress(ScoutfsError):
-            if await offload(_read_question, volume, rid) == build_question(rid) and not ended.is_set():
-                await offload(volume.meta.write, question_offset(rid), build_question(rid, is_answered=True))
+            if await offload(questions.is_asked, volume.meta, rid) and not ended.is_set():
+                await offload(questions.answer, volume.meta, rid)
         await trio.sleep(ANSWER_INTERVAL)
 
 
 def _refuse_living(volume: Volume, rids: Collection[int]) -> None:
-    """Send an on-disk liveness query to each node in `rids`.  Raise ScoutfsError (EBUSY) if any of them answers."""
-    asked: set[int] = set()
-    deadline = time.monotonic() + ANSWER_TIMEOUT
-    while rids and time.monotonic() < deadline:
-        for rid in rids:
-            found = _read_question(volume, rid)
-            if rid in asked and found == build_question(rid, is_answered=True):
-                text = f"node {rid:016x} is alive on another host with the same address as this one"
-                remedy = "give this host an address of its own, or unmount the volume on the other one"
-                raise ScoutfsError(f"{volume.data_path}: {text}: {remedy}", errno.EBUSY)
-            # Write the question, and write it again if a question for another node has overwritten the block.
-            if found != build_question(rid):
-                # If the path refuses writes, `NodeKey.join` repairs or reports that.
-                with contextlib.suppress(ScoutfsError):
-                    volume.meta.write(question_offset(rid), build_question(rid))
-                    asked.add(rid)
-        time.sleep(_POLL)
+    """Raise ScoutfsError (EBUSY) if a node in `rids` answers a liveness query.
 
-
-def _read_question(volume: Volume, rid: int) -> bytes:
-    return volume.meta.read(question_offset(rid), SMALL_BLOCK_SIZE)
+    A node that stays silent is fenced like any lost node.  If the path refuses the query, `NodeKey.join` repairs or
+    reports that.
+    """
+    for rid, has_answered in questions.ask(volume.meta, rids).items():
+        if has_answered:
+            text = f"node {rid:016x} is alive on another host with the same address as this one"
+            remedy = "give this host an address of its own, or unmount the volume on the other one"
+            raise ScoutfsError(f"{volume.data_path}: {text}: {remedy}", errno.EBUSY)
 
 
 def _running_members(volume: Volume) -> dict[int, int]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import struct
 import time
 from collections.abc import Iterator
@@ -19,7 +20,7 @@ from scoutfs.format.quorum import Event, Mark, MemberFeature
 from scoutfs.format.twins import InitiatorUse, build_initiators, initiator_id, initiator_offset, parse_initiators
 from scoutfs.mount.cluster import duplicate_hosts
 from scoutfs.mount.cluster.device_key import register_key
-from scoutfs.storage import Volume
+from scoutfs.storage import Volume, questions
 from tests.reservation_model import TARGETS, Initiator
 from tests.storage.test_reservations import Mount, Storage, is_reserved
 
@@ -29,8 +30,8 @@ HERE, ELSEWHERE = "127.0.0.1", "192.0.2.2"
 @pytest.fixture
 def storage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Storage]:
     monkeypatch.setenv("SCOUTFS_STATE_DIR", str(tmp_path / "state"))
-    monkeypatch.setattr(duplicate_hosts, "ANSWER_TIMEOUT", 0.05)
-    monkeypatch.setattr(duplicate_hosts, "_POLL", 0.01)
+    monkeypatch.setattr(questions, "ANSWER_TIMEOUT", 0.05)
+    monkeypatch.setattr(questions, "_POLL", 0.01)
     monkeypatch.setattr(duplicate_hosts, "is_local", lambda address: address == HERE)
     storage = Storage(tmp_path)
     assert storage.mkfs() == 0
@@ -62,10 +63,8 @@ def answers(monkeypatch: pytest.MonkeyPatch, volume: Volume, rid: int) -> None:
         monkeypatch.setattr(duplicate_hosts, "trio", SimpleNamespace(sleep=sleep))
         await duplicate_hosts.answer_questions(volume, rid, ended)
 
-    monkeypatch.setattr(duplicate_hosts, "ANSWER_TIMEOUT", 5.0)
-    monkeypatch.setattr(
-        duplicate_hosts, "time", SimpleNamespace(monotonic=time.monotonic, sleep=lambda _: trio.run(look))
-    )
+    monkeypatch.setattr(questions, "ANSWER_TIMEOUT", 5.0)
+    monkeypatch.setattr(questions, "time", SimpleNamespace(monotonic=time.monotonic, sleep=lambda _: trio.run(look)))
 
 
 @pytest.mark.parametrize("login", ["b/1", "b/2"])
@@ -144,6 +143,14 @@ def test_a_clone_with_the_same_address_keeps_the_key_of_a_live_node(
     assert storage.target.registered() == {1, 2}
     mount(storage, 4, login)
     assert storage.target.registered() == {1, 4}
+
+
+@pytest.mark.parametrize("living", [1, 5])
+def test_nodes_that_share_a_block_are_all_asked(storage: Storage, monkeypatch: pytest.MonkeyPatch, living: int) -> None:
+    volume = storage.open()
+    answers(monkeypatch, volume, living)
+    monkeypatch.setattr(questions.time, "monotonic", itertools.count().__next__)
+    assert questions.ask(volume.meta, [1, 5])[living]
 
 
 def test_a_slot_is_refused_only_while_its_member_answers(storage: Storage, monkeypatch: pytest.MonkeyPatch) -> None:
