@@ -6,16 +6,25 @@ therefore begins with the condition that the administrator must check.
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable
 
+NEW_ADDRESSES_ADVICE = (
+    "only if all hosts have new addresses, unmount the volume everywhere, and run 'scoutfs change-quorum-config"
+    " --offline --force -Q NR,ADDRESS,PORT META-DEVICE' with one -Q for every slot"
+)
+"""Advice for a volume on which no member can run any longer, whether or not its nodes have crashed."""
 
-def confirm_dead_advice(rids: Iterable[int], host: str) -> str:
+
+def confirm_dead_advice(rids: Iterable[int], host: str, device: str = "") -> str:
     """Return a message that advises running `scoutfs confirm-dead` for the nodes `rids`, which ran on `host`.
 
     The message warns that the host must be powered off or rebooted.  A host that is merely unreachable, or whose
     storage hangs, could still write after its blocks are reallocated.
+
+    device: the metadata device, if the volume is not mounted on this host
     """
-    names = " ".join(f"{rid:016x}" for rid in rids)
+    names = f"-m {shlex.quote(device)} " * bool(device) + " ".join(f"{rid:016x}" for rid in rids)
     return f"only if {host} is powered off or has rebooted, not merely unreachable, run: scoutfs confirm-dead {names}"
 
 

@@ -8,7 +8,7 @@ from collections.abc import Collection
 
 import trio
 
-from scoutfs.client.connection.discovery import has_left, read_quorum
+from scoutfs.client.connection.discovery import has_left, new_addresses_text, read_quorum
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import LocalFencer
 from scoutfs.format.quorum import Event
@@ -120,4 +120,5 @@ def _may_be_elsewhere(volume: Volume, rid: int, address: str) -> bool:
 def _shared_initiator(volume: Volume, rid: int, address: str, what: str, remedy: str) -> ScoutfsError:
     text = f"this host has {what} of node {rid:016x} at {address}, and the devices cannot tell the two apart"
     confirm = f"only if that host is off, or is this one: scoutfs confirm-dead -f -m {volume.metadata_path} {rid:016x}"
-    return ScoutfsError(f"{volume.data_path}: {text}: {remedy}; {confirm}", errno.EBUSY)
+    renumbered = new_addresses_text(volume.quorum_config)
+    return ScoutfsError(f"{volume.data_path}: {text}: {remedy}; {confirm}{renumbered}", errno.EBUSY)

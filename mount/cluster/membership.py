@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 import trio
 
 from scoutfs.client.connection.client import Client
-from scoutfs.client.connection.discovery import read_quorum
+from scoutfs.client.connection.discovery import new_addresses_text, read_quorum
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.members import MembersAction, MembersOutcome, MembersReply, MembersRequest
 from scoutfs.format.message import MessageType
@@ -338,7 +338,7 @@ class Membership:
         began = time.monotonic()
         if member.slot is None or not member.alive:
             text = "this node is not a member: use a host with a quorum slot, and mount it with quorum_slot_nr"
-            raise ScoutfsError(text, errno.EINVAL)
+            raise ScoutfsError(text + new_addresses_text(self._volume.quorum_config), errno.EINVAL)
         if member.is_leader:
             raise _leader_is_alive(member.slot, "it is this node")
         member.take_over(True)

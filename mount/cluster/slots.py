@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Callable
 
-from scoutfs.advice import confirm_dead_advice
+from scoutfs.advice import NEW_ADDRESSES_ADVICE, confirm_dead_advice
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import LocalFencer
 from scoutfs.format.quorum import QuorumBlock, QuorumConfig, config_to_struct
@@ -26,7 +26,8 @@ def find_slot(config: QuorumConfig, say: Callable[[str], None]) -> int:
         text = f"slots {', '.join(map(str, own))} all have addresses of this host: specify a slot number"
         raise ScoutfsError(f"quorum_slot_nr=auto: {text}", errno.EINVAL)
     if not own:
-        say("quorum_slot_nr=auto: no slot has an address of this host, so the node is a client until one is added")
+        text = "no slot has an address of this host, so the node is a client until one is added"
+        say(f"quorum_slot_nr=auto: {text}; {NEW_ADDRESSES_ADVICE}")
     return own[0] if own else NOT_A_MEMBER
 
 

@@ -17,6 +17,7 @@ from typing import Protocol, cast
 
 import trio
 
+from scoutfs.advice import NEW_ADDRESSES_ADVICE
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.message import Message, MessageError, MessageType
@@ -117,7 +118,10 @@ def bind_socket(slot: int, address: SlotAddress) -> socket.socket:
             sock.close()
         hint = {
             errno.EADDRINUSE: ": another node on this host uses the slot, or another program uses the port",
-            errno.EADDRNOTAVAIL: ": no interface of this host has that address; is this the slot of another host?",
+            errno.EADDRNOTAVAIL: (
+                ": no interface of this host has that address, so this may be the slot of another host;"
+                f" {NEW_ADDRESSES_ADVICE}"
+            ),
         }.get(error.errno or 0, "")
         text = f"quorum slot {slot}: cannot bind UDP {address}: {error.strerror}{hint}"
         raise ScoutfsError(text, error.errno or errno.EIO) from error

@@ -118,6 +118,19 @@ class Overview:
         """Slots in which a member may be running."""
         return tuple(slot.slot for slot in self.slots if slot.may_be_running)
 
+    def nodes(self, clients: Mapping[int, str]) -> dict[int, str]:
+        """Return {rid: address} for all members, and for all other nodes that a server might have to fence.
+
+        clients: {rid: address} for the nodes that the server has recorded
+        """
+        leaders = (*self.to_fence, *filter(None, [self.server]))
+        members = {
+            view.rid: view.address.address
+            for view in self.slots
+            if view.may_be_running and view.rid in self.roster.rids
+        }
+        return {**members, **clients, **{leader.rid: self.config.slots[leader.slot].address for leader in leaders}}
+
 
 def overview(super_block: SuperBlock, blocks: Mapping[int, QuorumBlock | str]) -> Overview:
     """Build the quorum overview from a volume's superblock and quorum blocks.

@@ -118,16 +118,7 @@ def _confirm(path: str, rids: Collection[int], sharing: Sharing = Sharing.NONE) 
 
 
 def _recorded_nodes(volume: VolumeState) -> dict[int, str]:
-    """Return {rid: address} for all members, and for all other nodes that a server might have to fence."""
-    quorum = volume.quorum
-    leaders = (*quorum.to_fence, *filter(None, [quorum.server]))
-    recorded = {} if volume.trees is None else volume.trees.clients
-    members = {
-        view.rid: view.address.address
-        for view in quorum.slots
-        if view.may_be_running and view.rid in quorum.roster.rids
-    }
-    return {**members, **recorded, **{leader.rid: quorum.config.slots[leader.slot].address for leader in leaders}}
+    return volume.quorum.nodes({} if volume.trees is None else volume.trees.clients)
 
 
 def _in_removed_slots(volume: VolumeState, named: Collection[int | str]) -> dict[int, str]:

@@ -11,6 +11,7 @@ from pathlib import Path
 from scoutfs.api import MountedVolume, ScoutfsError
 from scoutfs.archive import service
 from scoutfs.tools import archive, fsck, quota
+from scoutfs.tools.offline import change_quorum_config
 from tests.world import libc
 from tests.world.linux import Mount
 from tests.world.machine import Job, Machine
@@ -26,12 +27,13 @@ _LEADS = "this host is running the background jobs"
 
 
 def start_command(host: Machine, *words: object) -> Job[int]:
-    """Start `scoutfs archive`, `scoutfs quota` or `scoutfs fsck`.  The result is its exit status."""
+    """Start `scoutfs archive`, `quota`, `fsck` or `change-quorum-config`.  The result is its exit status."""
     name, *arguments = map(str, words)
     mains: dict[str, Callable[[list[str]], int]] = {
         "archive": archive.main,
         "quota": quota.main,
         "fsck": partial(fsck.main, io=host.adapter),
+        "change-quorum-config": partial(change_quorum_config.main, io=host.adapter),
     }
 
     def main() -> int:

@@ -26,6 +26,7 @@ from scoutfs.client.connection.discovery import (
     has_left,
     is_deserted,
     lost_address_text,
+    new_addresses_text,
     no_leader_text,
     read_quorum,
     refused_text,
@@ -199,7 +200,11 @@ class Client:
     @property
     def waiting_for(self) -> str:
         """Reason why the node has no server, as far as it is known; empty while connected."""
-        return self._waiting.reason
+        reason = self._waiting.reason
+        # The slots are in doubt only if this node has never reached one.
+        if reason and self.tried.is_set() and not self._has_greeted:
+            return reason + new_addresses_text(self._volume.quorum_config)
+        return reason
 
     @property
     def lease_text(self) -> str:

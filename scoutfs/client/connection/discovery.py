@@ -9,7 +9,7 @@ import errno
 import os
 from dataclasses import dataclass
 
-from scoutfs.advice import confirm_dead_advice, forced_unmount_advice
+from scoutfs.advice import NEW_ADDRESSES_ADVICE, confirm_dead_advice, forced_unmount_advice
 from scoutfs.client.connection.belonging import NotRecorded, check_recorded
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.quorum import Event, QuorumBlock, QuorumConfig, SlotAddress
@@ -142,7 +142,12 @@ def lost_address_text(address: SlotAddress) -> str:
     if is_local(address.address):
         return ""
     remedy = "add it to an interface again, or run 'scoutfs member replace SLOT ADDRESS'"
-    return f"this host no longer has {address.address}, the address of its slot: {remedy}"
+    return f"this host no longer has {address.address}, the address of its slot: {remedy}; {NEW_ADDRESSES_ADVICE}"
+
+
+def new_addresses_text(config: QuorumConfig) -> str:
+    """Return advice to append to a message about a missing leader, or "" if a slot has an address of this host."""
+    return "" if any(is_local(slot.address) for slot in config.slots.values()) else f"; {NEW_ADDRESSES_ADVICE}"
 
 
 def has_left(volume: Volume, rid: int) -> bool:

@@ -1,4 +1,4 @@
-"""`scoutfs change-quorum-config`: replace all quorum slots of a volume (spec 01 §8.1, §8.2; spec 07 §4)."""
+"""`scoutfs change-quorum-config`: replace all quorum slots of a volume (spec 01 §8.1, §8.2; spec 07 §4, §4.5)."""
 
 from __future__ import annotations
 
@@ -8,15 +8,18 @@ import uuid
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from scoutfs.advice import confirm_dead_advice
 from scoutfs.errors import ScoutfsError, UsageError
 from scoutfs.format.block import BlockError
 from scoutfs.format.quorum import QuorumConfig, SlotAddress, config_to_struct
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.storage import Device, SystemIO
 from scoutfs.storage.backup import write_super_block
+from scoutfs.storage.confirmations import confirmed
 from scoutfs.tools.arguments import Option, scan_names
 from scoutfs.tools.offline.change_kernel_hosts import module_obstacle
 from scoutfs.tools.offline.contents import identify_for_writing
+from scoutfs.tools.offline.crashed_nodes import end_nodes, recorded_nodes, refuse_living
 from scoutfs.tools.offline.super_blocks import (
     IsDead,
     changed_super,
@@ -47,15 +50,17 @@ that device.  Without --offline, the volume must be mounted on this host, META-D
 point, and the change is made online, as by the member command.
 
   -F, --offline                      confirm that no host has the volume mounted
-      --force                        without --offline: accept too few running members
+      --force                        with --offline: confirm that the recorded nodes have crashed;
+                                     without it: accept too few running members
   -Q, --quorum-slot NR,ADDRESS,PORT  a slot, 0 to 14, and the address and port of its member; ADDRESS
                                      is IPv4, IPv6, or a host name that is resolved now
   -n, --dry-run                      with --offline: check and print the result, but change nothing
   -p, --path META-DEVICE             same as the operand
   -h, --help                         print this help
 
-With --offline, the command fails if a node may still be running, or has crashed and was not
-recovered.  To recover it, mount a majority of the current slots again, and unmount them.
+With --offline, the command fails if the volume records a node that is not known to be dead.  After a
+crash, make sure that the old hosts are powered off or have rebooted, and add --force.  The command
+then fails only if a node shows a sign of life.  The next mount recovers all that was synced.
 
 examples:
   scoutfs change-quorum-config -Q 0,10.0.0.1,23450 -Q 1,10.0.0.2,23450 /mnt/scoutfs
@@ -117,9 +122,17 @@ def _change(request: _Request, io: SystemIO, is_dead: IsDead) -> None:
             if obstacle:
                 remedy = "or first run 'scoutfs change-kernel-hosts no META-DEVICE'"
                 raise ScoutfsError(f"{path}: {obstacle}, {remedy}", errno.EINVAL)
-        damaged = check_unused(device, old, "change the quorum config", is_dead)
         config = QuorumConfig(old.raw.qconf.version + 1, request.slots)
-        block = changed_super(old, {"qconf": config_to_struct(config)})
+        fields = {"qconf": config_to_struct(config)}
+        damaged: dict[int, BlockError] = {}
+        try:
+            damaged = check_unused(device, old, "change the quorum config", is_dead)
+        except ScoutfsError as refusal:
+            crashed = _crashed_nodes(device, old, request, is_dead, refusal)
+            if not request.dry_run:
+                end_nodes(device, old, crashed, config)
+            fields["hdr"] = {**old.raw.hdr, "seq": old.raw.hdr.seq + 1}  # the servers' count goes on
+        block = changed_super(old, fields)
         new = SuperBlock.parse(block)
         if not request.dry_run:
             mark_members_stopped(device, old)
@@ -128,6 +141,37 @@ def _change(request: _Request, io: SystemIO, is_dead: IsDead) -> None:
         for line in (*map(_replaced, damaged.values()), *slot_warnings(request.slots)):
             print(line, file=sys.stderr)
         print(_summary(device, new, request.dry_run))
+
+
+def _crashed_nodes(
+    device: Device, old: SuperBlock, request: _Request, is_dead: IsDead, refusal: ScoutfsError
+) -> dict[int, str]:
+    """Return {rid: address} for the recorded nodes if all of them count as dead.  Otherwise raise ScoutfsError.
+
+    refusal: the error of `check_unused`
+    """
+    if refusal.errno != errno.EBUSY:
+        raise refusal
+    try:
+        nodes = recorded_nodes(device, old)
+    except ScoutfsError as error:
+        if not request.force:
+            raise refusal from error
+        remedy = (
+            "only if no host has the volume mounted, run 'fsck.scoutfs -y --offline DEVICES', and then this command"
+        )
+        raise ScoutfsError(f"{error}: the records of the nodes cannot be read: {remedy}", errno.EIO) from error
+    dead = confirmed(device, old.fsid, old.quorum_config)
+    unknown = {rid: address for rid, address in nodes.items() if rid not in dead and not is_dead(old.fsid, rid)}
+    if not request.force and (unknown or not nodes):
+        raise refusal
+    if unknown and old.has_kernel_hosts:
+        text = "the volume is shared with the kernel module, which cannot be asked whether it is running"
+        remedy = confirm_dead_advice(unknown, f"each of {', '.join(sorted(set(unknown.values())))}", device.path)
+        raise ScoutfsError(f"{device.path}: {text}: {remedy}; then repeat this command", errno.EBUSY)
+    if not request.dry_run:
+        refuse_living(device, old, unknown)
+    return nodes
 
 
 def _replaced(error: BlockError) -> str:

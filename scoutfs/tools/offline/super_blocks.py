@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
+from scoutfs.advice import NEW_ADDRESSES_ADVICE
 from scoutfs.errors import ScoutfsError, UsageError
 from scoutfs.fencing.registration import LocalFencer
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE, SUPER_BLKNO, BlockError, build, seal
@@ -134,6 +135,7 @@ def check_unused(device: Device, super_block: SuperBlock, purpose: str, is_dead:
     how_to_recover = (
         f"The filesystem must be fully recovered and cleanly unmounted to {purpose}\nwarning: if no host has it"
         " mounted, one has crashed: mount a majority of the current slots again, and unmount them"
+        f"\nhint: {NEW_ADDRESSES_ADVICE}"
     )
     if super_block.raw.mounted_clients.ref.blkno:
         text = f"meta superblock mounted clients btree is not empty.\n{how_to_recover}"

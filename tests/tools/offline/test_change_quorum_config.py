@@ -14,9 +14,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from scoutfs import cli
+from scoutfs.advice import NEW_ADDRESSES_ADVICE
 from scoutfs.fencing.registration import Registration
 from scoutfs.format.backup import places
 from scoutfs.format.block import SMALL_BLOCK_SIZE, seal
+from scoutfs.format.confirmations import parse_confirmations
 from scoutfs.format.quorum import Event, QuorumBlock, SlotAddress
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.quorum.leaders import previous_leaders
@@ -181,6 +183,7 @@ def test_every_configured_slot_is_checked(capsys):
             "The filesystem must be fully recovered and cleanly unmounted to change the quorum config\n"
             "warning: if no host has it mounted, one has crashed: mount a majority of the current slots again, and "
             "unmount them\n"
+            f"hint: {NEW_ADDRESSES_ADVICE}\n"
             "scoutfs: change-quorum-config failed: Device or resource busy (16)\n"
         )
 
@@ -295,6 +298,39 @@ def test_dead_nodes_on_this_host_are_ignored(capsys):
     images = {"m": load("v2-3slot", "meta")}
     put_block(images["m"], 1, (Event.BEGIN, 0x1133, 7))
     assert main(images, *NEW, "m") == 1, "of others this host knows nothing"
+
+
+@pytest.fixture
+def no_waits(monkeypatch):
+    monkeypatch.setattr("scoutfs.storage.questions.ANSWER_TIMEOUT", 0.05)
+    monkeypatch.setattr("scoutfs.tools.offline.crashed_nodes._LEASE_END", 0)
+
+
+def test_confirmations_survive_in_the_block_of_a_removed_slot(no_waits):
+    images = {"m": load("v1-15slot", "meta")}
+    put_block(images["m"], 14, *LED)
+    assert main(images, "--force", *NEW, "m") == 0
+    assert parse_confirmations(images["m"].read((17 + 14) * 4096, 4096)) == (0xA,)
+
+
+def test_force_does_not_take_a_silent_kernel_module_for_dead(no_waits, capsys):
+    unpack_volume("v2-3slot", Path())
+    assert cli.main(["change-kernel-hosts", "yes", "m"]) == 0
+    with Volume.open("d", "m") as volume:
+        volume.write_quorum_block(volume.read_quorum_block(0).updated(Event.BEGIN, 0xA, 1, 0))
+    assert change_quorum_config.main(["--force", *NEW, "m"]) == 1
+    advised = re.search("run: scoutfs (.*); then repeat", capsys.readouterr().err)[1]
+    assert cli.main(advised.split()) == 0
+    assert change_quorum_config.main(["--force", *NEW, "m"]) == 0
+
+
+def test_force_refuses_if_the_nodes_cannot_be_listed(no_waits, capsys):
+    images = {"m": load("v2-3slot", "meta")}
+    patch(images["m"], 920, bytes.fromhex("d007000000000000 0100000000000000 01"))
+    before = images["m"].copy()
+    assert main(images, "--force", *NEW, "m") == 1
+    assert "run 'fsck.scoutfs -y --offline DEVICES', and then this command" in capsys.readouterr().err
+    assert images["m"] == before
 
 
 def test_a_live_node_on_this_host_is_not_killed():
