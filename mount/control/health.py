@@ -64,6 +64,7 @@ class ClusterHealth:
         cluster = {
             "absent": None if health is None else [f"{rid:016x}" for rid in health.absent if rid],
             "faults": self._faults(),
+            "leader_is_module": not self._client.shares(GreetingFlag.LEASES) if self._client.connected else None,
             "leader_lacks_fencing": None if health is None else bool(health.lacks_fencing),
             "member_lacks_fencing": self._lacks_fencing(),
             "member_runs": self._member_runs(),

@@ -85,11 +85,11 @@ def _serve_mount(directory: str) -> NoReturn:
     if volume.has_cluster_locks:
         _start(volume, _Background(volume, probe).run)
     _start(volume, partial(_refresh, volume))
+    waiters = WaiterService(volume)
+    _start(volume, partial(_publish, volume, waiters, probe))
     while volume.stored_policy is None:
         time.sleep(TICK)
-    waiters = WaiterService(volume)
     _start(volume, probe.run)
-    _start(volume, partial(_publish, volume, waiters, probe))
     for work in [waiters.make_room, *[waiters.recall_files] * RECALLS_MAX]:
         _start(volume, work)
     while True:
@@ -122,7 +122,7 @@ def _publish(volume: ArchivedVolume, waiters: WaiterService, probe: TargetProbe)
     path = status.local_file(os.fstat(volume.fileno()).st_dev)
     while True:
         found = {"waiters": waiters.waiting(), "requests": {}, "error": probe.error}
-        with suppress(ScoutfsError):  # the probe reports a target that cannot be opened
+        with suppress(ScoutfsError):  # there may be no target, and the probe reports one that cannot be opened
             found["requests"] = dict(volume.target.requests)
         with suppress(OSError):  # a full /run must not stop recalls
             path.parent.mkdir(0o700, parents=True, exist_ok=True)
@@ -147,10 +147,15 @@ class _Background:
     def run(self) -> NoReturn:
         """Wait for the `SERVICE` lock, then run the jobs for the life of the process."""
         volume = self._volume
+        reported = ""
         while True:
-            # The lock request fails while the leader is a node that runs the kernel module.
-            with suppress(OSError), volume.locked(SERVICE):
-                _fatally(volume.name, self._lead)
+            try:
+                with volume.locked(SERVICE):
+                    _fatally(volume.name, self._lead)
+            except OSError as error:
+                if str(error) != reported:
+                    reported = str(error)
+                    _log.warning("%s: %s: %s", volume.name, status.STOPPED, error.strerror or error)
             time.sleep(TICK)
 
     def _lead(self) -> NoReturn:

@@ -22,7 +22,7 @@ from scoutfs.archive.lock_files import RECORDS
 from scoutfs.archive.marks import ArchiveState, WorkQueue
 from scoutfs.archive.policy import END_HOLD, Policy
 from scoutfs.archive.scanner import Ancestry
-from scoutfs.archive.volume import read_fsid, read_note, read_policy
+from scoutfs.archive.volume import MODULE_LEADS, is_led_by_module, read_fsid, read_note, read_policy
 from scoutfs.host.paths import run_directory
 
 SILENT_AFTER = 120.0
@@ -38,8 +38,7 @@ CONFLICTS_NAMED_MAX = 100
 RECALLING = "recalling"
 """Name of the only job that every host runs."""
 START = "run systemctl enable --now scoutfs-archive"
-START_WORKER = f"{START} on a host that mounts without local_lock"
-"""Advice for when no host runs the background jobs, which need file locks that hold across hosts."""
+STOPPED = "the archiver's jobs and the quota totals have stopped"
 
 
 class ArchiveStatus(NamedTuple):
@@ -55,6 +54,7 @@ class ArchiveStatus(NamedTuple):
     conflicts: {path: reason} for a sample of the files that differ from their copies
     audit_age, findings: time since the last audit, and the problems that it found
     verified_age: period within which every copy has been verified
+    is_led_by_module: True if the leader runs the kernel module, under which the background jobs get no file locks
     """
 
     policy: Policy | None
@@ -74,6 +74,22 @@ class ArchiveStatus(NamedTuple):
     verified_age: float | None
     waiters: list[dict[str, Any]]
     requests: dict[str, int]
+    is_led_by_module: bool = False
+
+    @property
+    def idle_reason(self) -> str:
+        """Why the background jobs are not running, and what to do about it; empty if they are."""
+        if self.worker:
+            # A host keeps the lock that it took under an earlier leader, and counting needs no other.
+            is_stopped = self.is_led_by_module and self.policy
+            return f"the archiver's jobs have stopped, because {MODULE_LEADS}" if is_stopped else ""
+        if self.is_led_by_module:
+            return f"{STOPPED}, because {MODULE_LEADS}"
+        text = "no host is copying files" if self.policy else "no host is tracking quota usage"
+        if self.has_recaller:
+            remedy = "mount one host without local_lock, or see journalctl -u scoutfs-archive"
+            return f"{text}, although the archive service is running on this host: {remedy}"
+        return f"{text}: {START} on a host that mounts without local_lock"
 
     @property
     def is_late(self) -> bool:
@@ -82,9 +98,9 @@ class ArchiveStatus(NamedTuple):
 
     def problems(self) -> Iterator[str]:
         """Yield a message for each condition that needs the administrator's attention."""
-        if not self.worker:
-            yield f"no host {'is copying files' if self.policy else 'is tracking quota usage'}: {START_WORKER}"
-        elif self.policy and self.has_recaller is False:
+        if self.idle_reason:
+            yield self.idle_reason
+        if self.policy and self.has_recaller is False and (self.worker or self.is_led_by_module):
             yield f"the archive service is not running on this host: {START}"
         # Jobs that fail on one host with the same error share a line.
         failing = {
@@ -181,6 +197,7 @@ def read_status(root: str, *others: str) -> ArchiveStatus | None:
             verified_age=age(scrub.get("verified")),
             waiters=[it | {"path": path(volume.describe(it["ino"], committed=True))} for it in waiters],
             requests=sum((Counter(it.get("requests")) for it in local), Counter[str]()),
+            is_led_by_module=is_led_by_module(root),
         )
 
 

@@ -43,6 +43,12 @@ _UPLOAD_NUMBERS = 1 << 62
 _FLOCK = struct.Struct("hhqqi4x")
 """`struct flock` of Linux: type, whence, start, length and PID."""
 
+MODULE_LEADS = (
+    "the leader runs the kernel module, which has no file locks: mount a quorum slot with mount.scoutfs, whose member"
+    " then takes over; if it does not, unmount the volume on the leader's host"
+)
+"""Reason why the background jobs cannot run, and the remedy."""
+
 
 class ArchivedVolume(MountedVolume):
     """Volume at the mount point `root`, called `name` in messages.  Raises ScoutfsError and OSError.
@@ -167,10 +173,17 @@ class ArchivedVolume(MountedVolume):
         value = json.dumps(fields | {_HOLDER: [self.fsid, ino]})
         self.set_hidden(ino, {PREFIX + name.encode(): value.encode()})
 
-    def _lock_file(self, name: str) -> BinaryIO:
+    @contextmanager
+    def _lock_file(self, name: str) -> Iterator[BinaryIO]:
         if not self.has_cluster_locks:
             raise ScoutfsError(f"{self.name} is mounted with local_lock: use another host", errno.ENOLCK)
-        return open(self.open(self._lock_files[name]), "rb", buffering=0)
+        with open(self.open(self._lock_files[name]), "rb", buffering=0) as file:
+            try:
+                yield file
+            except OSError as error:
+                if error.errno == errno.ENOLCK and is_led_by_module(self.root):
+                    raise OSError(errno.ENOLCK, MODULE_LEADS) from error
+                raise
 
 
 def upload_number(pack: str) -> int:
@@ -195,6 +208,12 @@ def no_archive(mount: str) -> ScoutfsError:
 def read_fsid(root: str | Path) -> str:
     """Return the fsid of the volume at a mount point, as 16 hexadecimal digits."""
     return Path(root, ".scoutfs/fsid").read_text().strip()
+
+
+def is_led_by_module(root: str | Path) -> bool:
+    """Return True if the node at a mount point is connected to a leader that runs the kernel module."""
+    cluster = json.loads(Path(root, ".scoutfs/metrics").read_bytes()).get("cluster", {})
+    return bool(cluster.get("leader_is_module"))
 
 
 def read_policy(volume: MountedVolume, fsid: str) -> Policy | None:

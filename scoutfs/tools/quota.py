@@ -14,7 +14,7 @@ from contextlib import suppress
 from scoutfs.api import MountedVolume, QuotaOp, QuotaSource
 from scoutfs.archive import projects, quotas
 from scoutfs.archive.policy import SIZE, parse_amount
-from scoutfs.archive.status import START_WORKER, read_status
+from scoutfs.archive.status import read_status
 from scoutfs.archive.volume import ArchivedVolume
 from scoutfs.errors import ScoutfsError, UsageError
 from scoutfs.locks.ranges import LOCK_GROUP
@@ -82,7 +82,7 @@ def _set(args: argparse.Namespace) -> int:
     status = read_status(root)
     if status and not status.worker:
         print("No host is tracking usage, so each node counts only what it has written since it was mounted.")
-        print(f"Limits need the archive service.  Unless it is running, {START_WORKER}")
+        print(f"Limits need the archive service.  Unless it takes over within seconds: {status.idle_reason}")
     return 0
 
 
@@ -167,7 +167,7 @@ def _report(args: argparse.Namespace) -> int:
         print("Usage is not tracked until a limit is set: see scoutfs quota set --help")
     status = read_status(root) if found else None
     if status and (not status.worker or status.count_age is None):
-        text = "the first scan has not finished" if status.worker else f"no host is tracking usage: {START_WORKER}"
+        text = "the first scan has not finished" if status.worker else status.idle_reason
         print(f"scoutfs: quota: the numbers are out of date, because {text}", file=sys.stderr)
         return 1
     return 0

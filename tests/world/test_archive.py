@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import errno
+import math
 import os
 import random
+import re
 from collections.abc import Callable
 from typing import Any
 from unittest import mock
@@ -16,8 +18,9 @@ from scoutfs.archive.scanner import FileMarker
 from scoutfs.archive.targets import DirectoryTarget
 from scoutfs.archive.volume import ArchivedVolume
 from tests.mount.requests import Failed
+from tests.server.module_server import imitate_module
 from tests.world import libc
-from tests.world.commands import EAGER, SERVICE, ArchiveService, are_offline, init_archive, run_command
+from tests.world.commands import EAGER, SERVICE, ArchiveService, are_offline, init_archive, run_command, start_command
 from tests.world.machine import Machine
 from tests.world.system_calls import SystemCalls
 from tests.world.world import World, simulated
@@ -227,3 +230,72 @@ def test_limits_are_listed_again_only_after_a_change_on_any_node(world: World) -
             listing.assert_not_called()
 
     libc.start(other, "watch", watch).result()
+
+
+def let_module_lead(world: World, leader: Machine, client: Machine) -> None:
+    """Restart the only member with the kernel module's server."""
+    assert client.metrics["cluster"]["leader_is_module"] is False
+    leader.unmount()
+    imitate_module()
+    leader.mount("quorum_slot_nr=auto")
+    world.wait_until(lambda: client.metrics["cluster"]["leader_is_module"], "the next leader")
+
+
+def output_of_failing(world: World, host: Machine, *words: object) -> str:
+    """Return what a command prints, which must exit with 1."""
+    world.take_new_lines()
+    assert start_command(host, *words, host.mount_point).result() == 1
+    return "\n".join(line for line in world.take_new_lines() if f"scoutfs {words[0]}: " in line)
+
+
+@pytest.fixture
+def timeless_reports(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Accept a service's report of any age, because its file has a real timestamp."""
+    monkeypatch.setattr("scoutfs.archive.status.LOCAL_SILENT_AFTER", math.inf)
+
+
+@pytest.mark.usefixtures("timeless_reports")
+@pytest.mark.parametrize("command", [("archive", "status"), ("quota", "report")], ids=" ".join)
+@simulated
+def test_a_kernel_module_leader_is_named_as_the_reason_why_no_job_runs(world: World, command: tuple[str, str]) -> None:
+    leader, client = world.start(1, 1)
+    run_command(client, "quota", "set", "--user", USER, client.mount_point, LIMIT)
+    if command[0] == "archive":
+        init_archive(client)
+    let_module_lead(world, leader, client)
+    ArchiveService(client)
+    world.sleep(5)
+    stopped = "the archiver's jobs and the quota totals have stopped"
+    assert sum(f"{stopped}: the leader runs the kernel module" in line for line in world.history) == 1
+    shown = output_of_failing(world, client, *command)
+    assert f"{stopped}, because the leader runs the kernel module" in shown
+    assert "systemctl enable" not in shown
+
+
+@pytest.mark.usefixtures("timeless_reports")
+@simulated
+def test_jobs_that_were_running_name_a_kernel_module_leader_too(world: World) -> None:
+    leader, client = world.start(1, 1)
+    init_archive(client, *EAGER)
+    service = ArchiveService(client)
+    world.wait_until(lambda: service.leads, "the jobs")
+    let_module_lead(world, leader, client)
+    write_files(client)
+    failure = re.compile("copying is failing: .*the leader runs the kernel module")
+    world.wait_until(lambda: any(map(failure.search, world.history)), "the message")
+    assert "jobs have stopped, because the leader runs the" in output_of_failing(world, client, "archive", "status")
+
+
+@pytest.mark.usefixtures("timeless_reports")
+@simulated
+def test_a_running_service_is_not_to_be_started(world: World) -> None:
+    [host] = world.start(1)
+    run_command(host, "quota", "set", "--user", USER, host.mount_point, LIMIT)
+    host.unmount()
+    host.mount("quorum_slot_nr=0,local_lock")
+    assert "systemctl enable" in output_of_failing(world, host, "quota", "report")
+    ArchiveService(host)
+    world.sleep(5)
+    shown = output_of_failing(world, host, "quota", "report")
+    assert "mount one host without local_lock" in shown
+    assert "systemctl enable" not in shown
