@@ -110,7 +110,7 @@ def test_the_state_of_a_cluster(
         for error, status in (
             (NoAnswer("late", errno.ETIME), 3),
             (ScoutfsError("damaged settings", errno.EIO), 3),
-            (ScoutfsError("root of a container", errno.EPERM), 0),
+            (ScoutfsError("root of a container", errno.EPERM), 3),
             (ScoutfsError("bind mount of the control directory", errno.ENOENT), 3),
         ):
             patches.setattr("scoutfs.tools.status.gather.Isolated", mock.Mock(side_effect=error))

@@ -21,7 +21,7 @@ from scoutfs.format.quorum import Event, SlotAddress
 from scoutfs.quorum.status import Exchange, QuorumStatus, Role
 from scoutfs.tools.quorum.live import FenceRequest, LiveNode
 from scoutfs.tools.status.mounts import LocalNodeState
-from scoutfs.tools.status.output import plugin_line, text
+from scoutfs.tools.status.output import fields, plugin_line, text
 from scoutfs.tools.status.report import Problem, ProblemSeverity, Thresholds, judge
 from scoutfs.tools.status.volume import VolumeState, read_volume
 from tests import kernel_images
@@ -61,7 +61,8 @@ def busy(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def test_a_volume_with_three_members(status: Status, busy: Path) -> None:
     number, view = status(busy)
-    assert (number, view["state"], view["problems"]) == (0, "fine", [])
+    assert (number, view["state"], view["problems"]) == (3, "unknown", []), "the device looks the same after a crash"
+    assert view["notes"][0].startswith("whether the recorded members are running")
     assert (view["leader"]["slot"], view["leader"]["confirmed"]) == (0, False)
     assert [slot["missing"] for slot in view["slots"]] == [None] * 3
 
@@ -82,7 +83,7 @@ def test_a_member_that_was_killed_and_reclaimed(status: Status, tmp_path: Path) 
 
 def test_the_processes_of_a_leader_on_this_host_have_exited(status: Status, busy: Path) -> None:
     registration = Registration.create(fsid=0x8A9E71AE9A3E07DB, rid=0x1E97E322913247EF, slot=0)
-    assert status(busy)[0] == 0
+    assert status(busy)[0] == 3
     registration.release(clean=False)
     number, view = status(busy)
     assert (number, view["leader"]) == (2, None)
@@ -345,6 +346,24 @@ def test_the_report_includes_state_known_only_to_the_nodes(
     assert f"{3 - len(missing)} of 3 slots" in text(report)
     assert report.leader is not None
     assert report.leader.is_confirmed == (not mount.waiting)
+
+
+@pytest.mark.parametrize(
+    ("mount", "reason"),
+    [
+        (replace(mounted(), metrics={}), "/mnt/a, which publishes no metrics"),
+        (mounted(cluster={"absent": None}), "the leader has not answered in time"),
+        (mounted(cluster={"absent": None, "leader_is_module": True}), "the leader runs the kernel module"),
+        (READER, "without norecovery"),
+    ],
+)
+def test_a_volume_is_not_fine_if_something_was_not_checked(mount: LocalNodeState, reason: str) -> None:
+    lax = Thresholds(99, 100)
+    assert judge(1, None, (mounted(cluster={"absent": []}),), lax).severity is ProblemSeverity.FINE
+    report = judge(1, None, (mount,), lax)
+    assert (report.problems, report.severity, fields(report)["state"]) == ((), ProblemSeverity.UNKNOWN, "unknown")
+    assert re.match(f"SCOUTFS UNKNOWN - not checked: .*{reason}", plugin_line([report], lax))
+    assert re.search(f"^Not checked: .*{reason}", text(report), re.MULTILINE)
 
 
 def test_the_leader_is_unknown_without_the_device_and_without_a_server() -> None:

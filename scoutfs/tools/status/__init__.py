@@ -27,7 +27,8 @@ exit status:
   0  fine
   1  degraded: a member is missing, space is low, a node is failing, damage was found ...
   2  nobody can write, or no node on this host is working
-  3  the state is unknown: a node or a device did not respond in time, or reading the archive failed
+  3  the state is unknown: a node or a device did not respond in time, or no problem was found but something
+     could not be checked, as without root or without a mount on this host
   With --check these are OK, WARNING, CRITICAL and UNKNOWN of monitoring plugins.
 
 examples:

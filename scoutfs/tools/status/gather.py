@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import os
 import time
 from dataclasses import replace
 
@@ -17,6 +16,7 @@ _ARCHIVE_TIMEOUT = 3.0
 """Timeout in seconds for reading the archive's state if the volume has other problems, which may block that read."""
 _ON_THE_DEVICE = "members, log trees, and leaders of other hosts"
 """Parts of a report that come only from the metadata device."""
+_DENIED = (errno.EACCES, errno.EPERM)
 
 
 def read_reports(
@@ -45,14 +45,14 @@ def read_reports(
 
 
 def _report(collected: CollectedVolume, thresholds: Thresholds) -> StatusReport:
-    """Assess a volume's collected state.  An unreadable device is a problem unless the user merely lacks permission."""
+    """Assess a volume's collected state.  An unreadable device is a problem, or unchecked if access is denied."""
     error = collected.device_error
     failure: Problem | None = None
     notes: tuple[str, ...] = ()
     if not collected.device:
         notes = (f"{_ON_THE_DEVICE}: the path of the metadata device is unknown",)
-    elif error is not None and error.errno in (errno.EACCES, errno.EPERM):
-        notes = (f"{_ON_THE_DEVICE}: {error}",)
+    elif error is not None and error.errno in _DENIED:
+        notes = (f"{_ON_THE_DEVICE}: {error}: run the command as root, with access to the device",)
     elif error is not None:
         severity = ProblemSeverity.UNKNOWN if isinstance(error, NoAnswer) else ProblemSeverity.DEGRADED
         failure = Problem(severity, str(error))
@@ -62,17 +62,14 @@ def _report(collected: CollectedVolume, thresholds: Thresholds) -> StatusReport:
 def _with_archive(report: StatusReport, deadline: float) -> StatusReport:
     """Add the state of the archive and the quotas, which only root can read, and only through a working mount."""
     roots = [mount.directory for mount in report.mounts if mount.metrics and mount.is_usable and not mount.is_offline]
-    if not roots or os.geteuid():
-        return report
+    if not roots:
+        return report  # each mount has a problem, or is listed as unchecked
     if report.problems:
         deadline = min(deadline, time.monotonic() + _ARCHIVE_TIMEOUT)
     try:
         archive = Isolated(roots[0], read_status, *roots).result(deadline)
     except ScoutfsError as error:
-        text = f"archive and quotas: {error}"
-        if report.problems or error.errno in (errno.EPERM, errno.EACCES):
-            return replace(report, notes=(*report.notes, text))
-        # The archive may have problems, so "fine" would be a guess.
-        return replace(report, problems=(Problem(ProblemSeverity.UNKNOWN, text),))
+        remedy = ": run the command as root, with CAP_SYS_ADMIN" if error.errno in _DENIED else ""
+        return replace(report, notes=(*report.notes, f"archive and quotas: {error}{remedy}"))
     problems = [Problem(ProblemSeverity.DEGRADED, text) for text in archive.problems()] if archive else []
     return replace(report, archive=archive, problems=(*report.problems, *problems))

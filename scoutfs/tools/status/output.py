@@ -37,7 +37,7 @@ def text(report: StatusReport) -> str:
         sections.append(_mount_lines(report.mounts))
     if report.problems:
         sections.append(["Problems:", *(f"  {problem.text}" for problem in report.problems)])
-    sections.append([f"Not shown: {note}" for note in report.notes])
+    sections.append([f"Not checked: {note}" for note in report.notes])
     return "\n\n".join("\n".join(lines) for lines in sections if lines) + "\n"
 
 
@@ -95,7 +95,8 @@ def plugin_line(reports: Sequence[StatusReport], thresholds: Thresholds, failure
     numbers: list[str] = []
     for report in reports:
         name = "" if len(reports) == 1 else f"{_title(report)}: "
-        texts += [name + problem.text for problem in report.problems] or [name + _summary(report)]
+        found = [*(problem.text for problem in report.problems), *(f"not checked: {note}" for note in report.notes)]
+        texts += [name + each for each in found or [_summary(report)]]
         prefix = "" if len(reports) == 1 or report.fsid is None else f"{json_id(report.fsid)}_"
         numbers += [f"'{prefix}{label}'={value}" for label, value in _performance(report, thresholds)]
     # A vertical bar would start the performance data, so remove any from the text.

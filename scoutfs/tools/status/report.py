@@ -44,7 +44,7 @@ class ProblemSeverity(IntEnum):
     DOWN = 2
     """No node can write, or programs are blocked by an intent log that cannot be replayed."""
     UNKNOWN = 3
-    """A node or a device did not respond in time, or reading the state of the archive failed."""
+    """A node or a device did not respond in time, or a part of the state could not be checked."""
 
     @property
     def rank(self) -> float:
@@ -141,7 +141,7 @@ class StatusReport:
     mounts: the volume's nodes on this host
     leader: None if there is no leader
     slots: empty if the metadata device was not read
-    notes: descriptions of the parts of the state that could not be shown
+    notes: descriptions of the parts of the state that could not be checked
     archive: None if the volume has neither an archive nor quotas, or if they were not read
     """
 
@@ -158,7 +158,9 @@ class StatusReport:
 
     @property
     def severity(self) -> ProblemSeverity:
-        """The severity of the worst problem, or FINE if there is none."""
+        """The severity of the worst problem.  Without one, it is FINE only if everything was checked."""
+        if self.notes and not self.problems:
+            return ProblemSeverity.UNKNOWN
         return worst(problem.severity for problem in self.problems)
 
     def sum_of(self, group: str, name: str) -> int:
@@ -215,13 +217,27 @@ def judge(
         problems.append(Problem(ProblemSeverity.DEGRADED, f"{volume.damage}: run 'fsck.scoutfs DEVICES'"))
     if failure is not None:
         problems.append(failure)
-    if volume is not None and volume.quorum.members and all(mount.error or mount.is_offline for mount in mounts):
-        notes = (
-            *notes,
-            "whether the recorded members are still running and can fence: this requires a mount on this host",
-        )
+    notes = (*notes, *_unchecked(volume, mounts))
     problems.sort(key=lambda problem: -problem.severity.rank)
     return StatusReport(fsid, volume, mounts, leader, slots, space, fences, tuple(problems), notes)
+
+
+def _unchecked(volume: VolumeState | None, mounts: tuple[LocalNodeState, ...]) -> Iterator[str]:
+    """Yield the parts of the state that the local nodes have not provided, each with the reason."""
+    online = [mount for mount in mounts if not (mount.error or mount.is_offline)]
+    if not online and (volume is None or volume.quorum.members):
+        remedy = "run the command on a host that has the volume mounted, without norecovery"
+        yield f"whether the recorded members are running, and the archive and quotas: {remedy}"
+    for mount in online:
+        if not mount.metrics:
+            remedy = "if it runs the kernel module, run the command on a host with a user-space mount"
+            yield f"the commits and errors of {mount.directory}, which publishes no metrics: {remedy}"
+    served = [mount for mount in mounts if mount.is_served and "absent" in mount.cluster]
+    if served and all(mount.cluster["absent"] is None for mount in served):
+        reason = "the leader has not answered in time: repeat the command"
+        if any(mount.cluster.get("leader_is_module") for mount in served):
+            reason = "the leader runs the kernel module, which does not report them: see the kernel log of its host"
+        yield f"the nodes of other hosts: {reason}"
 
 
 def _leader(volume: VolumeState | None, mounts: tuple[LocalNodeState, ...]) -> LeaderStatus | None:
