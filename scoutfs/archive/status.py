@@ -154,7 +154,9 @@ def read_status(root: str, *others: str) -> ArchiveStatus | None:
         by_state = {state.name.lower(): totals.get(state) for state in ArchiveState if state}
         ancestry = Ancestry(volume)
         now = HostClock().now()
-        local = [_read_local(it) for it in (root, *others) if not os.statvfs(it).f_flag & os.ST_RDONLY]
+        # A read-only mount needs no service, but it has one if it is a bind mount of a writable node.
+        reports = {it: _read_local(it) for it in (root, *others)}
+        local = [found for it, found in reports.items() if found or not os.statvfs(it).f_flag & os.ST_RDONLY]
 
         def path(file: Description | None) -> str:
             text = os.path.join(root, os.fsdecode(ancestry.path(file))) if file else "(deleted)"

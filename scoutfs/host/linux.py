@@ -29,6 +29,10 @@ _M_ARENA_MAX = -8
 _CLONE_NEWNS = 0x20000
 _CLONE_NEWNET = 0x40000000
 _PUNCH_HOLE_KEEP_SIZE = 3
+_MNT_DETACH = 2
+
+MS_RECURSIVE_SLAVE = 1 << 19 | 1 << 14
+"""Flags of mount(2) after which no change below a mount propagates to other namespaces."""
 
 
 def pidfd_open(pid: int) -> int:
@@ -107,6 +111,11 @@ def unshare_mounts() -> None:
 def mount(source: str, directory: str, kind: str, flags: int, data: str) -> None:
     """Call mount(2)."""
     _call("mount", os.fsencode(source), os.fsencode(directory), os.fsencode(kind), int(flags), os.fsencode(data))
+
+
+def detach(directory: str) -> None:
+    """Unmount the topmost mount at a directory lazily; see umount2(2)."""
+    _call("umount2", os.fsencode(directory), _MNT_DETACH)
 
 
 def open_by_handle(mount: int, type: int, handle: bytes, flags: int) -> int:

@@ -75,10 +75,30 @@ def mount_of(path: str, table: list[MountEntry]) -> MountEntry | None:
     """Return the mount that contains the absolute path `path`, or None if there is none in `table`."""
     best: MountEntry | None = None
     for mount in table:
-        is_inside = path == mount.target or path.startswith(mount.target.rstrip("/") + "/")
-        if is_inside and (best is None or len(mount.target) >= len(best.target)):
+        if is_below(path, mount.target) and (best is None or len(mount.target) >= len(best.target)):
             best = mount
     return None if best is None else mounted_at(best.target, table)
+
+
+def cover_of(mount: MountEntry, table: list[MountEntry]) -> MountEntry | None:
+    """Return the outermost mount that hides the mount point of `mount`, or None if its path leads to it."""
+    by_id = {entry.mount_id: entry for entry in table}
+    way = {}  # {mount ID: the path that is looked up in that mount}, from `mount` up to the root
+    step: MountEntry | None = mount
+    path = mount.target
+    while step is not None and step.mount_id not in way:
+        way[step.mount_id] = path
+        path = step.target
+        step = by_id.get(step.parent_id)
+    # A mount on / hides nothing, because lookups begin below it.
+    others = (entry for entry in table if entry.parent_id in way and entry.mount_id not in way and entry.target != "/")
+    covers = (entry for entry in others if is_below(way[entry.parent_id], entry.target))
+    return min(covers, key=lambda entry: len(entry.target), default=None)
+
+
+def is_below(path: str, directory: str) -> bool:
+    """Return True if an absolute path is `directory` or lies below it."""
+    return f"{path}/".startswith(f"{directory.rstrip('/')}/")
 
 
 def recorded_options() -> dict[str, str]:

@@ -151,7 +151,7 @@ def _take_over(report: StatusReport, args: argparse.Namespace) -> None:
 def _send(mount: LocalNodeState, order: Order) -> None:
     control = Path(mount.directory, NAME)
     if not control.is_dir():
-        text = "this mount uses the kernel module: run the command on a host with a user-space mount"
+        text = "this mount is covered, or uses the kernel module: run the command on a host with a user-space mount"
         raise ScoutfsError(f"{mount.directory}: {text}", errno.EOPNOTSUPP)
     send_order(control, order, lambda text: print(f"scoutfs member: {text}", file=sys.stderr))
 

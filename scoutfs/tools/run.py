@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.host.linux import mount, unshare_mounts
+from scoutfs.host.linux import MS_RECURSIVE_SLAVE, mount, unshare_mounts
 from scoutfs.host.mount_table import mount_of, mount_table
 from scoutfs.host.paths import KERNEL_DIRECTORY, sysfs_directory, walked_once
 from scoutfs.tools.parser import CommandParser
@@ -36,7 +36,6 @@ examples:
 _MS_NOSUID_NODEV_NOEXEC = 14
 _MS_BIND = 1 << 12
 _MS_REC = 1 << 14
-_MS_SLAVE = 1 << 19
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -80,7 +79,7 @@ def _show_mounts() -> None:
         unshare_mounts()
         sysfs = mount_of(str(parent), mount_table())
         # Stop propagation to the host only for sysfs, so that anything the program mounts elsewhere still propagates.
-        mount("", "/" if sysfs is None else sysfs.target, "", _MS_SLAVE | _MS_REC, "")
+        mount("", "/" if sysfs is None else sysfs.target, "", MS_RECURSIVE_SLAVE, "")
         for directory in (sysfs_directory().parent, sysfs_directory()):
             directory.mkdir(mode=0o755, parents=True, exist_ok=True)
         if not KERNEL_DIRECTORY.exists():

@@ -8,6 +8,7 @@ import signal
 import socket
 import urllib.request
 from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -20,6 +21,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.host.isolated import NoAnswer
 from scoutfs.tools.cluster.storage import StorageFault, can_hang
 from tests.budget import only_soak
+from tests.mounted.archive.site import Site
 from tests.mounted.cluster import Cluster, Mount, Volume, wait_until
 from tests.mounted.hosts import Hosts
 
@@ -158,6 +160,43 @@ def test_the_state_of_a_cluster(
     assert (done.returncode, done.stdout.startswith("SCOUTFS WARNING - slot ")) == (1, True)
     cluster.umount_all(others)
     assert look(cluster, volume.device)[0] == 2
+
+
+def test_bind_mounts_and_covered_mount_points(cluster: Cluster) -> None:
+    site = Site(cluster)
+    root = site.root
+    (root / "directory").mkdir()
+    (root / "file").touch()
+
+    def seen(target: Path, *prefix: str) -> tuple[str, list[str], str]:
+        words = (*prefix, "scoutfs", "status", "--json", *PATIENT, str(target))
+        view = json.loads(cluster.run(*words, check=False).stdout)
+        return view["state"], list(errors(view)), "\n".join(view["notes"])
+
+    with ExitStack() as stack:
+
+        def mount(*words: object) -> None:
+            cluster.run("mount", "--make-private", *map(str, words))
+            stack.callback(cluster.run, "umount", "-il", str(words[-1]))
+
+        binds = {name: cluster.directory / f"bind{name}" for name in ("", "directory", "file", ".scoutfs")}
+        for name, target in binds.items():
+            target.touch() if name == "file" else target.mkdir()
+            mount("--bind", root / name, target)
+        for target in (root, *binds.values()):
+            assert seen(target) == ("fine", [str(root)], ""), target
+        without_capability = ("setpriv", "--bounding-set", "-sys_admin", "--inh-caps", "-sys_admin")
+        state, _, notes = seen(root, *without_capability)
+        assert (state, notes.startswith("archive and quotas"), "CAP_SYS_ADMIN" in notes) == ("unknown", True, True)
+
+        mount("-t", "tmpfs", "cover", root)
+        (root / "on top").touch()
+        assert seen(root) == ("fine", [str(binds[""])], "")
+        mount("-t", "tmpfs", "cover", binds[""])
+        assert seen(binds["directory"]) == ("fine", [str(root)], "")
+        assert (root / "on top").exists(), "the cover stays for all other programs"
+        state, _, notes = seen(root, *without_capability)
+        assert (state, "another mount covers it" in notes) == ("unknown", True)
 
 
 def root_attributes_read(mount: Mount) -> int:

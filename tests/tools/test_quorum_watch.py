@@ -75,7 +75,10 @@ def run(tmp_path: Path, mount: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     (directory / "f.e55dd1.r.aaaaaa").symlink_to(other)
     sources = {control.parent: "/dev/data" for control in controls.values()} | {other.parent: "/dev/other"}
     table = tmp_path / "mountinfo"
-    table.write_text("".join(f"40 28 0:50 / {at} rw - fuseblk.scoutfs {source} rw\n" for at, source in sources.items()))
+    mounts = enumerate(sources.items(), 40)
+    table.write_text(
+        "".join(f"{nr} 28 0:{nr} / {at} rw - fuseblk.scoutfs {source} rw\n" for nr, (at, source) in mounts)
+    )
     monkeypatch.setattr("scoutfs.host.mount_table.PATH", table)
     monkeypatch.setenv("SCOUTFS_RUN_DIR", str(directory))
     return directory

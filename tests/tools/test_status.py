@@ -18,9 +18,10 @@ from scoutfs.fencing.registration import Registration
 from scoutfs.format.faults import NodeFault, NodeFaultKind
 from scoutfs.format.message import MessageType
 from scoutfs.format.quorum import Event, SlotAddress
+from scoutfs.host.mount_table import mount_table
 from scoutfs.quorum.status import Exchange, QuorumStatus, Role
 from scoutfs.tools.quorum.live import FenceRequest, LiveNode
-from scoutfs.tools.status.mounts import LocalNodeState
+from scoutfs.tools.status.mounts import LocalNodeState, places
 from scoutfs.tools.status.output import fields, plugin_line, text
 from scoutfs.tools.status.report import Problem, ProblemSeverity, Thresholds, judge
 from scoutfs.tools.status.volume import VolumeState, read_volume
@@ -137,8 +138,9 @@ def add_dead_mount(host: Path, name: str, source: Path, options: str = "") -> st
     """Add a mount without a control directory to the mount table, and its options to the recorded ones."""
     directory = host / name
     directory.mkdir()
+    number = 40 + len((host / "mountinfo").read_text().splitlines())
     with (host / "mountinfo").open("a") as table:
-        table.write(f"40 28 0:50 / {directory} rw - fuseblk.scoutfs {source} rw\n")
+        table.write(f"{number} 28 0:{number} / {directory} rw - fuseblk.scoutfs {source} rw\n")
     if options:
         with (host / "utab").open("a") as recorded:
             recorded.write(f"SRC={source} TARGET={directory} ROOT=/ OPTS={options}\n")
@@ -187,6 +189,35 @@ def test_a_dead_mount_whose_device_hangs(status: Status, tmp_path: Path, monkeyp
     number, view = status("-t", "5", mount)
     assert (number, view["fsid"]) == (2, None), "a dead mount counts more than a missing answer"
     assert view["problems"][1]["text"].startswith(f"{tmp_path}/device: no response for ")
+
+
+def test_a_node_without_a_mount_point_is_not_overlooked(status: Status, busy: Path, tmp_path: Path) -> None:
+    registration = Registration.create(fsid=BUSY_FSID, rid=1, mount_point=str(tmp_path))
+    for target, expected in (([], 3), ([tmp_path], 2), ([busy], 3)):
+        number, view = status(*target)
+        assert (number, view["fsid"]) == (expected, f"{BUSY_FSID:016x}")
+        assert f"the node of {tmp_path} is running, but not mounted there" in json.dumps(view)
+    registration.release(clean=False)
+    assert status(busy)[1]["notes"][1:] == []
+
+
+@pytest.mark.parametrize(
+    ("mounts", "directory", "is_covered"),
+    [
+        (["2 1 0:9 / /a/v", "3 1 0:9 / /b", "4 1 0:9 /d /c", "5 1 0:9 /.scoutfs /0"], "/a/v", False),
+        (["2 1 0:9 / /a/v", "3 2 0:1 / /a/v/d", "4 1 0:1 / /a/very", "5 1 0:1 / /"], "/a/v", False),
+        (["2 1 0:9 / /a/v", "3 1 0:9 / /b", "4 2 0:1 / /a/v"], "/b", False),
+        (["2 1 0:9 / /a/v", "3 1 0:9 / /b", "4 1 0:1 / /a"], "/b", False),
+        (["2 1 0:9 / /a/v", "3 2 0:9 /d /a/v"], "/a/v", True),
+        (["2 1 0:1 / /a", "3 2 0:9 / /a/v", "4 2 0:2 / /a"], "/a/v", True),
+        (["2 1 0:1 / /a", "3 2 0:2 / /a", "4 3 0:9 / /a/v"], "/a/v", False),
+        (["2 1 0:9 /d /a", "3 1 0:9 /.scoutfs /b"], "/b", False),
+    ],
+)
+def test_a_node_is_read_through_its_best_mount(mounts: list[str], directory: str, is_covered: bool) -> None:
+    lines = [f"{line} rw - {'fuse.scoutfs' if '0:9' in line else 'tmpfs'} x rw" for line in ("1 1 0:3 / /", *mounts)]
+    [place] = places(mount_table("\n".join(lines)), [], {}, {})
+    assert (place.directory, place.is_covered) == (directory, is_covered)
 
 
 def test_without_mounts(status: Status, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -501,4 +532,4 @@ def test_a_cluster_that_cannot_survive_the_loss_of_one_host_is_degraded(
     volume = VolumeState("meta", view, frozenset(), replace(trees, clients=recorded))
     report = judge(view.fsid, volume, (), Thresholds())
     assert [each.text.partition(", so the other hosts")[0] for each in report.problems] == [problem] * bool(problem)
-    assert report.severity is (ProblemSeverity.DEGRADED if problem else ProblemSeverity.FINE)
+    assert report.severity is (ProblemSeverity.DEGRADED if problem else ProblemSeverity.UNKNOWN)

@@ -26,8 +26,8 @@ Print ScoutFS metrics for Prometheus: requests by kind with their latencies, com
 the space of both devices, errors, missing members.
 
 DIR is a mount point on this host: the command covers all mounts of its volume here.  Without an argument, it covers all
-mounts of this host.  Run it as root: other users can read neither the devices nor the archive, so their scoutfs_status is
-never 0.
+mounts of this host.  Run it as root: other users can read neither the devices nor the archive, so their
+scoutfs_status is never 0.
 """
 _EPILOG = """\
 The command needs the Python package prometheus_client, which `make install` and the packages include.

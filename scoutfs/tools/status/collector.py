@@ -18,10 +18,18 @@ from typing import Any, Protocol
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.host.isolated import Isolated, NoAnswer
-from scoutfs.host.mount_table import mount_table, recorded_options
+from scoutfs.host.mount_table import is_below, mount_table, recorded_options
 from scoutfs.host.paths import KERNEL_DIRECTORY, absolute, run_directory
 from scoutfs.tools.quorum.control import control_directory, control_path, kernel_controls, mounts_of
-from scoutfs.tools.status.mounts import LocalNodeState, Place, places, read_quorum_state, read_state, registered
+from scoutfs.tools.status.mounts import (
+    LocalNodeState,
+    Place,
+    at_place,
+    places,
+    read_quorum_state,
+    read_state,
+    registered,
+)
 from scoutfs.tools.status.volume import VolumeState, identify, read_quorum, read_volume
 
 _FIRST_SHARE = 0.6
@@ -135,7 +143,7 @@ class StateCollector:
         """Return the mount that `target` names, or None to treat it as a device.  Raises NotMounted and NoAnswer."""
         path = absolute(target)
         place = _containing(mounted, path)
-        if place is not None and path == place.directory:
+        if place is not None and path in _roots(place):
             return place
         # Below a mount point there may be a directory of that volume, or the image file of another one.
         if place is not None and self._may_guess:
@@ -224,7 +232,7 @@ class StateCollector:
 
     def _read_mounts(self, chosen: list[Place], deadline: float) -> list[LocalNodeState]:
         function = read_quorum_state if self._quorum_only else read_state
-        reads = [self._start_read(place.directory, function, place.control, place.directory) for place in chosen]
+        reads = [self._start_read(it.directory, at_place, it, function, it.control, it.directory) for it in chosen]
         return [_mount_result(place, read, deadline) for place, read in zip(chosen, reads, strict=True)]
 
     def _start_device_read(self, path: str) -> Read:
@@ -236,9 +244,22 @@ def _mounts_of_this_host() -> list[Place]:
 
 
 def _containing(mounted: Iterable[Place], path: str) -> Place | None:
-    """Return the mount that contains an absolute path, without accessing the path."""
-    inside = [place for place in mounted if f"{path}/".startswith(f"{place.directory.rstrip('/')}/")]
-    return max(inside, key=lambda place: len(place.directory), default=None)
+    """Return the node whose mount contains an absolute path, without accessing the path.
+
+    A covered mount counts only if the path is its mount point, and no other node is mounted on top.
+    """
+    inside = [
+        ((len(entry.target), entry not in place.covered), place)
+        for place in mounted
+        for entry in place.entries
+        if path == entry.target or (entry not in place.covered and is_below(path, entry.target))
+    ]
+    return max(inside, key=lambda each: each[0])[1] if inside else None
+
+
+def _roots(place: Place) -> list[str]:
+    """Return the mount points of a node's root directory.  Any other may be a bind mount of an image file."""
+    return [entry.target for entry in place.entries if entry.root == "/"]
 
 
 def _candidates(fsid: int | None, device: str, mounted: list[Place], earlier: Sequence[Place] = ()) -> list[Place]:
@@ -315,5 +336,6 @@ def _mount_result(place: Place, read: Read, deadline: float) -> LocalNodeState:
         return LocalNodeState(place.directory, text, is_offline=place.is_offline, is_late=True)
     except ScoutfsError as error:
         text = f"{place.directory}: {str(error).removeprefix(f'{place.control}: ')}"
-        return LocalNodeState(place.directory, text, is_offline=place.is_offline)
+        is_out_of_reach = error.errno in (errno.EXDEV, errno.EACCES, errno.EPERM)
+        return LocalNodeState(place.directory, text, is_offline=place.is_offline, is_out_of_reach=is_out_of_reach)
     return state

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import errno
+import shlex
 import time
 from dataclasses import replace
 
 from scoutfs.archive.status import read_status
 from scoutfs.errors import ScoutfsError
+from scoutfs.fencing.registration import HostIdentity, live_mounts
 from scoutfs.host.isolated import Isolated, NoAnswer
+from scoutfs.host.paths import absolute, mounts_directory
 from scoutfs.tools.status.collector import CollectedVolume, NotMounted, StateCollector
+from scoutfs.tools.status.mounts import at_place
 from scoutfs.tools.status.report import Problem, ProblemSeverity, StatusReport, Thresholds, judge, unreachable
 
 _ARCHIVE_TIMEOUT = 3.0
@@ -29,7 +33,8 @@ def read_reports(
 
     timeout: seconds for all reads together
     may_guess: see `StateCollector`
-    with_archive: also read the state of the archive and the quotas, which waits for the server
+    with_archive: also read the state of the archive and the quotas, which waits for the server, and look for nodes
+        that have lost their mount point
 
     Raises ScoutfsError if the target is not a usable device, or if there is no target and nothing is mounted.
     """
@@ -38,10 +43,17 @@ def read_reports(
         volumes = StateCollector(may_guess=may_guess).collect(target, timeout)
     except NoAnswer as error:
         return [unreachable(str(error), ProblemSeverity.UNKNOWN)]
-    except NotMounted as error:
-        return [unreachable(str(error), ProblemSeverity.DOWN)]
+    except ScoutfsError as error:
+        if with_archive and (detached := _with_detached([], [], target)):
+            return detached
+        if isinstance(error, NotMounted):
+            return [unreachable(str(error), ProblemSeverity.DOWN)]
+        raise
     reports = [_report(collected, thresholds) for collected in volumes]
-    return [_with_archive(report, deadline) for report in reports] if with_archive else reports
+    if not with_archive:
+        return reports
+    reports = [_with_archive(report, it, deadline) for report, it in zip(reports, volumes, strict=True)]
+    return _with_detached(reports, volumes, target)
 
 
 def _report(collected: CollectedVolume, thresholds: Thresholds) -> StatusReport:
@@ -56,18 +68,50 @@ def _report(collected: CollectedVolume, thresholds: Thresholds) -> StatusReport:
     elif error is not None:
         severity = ProblemSeverity.UNKNOWN if isinstance(error, NoAnswer) else ProblemSeverity.DEGRADED
         failure = Problem(severity, str(error))
-    return judge(collected.fsid, collected.volume, collected.mounts, thresholds, failure=failure, notes=notes)
+    notes += tuple(f"the node at {mount.error}" for mount in collected.mounts if mount.is_out_of_reach)
+    mounts = tuple(mount for mount in collected.mounts if not mount.is_out_of_reach)
+    return judge(collected.fsid, collected.volume, mounts, thresholds, failure=failure, notes=notes)
 
 
-def _with_archive(report: StatusReport, deadline: float) -> StatusReport:
+def _with_detached(
+    reports: list[StatusReport], volumes: list[CollectedVolume], target: str | None
+) -> list[StatusReport]:
+    """Add the running nodes that this host has registered, but that are not in the mount table."""
+    rids = {mount.view.rid for collected in volumes for mount in collected.mounts if mount.view}
+    directories = {entry.target for collected in volumes for place in collected.places for entry in place.entries}
+    for record in live_mounts(mounts_directory(), HostIdentity.current().boot_id):
+        if record.rid in rids or record.mount_point in directories or not record.mount_point:
+            continue
+        text = (
+            f"the node of {record.mount_point} is running, but not mounted there: run the command in its mount"
+            f" namespace; if it was detached, 'umount.scoutfs {shlex.quote(record.mount_point)}' says what it waits for"
+        )
+        if any(report.fsid == record.fsid for report in reports):
+            reports = [replace(it, notes=(*it.notes, text)) if it.fsid == record.fsid else it for it in reports]
+        elif target is None or absolute(target) == record.mount_point:
+            severity = (
+                ProblemSeverity.UNKNOWN if target is None else ProblemSeverity.DOWN
+            )  # no program can use it there
+            reports = [*reports, replace(unreachable(text, severity), fsid=record.fsid)]
+    return reports
+
+
+def _with_archive(report: StatusReport, collected: CollectedVolume, deadline: float) -> StatusReport:
     """Add the state of the archive and the quotas, which only root can read, and only through a working mount."""
-    roots = [mount.directory for mount in report.mounts if mount.metrics and mount.is_usable and not mount.is_offline]
-    if not roots:
+    pairs = zip(collected.places, collected.mounts, strict=True)
+    working = [place for place, mount in pairs if mount.metrics and mount.is_usable and not mount.is_offline]
+    if not working:
         return report  # each mount has a problem, or is listed as unchecked
+    roots = sorted((place for place in working if place.has_root), key=lambda place: place.is_covered)
+    if not roots:
+        note = "archive and quotas: run the command where the root directory of the volume is mounted"
+        return replace(report, notes=(*report.notes, note))
+    first = roots[0]
+    others = [place.directory for place in roots[1:] if not place.is_covered]
     if report.problems:
         deadline = min(deadline, time.monotonic() + _ARCHIVE_TIMEOUT)
     try:
-        archive = Isolated(roots[0], read_status, *roots).result(deadline)
+        archive = Isolated(first.directory, at_place, first, read_status, first.directory, *others).result(deadline)
     except ScoutfsError as error:
         remedy = ": run the command as root, with CAP_SYS_ADMIN" if error.errno in _DENIED else ""
         return replace(report, notes=(*report.notes, f"archive and quotas: {error}{remedy}"))

@@ -3,31 +3,39 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
 import os
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
+from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import HostIdentity, NodeRecord
-from scoutfs.host.mount_table import MountEntry, metadata_path
-from scoutfs.host.paths import mounts_directory
+from scoutfs.host import linux
+from scoutfs.host.mount_table import MountEntry, cover_of, metadata_path, mount_table
+from scoutfs.host.paths import KERNEL_DIRECTORY, mounts_directory
 from scoutfs.tools.quorum.control import NAME, optional_text, read_mount, reading
 from scoutfs.tools.quorum.live import LiveNode
+
+_Result = TypeVar("_Result")
 
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """A local mount, described only by facts that are available without sending it a request, which might hang.
+    """A local node, described only by facts that are available without sending it a request, which might hang.
 
+    directory: the mount point through which it is read
     control: its control directory
     fsid: the ID of its volume, or None if unknown
     source: the device that was mounted (the data device of a two-device volume), or "" if unknown
     metadata: the path of the metadata device, or "" if unknown
     is_offline: True if the mount is known to read the devices without joining a cluster
     is_named: True if the mount is not in the mount table, and is known only because the command line names it
+    entries: all its mounts, bind mounts included, beginning with that at `directory`
+    covered: those of `entries` that other mounts hide
     """
 
     directory: str
@@ -37,6 +45,18 @@ class Place:
     metadata: str = ""
     is_offline: bool = False
     is_named: bool = False
+    entries: tuple[MountEntry, ...] = ()
+    covered: tuple[MountEntry, ...] = ()
+
+    @property
+    def has_root(self) -> bool:
+        """True if `directory` is the root directory of a user-space mount."""
+        return self.control == Path(self.directory, NAME) and all(entry.root == "/" for entry in self.entries[:1])
+
+    @property
+    def is_covered(self) -> bool:
+        """True if another mount hides the control directory."""
+        return any(entry.is_scoutfs and entry in self.covered for entry in self.entries[:1])
 
     def shares_volume(self, other: Place) -> bool:
         """Return True if both mounts are known to belong to the same volume."""
@@ -47,7 +67,7 @@ class Place:
 
 @dataclass(frozen=True, slots=True)
 class LocalNodeState:
-    """The state of a local node.  If it does not respond, only `directory`, `error`, `is_offline`, `is_late` are set.
+    """The state of a local node.  If it does not respond, only `directory`, `error` and the flags are set.
 
     is_connected: False if it has no server; always True for the kernel module, which does not publish this
     server: the server's address and port, or "" if unknown
@@ -60,6 +80,7 @@ class LocalNodeState:
     key_ids: the IDs of the node's shared keys
     read_at: when the state was read, in seconds since the epoch
     is_late: True if the only error is a timeout, which can also be caused by a busy host
+    is_out_of_reach: True if the error says nothing about the node, but only that this process cannot get to it
     """
 
     directory: str
@@ -76,6 +97,7 @@ class LocalNodeState:
     read_at: float = 0.0
     key_ids: tuple[str, ...] = ()
     is_late: bool = False
+    is_out_of_reach: bool = False
 
     @property
     def is_usable(self) -> bool:
@@ -114,44 +136,68 @@ class LocalNodeState:
 
 
 def places(
-    table: Iterable[MountEntry],
+    table: list[MountEntry],
     records: Iterable[NodeRecord],
     kernel_controls: Mapping[str, Path],
     options: Mapping[str, str],
 ) -> list[Place]:
-    """Return the ScoutFS mounts in a mount table, sorted by directory, omitting bind mounts of subdirectories.
+    """Return the nodes in a mount table, sorted by directory.  A node is listed once, however often it is mounted.
 
     records: this host's registrations of its nodes
     kernel_controls: the kernel module's control directories, by the "MAJOR:MINOR" of their data devices
     options: recorded mount options by directory, which supply the devices of mounts that are not registered here
     """
     known = {record.mount_point: record for record in records}
-    found = {}
+    nodes: dict[str, list[MountEntry]] = {}
     for entry in table:
-        if entry.root != "/":
-            continue
-        if entry.type == "scoutfs" and entry.device in kernel_controls:
-            metadata = metadata_path(entry.options)
-            found[entry.target] = Place(entry.target, kernel_controls[entry.device], None, entry.source, metadata)
-        elif entry.is_scoutfs:
-            record = known.get(entry.target)
-            recorded = options.get(entry.target, "")
-            if record is None or entry.source not in record.devices:
-                # The mount is not registered here, or the record is left over from an earlier mount of another volume.
-                fsid = None
-                metadata = metadata_path(recorded)
-            else:
-                fsid = record.fsid
-                metadata = record.devices[0]
-            found[entry.target] = Place(
-                entry.target,
-                Path(entry.target, NAME),
-                fsid,
-                entry.source,
-                metadata,
+        if entry.is_scoutfs or entry.type == "scoutfs":
+            nodes.setdefault(entry.device, []).append(entry)
+    found = []
+    for device, entries in nodes.items():
+        covered = tuple(entry for entry in entries if cover_of(entry, table))
+        entries.sort(key=lambda entry: (entry.root != "/", entry.root != f"/{NAME}", entry in covered))
+        first = entries[0]
+        if first.is_scoutfs:
+            control = Path(first.target) if first.root == f"/{NAME}" else Path(first.target, NAME)
+            recorded = next(filter(None, (options.get(entry.target) for entry in entries)), "")
+        else:
+            control = kernel_controls.get(device, KERNEL_DIRECTORY)
+            recorded = first.options
+        # A record with other devices is left over from an earlier mount of another volume.
+        candidates = (known.get(entry.target) for entry in entries if entry.is_scoutfs)
+        record = next((record for record in candidates if record and first.source in record.devices), None)
+        found.append(
+            Place(
+                first.target,
+                control,
+                record.fsid if record else None,
+                first.source,
+                record.devices[0] if record else metadata_path(recorded),
                 is_offline="norecovery" in recorded.split(","),
+                entries=tuple(entries),
+                covered=covered,
             )
-    return [place for _, place in sorted(found.items())]
+        )
+    return sorted(found, key=lambda place: place.directory)
+
+
+def at_place(place: Place, function: Callable[..., _Result], *arguments: Any) -> _Result:
+    """Call a function that reads a node through `place.directory`.  Raises ScoutfsError (EXDEV) if no path leads there.
+
+    To get below other mounts, the calling thread moves to a mount namespace of its own, so it must not be used again.
+    """
+    if place.control == KERNEL_DIRECTORY:
+        raise ScoutfsError(f"{KERNEL_DIRECTORY} does not show it: run the command on the host itself", errno.EXDEV)
+    if place.control == Path(place.directory, NAME) and not place.has_root:
+        text = "only a part of the volume is mounted here: run the command where its root directory is mounted"
+        raise ScoutfsError(text, errno.EXDEV)
+    if place.is_covered:
+        try:
+            _uncover(place.entries[0])
+        except OSError as error:
+            text = f"another mount covers it ({error.strerror}): unmount that, or run the command with CAP_SYS_ADMIN"
+            raise ScoutfsError(text, errno.EXDEV) from error
+    return function(*arguments)
 
 
 def registered() -> list[NodeRecord]:
@@ -179,6 +225,19 @@ def read_quorum_state(control: Path, directory: str) -> LocalNodeState:
     view = read_mount(control, directory)
     with reading(control) as opened:
         return LocalNodeState(directory, view=view, metadata=_metadata_device(opened))
+
+
+def _uncover(mount: MountEntry) -> None:
+    """Detach all that hides a mount, in a new mount namespace from which nothing propagates.  Raises OSError."""
+    linux.unshare_mounts()
+    linux.mount("", "/", "", linux.MS_RECURSIVE_SLAVE, "")
+    while True:
+        table = mount_table(os.fsdecode(Path("/proc/thread-self/mountinfo").read_bytes()))
+        copies = [it for it in table if (it.device, it.root, it.target) == (mount.device, mount.root, mount.target)]
+        cover = cover_of(copies[-1], table) if copies else None
+        if cover is None:
+            return
+        linux.detach(cover.target)
 
 
 def _metadata_device(control: Path) -> str:
