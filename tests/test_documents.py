@@ -10,6 +10,7 @@ from pathlib import Path
 
 from scoutfs.cli import COMMANDS
 from scoutfs.counters import COUNTER_NAMES
+from scoutfs.keys.files import KEY_FILE
 from tests.hosts.cluster import GuideSteps, install_blocks
 
 ROOT = Path(__file__).parents[1]
@@ -30,7 +31,17 @@ def _rows(text: str) -> list[list[str]]:
 def test_the_readme_sets_up_hosts_with_the_commands_that_test_hosts_runs() -> None:
     steps = GuideSteps.read()
     commands = "\n".join(install_blocks(README))
-    assert commands.startswith("\n".join((steps.package, steps.check, steps.mkfs, steps.fstab, steps.mount, "")))
+    assert commands.startswith(
+        "\n".join((steps.package, steps.check, steps.mkfs, steps.key, steps.fstab, steps.mount, ""))
+    )
+
+
+def test_the_fstab_lines_use_the_key_that_the_readme_creates() -> None:
+    [(_, path)] = _found(r"^    scoutfs key new (\S+)", [ROOT / "README.md"])
+    assert path == KEY_FILE
+    lines = _found(r"^    /dev/\S+ +\S+ +scoutfs +(\S+) +0 0$", DOCUMENTS)
+    assert len(lines) > 2
+    assert [name for name, options in lines if f"key_file={path}" not in options.split(",")] == []
 
 
 def test_documents_name_no_commits() -> None:

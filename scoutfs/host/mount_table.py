@@ -113,7 +113,12 @@ def recorded_options() -> dict[str, str]:
 
 def metadata_path(options: str) -> str:
     """Return the value of `metadev_path` in a string of mount options, or an empty string if it is absent."""
-    found = re.search(r'(?:^|,)metadev_path=(?:"([^"]*)"|([^,]*))', options)
+    return path_option(options, "metadev_path")
+
+
+def path_option(options: str, name: str) -> str:
+    """Return the path that the option `name` has in a string of mount options, or an empty string if it is absent."""
+    found = re.search(rf'(?:^|,){name}=(?:"([^"]*)"|([^,]*))', options)
     return "" if found is None else unescaped(found[1] or found[2] or "")
 
 

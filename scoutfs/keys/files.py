@@ -13,6 +13,24 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.host.paths import sync_directory
 from scoutfs.keys.ring import TEXT_MAX, KeyRefused, KeyRing, SharedKey
 
+KEY_FILE = "/etc/scoutfs/key"
+"""The usual place of a host's key.  No mount uses it unasked, because the other hosts may not have it yet."""
+
+
+def has_usual_key() -> bool:
+    """Return True if this host has a `KEY_FILE`, even one that cannot be used as it is."""
+    return os.path.lexists(KEY_FILE)
+
+
+def unused_key_text(*, has_kernel_hosts: bool) -> str:
+    """Return why a node without keys does not use this host's `KEY_FILE`, and what to do about it."""
+    text = f"{KEY_FILE} is not used, so cluster traffic is unauthenticated"
+    if has_kernel_hosts:
+        reason = "the volume is shared with the kernel module, which cannot use a key"
+        return f"{text}: {reason}: use a firewall, and rename the file"
+    remedy = f"copy it to all hosts, add key_file={KEY_FILE} there, unmount on all of them, and only then mount again"
+    return f"{text}: the option key_file is missing: {remedy}; if the key is for another volume, rename the file"
+
 
 def read_key_file(path: str) -> KeyRing:
     """Read a key file, which must be accessible only to root or this user.  Raises KeyRefused."""

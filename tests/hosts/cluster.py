@@ -25,6 +25,8 @@ GUIDE = README.parent / "docs/how-to/iscsi-cluster.md"
 LUN = "/dev/disk/by-id/LUN"
 """Placeholder for the shared device in both pages."""
 
+KEY = "/etc/scoutfs/key"
+
 _WWNS = tuple(f"6001405{lun:08}{0:017}" for lun in range(3))
 """Names that the target derives from the serial numbers of the devices."""
 
@@ -64,6 +66,7 @@ class GuideSteps(NamedTuple):
     package: str
     check: str
     mkfs: str
+    key: str
     fstab: str
     mount: str
     multipath_conf: str
@@ -171,7 +174,7 @@ class Cluster:
 
     def mount_command(self, options: str, directory: str) -> str:
         """Return a command that mounts the volume without fstab."""
-        return f"mount -t scoutfs -o {options}{self._metadata_option()} {self.data} {directory}"
+        return f"mount -t scoutfs -o {options},key_file={KEY}{self._metadata_option()} {self.data} {directory}"
 
     def connect_storage(self, layout: Layout) -> None:
         """Start all guests with new disks, and log in to the target as in the guide."""
@@ -208,6 +211,11 @@ class Cluster:
         check = steps.check.replace(LUN, " ".join(self.devices))
         for output in on_all(self.hosts[:2], lambda host: host.run(check)):
             assert output.splitlines()[-1].startswith("Fencing by reservations works")
+        # The guests have no ssh, so the last line is done from outside.
+        create, _, _ = steps.key.rpartition("\n")
+        key = self.hosts[0].run(f"({create}) >/dev/null; cat {KEY}")
+        copy = f"mkdir -p /etc/scoutfs; (umask 077; echo '{key}' >{KEY})"
+        on_all(self.hosts[1:], lambda host: host.run(copy))
         fstab = steps.fstab.replace(LUN, self.data).replace(" 0 0", f"{self._metadata_option()} 0 0")
         self.create_volume(steps.mkfs.replace(LUN, " ".join(self.devices)), fstab, steps.mount)
         self.layout = layout

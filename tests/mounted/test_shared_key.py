@@ -279,3 +279,39 @@ def test_nodes_with_and_without_a_key_stay_apart(cluster: Cluster):
     early.kill()
     wait_until(early.processes_gone, "the end of the client")
     cluster.mount(volume, 0, "wait=20", *FAST).umount()
+
+
+def test_a_key_that_is_not_used_is_reported(cluster: Cluster) -> None:
+    path = cluster.directory / "key"
+    cluster.constants["scoutfs.keys.files.KEY_FILE"] = str(path)
+    volume = cluster.volume(1)
+
+    def problems(mount: Mount) -> str:
+        done = cluster.run("scoutfs", "status", "--check", *STATUS_TIMEOUT, str(mount.directory), check=False)
+        return done.stdout if done.returncode else ""
+
+    member = cluster.mount(volume, 0, "wait=60")
+    assert (member.started.stderr, problems(member)) == ("", "")
+    # A host that has the key still joins a cluster without one, as after an upgrade.
+    cluster.run("scoutfs", "key", "new", str(path))
+    path.chmod(0o644)
+    unused = f"{path} is not used, so cluster traffic is unauthenticated: the "
+    reader = cluster.mount(volume, None, "ro", "wait=60")
+    assert f"warning: {unused}option key_file is missing" in reader.started.stderr
+    assert problems(member).startswith(f"SCOUTFS WARNING - {unused}option key_file is missing")
+    cluster.umount_all([reader, member])
+
+    cluster.run("scoutfs", "change-kernel-hosts", "yes", volume.metadev or volume.device)
+    member = cluster.mount(volume, 0, "wait=60")
+    for shown in (member.started.stderr, problems(member)):
+        assert f"{unused}volume is shared with the kernel module" in shown
+    member.umount()
+    cluster.run("scoutfs", "change-kernel-hosts", "no", volume.metadev or volume.device)
+
+    path.chmod(0o600)
+    member = cluster.mount(volume, 0, f"key_file={path}", "wait=60")
+    assert (member.started.stderr, problems(member)) == ("", "")
+    cluster.run("scoutfs", "key", "add", str(path))
+    assert f"the keys in {path} have changed" in problems(member)
+    assert cluster.try_mount(volume.device, f"remount,key_file={path}", member.directory.name).returncode == 0
+    assert problems(member) == ""

@@ -15,8 +15,11 @@ from typing import Any, TypeVar
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import HostIdentity, NodeRecord
 from scoutfs.host import linux
-from scoutfs.host.mount_table import MountEntry, cover_of, metadata_path, mount_table
+from scoutfs.host.mount_table import MountEntry, cover_of, metadata_path, mount_table, path_option
 from scoutfs.host.paths import KERNEL_DIRECTORY, mounts_directory
+from scoutfs.keys.files import has_usual_key, read_key_file
+from scoutfs.keys.ring import KeyRefused
+from scoutfs.tools.json_output import json_id
 from scoutfs.tools.quorum.control import NAME, optional_text, read_mount, reading
 from scoutfs.tools.quorum.live import LiveNode
 
@@ -78,6 +81,8 @@ class LocalNodeState:
     requests: one line per blocked request; empty if this user may not read them
     metrics: the contents of `.scoutfs/metrics`, or empty if the node has none
     key_ids: the IDs of the node's shared keys
+    lacks_usual_key: True if it has no keys, although its host has one in the usual place
+    changed_key_file: its key file if that has other keys than the node; otherwise ""
     read_at: when the state was read, in seconds since the epoch
     is_late: True if the only error is a timeout, which can also be caused by a busy host
     is_out_of_reach: True if the error says nothing about the node, but only that this process cannot get to it
@@ -96,6 +101,8 @@ class LocalNodeState:
     metrics: dict[str, Any] = field(default_factory=dict)
     read_at: float = 0.0
     key_ids: tuple[str, ...] = ()
+    lacks_usual_key: bool = False
+    changed_key_file: str = ""
     is_late: bool = False
     is_out_of_reach: bool = False
 
@@ -255,6 +262,10 @@ def _state(control: Path, directory: str, view: LiveNode) -> LocalNodeState:
     metrics = {}
     with contextlib.suppress(ValueError):
         metrics = json.loads(optional_text(control / "metrics") or "{}")
+    options = optional_text(control / "options").strip()
+    is_offline = "norecovery" in options.split(",")
+    key_ids = tuple(optional_text(control / "key_ids").split())
+    key_file = path_option(options, "key_file")
     return LocalNodeState(
         directory,
         view=view,
@@ -262,10 +273,19 @@ def _state(control: Path, directory: str, view: LiveNode) -> LocalNodeState:
         server=server.removeprefix("server ").removeprefix("none"),
         term=int(term.removeprefix("term ").strip() or 0),
         waiting=optional_text(control / "waiting").strip(),
-        is_offline="norecovery" in optional_text(control / "options").strip().split(","),
+        is_offline=is_offline,
         metadata=_metadata_device(control),
         requests=tuple(requests.splitlines()),
         metrics=metrics if isinstance(metrics, dict) else {},
         read_at=time.time(),
-        key_ids=tuple(optional_text(control / "key_ids").split()),
+        key_ids=key_ids,
+        lacks_usual_key=not is_offline and not key_ids and has_usual_key(),
+        changed_key_file=key_file if key_ids and _has_other_keys(key_file, key_ids) else "",
     )
+
+
+def _has_other_keys(path: str, ids: tuple[str, ...]) -> bool:
+    try:
+        return {json_id(id) for id in read_key_file(path).ids} != set(ids)
+    except KeyRefused:
+        return False  # the node keeps its keys in memory, and a container need not see the file

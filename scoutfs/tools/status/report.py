@@ -12,6 +12,7 @@ from scoutfs.archive.status import ArchiveStatus
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE
 from scoutfs.format.faults import NodeFaultKind
 from scoutfs.format.quorum import SlotAddress
+from scoutfs.keys.files import unused_key_text
 from scoutfs.quorum.overview import SlotState, SlotView
 from scoutfs.tools.quorum.live import FenceRequest
 from scoutfs.tools.status.faults import reported_fences, stall_descriptions
@@ -208,6 +209,7 @@ def judge(
         *_problems_of_redundancy(volume),
         *_problems_of_mounts(mounts),
         *_problems_of_nodes(mounts),
+        *_problems_of_keys(volume, mounts),
         *_problems_of_space(space, mounts, thresholds),
         *_problems_of_fencing(fences),
         *_problems_of_replays(volume, mounts),
@@ -390,6 +392,20 @@ def _problems_of_nodes(mounts: tuple[LocalNodeState, ...]) -> Iterator[Problem]:
             and fence.seconds < RECENT_FENCE
         ):
             text = f"the client at {fence.address} was fenced, and has not rejoined: see the log of its host"
+            yield Problem(ProblemSeverity.DEGRADED, text)
+
+
+def _problems_of_keys(volume: VolumeState | None, mounts: tuple[LocalNodeState, ...]) -> Iterator[Problem]:
+    """Yield a problem for each key file on this host that a node does not use."""
+    if any(mount.lacks_usual_key for mount in mounts):
+        has_kernel_hosts = volume is not None and volume.has_kernel_hosts
+        yield Problem(ProblemSeverity.DEGRADED, unused_key_text(has_kernel_hosts=has_kernel_hosts))
+    for mount in mounts:
+        if path := mount.changed_key_file:
+            command = shlex.join(["mount", "-o", f"remount,key_file={path}", mount.directory])
+            text = (
+                f"{mount.directory}: the keys in {path} have changed: copy it to all hosts, and run on each: {command}"
+            )
             yield Problem(ProblemSeverity.DEGRADED, text)
 
 

@@ -45,7 +45,7 @@ class VolumeState:
 
     dead: the rids of recorded members on this host whose processes are known to have exited
     trees: None if they were not read; if that is because of an error, `damage` describes it
-    has_intent_log: see `SuperBlock`; False if only the quorum was read
+    has_intent_log, has_kernel_hosts: see `SuperBlock`; False if only the quorum was read
     """
 
     path: str
@@ -54,6 +54,7 @@ class VolumeState:
     trees: Trees | None
     damage: str = ""
     has_intent_log: bool = False
+    has_kernel_hosts: bool = False
 
 
 def identify(path: str) -> tuple[int, bool]:
@@ -82,7 +83,7 @@ def read_volume(path: str) -> VolumeState:
     """
     with Device.open(path) as device:
         quorum = read_overview(device)
-        has_intent_log = read_super_block(device).has_intent_log
+        super_block = read_super_block(device)
         trees = None
         damage = ""
         try:
@@ -94,7 +95,7 @@ def read_volume(path: str) -> VolumeState:
     if quorum.server is not None:
         recorded.add(quorum.server.rid)
     dead = frozenset(rid for rid in recorded if fencer.look(rid).dead)
-    return VolumeState(path, quorum, dead, trees, damage, has_intent_log)
+    return VolumeState(path, quorum, dead, trees, damage, super_block.has_intent_log, super_block.has_kernel_hosts)
 
 
 def _read_trees(device: Device) -> Trees:
