@@ -13,10 +13,12 @@ from itertools import islice
 from typing import NamedTuple
 
 from scoutfs.api import Description, ScoutfsError
-from scoutfs.archive import conflicts, marks, new_inodes
+from scoutfs.archive import access, conflicts, marks, new_inodes
+from scoutfs.archive.access import ACCESS_ACL, Barriers, InodeAccess
 from scoutfs.archive.conflicts import OTHER_CONTENTS
 from scoutfs.archive.history import CatalogFile, Names, TreeEntry, may_hold_files_of
 from scoutfs.archive.packs import CopyRecord
+from scoutfs.archive.past import CatalogPast
 from scoutfs.archive.rows import CatalogRow
 from scoutfs.archive.targets import Target, TargetError
 from scoutfs.archive.volume import ArchivedVolume
@@ -25,6 +27,14 @@ Report = Callable[[Names, str], None]
 """Callback that receives each path and its problem ("" if none).  Paths over PATH_MAX are shortened with `...`."""
 
 EARLIER_VERSION = "restored from an earlier version"
+NO_ATTRIBUTES = (
+    "restored from an earlier version, whose owner and mode the catalog no longer has: it belongs to root;"
+    " check its contents, then use chown and chmod"
+)
+OWNER_ONLY = (
+    "only its owner has access, because more users can reach it than could when it had these contents;"
+    " check them, then use chmod"
+)
 NO_COPY = "not restored: it had no copy"
 EXISTS = "not restored: a file has this name; move that away, or use --to"
 FOREIGN_DIRECTORY = (
@@ -74,6 +84,7 @@ class _Level(NamedTuple):
 
     path_size: length of its path in bytes
     rule: pin or skip rule in effect there
+    barriers: those of its path, once the restore has ended
     is_unfinished: True if its archived attributes must be applied when the walk leaves it
     """
 
@@ -81,6 +92,7 @@ class _Level(NamedTuple):
     ino: int
     path_size: int
     rule: bytes
+    barriers: Barriers
     is_unfinished: bool
 
 
@@ -96,6 +108,7 @@ class TreeRestorer:
         self,
         volume: ArchivedVolume,
         database: sqlite3.Connection,
+        past: CatalogPast,
         report: Report,
         failed: Report,
         *,
@@ -104,6 +117,7 @@ class TreeRestorer:
         self.count = 0
         self._volume = volume
         self._database = database
+        self._past = past
         self._report = report
         self._failed = failed
         self._is_undelete = is_undelete
@@ -113,8 +127,10 @@ class TreeRestorer:
         self._named: Collection[Names] = ()
         # Rows of the unfinished directories on the current path.  Together they may be too large for memory.
         database.execute("CREATE TABLE unfinished (depth INTEGER PRIMARY KEY, data)")
-        # Newly created inodes that have several hard links or need the retention flag.
-        database.execute("CREATE TABLE made (volume, ino, new_ino, retention, PRIMARY KEY (volume, ino)) WITHOUT ROWID")
+        # Newly created inodes that have several hard links or need the retention flag.  Names that must have
+        # different `access` cannot share an inode.
+        columns = "volume, ino, access, new_ino, retention, PRIMARY KEY (volume, ino, access)"
+        database.execute(f"CREATE TABLE made ({columns}) WITHOUT ROWID")
 
     def build(self, root: CatalogFile | None, entries: Iterable[TreeEntry], named: Collection[Names] = ()) -> None:
         """Create the entries, then apply the attributes of `root` if the root directory is still unfinished.
@@ -126,7 +142,7 @@ class TreeRestorer:
         self._named = named
         self._fd = os.open(self._volume.root, os.O_RDONLY)
         try:
-            self._push(b"", os.fstat(self._fd), root, 0, b"")
+            self._push(b"", os.fstat(self._fd), root, 0, b"", Barriers())
             for entry in entries:
                 if entry.depth <= len(self._path):  # otherwise one of its ancestors failed
                     self._leave(entry.depth)
@@ -201,7 +217,7 @@ class TreeRestorer:
         self._fd = fd
         os.close(parent_fd)
         parent = self._path[-1]
-        self._push(name, found, file, parent.path_size + len(name) + 1, parent.rule)
+        self._push(name, found, file, parent.path_size + len(name) + 1, parent.rule, parent.barriers)
 
     def _may_fill(self, found: os.stat_result, file: CatalogFile | None) -> bool:
         """Return True if restoring into the existing directory `found` cannot expose files to another user."""
@@ -210,12 +226,19 @@ class TreeRestorer:
         present = self._volume.describe(found.st_ino) if file else None
         return bool(file and present and may_hold_files_of(file.row, found.st_uid, present.inode.crtime))
 
-    def _push(self, name: bytes, found: os.stat_result, file: CatalogFile | None, path_size: int, rule: bytes) -> None:
+    def _push(
+        self, name: bytes, found: os.stat_result, file: CatalogFile | None, path_size: int, rule: bytes, above: Barriers
+    ) -> None:
         is_unfinished = file is not None and new_inodes.is_unfinished(found, file.row)
         if file and is_unfinished:
             data = marshal.dumps(tuple(file.row))
             self._database.execute("REPLACE INTO unfinished VALUES (?, ?)", (len(self._path), data))
-        self._path.append(_Level(name, found.st_ino, path_size, _rule(file, rule), is_unfinished))
+            final = InodeAccess.of_row(file.row)
+        else:
+            acl = os.getxattr(self._fd, ACCESS_ACL) if os.fsdecode(ACCESS_ACL) in os.listxattr(self._fd) else b""
+            final = InodeAccess(found.st_uid, found.st_gid, stat.S_IMODE(found.st_mode), acl)
+        barriers = access.with_directory(above, final)
+        self._path.append(_Level(name, found.st_ino, path_size, _rule(file, rule), barriers, is_unfinished))
 
     def _leave(self, depth: int) -> None:
         """Ascend to the directory whose entries are at `depth`, finishing each directory on the way up."""
@@ -251,26 +274,27 @@ class TreeRestorer:
     def _make_file(self, name: bytes, file: CatalogFile) -> None:
         if self._is_skipped(file):
             return
-        row = self._restorable(file.row)
-        if row is None:
+        restorable = self._restorable(file)
+        if restorable is None:
             self._report(self._names(name), NO_COPY)
             return
+        row = self._placed(restorable)
         missing = self._missing_copy(row)
         if missing and self._is_undelete:
             raise ScoutfsError(f"not restored: {missing}", errno.ENOENT)
-        if ino := self._made_for(file):
+        if ino := self._made_for(file, row):
             if row.retention:  # an earlier run may have set the flag, which forbids new links
                 self._volume.set_attributes(ino, retention=False)
             new_inodes.make_link(self._volume, self._fd, name, ino)
         elif stat.S_ISREG(row.mode):
-            self._remember(file, new_inodes.make_regular(self._volume, self._fd, name, row))
+            self._remember(file, row, new_inodes.make_regular(self._volume, self._fd, name, row))
         else:
-            self._remember(file, new_inodes.make_special(self._volume, self._fd, name, row))
+            self._remember(file, row, new_inodes.make_special(self._volume, self._fd, name, row))
         self.count += 1
         if missing:
             self._failed(self._names(name), missing)
         else:
-            self._report(self._names(name), _loss(row) if row is file.row else EARLIER_VERSION)
+            self._report(self._names(name), _differences(file, restorable, row))
 
     def _check_existing(self, name: bytes, file: CatalogFile) -> None:
         """Compare a file that already exists at the destination with its catalog entry.
@@ -280,10 +304,11 @@ class TreeRestorer:
         """
         if not stat.S_ISREG(file.row.mode):
             new_inodes.remove_temporary(self._fd, file.row)
-        row = None if self._is_skipped(file) else self._restorable(file.row)
+        restorable = None if self._is_skipped(file) else self._restorable(file)
         found = self._volume.describe(os.stat(name, dir_fd=self._fd, follow_symlinks=False).st_ino)
-        if row is None or found is None:
+        if restorable is None or found is None:
             return
+        row = restorable.row
         record = marks.current_record(found, self._volume.policy)
         is_same = _has_version(found, row) or _has_version(found, file.row) or _is_touched(found, record, row)
         if row.has_contents:
@@ -297,7 +322,7 @@ class TreeRestorer:
                 self._take_over(found, row)
         # Only root can set a crtime, so a user cannot plant a file here and receive the remaining hard links.
         if is_same and found.inode.crtime == row.crtime:
-            self._remember(file, found.inode.ino)
+            self._remember(file, self._placed(restorable), found.inode.ino)
 
     def _take_over(self, found: Description, row: CatalogRow) -> None:
         """Attach the copy record to an online file that looks like the archived version but may be corrupt."""
@@ -309,34 +334,39 @@ class TreeRestorer:
         is_uncopied = file.row.has_contents and not file.row.is_current
         return is_uncopied and _rule(file, self._path[-1].rule) == marks.SKIP
 
-    def _restorable(self, row: CatalogRow) -> CatalogRow | None:
-        """Return the catalog row that describes what can be restored, or None if the file has data but no copy.
+    def _restorable(self, file: CatalogFile) -> CatalogFile | None:
+        """Return the state of a file that can be restored, or None if the file has data but no copy.
 
-        If the file changed after it was last copied, the returned row has the size and mtime of the copy.
+        If the file changed after it was last copied, that is the state in which it had the contents of the copy.
         """
+        row = file.row
         if not row.has_contents:
-            return row
+            return file
         record = row.copy
         if row.record and record is None:
             raise ScoutfsError("not restored: its record needs a newer version of scoutfs", errno.EBADMSG)
         if record is None or record.archive != self._volume.policy.archive:
             return None
         if row.is_current:
-            return row
-        return row._replace(size=record.size, mtime=record.mtime)
+            return self._past.with_copy(file, record) if file.is_unlinked else file
+        return self._past.with_copy(file._replace(row=row._replace(size=record.size, mtime=record.mtime)), record)
+
+    def _placed(self, file: CatalogFile) -> CatalogRow:
+        """Return the row with which a restorable file may appear in the current directory."""
+        return self._past.row_behind(file, [self._path[-1].barriers]) if file.row.has_contents else file.row
 
     def _missing_copy(self, row: CatalogRow) -> str:
         record = row.copy if row.has_contents else None
         return self._packs.problem(record) if record else ""
 
-    def _remember(self, file: CatalogFile, ino: int) -> None:
-        if file.has_links or file.row.retention:
-            self._database.execute(
-                "INSERT OR IGNORE INTO made VALUES (?, ?, ?, ?)", (*file.inode, ino, file.row.retention)
-            )
+    def _remember(self, file: CatalogFile, row: CatalogRow, ino: int) -> None:
+        if file.has_links or row.retention:
+            values = *file.inode, repr(InodeAccess.of_row(row)), ino, row.retention
+            self._database.execute("INSERT OR IGNORE INTO made VALUES (?, ?, ?, ?, ?)", values)
 
-    def _made_for(self, file: CatalogFile) -> int | None:
-        found = self._database.execute("SELECT new_ino FROM made WHERE volume = ? AND ino = ?", file.inode).fetchone()
+    def _made_for(self, file: CatalogFile, row: CatalogRow) -> int | None:
+        query = "SELECT new_ino FROM made WHERE volume = ? AND ino = ? AND access = ?"
+        found = self._database.execute(query, (*file.inode, repr(InodeAccess.of_row(row)))).fetchone()
         return found[0] if found else None
 
     def _retain(self) -> None:
@@ -370,6 +400,14 @@ def _is_touched(file: Description, record: CopyRecord | None, row: CatalogRow) -
         return not (inode.is_regular and inode.size)
     copy = row.copy
     return bool(record and copy and (record.digest, record.size) == (copy.digest, copy.size))
+
+
+def _differences(last: CatalogFile, restorable: CatalogFile, made: CatalogRow) -> str:
+    """Return how the file that was made differs from its last state, or "" if it does not."""
+    if not restorable.parents:
+        return NO_ATTRIBUTES
+    text = EARLIER_VERSION if last.row.has_contents and not last.row.is_current else _loss(last.row)
+    return "; ".join(filter(None, [text, OWNER_ONLY if made != restorable.row else ""]))
 
 
 def _loss(row: CatalogRow) -> str:

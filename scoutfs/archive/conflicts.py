@@ -7,22 +7,29 @@ from __future__ import annotations
 
 import errno
 import os
+import sqlite3
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
+from itertools import groupby
 
 from scoutfs.api import Description, Inode, ScoutfsError
-from scoutfs.archive import catalog, copier, decisions, marks, packs, recall
+from scoutfs.archive import access, catalog, copier, decisions, marks, new_inodes, packs, recall
+from scoutfs.archive.access import Barriers, InodeAccess
 from scoutfs.archive.comparison import UNCOMPARED, data_in_holes, has_checksums
 from scoutfs.archive.contents import FileChanged, OnlineContents, PackReader, StoredCopy
 from scoutfs.archive.copier import Outcome
+from scoutfs.archive.history import CatalogFile
 from scoutfs.archive.lock_files import RECORDS
 from scoutfs.archive.marks import ArchiveState
 from scoutfs.archive.packs import CopyRecord
+from scoutfs.archive.past import CatalogPast
 from scoutfs.archive.releaser import outcome_of, verify
 from scoutfs.archive.rows import CatalogRow
-from scoutfs.archive.scanner import FileMarker
+from scoutfs.archive.scanner import Ancestry, FileMarker
+from scoutfs.archive.scratch import scratch_database
 from scoutfs.archive.targets import TargetError
+from scoutfs.archive.timeline import Timeline
 from scoutfs.archive.volume import ArchivedVolume
 
 SIDES = COPY, VOLUME = "copy", "volume"
@@ -36,8 +43,10 @@ def resolve(volume: ArchivedVolume, inos: Iterable[int], take: str, named: Colle
     named: files that may be replaced by their current copy even without a conflict, e.g. after data device errors
     """
     reader = PackReader(volume)
-    for ino in inos:
-        yield outcome_of(ino, partial(_resolve, volume, reader, ino, take, ino in named))
+    with scratch_database() as database:
+        rows = _CopyRows(volume, database)
+        for ino in inos:
+            yield outcome_of(ino, partial(_resolve, volume, reader, rows, ino, take, ino in named))
 
 
 def attach(volume: ArchivedVolume, inode: Inode, row: CatalogRow, record: CopyRecord, *, is_doubtful: bool) -> None:
@@ -54,7 +63,8 @@ def attach(volume: ArchivedVolume, inode: Inode, row: CatalogRow, record: CopyRe
     is_same = has_checksums(OnlineContents(volume, file.inode), record)
     changes: dict[bytes, bytes | None] = {marks.RECORD: record.bound(volume.fsid, file.inode).build()}
     if not is_same:
-        if file.inode.uid != row.uid:  # otherwise `resolve` would give one user the contents of another user's file
+        # `resolve` would otherwise put the copy under attributes that were meant for other contents.
+        if InodeAccess.of(file.inode, file.xattrs) != InodeAccess.of_row(row):
             raise ScoutfsError(OTHER_CONTENTS, errno.EEXIST)
         changes |= marks.in_conflict(file, UNCOMPARED)
     with volume.locked(RECORDS):
@@ -65,7 +75,40 @@ def attach(volume: ArchivedVolume, inode: Inode, row: CatalogRow, record: CopyRe
                 raise error
 
 
-def _resolve(volume: ArchivedVolume, reader: PackReader, ino: int, take: str, is_named: bool) -> None:
+class _CopyRows:
+    """Source of the attributes that belong to a copy of another version than its file has."""
+
+    def __init__(self, volume: ArchivedVolume, database: sqlite3.Connection) -> None:
+        self._volume = volume
+        self._database = database
+
+    @cached_property
+    def _timeline(self) -> Timeline:
+        return Timeline(self._volume.target, self._volume.clock.now())
+
+    @cached_property
+    def _past(self) -> CatalogPast:
+        return CatalogPast(self._database, self._timeline, self._timeline.last_at(None))
+
+    def row_for(self, file: Description, record: CopyRecord) -> CatalogRow:
+        """Return the row that a file must match before it gets the contents of `record`.  Raises TargetError."""
+        row = CatalogRow.of(file, self._volume.policy)
+        # An adoption after the repair has given the volume a new name.
+        headers = self._timeline.headers_back(self._timeline.last_at(None))
+        names = (name for name, _ in groupby(header.volume for header in headers))
+        states = (self._past.with_copy(CatalogFile(name, row), record) for name in names)
+        state = next((it for it in states if it.parents), None) or self._past.with_copy(CatalogFile("", row), record)
+        return self._past.row_behind(state, map(self._barriers, {parent for parent, _ in file.names}))
+
+    def _barriers(self, directory: int) -> Barriers:
+        barriers = Barriers()
+        for ino, _ in Ancestry(self._volume).above(directory):
+            if found := self._volume.describe(ino):
+                barriers = access.with_directory(barriers, InodeAccess.of(found.inode, found.xattrs))
+        return barriers
+
+
+def _resolve(volume: ArchivedVolume, reader: PackReader, rows: _CopyRows, ino: int, take: str, is_named: bool) -> None:
     file = volume.describe(ino, lasting=True)
     if file is None:
         raise FileChanged
@@ -80,7 +123,7 @@ def _resolve(volume: ArchivedVolume, reader: PackReader, ino: int, take: str, is
     if record is None:
         return
     if take == COPY:
-        _take_copy(volume, reader, file, record)
+        _take_copy(volume, reader, rows, file, record)
     else:
         _take_volume(volume, reader, file)
 
@@ -102,7 +145,9 @@ def _take_volume(volume: ArchivedVolume, reader: PackReader, file: Description) 
                 raise error
 
 
-def _take_copy(volume: ArchivedVolume, reader: PackReader, file: Description, record: CopyRecord) -> None:
+def _take_copy(
+    volume: ArchivedVolume, reader: PackReader, rows: _CopyRows, file: Description, record: CopyRecord
+) -> None:
     """Verify the whole copy, then discard the file's online data.  The file ends up fully or partly offline."""
     if marks.is_changed_in_conflict(file):
         text = "a program has changed it since its copy was made, and that work would be lost"
@@ -112,7 +157,8 @@ def _take_copy(volume: ArchivedVolume, reader: PackReader, file: Description, re
     with reader.open(record) as copy:
         copy.verify()
         if not marks.current_record(file, volume.policy):
-            file = _recreate(volume, _unchanged(volume, file), record, copy)
+            row = rows.row_for(file, record)
+            file = _recreate(volume, _unchanged(volume, file), row, record, copy)
         with volume.locked(RECORDS):
             _unchanged(volume, file)
             volume.release(ino, 0, packs.whole_blocks(file.inode.size), file.inode.data_version)
@@ -124,8 +170,10 @@ def _take_copy(volume: ArchivedVolume, reader: PackReader, file: Description, re
         catalog.append_in_turns(volume, [ino])
 
 
-def _recreate(volume: ArchivedVolume, file: Description, record: CopyRecord, copy: StoredCopy) -> Description:
-    """Give a file the size and layout of its archived copy, which is of a different data version.
+def _recreate(
+    volume: ArchivedVolume, file: Description, row: CatalogRow, record: CopyRecord, copy: StoredCopy
+) -> Description:
+    """Give a file the attributes (`row`), size and layout of its archived copy, which is of a different data version.
 
     The file's data is discarded and the copy record is attached to the file.  Returns the file's new description.
 
@@ -139,10 +187,10 @@ def _recreate(volume: ArchivedVolume, file: Description, record: CopyRecord, cop
             for start, end in copy.segments():
                 os.posix_fallocate(opened.fileno(), start, end - start)
             opened.truncate(record.size)
-            os.utime(opened.fileno(), ns=(file.inode.atime, record.mtime))
+            new_inodes.apply_attributes(volume, opened.fileno(), row._replace(mtime=record.mtime))
     except OSError as error:
         raise ScoutfsError(
-            f"it cannot be given the size of its copy: {error.strerror}", error.errno or errno.EIO
+            f"it cannot be given the size and attributes of its copy: {error.strerror}", error.errno or errno.EIO
         ) from error
     empty = volume.describe(ino, lasting=True)
     if empty is None or empty.inode.size != record.size or empty.inode.online_blocks:

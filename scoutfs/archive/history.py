@@ -30,6 +30,8 @@ InodeId = tuple[str, int]
 LOST_AND_FOUND = b"lost+found"
 OTHER_OWNER = "an earlier directory of this name had another owner: give a path inside it, or use --at with --to"
 CHANGED_LINK = "not restored: it was a hard link to a file that has changed since; use --list and --at"
+LATEST = 1 << 62
+"""Number that is higher than that of any catalog object."""
 _COMPRESS_ABOVE = 1024
 
 _TABLES = (
@@ -45,13 +47,13 @@ _TABLES = (
     # `links` is the inode's number of names in this directory if it had several hard links then, and otherwise 0.
     "names (volume, parent, name, ino, number, links, stamp, PRIMARY KEY (volume, parent, name, ino)) WITHOUT ROWID",
     # State of the walk: the names still to visit at each depth, and the directories already entered.
-    "pending (depth, name, volume, ino, number, stamp, PRIMARY KEY (depth, name, volume, ino)) WITHOUT ROWID",
+    "pending (depth, name, volume, ino, parent, number, stamp, PRIMARY KEY (depth, name, volume, ino)) WITHOUT ROWID",
     "entered (volume, ino, PRIMARY KEY (volume, ino)) WITHOUT ROWID",
 )
 # A name missing from the last row counts as unlinked rather than renamed if the inode had several hard links and now
 # has fewer in that directory.
 _ADD_PENDING = """
-    INSERT INTO pending SELECT :depth, name, volume, ino, names.number,
+    INSERT INTO pending SELECT :depth, name, volume, ino, :parent, names.number,
         CASE WHEN names.number < rows.number THEN stamp END
     FROM names CROSS JOIN rows USING (volume, ino)
     WHERE volume = :volume AND names.parent = :parent {} AND (
@@ -60,12 +62,13 @@ _ADD_PENDING = """
             AND (last.volume, last.ino, last.parent, last.number) = (rows.volume, rows.ino, names.parent, rows.number)
         ) ELSE rows.parent = names.parent END
     )
-    ON CONFLICT (depth, name, volume, ino) DO UPDATE SET number = excluded.number, stamp = excluded.stamp
+    ON CONFLICT (depth, name, volume, ino) DO UPDATE
+    SET parent = excluded.parent, number = excluded.number, stamp = excluded.stamp
     WHERE excluded.number > number
 """
 _CLAIMS = """
-    SELECT volume, ino, pending.number, stamp, is_directory, has_contents, records.number IS NOT NULL AS has_copy,
-        coalesce(deletions.number, 0) > rows.number OR rows.number < :base
+    SELECT volume, ino, pending.parent, pending.number, stamp, is_directory, has_contents,
+        records.number IS NOT NULL AS has_copy, coalesce(deletions.number, 0) > rows.number OR rows.number < :base
     FROM pending CROSS JOIN rows USING (volume, ino)
         LEFT JOIN records USING (volume, ino) LEFT JOIN deletions USING (volume, ino)
     WHERE depth = :depth AND name = :name ORDER BY pending.number DESC, rows.number, ino DESC
@@ -77,11 +80,16 @@ class CatalogFile(NamedTuple):
 
     row: its last row, with `names` left empty
     has_links: True if it ever had more than one hard link
+    parents, number: directories in which it was as `row` describes it, and the last object for which that is known
+    is_unlinked: True if it was found under a name that it had lost before its last row
     """
 
     volume: str
     row: CatalogRow
     has_links: bool = False
+    parents: tuple[int, ...] = ()
+    number: int = LATEST
+    is_unlinked: bool = False
 
     @property
     def inode(self) -> InodeId:
@@ -112,6 +120,7 @@ class NameClaim(NamedTuple):
 
     volume: str
     ino: int
+    parent: int
     number: int
     stamp: str | None
     is_directory: bool
@@ -279,6 +288,11 @@ class CatalogTree:
         """Return the parent of a directory, which must have a row."""
         return self._execute("SELECT volume, parent FROM rows WHERE volume = ? AND ino = ?", directory).fetchone()
 
+    def is_unchanged_since(self, directory: InodeId, number: int) -> bool:
+        """Return True if a directory has a row, and none after the object `number`."""
+        query = "SELECT 1 FROM rows WHERE volume = ? AND ino = ? AND is_directory AND number <= ?"
+        return bool(self._execute(query, (*directory, number)).fetchone())
+
     def last_use(self, directory: InodeId, name: bytes) -> int:
         """Return the number of the last object that lists `name` in a directory, or 0 if none does."""
         query = "SELECT coalesce(max(number), 0) FROM names WHERE volume = ? AND parent = ? AND name = ?"
@@ -340,7 +354,7 @@ class CatalogTree:
                     withheld.pop()
                 continue
             winner, is_outdated = self._winner(depth, name)
-            file = self.file(winner.inode) if winner else None
+            file = self._claimant(winner) if winner else None
             is_directory = winner is None or winner.is_directory
             if winner and file:
                 yield from withheld
@@ -386,6 +400,12 @@ class CatalogTree:
             if not (claim.is_directory and self._is_entered(claim.inode)):
                 yield claim
 
+    def _claimant(self, claim: NameClaim) -> CatalogFile:
+        """Return the inode of a claim, with the place and the time at which it was last known to have that name."""
+        # The catalog notices a deletion late, so a file that is to be undeleted may be gone since its last row.
+        number = claim.number if claim.is_deleted or self.with_deleted else LATEST
+        return self.file(claim.inode)._replace(parents=(claim.parent,), number=number, is_unlinked=bool(claim.stamp))
+
     def _winner(self, depth: int, name: bytes) -> tuple[NameClaim | None, bool]:
         """Choose which of the inodes that claim a name is restored under that name.
 
@@ -421,7 +441,7 @@ class CatalogTree:
             if claim == winner or claim.is_deleted or claim.is_directory or claim.lacks_copy:
                 continue
             if claim.volume == winner.volume or winner.is_directory:
-                yield TreeEntry(depth, b"%s.~%d~" % (name[:230], claim.ino), self.file(claim.inode))
+                yield TreeEntry(depth, b"%s.~%d~" % (name[:230], claim.ino), self._claimant(claim))
 
     def _enter(self, directory: InodeId, depth: int) -> None:
         """Mark a directory as entered, and queue its entries at `depth`."""

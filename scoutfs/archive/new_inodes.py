@@ -18,14 +18,13 @@ from contextlib import contextmanager, suppress
 
 from scoutfs.api import AclTag, ScoutfsError
 from scoutfs.archive import marks
+from scoutfs.archive.access import ACCESS_ACL
 from scoutfs.archive.rows import CatalogRow, to_bytes
 from scoutfs.archive.volume import ArchivedVolume
 
 UNFINISHED = stat.S_ISVTX | stat.S_IRWXU
 """Mode that marks a directory whose attributes are not restored yet.  Sticky and owner-only has no other use."""
 
-_ACCESS_ACL = b"system.posix_acl_access"
-_DEFAULT_ACL = b"system.posix_acl_default"
 _ACL_HEADER_SIZE = 4
 _ACL_ENTRY = struct.Struct("<HHI")
 """ACL entry in xattr format: tag, permissions, and user or group ID."""
@@ -87,15 +86,17 @@ def is_unfinished(directory: os.stat_result, row: CatalogRow) -> bool:
 
 
 def apply_attributes(volume: ArchivedVolume, fd: int, row: CatalogRow) -> None:
-    """Apply a row's owner, xattrs, times, project and mode to a new inode.  The mode comes last."""
+    """Apply a row's owner, xattrs, times, project and mode to an inode without data.  The mode comes last."""
     path = _path_of(fd)
     is_symlink = stat.S_ISLNK(row.mode)
     if not is_symlink:
-        for inherited in {_ACCESS_ACL, _DEFAULT_ACL}.intersection(map(os.fsencode, os.listxattr(path))):
-            os.removexattr(path, inherited)
+        for present in os.listxattr(path):
+            # A security module's label cannot be removed, and chown(2) removes the capabilities.
+            if not present.startswith("security."):
+                os.removexattr(path, present)
     os.chown(path, row.uid, row.gid)
     for name, value in row.attributes().items():
-        os.setxattr(path, name, _without_access(value) if name == _ACCESS_ACL else value)
+        os.setxattr(path, name, _without_access(value) if name == ACCESS_ACL else value)
     os.utime(path, ns=(row.atime, row.mtime))
     project = {"project_id": row.project} if row.project else {}  # otherwise keep the project inherited from the parent
     volume.set_attributes(os.fstat(fd).st_ino, size_offline=False, crtime=row.crtime, **project)

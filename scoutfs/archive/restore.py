@@ -17,6 +17,7 @@ from scoutfs.archive.builder import PackSizes, Report, TreeRestorer
 from scoutfs.archive.catalog import CatalogHead
 from scoutfs.archive.history import OTHER_OWNER, CatalogFile, CatalogTree, InodeId, Names, TreeEntry, catalog_tree
 from scoutfs.archive.lock_files import FOLDER, PACKS, RECORDS
+from scoutfs.archive.past import CatalogPast
 from scoutfs.archive.policy import Policy
 from scoutfs.archive.rows import CatalogHeader, CatalogRow, DamagedCatalog
 from scoutfs.archive.scratch import scratch_database
@@ -65,7 +66,8 @@ def restore(volume: ArchivedVolume, url: str, endpoint: str, at: Moment, report:
 
         _load_state(tree, timeline, header, last)
         tree.keeps_rivals = True
-        builder = TreeRestorer(volume, database, report, failures, is_undelete=False)
+        past = CatalogPast(database, timeline, header.number, tree)
+        builder = TreeRestorer(volume, database, past, report, failures, is_undelete=False)
         builder.build(tree.newest(tree.roots()), tree.walk_all())
         for rule in header.quota_rules:
             with suppress(ScoutfsError):  # the service, or an earlier run, may have added it
@@ -92,7 +94,8 @@ def undelete(volume: ArchivedVolume, places: dict[Names, Names], at: Moment, rep
     volume.refresh()
     timeline = Timeline(volume.target, volume.clock.now())
     with catalog_tree(volume.target, _Failures(report).damaged) as tree, scratch_database() as database:
-        builder = TreeRestorer(volume, database, report, report, is_undelete=True)
+        past = CatalogPast(database, timeline, _last_at(timeline, at))
+        builder = TreeRestorer(volume, database, past, report, report, is_undelete=True)
         builder.build(None, _Paths(tree, timeline, at, report).entries(places), set(places.values()))
     volume.sync()
     return builder.count

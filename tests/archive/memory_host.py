@@ -177,6 +177,8 @@ class MemoryOs:
     def geteuid(self) -> int:
         return 0
 
+    getegid = geteuid
+
     def stat(self, path: _Place, *, dir_fd: int | None = None, follow_symlinks: bool = True) -> SimpleNamespace:
         volume, ino = self._find(path, dir_fd)
         inode = volume.inode(ino)
@@ -229,6 +231,10 @@ class MemoryOs:
     def setxattr(self, path: _Place, name: str | bytes, value: bytes) -> None:
         volume, ino = self._find(path)
         volume.set_hidden(ino, {os.fsencode(name): value})
+
+    def removexattr(self, path: _Place, name: str | bytes) -> None:
+        volume, ino = self._find(path)
+        volume.set_hidden(ino, {os.fsencode(name): None})
 
     def _find(self, path: _Place, dir_fd: int | None = None) -> tuple[MemoryVolume, int]:
         if isinstance(path, MemoryRoot):

@@ -91,6 +91,8 @@ class ArchiveModel:
         self.files: dict[int, ModelFile] = {}
         self.versions: list[Version] = []
         self._serials = count(1)
+        self._access: dict[int, set[tuple[int, int]]] = defaultdict(lambda: {(stat.S_IFREG | 0o600, 0)})
+        """By the mtime of contents, the modes and owners that they may be restored with.  Root may have any."""
         self._keeper: CatalogKeeper | None = None
         self._recent: dict[str, set[int]] = defaultdict(set)
         """For each path, the mtimes that it has had since the catalog was last known to be up to date."""
@@ -141,8 +143,16 @@ class ArchiveModel:
         self._give_up(ino)
         version = self._new_version(data, volume.inode(ino).mtime)
         self.files[ino] = ModelFile(version, is_suspect=is_suspect, earlier=earlier)
+        self._note_access(ino)
         self._after_user()
         return ino
+
+    def give_away(self, path: str) -> None:
+        """Give a file an owner that no file has had, and another mode."""
+        serial = next(self._serials)
+        self.volume.set_inode(ino := self.ino(path), uid=serial, mode=stat.S_IFREG | (0o640, 0o4755)[serial % 2])
+        self._note_access(ino)
+        self._after_user()
 
     def add_copied(self, path: str, shape: str = "small") -> int:
         """Write a file, and have it copied."""
@@ -334,7 +344,9 @@ class ArchiveModel:
         if adopt:
             self._adopt(new, files, has_problems=bool(problems))
 
-    def restore_to(self, new: MemoryVolume, problems: dict[str, str] | None = None) -> dict[str, str]:
+    def restore_to(
+        self, new: MemoryVolume, problems: dict[str, str] | None = None, *, merge: bool = False
+    ) -> dict[str, str]:
         """Run a restore without judging it; return its problems by path, which are added to `problems`."""
         found = {} if problems is None else problems
 
@@ -342,7 +354,7 @@ class ArchiveModel:
             if problem:
                 found[b"/".join(names).decode()] = problem
 
-        restore.restore(new, self.volume.policy.target, "", None, report)
+        restore.restore(new, self.volume.policy.target, "", None, report, merge=merge)
         return found
 
     def mirror(self, url: str) -> MemoryStore:
@@ -374,8 +386,10 @@ class ArchiveModel:
         if chosen is not None:
             if take == "copy":  # the model knows contents by their mtime, which need not come back
                 volume.set_inode(ino, mtime=self._recorded_mtime(ino))
+                self._check_access(volume, ino)
             self._give_up(ino)
             self.files[ino] = ModelFile(self._new_version(chosen, volume.inode(ino).mtime), is_suspect=True)
+            self._note_access(ino)
             self._observe()
             self._after_user()
 
@@ -524,6 +538,14 @@ class ArchiveModel:
             if file.damaged not in (None, file.version.data) and self._has_copy(ino):
                 assert self.state(ino) == "conflict", f"the damage to inode {ino} is not noticed"
 
+    def _check_access(self, volume: MemoryVolume, ino: int) -> None:
+        inode = volume.inode(ino)
+        assert (inode.mode, inode.uid) in self._access[inode.mtime], f"inode {ino} has the owner of other contents"
+
+    def _note_access(self, ino: int) -> None:
+        inode = self.volume.inode(ino)
+        self._access[inode.mtime].add((inode.mode, inode.uid))
+
     def _check_restored(self, found: dict[str, Version], problems: dict[str, str]) -> None:
         mtimes = {version.mtime for version in found.values()}
         records = {row.get("record", "").encode() for row in self._intact_rows()}
@@ -557,6 +579,7 @@ class ArchiveModel:
 
     def _identify(self, volume: MemoryVolume, ino: int) -> ModelFile:
         """Return the model of a restored file, which must have the bytes that were written at its mtime."""
+        self._check_access(volume, ino)
         candidates = [it for it in self.versions if it.mtime == volume.inode(ino).mtime]
         if (data := self._read(volume, ino)) is not None:
             matching = [it for it in candidates if it.data == data]

@@ -7,7 +7,6 @@ import os
 import resource
 import shutil
 import stat
-import struct
 import subprocess
 import tracemalloc
 from itertools import count
@@ -25,6 +24,7 @@ from tests.archive.written_catalog import (
     START,
     DirectoryVolume,
     WrittenCatalog,
+    acl,
     copied,
     damage,
     deleted,
@@ -194,10 +194,6 @@ class DyingOs:
             if self._calls < 0:
                 raise Killed
         return getattr(os, name)
-
-
-def acl(*entries: tuple[int, int, int]) -> bytes:
-    return struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
 
 
 def state(volume: DirectoryVolume) -> dict[str, tuple[Any, ...]]:

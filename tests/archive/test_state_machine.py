@@ -2,6 +2,7 @@
 
 1. Every file reads as it last did, or fails because its copy was damaged.  A restore returns no wrong bytes silently.
 2. A copy is given up only because a user has changed or deleted the file, and `keep-deleted` has passed since.
+3. Contents come back only with an owner and a mode that they have had.
 
 Each kind of fault runs alone, so that the search goes deep, and then all run together.
 """
@@ -103,6 +104,18 @@ class ArchiveMachine(RuleBasedStateMachine):
     @rule(pick=picks, new=paths, keeps_old=st.booleans())
     def rename_or_link(self, pick: int, new: str, keeps_old: bool) -> None:
         (self.model.link if keeps_old else self.model.rename)(self._path(pick), new)
+
+    @with_files
+    @rule(pick=picks, is_edited=st.booleans(), job=jobs, undelete=st.booleans())
+    def give_away(self, pick: int, is_edited: bool, job: str, undelete: bool) -> None:
+        path = self._path(pick)
+        if is_edited:
+            self.model.write(path)
+        self.model.give_away(path)
+        self.work(job, None)
+        if undelete:
+            self.model.delete(path)
+            self.model.undelete(path)
 
     @with_files
     @rule(pick=picks, days=st.lists(st.sampled_from([2, 8, 19]), max_size=3), undelete=st.booleans())

@@ -75,8 +75,8 @@ def test_undeleting_a_file_or_small_tree_reads_few_objects(
     catalog.target.requests.clear()
     volume.locked = None
     assert len(volume.undelete(path)) == count
-    assert len(objects_read) <= 2
-    assert catalog.target.requests["get"] < 100
+    assert len(objects_read) <= 4
+    assert catalog.target.requests["get"] < 150
     assert (volume.root / "home").stat().st_mode == 0o40755
 
 

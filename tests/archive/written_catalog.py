@@ -6,6 +6,7 @@ import contextlib
 import errno
 import os
 import stat
+import struct
 from base64 import b64encode
 from collections import defaultdict
 from collections.abc import Mapping
@@ -53,6 +54,10 @@ def uncopied(ino: int, parent: int, name: str, size: int = 999) -> CatalogRow:
 
 def deleted(ino: int) -> CatalogRow:
     return CatalogRow(ino)
+
+
+def acl(*entries: tuple[int, int, int]) -> bytes:
+    return struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
 
 
 ROOT = row(1, stat.S_IFDIR | 0o755)

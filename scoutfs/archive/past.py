@@ -1,0 +1,166 @@
+"""The attributes that a copy's contents had, and the directories that protected them (spec 08 §6.3).
+
+A file's last row may describe newer contents than its last copy.  The row that belongs to the copy can be in any
+object of the catalog, also before the last full one.
+"""
+
+from __future__ import annotations
+
+import marshal
+import os
+import sqlite3
+import stat
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any
+
+from scoutfs.archive import access, catalog, index, marks
+from scoutfs.archive.access import ROOT_ONLY, Barriers, InodeAccess
+from scoutfs.archive.history import CatalogFile, CatalogTree, InodeId
+from scoutfs.archive.lock_files import ROOT_INO
+from scoutfs.archive.packs import CopyRecord
+from scoutfs.archive.rows import CatalogRow, DamagedCatalog, to_text
+from scoutfs.archive.search import IndexedLoader
+from scoutfs.archive.targets import ColdObject, UnreadableObject
+from scoutfs.archive.timeline import Timeline
+
+PARENTS_MAX = 16
+"""Maximum number of a file's directories that are considered.  Fewer can only make a restored file more private."""
+PATHS_MAX = 200_000
+"""Number of directories at which the cache of their barriers is emptied."""
+
+_DIRECTORY = ""
+"""Value of the column `digest` for a directory."""
+_RULE = to_text(marks.RULE)
+
+
+class CatalogPast:
+    """Reader of earlier rows, up to the catalog object `last`.  It reads objects on demand.  Raises TargetError.
+
+    tree: a tree that has the last row of every inode, which saves reading those again
+    """
+
+    def __init__(
+        self, database: sqlite3.Connection, timeline: Timeline, last: int, tree: CatalogTree | None = None
+    ) -> None:
+        self._execute = database.execute
+        self._target = timeline.target
+        self._loader = IndexedLoader(self._load, timeline, last)
+        self._objects_with = lru_cache(maxsize=64)(self._find)
+        """Cached function that returns the indexed objects with rows of an inode.  Files share their ancestors."""
+        self._tree = tree
+        self._loaded = set[int]()
+        self._barriers: dict[tuple[InodeId, int], Barriers] = {}
+        # The rows of directories, and those of files whose copy was current.
+        self._execute(
+            "CREATE TABLE past (volume, ino, digest, number, data, PRIMARY KEY (volume, ino, digest, number))"
+        )
+
+    def with_copy(self, file: CatalogFile, record: CopyRecord) -> CatalogFile:
+        """Return a file with the attributes and the directories that it had while it had the contents of `record`.
+
+        If the catalog no longer has them, the result is private to root, and has no `parents`.  The project and the pin
+        or skip rule grant nothing, so they stay as they are.
+        """
+        unknown: Any = os.geteuid(), os.getegid(), stat.S_IFREG | 0o600, {}, False, False, ()
+        number, state = self._nearest(file.inode, record.digest, file.number) or (file.number, unknown)
+        uid, gid, mode, xattrs, lacks_xattrs, retention, parents = state
+        xattrs.pop(_RULE, None)
+        if _RULE in file.row.xattrs:
+            xattrs[_RULE] = file.row.xattrs[_RULE]
+        row = file.row._replace(uid=uid, gid=gid, mode=mode, retention=retention)
+        row = row._replace(xattrs=xattrs, lacks_xattrs=lacks_xattrs)
+        return file._replace(row=row, parents=parents, number=number)
+
+    def row_behind(self, file: CatalogFile, places: Iterable[Barriers]) -> CatalogRow:
+        """Return the row with which a file may appear in all of `places`, each given by the barriers of its path.
+
+        The row is for the owner only if more users can reach one of the places than could reach the file.
+        """
+        private = access.for_owner_only(file.row)
+        if private == file.row:
+            return file.row
+        for now in places:
+            paths = (self._barriers_of((file.volume, parent), file.number) for parent in file.parents)
+            if not any(access.protects(now, then) for then in paths):
+                return private
+        return file.row
+
+    def _barriers_of(self, directory: InodeId, number: int) -> Barriers:
+        """Return the barriers of a directory's path as of the catalog object `number`."""
+        if len(self._barriers) > PATHS_MAX:
+            self._barriers.clear()
+        volume, ino = directory
+        passed: dict[int, InodeAccess] = {}
+        # Rows were written at different times, so they may form a cycle.
+        while ino and ino not in passed and ((volume, ino), number) not in self._barriers:
+            parent, passed[ino] = self._directory((volume, ino), number)
+            ino = parent
+        barriers = self._barriers.get(((volume, ino), number), Barriers([ROOT_ONLY] if ino else []))
+        for ino in reversed(passed):
+            barriers = access.with_directory(barriers, passed[ino])
+            self._barriers[(volume, ino), number] = barriers
+        return barriers
+
+    def _directory(self, directory: InodeId, number: int) -> tuple[int, InodeAccess]:
+        """Return a directory's parent, which is 0 for the root, and its attributes as of the object `number`."""
+        if self._tree and self._tree.is_unchanged_since(directory, number):
+            return self._tree.parent(directory)[1], InodeAccess.of_row(self._tree.file(directory).row)
+        if found := self._nearest(directory, _DIRECTORY, number):
+            parent, *attributes = found[1]
+            return parent, InodeAccess(*attributes)
+        return 0, ROOT_ONLY
+
+    def _nearest(self, inode: InodeId, digest: str, number: int) -> tuple[int, Any] | None:
+        """Return (object, data) of an inode's last such row up to the object `number`, or else of the first after it.
+
+        A full catalog may list a directory after its files, and everything before it may have expired.
+        """
+
+        def distance(other: int) -> tuple[bool, int]:
+            return other > number, abs(other - number)
+
+        def best() -> tuple[int, bytes] | None:
+            query = "SELECT number, data FROM past WHERE volume = ? AND ino = ? AND digest = ? AND number"
+            values = *inode, digest, number
+            found = self._execute(f"{query} <= ? ORDER BY number DESC LIMIT 1", values).fetchone()
+            return found or self._execute(f"{query} > ? ORDER BY number LIMIT 1", values).fetchone()
+
+        indexed = self._objects_with(inode)  # this also loads the objects that have no index
+        found = best()
+        for candidate in sorted(indexed - self._loaded, key=distance):
+            if found and distance(found[0]) < distance(candidate):
+                break
+            self._load(candidate)
+            found = best()
+        return (found[0], marshal.loads(found[1])) if found else None
+
+    def _find(self, inode: InodeId) -> set[int]:
+        key = index.inode_key(*inode)
+        return {hit.number for hit in self._loader.find({key}).get(key, [])}
+
+    def _load(self, number: int) -> None:
+        if number in self._loaded:
+            return
+        self._loaded.add(number)
+        # Other rows stand in for those of an unusable object, as they do in the tree.
+        with suppress(DamagedCatalog, UnreadableObject, ColdObject, OverflowError):
+            header, found = catalog.read(self._target, number)
+            for row in found:
+                if state := _state_in(row):
+                    digest, data = state
+                    values = header.volume, row.ino, digest, number, marshal.dumps(data)
+                    self._execute("REPLACE INTO past VALUES (?, ?, ?, ?, ?)", values)
+
+
+def _state_in(row: CatalogRow) -> tuple[str, tuple[Any, ...]] | None:
+    """Return the columns `digest` and `data` for a row, or None if it says nothing about a copy or a directory."""
+    parents = tuple(dict.fromkeys(parent for parent, _ in row.names))[:PARENTS_MAX]
+    if row.ino == ROOT_INO:
+        parents = (0,)
+    if parents and stat.S_ISDIR(row.mode):
+        return _DIRECTORY, (parents[0], *InodeAccess.of_row(row))
+    if parents and row.is_current and (record := row.copy):
+        return record.digest, (row.uid, row.gid, row.mode, row.xattrs, row.lacks_xattrs, row.retention, parents)
+    return None
