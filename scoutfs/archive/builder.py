@@ -17,6 +17,7 @@ from scoutfs.archive import access, conflicts, marks, new_inodes
 from scoutfs.archive.access import ACCESS_ACL, Barriers, InodeAccess
 from scoutfs.archive.conflicts import OTHER_CONTENTS
 from scoutfs.archive.history import CatalogFile, Names, TreeEntry, may_hold_files_of
+from scoutfs.archive.imported_trees import ImportedTrees
 from scoutfs.archive.packs import CopyRecord
 from scoutfs.archive.past import CatalogPast
 from scoutfs.archive.rows import CatalogRow
@@ -85,6 +86,7 @@ class _Level(NamedTuple):
     path_size: length of its path in bytes
     rule: pin or skip rule in effect there
     barriers: those of its path, once the restore has ended
+    project: the project that its new entries inherit
     is_unfinished: True if its archived attributes must be applied when the walk leaves it
     """
 
@@ -93,6 +95,7 @@ class _Level(NamedTuple):
     path_size: int
     rule: bytes
     barriers: Barriers
+    project: int
     is_unfinished: bool
 
 
@@ -109,6 +112,7 @@ class TreeRestorer:
         volume: ArchivedVolume,
         database: sqlite3.Connection,
         past: CatalogPast,
+        trees: ImportedTrees,
         report: Report,
         failed: Report,
         *,
@@ -118,6 +122,7 @@ class TreeRestorer:
         self._volume = volume
         self._database = database
         self._past = past
+        self._trees = trees
         self._report = report
         self._failed = failed
         self._is_undelete = is_undelete
@@ -151,6 +156,7 @@ class TreeRestorer:
             self._leave(1)
             self._retain()
             self._finish(self._fd, self._path[0], 0)
+            self._trees.finish()
         finally:
             os.close(self._fd)
 
@@ -230,15 +236,19 @@ class TreeRestorer:
         self, name: bytes, found: os.stat_result, file: CatalogFile | None, path_size: int, rule: bytes, above: Barriers
     ) -> None:
         is_unfinished = file is not None and new_inodes.is_unfinished(found, file.row)
+        project = self._trees.enter(found.st_ino, file.row.attributes() if file else {})
         if file and is_unfinished:
-            data = marshal.dumps(tuple(file.row))
+            data = marshal.dumps(tuple(self._in_project(file.row, project)))
             self._database.execute("REPLACE INTO unfinished VALUES (?, ?)", (len(self._path), data))
             final = InodeAccess.of_row(file.row)
         else:
             acl = os.getxattr(self._fd, ACCESS_ACL) if os.fsdecode(ACCESS_ACL) in os.listxattr(self._fd) else b""
             final = InodeAccess(found.st_uid, found.st_gid, stat.S_IMODE(found.st_mode), acl)
         barriers = access.with_directory(above, final)
-        self._path.append(_Level(name, found.st_ino, path_size, _rule(file, rule), barriers, is_unfinished))
+        self._path.append(_Level(name, found.st_ino, path_size, _rule(file, rule), barriers, project, is_unfinished))
+
+    def _in_project(self, row: CatalogRow, inherited: int) -> CatalogRow:
+        return row._replace(project=self._trees.project_for(row.project, inherited))
 
     def _leave(self, depth: int) -> None:
         """Ascend to the directory whose entries are at `depth`, finishing each directory on the way up."""
@@ -282,14 +292,15 @@ class TreeRestorer:
         missing = self._missing_copy(row)
         if missing and self._is_undelete:
             raise ScoutfsError(f"not restored: {missing}", errno.ENOENT)
+        new = self._in_project(row, self._path[-1].project)
         if ino := self._made_for(file, row):
             if row.retention:  # an earlier run may have set the flag, which forbids new links
                 self._volume.set_attributes(ino, retention=False)
             new_inodes.make_link(self._volume, self._fd, name, ino)
         elif stat.S_ISREG(row.mode):
-            self._remember(file, row, new_inodes.make_regular(self._volume, self._fd, name, row))
+            self._remember(file, row, new_inodes.make_regular(self._volume, self._fd, name, new))
         else:
-            self._remember(file, row, new_inodes.make_special(self._volume, self._fd, name, row))
+            self._remember(file, row, new_inodes.make_special(self._volume, self._fd, name, new))
         self.count += 1
         if missing:
             self._failed(self._names(name), missing)

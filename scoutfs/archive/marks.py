@@ -29,6 +29,8 @@ PIN, SKIP = b"pin", b"skip"
 """Values of `RULE`."""
 TOTALS = 0x61726300
 """First component of the IDs of the per-state totals.  The quota totals use the numbers that follow."""
+TREES = 247
+"""Major number of the index that finds the top directory of a project tree.  The minor number is the project ID."""
 SECOND = 10**9
 
 _QUEUE = b"scoutfs.hide.indx.archive."
@@ -215,6 +217,11 @@ def _queues(file: Description, state: ArchiveState, policy: Policy, rule: bytes,
 def total_name(group: int, number: int) -> bytes:
     """Return the name of the xattr that contributes to a total.  Group 0 holds the per-state totals."""
     return _TOTAL + b"%d.%d.0" % (TOTALS + group, number)
+
+
+def tree_mark(project: int) -> bytes:
+    """Return the name of the xattr that puts the top directory of a project into the index `TREES`."""
+    return _QUEUE + b"%d.%d" % (TREES, project)
 
 
 def is_mark(name: bytes) -> bool:

@@ -16,7 +16,7 @@ import struct
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from scoutfs.api import AclTag, ScoutfsError
+from scoutfs.api import TREE_XATTR, AclTag, ScoutfsError
 from scoutfs.archive import marks
 from scoutfs.archive.access import ACCESS_ACL
 from scoutfs.archive.rows import CatalogRow, to_bytes
@@ -96,7 +96,8 @@ def apply_attributes(volume: ArchivedVolume, fd: int, row: CatalogRow) -> None:
                 os.removexattr(path, present)
     os.chown(path, row.uid, row.gid)
     for name, value in row.attributes().items():
-        os.setxattr(path, name, _without_access(value) if name == ACCESS_ACL else value)
+        if name != TREE_XATTR:  # `ImportedTrees` decides that
+            os.setxattr(path, name, _without_access(value) if name == ACCESS_ACL else value)
     os.utime(path, ns=(row.atime, row.mtime))
     project = {"project_id": row.project} if row.project else {}  # otherwise keep the project inherited from the parent
     volume.set_attributes(os.fstat(fd).st_ino, size_offline=False, crtime=row.crtime, **project)

@@ -14,27 +14,23 @@ from __future__ import annotations
 
 import errno
 import os
+import secrets
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from scoutfs.api import Description, MountedVolume, QuotaSource, ScoutfsError, limited_owner
+from scoutfs.api import TREE_XATTR, Description, MountedVolume, QuotaSource, Rule, ScoutfsError, limited_owner
+from scoutfs.archive import marks
 from scoutfs.archive.lock_files import begin_lock_group
 from scoutfs.archive.new_inodes import closing_fd
-from scoutfs.archive.quotas import own_rules
-from scoutfs.archive.scanner import Ancestry
+from scoutfs.archive.quotas import own_rules, tree_project
 from scoutfs.archive.volume import GONE
 
-TOP = b"scoutfs.hide.quota.project"
-"""Xattr that marks the top directory of a project tree and holds the project ID.
-
-A subdirectory that was moved out of the tree keeps the project ID, but lacks this xattr.
-"""
 MIXED = b"scoutfs.hide.quota.mixed"
 """Xattr on a top directory whose tree may still contain inodes of other projects."""
-ALTERNATIVE = 1 << 48
-"""Amount added to a project ID that is already taken.  A restore keeps project IDs but not inode numbers."""
+NEW_IDS = range(1 << 32, 1 << 53)
+"""Project IDs of new trees.  Administrators choose smaller ones, and some JSON parsers round larger ones."""
 ROUNDS_MAX = 10
 """Maximum number of times that a repeated walk revisits directories that have changed."""
 
@@ -70,33 +66,39 @@ def described(volume: MountedVolume, ino: int) -> Description:
     return found
 
 
-def own_project(directory: Description) -> int:
-    """Return the project ID if `directory` is the top of a project tree, otherwise 0."""
-    value = directory.xattrs.get(TOP, b"")
-    return int(value) if value.isdigit() else 0
-
-
 def limited_projects(volume: MountedVolume) -> set[int]:
     """Return the projects that have a limit."""
-    owners = map(limited_owner, own_rules(volume))
-    return {owner.id for owner in owners if owner is not None and owner.kind == QuotaSource.PROJ}
+    return set(filter(None, map(limited_project, own_rules(volume))))
 
 
-def new_project(volume: MountedVolume, ino: int) -> int:
-    """Choose a project ID for the directory `ino`: its inode number, unless that ID already has a quota limit."""
-    taken = limited_projects(volume)
-    project = ino
-    while project in taken:
-        project += ALTERNATIVE
-    return project
+def limited_project(rule: Rule) -> int:
+    """Return the project that a rule of `scoutfs quota` limits; 0 for any other rule."""
+    owner = limited_owner(rule)
+    return owner.id if owner and owner.kind == QuotaSource.PROJ else 0
 
 
-def path_of(volume: MountedVolume, project: int) -> bytes | None:
-    """Return the path of a project's top directory relative to the root, or None if it is unknown."""
-    found = volume.describe(project % ALTERNATIVE, committed=True)
-    if found is None or not found.names or own_project(found) != project:
-        return None
-    return Ancestry(volume).path(found)
+def new_project() -> int:
+    """Return a project ID for a new tree.
+
+    It is random, because it must also differ from the IDs of trees that a restore or a copy brings here later.
+    """
+    return NEW_IDS[secrets.randbelow(len(NEW_IDS))]
+
+
+def top_xattrs(project: int) -> dict[bytes, bytes]:
+    """Return the xattrs of a project's top directory.  The scanner would add the mark too, but only later."""
+    return {TREE_XATTR: b"%d" % project, marks.tree_mark(project): b""}
+
+
+def tops(volume: MountedVolume) -> dict[int, Description]:
+    """Return {project ID: top directory} for the trees of a volume, as of the last commit."""
+    volume.changes(1 << 63)  # an empty query, which brings the committed view up to date
+    found: dict[int, Description] = {}
+    for project, ino in volume.indexed(marks.TREES):
+        top = volume.describe(ino, committed=True)
+        if top and top.names and tree_project(top.xattrs) == project:
+            found.setdefault(project, top)
+    return found
 
 
 class Walk:
@@ -152,7 +154,7 @@ class Walk:
         inode = found.inode
         if inode.proj == self._project:
             return inode.is_directory
-        is_nested = inode.proj in self._limited and inode.proj in (own_project(found), inode.ino)
+        is_nested = inode.proj in self._limited and inode.proj == tree_project(found.xattrs)
         is_other = is_nested or self._replaced not in (None, inode.proj)
         if is_other or inode.retention:
             if inode.ino not in self._left_out:

@@ -7,13 +7,14 @@ A file can be subject to three limits, but the kernel module checks only the hig
 from __future__ import annotations
 
 import errno
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from types import MappingProxyType
 from typing import NamedTuple
 
 from scoutfs.api import (
     LIMIT_PRIO,
     REACHED_PRIO,
+    TREE_XATTR,
     Description,
     MountedVolume,
     QuotaOp,
@@ -25,7 +26,7 @@ from scoutfs.api import (
     limit_rule,
     limited_owner,
 )
-from scoutfs.archive.marks import RECORD
+from scoutfs.archive.marks import RECORD, tree_mark
 from scoutfs.archive.packs import CopyRecord
 
 KINDS = MappingProxyType({"user": QuotaSource.UID, "group": QuotaSource.GID, "project": QuotaSource.PROJ})
@@ -81,6 +82,18 @@ def set_limit(volume: MountedVolume, kind: QuotaSource, id: int, op: QuotaOp, li
     _replace(volume, old, {new} if limit else set())
 
 
+def add_missing(volume: MountedVolume, rules: Iterable[Rule]) -> None:
+    """Add the rules of another volume.  A limit that this volume has already, of any size, stays as it is."""
+    present = {(rule.names, rule.op) for rule in own_rules(volume)}
+    _replace(volume, set(), {it for it in rules if not (limited_owner(it) and (it.names, it.op) in present)})
+
+
+def tree_project(xattrs: Mapping[bytes, bytes]) -> int:
+    """Return the project ID if these are the xattrs of the top directory of a project tree, otherwise 0."""
+    value = xattrs.get(TREE_XATTR, b"")
+    return int(value) if value.isdigit() and len(value) <= 20 and int(value) < 1 << 64 else 0
+
+
 def prioritize(volume: MountedVolume, current: QuotaLimits) -> None:
     """Add the high-priority rule for each limit that has been reached, and remove it from all others."""
     rules = set(current.rules)
@@ -110,16 +123,21 @@ def report(volume: MountedVolume) -> list[QuotaUsage]:
 
 
 def quota_marks(volume: MountedVolume, file: Description, kinds: Collection[QuotaSource]) -> dict[bytes, bytes]:
-    """Return the xattrs that charge an inode's online, offline and preallocated blocks to its owners."""
+    """Return the xattrs that charge an inode's online, offline and preallocated blocks to its owners.
+
+    The top directory of a project tree also gets its entry in the index of trees.
+    """
+    project = tree_project(file.xattrs)
+    index = {tree_mark(project): b""} if project else {}
     if not kinds:
-        return {}
+        return index
     inode = file.inode
     extents = volume.extents(inode.ino, committed=True) if file.extents is None else file.extents
     record = CopyRecord.parse(file.xattrs.get(RECORD, b"")) if inode.offline_blocks else None
     used = charged_bytes(inode, extents, record.stored if record else None)
     ids = {QuotaSource.UID: inode.uid, QuotaSource.GID: inode.gid, QuotaSource.PROJ: inode.proj}
     owners = (QuotaOwner(kind, ids[kind]) for kind in kinds if kind != QuotaSource.PROJ or inode.proj)
-    return {owner.mark: b"%d" % used for owner in owners}
+    return index | {owner.mark: b"%d" % used for owner in owners}
 
 
 def _used(volume: MountedVolume, rules: Iterable[Rule]) -> dict[tuple[int, QuotaSource], tuple[int, int]]:

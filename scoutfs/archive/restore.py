@@ -7,15 +7,15 @@ import os
 import stat
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from itertools import chain, takewhile
 from typing import NamedTuple
 
-from scoutfs.api import ScoutfsError, parse_rule
-from scoutfs.archive import new_inodes
+from scoutfs.api import Rule, ScoutfsError, parse_rule
+from scoutfs.archive import new_inodes, projects, quotas
 from scoutfs.archive.builder import PackSizes, Report, TreeRestorer
 from scoutfs.archive.catalog import CatalogHead
 from scoutfs.archive.history import OTHER_OWNER, CatalogFile, CatalogTree, InodeId, Names, TreeEntry, catalog_tree
+from scoutfs.archive.imported_trees import ImportedTrees
 from scoutfs.archive.lock_files import FOLDER, PACKS, RECORDS
 from scoutfs.archive.past import CatalogPast
 from scoutfs.archive.policy import Policy
@@ -67,11 +67,11 @@ def restore(volume: ArchivedVolume, url: str, endpoint: str, at: Moment, report:
         _load_state(tree, timeline, header, last)
         tree.keeps_rivals = True
         past = CatalogPast(database, timeline, header.number, tree)
-        builder = TreeRestorer(volume, database, past, report, failures, is_undelete=False)
+        rules = list(_quota_rules(header, failures))
+        trees = ImportedTrees(volume, rules)
+        builder = TreeRestorer(volume, database, past, trees, report, failures, is_undelete=False)
         builder.build(tree.newest(tree.roots()), tree.walk_all())
-        for rule in header.quota_rules:
-            with suppress(ScoutfsError):  # the service, or an earlier run, may have added it
-                volume.add_quota_rule(parse_rule(rule))
+        quotas.add_missing(volume, (rule for rule in rules if projects.limited_project(rule) not in trees.taken))
 
         volume.sync()
         if failures.count:
@@ -95,7 +95,7 @@ def undelete(volume: ArchivedVolume, places: dict[Names, Names], at: Moment, rep
     timeline = Timeline(volume.target, volume.clock.now())
     with catalog_tree(volume.target, _Failures(report).damaged) as tree, scratch_database() as database:
         past = CatalogPast(database, timeline, _last_at(timeline, at))
-        builder = TreeRestorer(volume, database, past, report, report, is_undelete=True)
+        builder = TreeRestorer(volume, database, past, ImportedTrees(volume), report, report, is_undelete=True)
         builder.build(None, _Paths(tree, timeline, at, report).entries(places), set(places.values()))
     volume.sync()
     return builder.count
@@ -198,6 +198,14 @@ def _attach(volume: ArchivedVolume, header: CatalogHeader, url: str, endpoint: s
         policy = volume.stored_policy or Policy.parse(header.policy)
         volume.set_note("head", **CatalogHead(header.number)._asdict())
         volume.set_policy(policy._replace(target=url, endpoint_url=endpoint))
+
+
+def _quota_rules(header: CatalogHeader, failed: Report) -> Iterator[Rule]:
+    for text in header.quota_rules:
+        try:
+            yield parse_rule(text)
+        except ScoutfsError as error:
+            failed((), f"a quota rule is not restored: {error}")
 
 
 def _load_state(tree: CatalogTree, timeline: Timeline, header: CatalogHeader, last: int) -> None:

@@ -20,7 +20,7 @@ from scoutfs.files.quota_rules import Rule, encode_rule, rank, read_rules
 from scoutfs.files.quota_usage import attributes_of, bytes_to_allocate, bytes_to_write, charged_bytes
 from scoutfs.files.store import QUOTA_LOCK, QUOTA_READ_LOCK, Quotas
 from scoutfs.files.xattr.indexes import Total
-from scoutfs.files.xattr.reading import list_xattrs
+from scoutfs.files.xattr.reading import find_xattr, list_xattrs
 from scoutfs.format.hashes import hash64
 from scoutfs.format.keys import QUOTA_RULE_TYPE, Zone
 from scoutfs.format.quota import QuotaOp, QuotaRuleFlag, QuotaSource
@@ -32,6 +32,11 @@ Quota totals do not count xattrs, so they need a separate limit.  It is large en
 """
 XATTR_OVERHEAD = 64
 """Bytes charged for each xattr in addition to its name and value."""
+TREE_XATTR = b"scoutfs.hide.quota.project"
+"""Xattr that marks the top directory of a project tree and holds the project ID in decimal.
+
+A subdirectory that was moved out of the tree keeps the project ID, but lacks this xattr.
+"""
 
 _NO_RULES = RuleIndex()
 
@@ -85,10 +90,14 @@ def check_project(batch: WriteBatch, directory: InodeItem, inode: InodeItem, *, 
     """
     if directory.proj not in (0, inode.proj):
         _rules(batch)
-        ledger = batch.quotas.ledger
-        is_nested = is_inside and inode.proj == inode.ino and ledger.of_project(inode.proj) is not None
-        if ledger.of_project(directory.proj) is not None and not is_nested:
+        if batch.quotas.ledger.of_project(directory.proj) is not None and not (is_inside and _is_top(batch, inode)):
             raise OtherProject(f"inode {inode.ino} does not belong to project {directory.proj}")
+
+
+def _is_top(batch: WriteBatch, inode: InodeItem) -> bool:
+    """Return True for the top directory of a tree that has a limit."""
+    is_limited = batch.quotas.ledger.of_project(inode.proj) is not None
+    return is_limited and find_xattr(batch, inode.ino, TREE_XATTR) == b"%d" % inode.proj
 
 
 def check_user_xattr(batch: WriteBatch, inode: InodeItem, name: bytes, size: int) -> None:

@@ -14,6 +14,7 @@ from contextlib import suppress
 from scoutfs.api import MountedVolume, QuotaOp, QuotaSource
 from scoutfs.archive import projects, quotas
 from scoutfs.archive.policy import SIZE, parse_amount
+from scoutfs.archive.scanner import Ancestry
 from scoutfs.archive.status import read_status
 from scoutfs.archive.volume import ArchivedVolume
 from scoutfs.errors import ScoutfsError, UsageError
@@ -109,17 +110,17 @@ def _set_directory(path: str, mount: str | None, limits: Mapping[QuotaOp, int]) 
         except NotADirectoryError as error:
             raise ScoutfsError(f"{path}: not a directory, or reached by a symbolic link", errno.ENOTDIR) from error
         directory = projects.described(volume, ino)
-        project = projects.own_project(directory)
+        project = quotas.tree_project(directory.xattrs)
         is_mixed = projects.MIXED in directory.xattrs
         if not project and not has_limit:
             print(f"{path} has no limit of its own.")
             return root
         if not project and ino % LOCK_GROUP:
             print(f"{path} shares a cluster lock with other directories.  One that this command creates has its own.")
-        project = project or projects.new_project(volume, ino)
+        project = project or projects.new_project()
         if project not in projects.limited_projects(volume):
             is_mixed = is_mixed or directory.inode.proj == project
-            volume.set_hidden(ino, {projects.TOP: b"%d" % project, projects.MIXED: b""})
+            volume.set_hidden(ino, projects.top_xattrs(project) | {projects.MIXED: b""})
         # Set the limit first, because the walk relies on it.
         _set_limits(volume, QuotaSource.PROJ, project, limits)
         if project in projects.limited_projects(volume):
@@ -129,7 +130,7 @@ def _set_directory(path: str, mount: str | None, limits: Mapping[QuotaOp, int]) 
             # Keep MIXED set: without a limit, nothing keeps other projects' inodes out of what remains of this one.
             volume.set_hidden(ino, {projects.MIXED: b""})
             _assign(volume, path, ino, projects.described(volume, parent).inode.proj, project, is_mixed=is_mixed)
-            volume.set_hidden(ino, {projects.TOP: None})
+            volume.set_hidden(ino, dict.fromkeys(projects.top_xattrs(project)))
         volume.sync()
     return root
 
@@ -156,7 +157,9 @@ def _report(args: argparse.Namespace) -> int:
     as_root()
     root = mount_point(args.mount)
     with MountedVolume(root) as volume:
-        found = {usage: _directory(volume, root, usage) for usage in quotas.report(volume)}
+        usages = quotas.report(volume)
+        paths = _directories(volume, root) if usages else {}
+    found = {usage: paths.get(usage.id) if usage.kind == "project" else None for usage in usages}
     if args.json:
         print("".join(json_line(usage._asdict() | {"directory": path}) for usage, path in found.items()), end="")
     elif found:
@@ -173,9 +176,10 @@ def _report(args: argparse.Namespace) -> int:
     return 0
 
 
-def _directory(volume: MountedVolume, root: str, usage: quotas.QuotaUsage) -> str | None:
-    path = projects.path_of(volume, usage.id) if usage.kind == "project" else None
-    return None if path is None else os.path.join(root, os.fsdecode(path))
+def _directories(volume: MountedVolume, root: str) -> dict[int, str]:
+    """Return {project ID: path} for the top directories of the trees."""
+    path = Ancestry(volume).path
+    return {project: os.path.join(root, os.fsdecode(path(top))) for project, top in projects.tops(volume).items()}
 
 
 def _printable(path: str) -> str:

@@ -14,7 +14,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from scoutfs.api import Description, Inode, ScoutfsError
+from scoutfs.api import Description, Inode, Rule, ScoutfsError
 from scoutfs.archive import marks, packs, restore, rows
 from scoutfs.archive.lock_files import FOLDER
 from scoutfs.archive.packs import CopyRecord
@@ -175,6 +175,9 @@ class DirectoryVolume:
 
     def set_note(self, name: str, **fields: Any) -> None:
         self._notes[name] = fields
+
+    def quota_rules(self) -> list[Rule]:
+        return []
 
     def open(self, ino: int, flags: int) -> int:
         return os.open(self._path_of(ino), flags | os.O_NOFOLLOW)

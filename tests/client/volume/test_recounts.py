@@ -22,7 +22,7 @@ from scoutfs.files.errors import OtherProject, QuotaExceeded
 from scoutfs.files.namespace.create import create, create_unlinked
 from scoutfs.files.namespace.linking import link
 from scoutfs.files.namespace.rename import Names, RenameFlag
-from scoutfs.files.quota import add_rule
+from scoutfs.files.quota import TREE_XATTR, add_rule
 from scoutfs.files.quota_ledger import Account, QuotaOwner, limit_rule
 from scoutfs.files.quota_rules import parse_rule
 from scoutfs.format.quota import QuotaOp, QuotaSource
@@ -253,6 +253,21 @@ def test_the_attributes_of_a_limited_inode_are_bounded(world: World) -> None:
         with pytest.raises(QuotaExceeded):
             tenant.run(set_attribute, old, b"user.a", bytes(60001), USER)
         assert until_refused(lambda done: tenant.run(set_attribute, new, b"user.%d" % done, bytes(4096), USER)) == 15
+
+
+@simulated
+def test_a_nested_tree_is_known_by_its_attribute_and_not_by_its_number(world: World) -> None:
+    with tenant_of(world, APOLLO) as tenant:
+        top, other = (tenant.node.make(name, mode=stat.S_IFDIR | 0o777) for name in (b"nested", b"moved out"))
+        tenant.run(set_attribute, top, TREE_XATTR, b"%d" % other, ROOT)
+        for ino, name in ((top, b"nested"), (other, b"moved out")):
+            tenant.run(set_attr_x, ino, NewAttrX(project_id=APOLLO.id), ROOT)
+            tenant.rename(Names(ROOT_INO, name, tenant.top, name))
+            tenant.run(set_attr_x, ino, NewAttrX(project_id=other), ROOT)
+        tenant.limit(QuotaOwner(QuotaSource.PROJ, other), LIMIT)
+        tenant.rename(Names(tenant.top, b"nested", tenant.top, b"renamed"))
+        with pytest.raises(OtherProject):
+            tenant.rename(Names(tenant.top, b"moved out", tenant.top, b"hidden"))
 
 
 @simulated

@@ -14,8 +14,10 @@ from pathlib import Path
 
 import pytest
 
-from scoutfs.api import MountedVolume, ScoutfsError
-from scoutfs.archive import projects
+from scoutfs.api import MountedVolume, QuotaSource, ScoutfsError
+from scoutfs.archive import marks, projects
+from scoutfs.archive.scanner import Scanner
+from scoutfs.archive.volume import ArchivedVolume
 from scoutfs.files.namespace.rename import RenameFlag
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.tools import quota
@@ -49,7 +51,8 @@ def test_a_tree_is_limited_with_its_contents_and_released_again(cluster: Cluster
     advice = limit(site, tree, "4M", "--inodes", "50").stdout
     assert "No host is tracking usage" in advice
     assert "without local_lock" in advice
-    project, inner_project = tree.stat().st_ino, nested.stat().st_ino
+    project, inner_project = inode_of(tree).proj, inode_of(nested).proj
+    assert len({0, project, inner_project}) == 3
     assert [inode_of(path).proj for path in (old, inner, outside)] == [project, inner_project, 0]
     assert (df(old)[:3], df(nested)[:2]) == ((4 * MIB, MIB, 50), (2 * MIB, MIB))
     assert df(outside)[0] == df(site.root)[0] > 1000 * MIB
@@ -89,8 +92,6 @@ def test_a_directory_moved_out_of_a_tree_is_not_mistaken_for_that_tree(cluster: 
         site.file("apollo/sub/file", 1)[0].parent.rename(target)
     assert "no limit of its own" in limit(site, gemini, "0").stdout
     limit(site, gemini, "500M")
-    # as after a restore, the number of the directory is the project of other files
-    cluster.run("scoutfs", "quota", "set", str(site.root), "--project", str(third.stat().st_ino), "1M")
     limit(site, third, "20M")
     paths = apollo, gemini / "file", third / "stray/file"
     assert [df(path)[0] // MIB for path in paths] == [10, 500, 20]
@@ -130,7 +131,7 @@ def test_an_interrupted_walk_completes_or_fails_regardless_of_concurrent_moves(
     with pytest.raises(KeyboardInterrupt):
         run(interrupt)
     run(hide)
-    assert inode_of(tree / "half/file").proj == tree.stat().st_ino
+    assert inode_of(tree / "half/file").proj == inode_of(tree).proj != 0
     run(keep_busy)  # a complete tree may change while its limit does
     limit(site, tree, "0")
     with pytest.raises(ScoutfsError, match="run this command again"):
@@ -145,7 +146,103 @@ def test_files_from_before_the_limit_join_the_tree_when_they_are_undeleted(clust
     paths[0].unlink()
     limit(site, tree := site.root / "tree", "4M")
     site.archive("undelete", tree)
-    assert {inode_of(path).proj for path in [*paths, paths[1].parent]} == {tree.stat().st_ino}
+    assert {inode_of(path).proj for path in [*paths, paths[1].parent]} == {inode_of(tree).proj} != {0}
+
+
+def trees(site: Site) -> dict[str, int]:
+    """Return the limit in MiB of each tree that `quota report` names."""
+    lines = site.cluster.run("scoutfs", "quota", "report", "--json", str(site.root), check=False).stdout.splitlines()
+    named = [row for row in map(json.loads, lines) if row["directory"]]
+    return {os.path.relpath(row["directory"], site.root): row["bytes_limit"] // MIB for row in named}
+
+
+def nested_trees(site: Site) -> None:
+    limit(site, site.root / "outer", "100M")
+    limit(site, site.root / "outer/inner", "5M")
+    for name in ("outer/file", "outer/inner/sub/file", "outer/inner/cold"):
+        site.file(name, 8192)
+    site.archive("copy", site.root)
+    site.archive("release", site.root / "outer/inner/cold")
+    site.archive("collect", site.root)
+
+
+def check_nested_trees(site: Site, outer: str = "outer") -> None:
+    top = site.root / outer
+    assert {outer: 100, f"{outer}/inner": 5}.items() <= trees(site).items()
+    for path in top.rglob("*"):
+        tree = top / "inner" if path.is_relative_to(top / "inner") else top
+        assert inode_of(path).proj == inode_of(tree).proj, path
+    (top / "inner").rename(top / "renamed")
+    assert (df(top / "file")[0], df(top / "renamed/sub/file")[0]) == (100 * MIB, 5 * MIB)
+    (top / "renamed").rename(top / "inner")
+    site.cluster.run("scoutfs", "sync", str(site.root))
+
+
+def test_trees_survive_a_restore_an_undelete_a_copy_and_a_merge(clusters: Callable[[str], Cluster]):
+    old, new = Site(clusters("old")).init(), Site(clusters("new"))
+    (old.root / "shifts the inode numbers").mkdir()
+    nested_trees(old)
+    shutil.rmtree(old.root / "outer/inner")
+    old.archive("undelete", old.root / "outer/inner")
+    check_nested_trees(old)
+    old.archive("undelete", "--to", old.root / "aside", old.root / "outer")
+    assert (len(trees(old)), inode_of(old.root / "aside/outer/inner/cold").proj) == (2, 0)
+
+    new.archive("restore", new.root, old.target)
+    check_nested_trees(new)
+    assert inode_of(new.root / "outer").proj == inode_of(old.root / "outer").proj
+
+    # The projects are taken, so the copy must get others.
+    old.archive("recall", old.root)
+    old.archive("release", old.root / "outer/inner/cold")
+    for _ in range(2):
+        done = old.cluster.run("scoutfs", "cp", "-r", str(old.root / "outer"), str(new.root / "copy"), check=False)
+        assert "1 error" in done.stderr
+        check_nested_trees(new, "copy/outer")
+    check_nested_trees(new)
+    assert len(trees(new)) == 4
+
+
+@pytest.mark.parametrize("rescue", ["scoutfs", "cp"])
+def test_rescued_files_are_in_their_trees_after_a_merge(clusters: Callable[[str], Cluster], rescue: str):
+    old, new = Site(clusters("old")).init(), Site(clusters("new"))
+    limit(new, new.root / "made before", "7M")
+    nested_trees(old)
+    if rescue == "scoutfs":
+        old.cluster.run("scoutfs", "cp", "-r", str(old.root / "outer"), str(new.root), check=False)
+        check_nested_trees(new)
+        assert inode_of(new.root / "outer").proj == inode_of(old.root / "outer").proj
+        limit(old, old.root / "outer", "200M")  # the archived limit does not replace the volume's
+        old.archive("collect", old.root)
+    else:
+        shutil.copytree(old.root / "outer", new.root / "outer", ignore=shutil.ignore_patterns("cold"))
+    new.archive("restore", "--merge", new.root, old.target)
+    assert (new.root / "outer/inner/cold").exists()
+    check_nested_trees(new)
+    assert trees(new) == {"made before": 7, "outer": 100, "outer/inner": 5}
+    with MountedVolume(new.root) as volume:
+        assert len(volume.quota_rules()) == 3
+
+
+def test_an_inode_whose_number_is_its_project_is_not_a_tree(cluster: Cluster):
+    site = Site(cluster)
+    file, _ = site.file("tree/file", 1)
+    cluster.run("scoutfs", "quota", "set", str(site.root), "--project", str(file.stat().st_ino), "1M")
+    cluster.run("scoutfs", "set-attr-x", "-p", str(file.stat().st_ino), str(file))
+    limit(site, file.parent, "4M")
+    assert df(file)[0] == 4 * MIB
+
+
+def test_the_service_indexes_the_trees_of_version_0_3_0(cluster: Cluster):
+    site = Site(cluster)
+    limit(site, tree := site.root / "tree", "4M")
+    with ArchivedVolume(str(site.root)) as volume:
+        volume.set_hidden(tree.stat().st_ino, {marks.tree_mark(inode_of(tree).proj): None})
+        volume.sync()
+        volume.set_note("scan", basis=[[QuotaSource.PROJ], None], cursor=volume.changes(0)[0], time=0)
+        assert not trees(site)
+        Scanner(volume).run()
+    assert trees(site) == {"tree": 4}
 
 
 def test_df_in_a_tree_answers_without_a_leader(cluster: Cluster):

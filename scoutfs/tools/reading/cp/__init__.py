@@ -25,7 +25,8 @@ from scoutfs.tools.reading.problems import Problems
 _DESCRIPTION = """\
 Copy files, or whole trees with -r, to any filesystem of this host.  The copies keep holes, owners, modes, times in
 nanoseconds, extended attributes, access control lists and hard links; symbolic links, devices, fifos and sockets are
-copied as such.  Of the built-in archiver's state, only the rules of `pin` and `skip` are copied.
+copied as such.  Of the built-in archiver's state, only the rules of `pin` and `skip` are copied.  On a mounted
+ScoutFS volume, the copies also keep their projects, and limited trees keep their limits.
 
 Each SOURCE is copied into the directory TARGET under its own name.  If SOURCE is the root of the volume, its contents
 are copied into TARGET.  TARGET is created if it does not exist.  A single file is copied to TARGET itself unless that

@@ -9,6 +9,8 @@ from scoutfs.archive import marks
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.inode import Inode
+from scoutfs.files.quota import TREE_XATTR
+from scoutfs.tools.reading.cp.projects import ProjectCopier
 from scoutfs.tools.reading.cp.report import CopyReport
 
 _PRIVILEGES = stat.S_ISUID | stat.S_ISGID
@@ -17,13 +19,21 @@ _USED = stat.S_IRUSR | stat.S_IWUSR
 
 
 def apply(
-    files: Filesystem, inode: Inode, source: bytes, target: bytes, report: CopyReport, *, with_owner: bool = True
+    files: Filesystem,
+    inode: Inode,
+    source: bytes,
+    target: bytes,
+    report: CopyReport,
+    projects: ProjectCopier | None,
+    *,
+    with_owner: bool = True,
 ) -> None:
     """Copy all of a file's attributes except the timestamps, skipping any that already match.
 
     inode, source: the source file and its path on the volume
     target: path of the copy
     report: receives attributes that cannot be set
+    projects: None if the target has no projects
     with_owner: False to leave owner and group unchanged
     """
     found = os.lstat(target)
@@ -48,7 +58,12 @@ def apply(
     if inode.retention:
         report.add(source, "retention", "not supported by the target")
     if inode.proj:
-        report.add(source, "project", "not supported by the target", value=str(inode.proj).encode())
+        try:
+            if not (projects and (ino := projects.ino_of(target))):
+                raise ScoutfsError("not supported by the target")
+            projects.apply(inode, ino)
+        except ScoutfsError as error:
+            report.add(source, "project", error, value=str(inode.proj).encode())
 
 
 def apply_times(inode: Inode, source: bytes, target: bytes, report: CopyReport) -> None:
@@ -82,7 +97,7 @@ def _apply_xattrs(files: Filesystem, inode: Inode, source: bytes, target: bytes,
         report.add(source, "xattr", error)
         return
     for name, value in xattrs:
-        if _is_archive_state(name):
+        if _is_archive_state(name) or name == TREE_XATTR:  # the latter is part of the project
             continue
         if b"\0" in name:
             report.add(source, "xattr", "the name is not valid", name=name, value=value)

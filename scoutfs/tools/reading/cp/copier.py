@@ -22,6 +22,7 @@ from scoutfs.format.dirent import is_possible_name
 from scoutfs.host.quoting import shown
 from scoutfs.tools.progress import Advance
 from scoutfs.tools.reading.cp import attributes
+from scoutfs.tools.reading.cp.projects import ProjectCopier, project_copier
 from scoutfs.tools.reading.cp.report import CopyReport
 from scoutfs.tools.reading.describe import type_name
 from scoutfs.tools.reading.problems import MAY_BE_OLDER, OVERWRITTEN, UNPROVEN
@@ -85,6 +86,7 @@ class Copier:
         """The path of the first copy of each recently seen file that has several hard links, by inode number."""
         self._source = b""
         self._target = b""
+        self._projects: ProjectCopier | None = None
         self.found_lost = False
         """True once the virtual lost+found directory, which holds files without a known name, has been copied."""
 
@@ -106,7 +108,8 @@ class Copier:
             self._check(error)
             raise ScoutfsError(f"{os.fsdecode(error.filename)}: {error.strerror}", error.errno or 0) from error
         try:
-            self._copy_tree(inode, source, top, name)
+            with project_copier(self._files, source, directory, self._report) as self._projects:
+                self._copy_tree(inode, source, top, name)
         finally:
             top.close()
 
@@ -153,11 +156,19 @@ class Copier:
                 os.mkdir(path, 0o700)
             except FileExistsError:
                 _make_writable(path)
+            self._begin_tree(visited, path)
             return _Directory.open(path, join(parent.path, name) if name else parent.path)
         except OSError as error:
             self._check(error)
             self._report.add(visited.path, "create", error)
             return None
+
+    def _begin_tree(self, visited: Visited, path: bytes) -> None:
+        try:
+            if self._projects:
+                self._projects.enter(visited.inode, path)
+        except ScoutfsError as error:
+            self._report.add(visited.path, "limits", error)
 
     def _leave(self, directory: _Directory | None, visited: Visited) -> None:
         if directory is None:
@@ -187,7 +198,9 @@ class Copier:
         settings = self._settings
         report = self._report
         try:
-            attributes.apply(self._files, visited.inode, visited.path, path, report, with_owner=settings.with_owner)
+            attributes.apply(
+                self._files, visited.inode, visited.path, path, report, self._projects, with_owner=settings.with_owner
+            )
             attributes.apply_times(visited.inode, visited.path, path, report)
         except OSError as error:
             self._check(error)

@@ -1,0 +1,88 @@
+"""Projects and limits of the trees that a restore, an undelete or `scoutfs cp` puts on a volume (spec 08 §5)."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Iterable, Mapping
+
+from scoutfs.api import MountedVolume, QuotaOwner, QuotaSource, Rule, ScoutfsError, limit_rule
+from scoutfs.archive import projects, quotas
+from scoutfs.archive.lock_files import ROOT_INO
+from scoutfs.archive.projects import MIXED
+
+
+class ImportedTrees:
+    """Keeper of the projects of inodes that come from a source.  Methods raise ScoutfsError and OSError.
+
+    The top of a tree gets its project before its contents are created, so that they inherit it.  The limits come last,
+    because a tree may exceed them.
+
+    rules: the source's quota rules; without any, only trees whose limit this volume still has come back as trees
+    """
+
+    def __init__(self, volume: MountedVolume, rules: Iterable[Rule] = ()) -> None:
+        self._volume = volume
+        self._rules: dict[int, list[Rule]] = {}
+        for rule in rules:
+            if project := projects.limited_project(rule):
+                self._rules.setdefault(project, []).append(rule)
+        self._closed = projects.limited_projects(volume)
+        """Projects whose directories take no inodes of other projects."""
+        self.taken = set[int]()
+        """Projects that had a tree here before.  Only what is put into that tree is charged to it."""
+        if self._closed or self._rules:
+            volume.commit()
+            self.taken.update(projects.tops(volume))
+        self._tops: dict[int, tuple[int, int]] = {}
+        """For each tree of this run: {project here: (top directory, project in the source)}."""
+
+    def enter(self, ino: int, xattrs: Mapping[bytes, bytes]) -> int:
+        """Prepare a directory, new or not, for its contents; return the project that they will inherit.
+
+        xattrs: those that the directory has in the source
+        """
+        if not (self._closed or self._rules):
+            return 0
+        found = projects.described(self._volume, ino)
+        original = quotas.tree_project(xattrs)
+        project = quotas.tree_project(found.xattrs)
+        is_free = original not in self.taken and original not in self._tops
+        has_limit = original in self._rules or (original in self._closed and (is_free or project == original))
+        if ino == ROOT_INO or not has_limit:
+            return found.inode.proj
+        if not project:
+            project = original if is_free else projects.new_project()
+            is_mixed = found.inode.size > 0 or MIXED in xattrs  # a directory has a size if it has entries
+            self._volume.set_hidden(ino, projects.top_xattrs(project) | ({MIXED: b""} if is_mixed else {}))
+        if found.inode.proj != project:
+            self._volume.set_attributes(ino, project_id=project)
+        if project != original:
+            self._closed.add(project)
+        self._tops[project] = ino, original
+        return project
+
+    def project_for(self, original: int, inherited: int) -> int:
+        """Return the project to give an inode, or 0 if it must keep the one that it has inherited."""
+        return 0 if original == inherited or original in self.taken or inherited in self._closed else original
+
+    def finish(self) -> None:
+        """Set the limits of the trees, and give their projects to the files that were in them before."""
+        volume = self._volume
+        limits = [
+            limit_rule(QuotaOwner(QuotaSource.PROJ, project), rule.op, rule.limit)
+            for project, (_, original) in self._tops.items()
+            for rule in self._rules.get(original, ())
+        ]
+        quotas.add_missing(volume, limits)
+        for project, (ino, _) in self._tops.items():
+            top = volume.describe(ino)
+            if top is None or MIXED not in top.xattrs:
+                continue
+            walk = projects.Walk(volume, project, None, lambda: None)
+            walk.run(ino)
+            if not walk.settle():
+                advice = "stop the programs that write there, and run this command again"
+                raise ScoutfsError(f"the limited tree of project {project} keeps changing: {advice}", errno.EBUSY)
+            volume.set_hidden(ino, {MIXED: None})
+        if self._tops:
+            volume.commit()
