@@ -106,6 +106,8 @@ class ArchiveModel:
         self._is_history_damaged = False
         """Any object of the catalog may be damaged."""
         self._are_packs_damaged = False
+        self._truncated_packs: set[str] = set()
+        """Undelete refuses the copies in these, even those that have lost only their checksum list."""
         administration.init(self.volume, "s3://first", settings)
         self.catalog()
 
@@ -323,7 +325,7 @@ class ArchiveModel:
             self.files[after[path]].is_unlisted = True
             self._claim(after[path])
         is_due = expected and expected.pack and self.clock.true_time < expected.needed_until
-        if has_ended and is_due and not self._is_history_damaged:
+        if has_ended and is_due and not self._is_history_damaged and expected.pack not in self._truncated_packs:
             assert path in after, f"{path} cannot be undeleted within keep-deleted"
             assert self.files[after[path]].version.mtime == expected.mtime, f"undelete gives another version of {path}"
         self._after_user()
@@ -454,6 +456,7 @@ class ArchiveModel:
             store.lose(name)
         elif how == "truncate":
             store.truncate(name, offset + 50)
+            self._truncated_packs.add(name)
         elif how == "data":
             store.flip(name, offset + 50)
         elif list_offset + 50 < len(store.data[name]):
