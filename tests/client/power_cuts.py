@@ -27,8 +27,8 @@ class Write(NamedTuple):
 
     @property
     def is_atomic(self) -> bool:
-        """True for the durable write of a superblock or a quorum block, which the device must never tear."""
-        return self.durable and SUPER_BLKNO <= self.offset // PAGE < QUORUM_BLKNO + QUORUM_MAX_SLOTS
+        """True for the write of a superblock or a quorum block, which the device must never tear."""
+        return SUPER_BLKNO <= self.offset // PAGE < QUORUM_BLKNO + QUORUM_MAX_SLOTS
 
 
 class Flush(NamedTuple):

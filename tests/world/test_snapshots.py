@@ -9,7 +9,6 @@ import pytest
 
 from scoutfs.member.orders import Order, Verb
 from scoutfs.server import generations
-from scoutfs.server.trees import idle_nodes
 from tests.world import steps
 from tests.world.machine import Machine
 from tests.world.storage import DATA, META
@@ -82,11 +81,10 @@ def overwrite_and_sync(calls: SystemCalls, number: int) -> None:
 @pytest.mark.parametrize("is_leader", [True, False], ids=["leader", "client"])
 @simulated
 def test_snapshot_that_lacks_uncommitted_syncs_is_refused_after_a_crash(
-    world: World, monkeypatch: pytest.MonkeyPatch, change: Callable[[SystemCalls, int], None], is_leader: bool
+    world: World, change: Callable[[SystemCalls, int], None], is_leader: bool
 ) -> None:
-    monkeypatch.setattr(idle_nodes, "transactions_to_renew", lambda volume: [])  # which would cause a commit
     world.has_intent_log = True
-    leader, client = steps.start(world, 1, 1)
+    leader, client = steps.start(world, 1, 1, f"{steps.FAST},orphan_scan_delay_ms=60000")  # a scan causes a commit
     writer = leader if is_leader else client
     steps.write(writer, "file")
     writer.run(change, 0)
