@@ -98,6 +98,7 @@ class FreeSpaceChecker:
             blknos = tuple(blkno for blkno in blknos if blkno in valid)
         for start, length in _runs(blknos):
             if softly:
+                self._metadata.free.add(start, length)
                 self._metadata.claim_softly(start, length)
             else:
                 self._metadata.claim_free(start, length, name)

@@ -26,7 +26,7 @@ from scoutfs.format.block import (
 )
 from scoutfs.format.btree_columns import Leaf, Parent, decode_block
 from scoutfs.format.extent import Extent, free_extent
-from scoutfs.format.keys import Key, Zone
+from scoutfs.format.keys import Key, Zone, sort_form
 from scoutfs.format.logs import LogMergeComplete, LogMergeFreeing, LogMergeRequest, LogTrees
 from scoutfs.format.srch import SrchCompact
 from scoutfs.format.superblock import SuperBlock
@@ -147,6 +147,17 @@ def salvage(blocks: BlockReader, super_block: SuperBlock, used: Iterable[int], d
     return Salvaged(leaves + suspects, knows_free and search.is_exact and not suspects)
 
 
+def merge_results(blocks: BlockReader, super_block: SuperBlock) -> Iterator[Extent]:
+    """Yield the blocks of the merged subtrees that are not yet spliced in, as far as they can be read.
+
+    Such a subtree shares its unchanged leaves with the main tree, and has all live items of the leaves that it replaces.
+    """
+    with suppress(*UNREADABLE):
+        for parsed in _parsed(blocks, super_block.raw.log_merge, {Zone.LOG_MERGE_COMPLETE: LogMergeComplete}):
+            with suppress(*UNREADABLE):
+                yield from _tree_blocks(blocks, Root.of(parsed.root), FIRST_KEY)
+
+
 def free_extents(blocks: BtreeBlocks, allocator: Any) -> Iterator[Extent]:
     """Yield the free extents in a parsed `AllocRoot`.  Passes on errors from `Btree`."""
     for item in Btree(blocks, Root.of(allocator.root)).items(last=Key(Zone.FREE_EXTENT_ORDER).sort_bytes):
@@ -207,7 +218,7 @@ def _gaps(extents: Iterable[Extent], total: int) -> Iterator[Extent]:
 
 
 def _add_free(blocks: BlockReader, super_block: SuperBlock, known: list[Extent]) -> bool:
-    """Add the free metadata blocks and the blocks owned by a log merge to `known`.
+    """Add the free metadata blocks and the remains of merged log trees to `known`.
 
     Returns False if some of these records could not be read.
 
@@ -222,9 +233,9 @@ def _add_free(blocks: BlockReader, super_block: SuperBlock, known: list[Extent])
         try:
             for parsed in _parsed(blocks, raw[name], structures):
                 heads += [parsed[field] for field in ("meta_avail", "meta_freed") if field in parsed]
-                if "remain" in parsed or "key" in parsed:
-                    # Either a merge result that has not been spliced in, or a merged log tree that has not been freed.
-                    sources.append(_tree_blocks(blocks, Root.of(parsed.root)))
+                if "key" in parsed:
+                    # A merged log tree that is being freed.  The blocks before the key may be in use again.
+                    sources.append(_tree_blocks(blocks, Root.of(parsed.root), sort_form(parsed.key)))
         except UNREADABLE:
             knows_all &= name != "log_merge"
     for source in [*sources, *(_list_blocks(blocks, head) for head in heads)]:
@@ -253,7 +264,8 @@ def _list_blocks(blocks: BlockReader, head: Any) -> Iterator[Extent]:
         ref = block.next
 
 
-def _tree_blocks(blocks: BlockReader, root: Root) -> Iterator[Extent]:
+def _tree_blocks(blocks: BlockReader, root: Root, first: bytes) -> Iterator[Extent]:
+    """Yield the blocks of a tree that may have keys from `first` on."""
     pending = [(root.ref, root.height - 1)] if root.height else []
     while pending:
         ref, level = pending.pop()
@@ -261,4 +273,4 @@ def _tree_blocks(blocks: BlockReader, root: Root) -> Iterator[Extent]:
         if level:
             block = blocks.btree_block(ref, level)
             if isinstance(block, Parent):
-                pending += [(child, level - 1) for child in block.refs]
+                pending += [(child, level - 1) for child in block.refs[bisect_left(block.keys, first) :]]

@@ -34,8 +34,9 @@ from scoutfs.fsck.report import Report
 from scoutfs.fsck.space import MetadataSpace
 from scoutfs.fsck.tree import TreeRules, Walker, is_misplaced
 from scoutfs.host.sorter import Sorter
+from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.intent_log import latest_items
-from scoutfs.metadata.salvage import Search
+from scoutfs.metadata.salvage import Search, merge_results
 from scoutfs.repair.suspect_inodes import Doubts, Ranges
 from scoutfs.storage.device import Device, DeviceError
 
@@ -161,7 +162,9 @@ class SurvivingItems:
         search = Search(self._meta, self._super.fsid, self._progress)
         # Without the free space records, the search must read the whole device.  Only a lost parent justifies that.
         wanted = self._evidence.knows_free or losses[0].unreadable or any(loss.has_parents for loss in losses)
-        found = [leaf.ref.blkno for leaf in search.leaves(self._evidence.unaccounted())] if wanted else []
+        merged = merge_results(BlockReader(self._meta, self._super.fsid), self._super)
+        extents = [*self._evidence.unaccounted(), *merged] if wanted else []
+        found = [leaf.ref.blkno for leaf in search.leaves(extents)]
         # A leaf found where a different block was expected may be the current version, or an older one.
         has_suspects = any(is_leaf(self._meta, self._super.fsid, blkno) for blkno in walker.unusable)
         is_exact = self._evidence.knows_free and search.is_exact and not has_suspects
