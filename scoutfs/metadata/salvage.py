@@ -3,18 +3,21 @@
 Such leaves are intact, but nothing refers to them any more.  We find them among the blocks that are neither free nor
 part of another tree.  If all free space records are readable and all scanned blocks are intact, the result is *exact*:
 no leaf is missing, and none is an outdated version.
+
+The loss of `logs_root` also hides the nodes' free lists, whose blocks are full of outdated leaves.  The scan then finds
+these lists too, and leaves their entries out.
 """
 
 from __future__ import annotations
 
 import struct
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from operator import attrgetter
 from typing import Any, NamedTuple
 
-from scoutfs.format.alloc import read_list_block
+from scoutfs.format.alloc import ListBlock, read_list_block
 from scoutfs.format.block import (
     LARGE_BLOCK_SIZE,
     META_START_BLKNO,
@@ -84,7 +87,31 @@ class Search:
         self._device = device
         self._fsid = fsid
         self._progress = progress
+        self._lists: list[Ref] = []  # the blocks of free lists that the scan has met
         self.is_exact = True
+
+    def leaves_in_use(self, extents: Sequence[Extent]) -> list[FoundLeaf]:
+        """Return the leaves in `extents`, except those that a current free list in `extents` names.
+
+        Every block in `extents` must be in use, or an entry of such a list.  Otherwise outdated lists look current.
+        """
+        leaves = list(self.leaves(extents))
+        free = {blkno for block in self.current_lists(extents).values() for blkno in block.blknos}
+        return [leaf for leaf in leaves if leaf.ref.blkno not in free]
+
+    def current_lists(self, extents: Sequence[Extent]) -> dict[Ref, ListBlock]:
+        """Return the current blocks of free lists, after `leaves_in_use` has scanned `extents`."""
+        if not self._lists:
+            return {}
+        scanned = {blkno for extent in extents for blkno in range(extent.start, extent.last + 1)}
+        lists = {}
+        for blkno, _ in self._lists:
+            with suppress(BlockError, DeviceError):
+                block = read_list_block(self._device.read(blkno * LARGE_BLOCK_SIZE, LARGE_BLOCK_SIZE), _LIST)
+                if scanned.issuperset(block.blknos):
+                    lists[blkno] = block
+        current = set(current_among(lists))
+        return {ref: lists[ref.blkno] for ref in self._lists if ref.blkno in current}
 
     def leaves(self, extents: Iterable[Extent], *, misses_max: int | None = None) -> Iterator[FoundLeaf]:
         """Yield the leaves found in `extents`.  Holes in a sparse image file are skipped.
@@ -121,8 +148,10 @@ class Search:
             data = self._device.read(blkno * LARGE_BLOCK_SIZE, LARGE_BLOCK_SIZE)
         magic = Magic(magic) if magic in tuple(Magic) else Magic.BTREE
         verify_block("block", data, len(data), magic, fsid=self._fsid, blkno=blkno)
+        if magic is Magic.ALLOC_LIST:
+            self._lists.append(Ref(blkno, seq))
+            self.is_exact = False
         if magic is not Magic.BTREE:
-            self.is_exact &= magic is not Magic.ALLOC_LIST
             return None
         leaf = decode_block(data, "block")
         if not isinstance(leaf, Leaf) or not leaf.keys or leaf.keys[-1][0] > _LAST_ZONE:
@@ -143,8 +172,24 @@ def salvage(blocks: BlockReader, super_block: SuperBlock, used: Iterable[int], d
     known += [Extent(blkno, 1) for blkno in used]
     knows_free = _add_free(blocks, super_block, known)
     search = Search(blocks.device, blocks.fsid)
-    leaves = list(search.leaves(_gaps(known, super_block.total_meta_blocks)))
+    extents = list(_gaps(known, super_block.total_meta_blocks))
+    leaves = search.leaves_in_use(extents) if knows_free else list(search.leaves(extents))
     return Salvaged(leaves + suspects, knows_free and search.is_exact and not suspects)
+
+
+def current_among(lists: Mapping[int, ListBlock]) -> Iterator[int]:
+    """Yield the numbers of the current ones among blocks of free lists, which are given by block number.
+
+    Blocks do not record their age.  But an outdated list is itself free, so a current list names it, and current lists
+    have no block in common.  Where old and new lists name each other, the longest one is taken for current.
+    """
+    left = {blkno: block for blkno, block in lists.items() if not _has_successor(block, lists)}
+    while left:
+        listed = {blkno for block in left.values() for blkno in block.blknos}
+        best = max((blkno not in listed, len(block.blknos), blkno) for blkno, block in left.items())[-1]
+        yield best
+        taken = {best, *left[best].blknos}
+        left = {blkno: block for blkno, block in left.items() if taken.isdisjoint((blkno, *block.blknos))}
 
 
 def merge_results(blocks: BlockReader, super_block: SuperBlock) -> Iterator[Extent]:
@@ -208,6 +253,14 @@ class FoundTree(Btree):
         return CoveringLeaf(leaf, first, leaves[index].last)
 
 
+def _has_successor(block: ListBlock, lists: Mapping[int, ListBlock]) -> bool:
+    """Return True if a transaction has allocated from a list, and so copied the rest to its first entry."""
+    copy = lists.get(block.blknos[0]) if block.blknos else None
+    if copy is None or copy.start + len(copy.blknos) != block.start + len(block.blknos):
+        return False
+    return set(copy.blknos) < set(block.blknos)
+
+
 def _gaps(extents: Iterable[Extent], total: int) -> Iterator[Extent]:
     """Yield the ranges of metadata blocks below `total` that none of the `extents` covers."""
     at = META_START_BLKNO
@@ -228,7 +281,8 @@ def _add_free(blocks: BlockReader, super_block: SuperBlock, known: list[Extent])
     raw = super_block.raw
     sources = [free_extents(blocks, allocator) for allocator in raw.meta_alloc]
     heads = [*raw.server_meta_avail, *raw.server_meta_freed]
-    knows_all = True
+    # The substitute for a lost superblock has no records at all.
+    knows_all = bool(raw.fs_root.height)
     for name, structures in _OWNERS:
         try:
             for parsed in _parsed(blocks, raw[name], structures):

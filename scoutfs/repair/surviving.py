@@ -164,7 +164,8 @@ class SurvivingItems:
         wanted = self._evidence.knows_free or losses[0].unreadable or any(loss.has_parents for loss in losses)
         merged = merge_results(BlockReader(self._meta, self._super.fsid), self._super)
         extents = [*self._evidence.unaccounted(), *merged] if wanted else []
-        found = [leaf.ref.blkno for leaf in search.leaves(extents)]
+        leaves = search.leaves_in_use(extents) if self._evidence.knows_free else search.leaves(extents)
+        found = [leaf.ref.blkno for leaf in leaves]
         # A leaf found where a different block was expected may be the current version, or an older one.
         has_suspects = any(is_leaf(self._meta, self._super.fsid, blkno) for blkno in walker.unusable)
         is_exact = self._evidence.knows_free and search.is_exact and not has_suspects
