@@ -9,7 +9,7 @@ from __future__ import annotations
 import stat
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 
 from scoutfs.files.inode import Inode, decode_inode, encode_inode
 from scoutfs.files.items import NUMBER_MAX, fs_key, fs_range, key_fields, key_of
@@ -32,13 +32,15 @@ _FS_FIRST = key_of(Zone.FS, 0, 0, 0, 0, 0)
 _FS_LAST = key_of(Zone.FS, NUMBER_MAX, 255, NUMBER_MAX, NUMBER_MAX, 255)
 _TYPE_AT = 9
 """Offset of the type in the sort form of a key."""
+_INO_SIZE = 8
+"""Size of the inode number at the start of the value of a directory entry."""
 _POS = attrgetter("pos")
 _LINK = FsType.LINK_BACKREF
 _NAMES = (FsType.DIRENT, FsType.READDIR, FsType.LINK_BACKREF)
 
 
 def rebuild(snapshot: DamagedSnapshot, fmt_vers: int) -> Leaf:
-    """Return a leaf of reconstructed items.  They have seq 0, so surviving items take precedence.
+    """Return a leaf of reconstructed items.  They take precedence over surviving items.
 
     This reads all file items, and adds:
     - directory entries, from the back references of their inodes
@@ -59,12 +61,14 @@ class _Rebuilder:
         """Reconstructed items as {key: value}.  An empty value deletes the item."""
         self._replaced: list[tuple[int, DirEntry]] = []
         """(directory, entry) for stale entries, which reappeared because their deletion was lost in a hole."""
+        self._places: dict[int, tuple[int, int, DirEntry]] = {}
+        """(seq, parent, entry) for each directory: its newest entry.  The seq is `NUMBER_MAX` if that is beyond doubt."""
 
     def run(self) -> Leaf:
         # The search must come first, because it also discovers all holes.
         unnamed, parents = self._search()
         for ino in parents:
-            if not self._snapshot.survives(fs_key(ino, FsType.INODE)):
+            if self._snapshot.version(fs_key(ino, FsType.INODE)) is None:
                 self._add_directory(ino)
                 if ino != ROOT_INO and not self._has_link(ino):
                     unnamed[ino] = DirentType.DIR
@@ -80,14 +84,14 @@ class _Rebuilder:
                     if (directory, entry.name) == (previous[0], previous[1].name):
                         self._replaced.append(previous)
                     previous = directory, entry
+        self._break_cycles()
         self._remove_replaced(unnamed)
         if unnamed:
             self._add_lost_found(unnamed)
         self._items |= dict.fromkeys(outdated_extents(self._snapshot, self._fmt_vers), b"")
         keys = sorted(self._items)
         values = [self._items[key] for key in keys]
-        seqs = [0 if value else NUMBER_MAX for value in values]
-        return Leaf(keys, seqs, [0 if value else int(ItemFlag.DELETION) for value in values], values)
+        return Leaf(keys, [NUMBER_MAX] * len(keys), [0 if value else int(ItemFlag.DELETION) for value in values], values)
 
     def _search(self) -> tuple[dict[int, int], set[int]]:
         """Scan the surviving items for inodes that have no back reference, and thus no known name.
@@ -133,18 +137,46 @@ class _Rebuilder:
     def _add_entry(self, directory: int, entry: DirEntry, value: bytes) -> bool:
         """Rebuild whichever of an entry's three items were lost in a hole.  Return False if the entry is stale.
 
-        It is stale if one of its items was deleted, or is missing from an undamaged key range.
+        It is stale if one of its items is missing from an undamaged key range, or has since been deleted or exchanged,
+        or if its directory was deleted.
         """
         snapshot = self._snapshot
         doubtful = {key: snapshot.is_doubtful(key, key) for key in _keys(directory, entry)}
         if not any(doubtful.values()):
-            return True
-        missing = [key for key in doubtful if next(snapshot.surviving(key, key), None) is None]
-        if any(not doubtful[key] or snapshot.survives(key) for key in missing):
+            return self._place(NUMBER_MAX, directory, entry)
+        versions = {key: snapshot.version(key) for key in doubtful}
+        own = {key: item.seq for key, item in versions.items() if item and item.value[:_INO_SIZE] == value[:_INO_SIZE]}
+        missing = {key: item for key, item in versions.items() if key not in own}
+        seq = max(own.values(), default=0)
+        is_stale = any(not doubtful[key] or (item and item.seq >= seq) for key, item in missing.items())
+        parent = snapshot.version(fs_key(directory, FsType.INODE))
+        if is_stale or (parent and parent.flags & ItemFlag.DELETION):
             self._replaced.append((directory, entry))
             return False
         self._items |= dict.fromkeys(missing, value)
-        return True
+        return self._place(seq if all(doubtful.values()) else NUMBER_MAX, directory, entry)
+
+    def _place(self, seq: int, directory: int, entry: DirEntry) -> bool:
+        """Of two entries for one directory, mark the older as stale.  Return False if that is this entry."""
+        if entry.type != DirentType.DIR:
+            return True
+        place = seq, directory, entry
+        older, newer = sorted((self._places.get(entry.ino, place), place), key=itemgetter(0))
+        self._places[entry.ino] = newer
+        if older[0] < newer[0]:
+            self._replaced.append(older[1:])
+        return seq == newer[0]
+
+    def _break_cycles(self) -> None:
+        """Mark the oldest doubtful entry in each cycle of directories as stale, because no path leads into a cycle."""
+        while self._places:
+            ino, place = self._places.popitem()
+            path = {ino: place}
+            while (ino := place[1]) in self._places:
+                place = path[ino] = self._places.pop(ino)
+            if ino in path:
+                cycle = list(path.values())[list(path).index(ino) :]
+                self._replaced.append(min(cycle, key=itemgetter(0))[1:])
 
     def _remove_replaced(self, unnamed: dict[int, int]) -> None:
         """Delete the stale entries in `_replaced`, and any entry whose name was reused by a later entry.
@@ -165,7 +197,7 @@ class _Rebuilder:
                     if older.pos < newer.pos:
                         self._replaced.append((directory, older))
         for directory, entry in self._replaced:
-            self._items |= dict.fromkeys(_keys(directory, entry), b"")
+            self._items |= {key: b"" for key in _keys(directory, entry) if self._leads_to(key, entry.ino)}
         linked = {key_fields(key)[1] for key, value in self._items.items() if value and key[_TYPE_AT] == _LINK}
         for _, entry in self._replaced:
             batches = self._snapshot.surviving(*fs_range(entry.ino, FsType.LINK_BACKREF))
@@ -174,6 +206,12 @@ class _Rebuilder:
             if not has_link and entry.ino not in linked:
                 for batch in self._snapshot.surviving(key, key):
                     self._add_unnamed(unnamed, (entry.ino, batch.values[0]))
+
+    def _leads_to(self, key: bytes, ino: int) -> bool:
+        """Return True if the rebuilt or surviving entry with `key` is for this inode, rather than one exchanged for it."""
+        item = self._snapshot.version(key)
+        value = self._items.get(key, item.value if item else b"")
+        return int.from_bytes(value[:_INO_SIZE], "little") == ino
 
     def _add_directory(self, ino: int) -> None:
         numbers = dict.fromkeys(Inode._fields, 0) | {"ino": ino, "nlink": 2, "mode": stat.S_IFDIR | 0o700}

@@ -265,9 +265,9 @@ class DamagedSnapshot(Snapshot):
                 raise self._error(key, key)
         return None if newest is None or newest.flags & ItemFlag.DELETION else newest.value
 
-    def survives(self, key: bytes) -> bool:
-        """Return True if a version of the item with `key` can be read."""
-        return self._newest(key)[0] is not None
+    def version(self, key: bytes) -> TreeItem | None:
+        """Return the newest readable version of the item with `key`, which may be a deletion item."""
+        return self._newest(key)[0]
 
     def surviving(self, first: bytes, last: bytes) -> Iterator[Batch]:
         """Yield batches of the readable items from `first` to `last`, skipping holes and excluding rebuilt items."""

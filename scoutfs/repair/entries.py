@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import struct
 from collections import Counter
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Iterator
 from enum import IntEnum
-from itertools import groupby
+from itertools import chain, groupby
 from typing import NamedTuple
 
 from scoutfs.format.btree import BlockItem
@@ -15,7 +15,7 @@ from scoutfs.format.hashes import dirent_name_hash
 from scoutfs.format.keys import FsType, Key, Zone
 from scoutfs.host.sorter import Sorter
 from scoutfs.repair.output import NEW_SEQ, NewItems
-from scoutfs.repair.suspect_inodes import AffectedFiles, Reason
+from scoutfs.repair.suspect_inodes import AffectedFiles, Doubts, Reason
 from scoutfs.repair.table import ROOT, InodeTable
 
 LOST_FOUND = b"lost+found"
@@ -25,6 +25,7 @@ _DIRENT = struct.Struct("<QQQB7x")
 _RECORD = struct.Struct(">QQBQQ")
 _POS_MAX = 1 << 62
 _MASK = 2**64 - 1
+_ANY_INODE = 0
 
 
 class Copy(IntEnum):
@@ -33,6 +34,8 @@ class Copy(IntEnum):
     NAME = 0
     LISTING = 1
     LINK = 2
+    DELETION = 3
+    """Not a copy, but the item in a log tree that deletes one."""
 
 
 class FoundEntry(NamedTuple):
@@ -53,13 +56,14 @@ class Entries:
     doubts: inodes whose items may be outdated
     """
 
-    def __init__(self, table: InodeTable, output: NewItems, doubts: Container[int], named: AffectedFiles) -> None:
+    def __init__(self, table: InodeTable, output: NewItems, doubts: Doubts, named: AffectedFiles) -> None:
         self._table = table
         self._output = output
         self._doubts = doubts
         self._named = named
         self._copies = Sorter()  # all copies, by directory and position
         self._entries = Sorter()  # the entries that `resolve` has chosen
+        self._newest: dict[int, int] = {}  # for each directory in `doubts`, the seq of its newest entry
         self._displaced: list[FoundEntry] = []  # chosen entries that need a new position
         self.dropped = 0
         """Number of entries dropped, mostly because their inode is lost or is a directory that has another name."""
@@ -75,6 +79,20 @@ class Entries:
         # Sort later positions first: if two entries have the same name, the later one replaced the earlier one.
         self._copies.add(_RECORD.pack(directory, _MASK - pos, copy, ino, item.seq) + item.value[_DIRENT.size :])
 
+    def add_deletion(self, item: BlockItem) -> None:
+        """Take note of a deletion item, if it deletes a copy of a directory entry."""
+        key = item.key
+        match key.zone, key.type:
+            case Zone.FS, FsType.DIRENT:
+                directory, pos, ino = key.first, key.third, _ANY_INODE
+            case Zone.FS, FsType.READDIR:
+                directory, pos, ino = key.first, key.second, _ANY_INODE
+            case Zone.FS, FsType.LINK_BACKREF:
+                directory, pos, ino = key.second, key.third, key.first
+            case _:
+                return
+        self._copies.add(_RECORD.pack(directory, _MASK - pos, Copy.DELETION, ino, item.seq))
+
     def missing_directories(self) -> list[int]:
         """Return the directories that are lost, but that surviving inodes still refer back to."""
         missing = []
@@ -86,6 +104,10 @@ class Entries:
 
     def resolve(self) -> None:
         """Choose the entry for each directory position from its copies, dropping those that cannot be kept."""
+        for _, group in groupby(self._copies if self._doubts else (), key=lambda record: record[:8]):
+            for _, entry in chain.from_iterable(self._positions(group)):
+                if entry.ino in self._doubts and self._table.is_directory(entry.ino):
+                    self._newest[entry.ino] = max(self._newest.get(entry.ino, 0), entry.seq)
         for directory, group in groupby(self._copies, key=lambda record: record[:8]):
             if self._table.is_directory(int.from_bytes(directory, "big")):
                 self._resolve_directory(self._positions(group))
@@ -96,7 +118,7 @@ class Entries:
 
     def write(self) -> None:
         """Write all three items of each chosen entry, break directory cycles, and update the link counts."""
-        cyclic = set(self._table.cycles())
+        cyclic = set(self._table.cycles(self._doubts))
         for record in self._entries:
             entry = _unpacked(record)[1]
             if entry.ino in cyclic:
@@ -144,7 +166,9 @@ class Entries:
         copies survive on only one side, and that side may be outdated while the other side is known to be current.
         """
         for _, group in groupby(map(_unpacked, records), key=lambda copy: copy[1].pos):
-            copies = list(group)
+            copies = self._current(list(group))
+            if not copies:
+                continue
             first, entry = copies[0]
             last, _ = copies[-1]
             is_one_sided = first is Copy.LINK or last is not Copy.LINK
@@ -156,6 +180,25 @@ class Entries:
                 if has in self._doubts and lacks not in self._doubts:
                     continue
             yield copies
+
+    def _current(self, items: list[tuple[Copy, FoundEntry]]) -> list[tuple[Copy, FoundEntry]]:
+        """Return the copies at one position, except those that are left only because a newer item was lost.
+
+        Another item of the entry then proves that it was deleted, or that an exchange has given it another inode.
+        """
+        copies = [item for item in items if item[0] is not Copy.DELETION]
+        if not any(entry.directory in self._doubts or entry.ino in self._doubts for _, entry in copies):
+            return copies
+        seqs: dict[int, int] = {}
+        for _, entry in copies:
+            seqs[entry.ino] = max(seqs.get(entry.ino, 0), entry.seq)
+        newest = max(seqs.values())
+        deleted = {entry.ino for copy, entry in items if copy is Copy.DELETION and entry.seq >= newest}
+        return [
+            (copy, entry)
+            for copy, entry in copies
+            if seqs[entry.ino] == newest and deleted.isdisjoint((entry.ino, _ANY_INODE))
+        ]
 
     def _drop(self, entry: FoundEntry) -> None:
         self.dropped += 1
@@ -195,7 +238,7 @@ class Entries:
     def _chosen(self, copies: list[tuple[Copy, FoundEntry]]) -> FoundEntry | None:
         """Return the version of a directory entry on which most copies agree, or None if no copy is usable.
 
-        A copy is unusable if its inode is lost, or is a directory that cannot have this parent.
+        A copy is unusable if its inode is lost, or is a directory that cannot have this parent or has moved on.
         """
         votes = Counter((entry.ino, entry.name) for _, entry in copies)
         for _, entry in sorted(copies, key=lambda copy: (-votes[copy[1].ino, copy[1].name], copy[0])):
@@ -204,6 +247,8 @@ class Entries:
                 continue
             if self._table.kind(index) is DirentType.DIR:
                 if self._table.parents[index] or entry.ino == entry.directory:
+                    continue
+                if max(other.seq for _, other in copies) < self._newest.get(entry.ino, 0):
                     continue
                 self._table.parents[index] = entry.directory
             if len(votes) > 1 and votes[entry.ino, entry.name] == 1:

@@ -17,7 +17,7 @@ from typing import Any
 from scoutfs.files.inode import decode_inode
 from scoutfs.files.namespace import links
 from scoutfs.format.block import DATA_START_BLKNO, SMALL_BLOCK_SIZE
-from scoutfs.format.btree import BlockItem
+from scoutfs.format.btree import BlockItem, ItemFlag
 from scoutfs.format.dirent import DirentType
 from scoutfs.format.extent import Extent
 from scoutfs.format.inode import FIRST_READDIR_POS
@@ -100,7 +100,9 @@ def rebuild(
 
     # Read all surviving items, and recreate the directories that are lost.
     for item in survivors:
-        if item.key.zone != Zone.FS:
+        if item.flags & ItemFlag.DELETION:
+            entries.add_deletion(item)
+        elif item.key.zone != Zone.FS:
             _keep_rule(item, output)
         elif item.key.first not in evidence.unfinished:
             inodes.take(item)

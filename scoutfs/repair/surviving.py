@@ -60,7 +60,7 @@ LogRecords = Mapping[int, Sequence[Record]]
 
 
 class SurvivingItems:
-    """Iterable over the readable inode and quota rule items, in key order.
+    """Iterable over the readable inode and quota rule items, in key order.  It includes the deletion items.
 
     evidence: the state of the metadata blocks, from a check
     progress: called with the number of blocks read
@@ -230,7 +230,7 @@ class SurvivingItems:
         """Yield the current version of each readable item in the given zones, across all trees."""
         self._walker, self._trees = self._begin()
         sources = [_versions(self._items(root, zones), order) for order, root in enumerate(self._roots())]
-        return _newest(sources)
+        return (item for item in _newest(sources) if not item.flags & ItemFlag.DELETION)
 
     def _items_of(self, blkno: int) -> list[BlockItem]:
         """Return the valid filesystem items in a block if it is a leaf of this volume, even a misplaced one."""
@@ -286,11 +286,9 @@ def _versions(items: Iterator[BlockItem], order: int) -> Iterator[tuple[bytes, i
 
 
 def _newest(sources: list[Iterator[tuple[bytes, int, BlockItem]]]) -> Iterator[BlockItem]:
-    """Yield the newest version of each item that is not deleted."""
+    """Yield the newest version of each item, which may be a deletion item."""
     for _, group in groupby(heapq.merge(*sources, key=itemgetter(0, 1)), key=itemgetter(0)):
-        item = max((version[2] for version in group), key=_seq)
-        if not item.flags & ItemFlag.DELETION:
-            yield item
+        yield max((version[2] for version in group), key=_seq)
 
 
 def is_leaf(device: Device, fsid: int, blkno: int, *, any_number: bool = False) -> bool:

@@ -60,6 +60,9 @@ class Doubts:
             self._ranges.append((ranges, tree))
             self._group = None
 
+    def __bool__(self) -> bool:
+        return bool(self._ranges)
+
     def __contains__(self, ino: object) -> bool:
         if not self._ranges or not isinstance(ino, int):
             return False
