@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import struct
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Set
 from enum import IntEnum
 from itertools import chain, groupby
 from typing import NamedTuple
@@ -54,12 +54,16 @@ class Entries:
     Call `add` for every copy, then `resolve`, then `write`.
 
     doubts: inodes whose items may be outdated
+    deleted: those of them that are known to be deleted
     """
 
-    def __init__(self, table: InodeTable, output: NewItems, doubts: Doubts, named: AffectedFiles) -> None:
+    def __init__(
+        self, table: InodeTable, output: NewItems, doubts: Doubts, deleted: Set[int], named: AffectedFiles
+    ) -> None:
         self._table = table
         self._output = output
         self._doubts = doubts
+        self._deleted = deleted
         self._named = named
         self._copies = Sorter()  # all copies, by directory and position
         self._entries = Sorter()  # the entries that `resolve` has chosen
@@ -197,7 +201,9 @@ class Entries:
         return [
             (copy, entry)
             for copy, entry in copies
-            if seqs[entry.ino] == newest and deleted.isdisjoint((entry.ino, _ANY_INODE))
+            if seqs[entry.ino] == newest
+            and deleted.isdisjoint((entry.ino, _ANY_INODE))
+            and self._deleted.isdisjoint((entry.ino, entry.directory))
         ]
 
     def _drop(self, entry: FoundEntry) -> None:

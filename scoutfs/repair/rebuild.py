@@ -93,7 +93,7 @@ def rebuild(
     data_total = min(super_block.total_data_blocks, data.size // SMALL_BLOCK_SIZE)
     survivors = SurvivingItems(meta, super_block, evidence, progress, records)
     named = AffectedFiles()
-    entries = Entries(table, output, survivors.doubts, named)
+    entries = Entries(table, output, survivors.doubts, survivors.deleted, named)
     extents = Extents(max(data_total, DATA_START_BLKNO), output, named)
     archive = ArchiveEvidence(super_block.fsid, seq_max, partial(_read_block, data))
     inodes = InodeMender(table, output, entries, extents, archive, survivors.doubts, named, super_block.fmt_vers, now)

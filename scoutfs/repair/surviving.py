@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
-from itertools import groupby
+from itertools import chain, groupby
 from operator import itemgetter
 from typing import Any, NamedTuple
 
@@ -50,6 +50,7 @@ _NEVER_USED = 16384
 Blocks are allocated from the start of an extent, at most 8185 at a time.
 """
 _EVERYTHING = Key.ZEROS, Key.ONES
+_INODE_INDEX = Key(Zone.INODE_INDEX), Key(Zone.INODE_INDEX + 1)
 _SORT_SIZE = 27
 _LEVEL_OFFSET = 40
 _MASK = 2**64 - 1
@@ -65,6 +66,7 @@ class SurvivingItems:
     evidence: the state of the metadata blocks, from a check
     progress: called with the number of blocks read
     doubts: the inodes that may be outdated or incomplete; final only after iteration has finished
+    deleted: the inodes in `doubts` that are known to be deleted, and whose items are skipped; final at the same time
     """
 
     def __init__(
@@ -85,6 +87,8 @@ class SurvivingItems:
         self._salvaged = Sorter()
         self.salvaged_blocks = 0
         self.doubts = Doubts()
+        self.deleted: set[int] = set()
+        self._indexed: set[int] | None = None  # the inodes in `doubts` that exist, if the inode index can tell
         if evidence.lost:
             self._salvage()
             self._walker, self._trees = self._begin()
@@ -96,7 +100,11 @@ class SurvivingItems:
             sources.append(_versions(self._logged(records), len(sources)))
         logs_are_damaged = self._walker.damaged.copy()
         self._walker.damaged.clear()
-        yield from _newest(sources)
+        for item in _newest(sources):
+            if item.key.zone == Zone.FS and self._is_deleted(item):
+                self.deleted.add(item.key.first)
+            else:
+                yield item
         if not self._evidence.lost:
             self.doubts.add(Ranges([_EVERYTHING] if logs_are_damaged else self._walker.damaged))
 
@@ -111,6 +119,15 @@ class SurvivingItems:
             yield from self._extents(tree.parsed.data_freed)
         for records in self._records.values():
             yield from (extent for record in records for extent in record.freed)
+
+    def _is_deleted(self, item: BlockItem) -> bool:
+        """Return True if an item is left of a deleted inode, because the leaf with the item's deletion is lost."""
+        ino = item.key.first
+        if ino not in self.doubts:
+            return False
+        if ino in self.deleted or (item.key.type == FsType.INODE and item.flags & ItemFlag.DELETION):
+            return True
+        return self._indexed is not None and ino not in self._indexed
 
     def _extents(self, allocator: Any) -> Iterator[Extent]:
         for item in self._walker.items(allocator.root, TreeRules("", FREE_EXTENTS)):
@@ -185,6 +202,20 @@ class SurvivingItems:
         ranges = losses[1].damaged if is_exact else losses[1].unreadable
         if ranges:
             self._salvage_versions(ranges)
+        if any(loss.tree and loss.unreadable for loss in losses):
+            is_index_whole = not any(loss.unreadable.overlaps(*_INODE_INDEX) for loss in losses)
+            self._indexed = self._indexed_doubts() if is_index_whole else None
+
+    def _indexed_doubts(self) -> set[int] | None:
+        """Return the inodes in `doubts` that have an entry in the inode index, or None if there are too many."""
+        logged = (key for log in self._records.values() for record in log for key in record.items.keys)
+        found = set()
+        for key in chain((item.key for item in self._current(Zone.INODE_INDEX)), map(Key.from_sort_bytes, logged)):
+            if key.zone == Zone.INODE_INDEX and key.third in self.doubts:
+                found.add(key.third)
+                if len(found) > _INDEX_MAX:
+                    return None
+        return found
 
     def _salvage_versions(self, ranges: Ranges) -> None:
         """Search free blocks for older versions of lost leaves, and keep the items of inodes unchanged since then.
