@@ -3,6 +3,7 @@
 policy              classification of the errors that fsck finds
 suspect_inodes      inodes that may be outdated or incomplete, and the list of affected files
 surviving           all readable filesystem items, including those in leaves below corrupt blocks
+lost_logs           intent logs whose place was recorded in a lost block
 output              the items of the new tree
 table               per-inode counters
 inodes, attributes  repair of each inode's items

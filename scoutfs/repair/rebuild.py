@@ -76,6 +76,7 @@ def rebuild(
     now: int,
     progress: Callable[[int], None] = lambda blocks: None,
     records: LogRecords = MappingProxyType({}),
+    has_lost_log: bool = False,
 ) -> Rebuilt:
     """Write new metadata to free blocks on `meta`, and copy cross-linked file data to free blocks on `data`.
 
@@ -83,6 +84,7 @@ def rebuild(
     now: nanoseconds since the epoch
     progress: called with the number of blocks read
     records: the contents of the intent logs
+    has_lost_log: True if records are missing; nothing tells which files they have changed
 
     The volume does not change until the caller writes the result to the superblock.  Raises NoBlocks or DeviceError.
     """
@@ -121,7 +123,7 @@ def rebuild(
     if next_ino <= raw.next_ino < COUNTER_MAX:
         next_ino = raw.next_ino
     for ino in table.inos:
-        if ino in survivors.doubts:
+        if has_lost_log or ino in survivors.doubts:
             named.add(ino, Reason.OLDER)
     found = entries.unnamed()
     for ino in found:

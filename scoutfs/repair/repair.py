@@ -225,7 +225,7 @@ class _Repair:
                 self._check_unused(known)
                 known = replace(known, super_block=count_write(self._meta, known.super_block))
                 super_block = counted(super_block)
-            rebuilt = self._rebuild(super_block, before, records)
+            rebuilt = self._rebuild(super_block, before, records, bool(lost_logs))
         new = new_super_block(super_block, before.report, rebuilt.fields if rebuilt else {})
         if rebuilt is not None and rebuilt.counts["copied_extents"]:
             # Advance the generation, because earlier copies of either device do not have the copied blocks.
@@ -278,10 +278,12 @@ class _Repair:
         Also marks the blocks of the logs as used, so that they are still there if the repair is interrupted or undone.
         """
         # Other volumes need none of the server's code, which takes long to import.
-        from scoutfs.server.trees.replay_view import loss_texts, read_logs
+        from scoutfs.repair.lost_logs import find_logs
+        from scoutfs.server.trees.replay_view import loss_texts
 
         assert before.super_block is not None
-        logs = read_logs(self._meta, before.super_block)
+        assert before.evidence is not None
+        logs = find_logs(self._meta, before.super_block, before.evidence)
         _keep(before, logs.blocks)
         return logs.records, loss_texts(self._meta.path, logs.losses)
 
@@ -323,14 +325,14 @@ class _Repair:
             best.super_block.raw.fmt_vers |= INTENT_LOG
         return best
 
-    def _rebuild(self, super_block: SuperBlock, before: Outcome, records: LogRecords) -> Rebuilt:
+    def _rebuild(self, super_block: SuperBlock, before: Outcome, records: LogRecords, has_lost_log: bool) -> Rebuilt:
         evidence = before.evidence
         assert evidence is not None
 
         def progress(blocks: int) -> None:
             self._progress(Progress(1, blocks, evidence.total))
 
-        return rebuild(self._meta, self._data, super_block, evidence, self._now, progress, records)
+        return rebuild(self._meta, self._data, super_block, evidence, self._now, progress, records, has_lost_log)
 
     def _check_unused(self, before: Outcome) -> None:
         """Raise ScoutfsError if a node has mounted the volume since the check."""

@@ -25,19 +25,34 @@ from scoutfs.storage.device import Device
 from scoutfs.storage.overlay import Draft
 from scoutfs.storage.volume import SUPER_OFFSET, Volume
 
+UNKNOWN_NODES = 0
+"""The rid that stands for the nodes whose log trees cannot be read."""
+
 
 @dataclass
 class Logs:
     """The contents of all intent logs of a volume.
 
     records: by rid, the records up to the end of the log or the first damage; nodes without any are omitted
-    losses: by rid, the reason why all or part of a log cannot be read.  Rid 0 stands for unknown nodes.
+    losses: by rid, the reason why all or part of a log cannot be read.
+    tags: by rid, the `LogArea.tag` of each lost log whose place is unknown
     blocks: the 64 KiB blocks of the logs that have records or are damaged
     """
 
     records: dict[int, list[Record]] = field(default_factory=dict)
     losses: dict[int, str] = field(default_factory=dict)
+    tags: dict[int, int] = field(default_factory=dict)
     blocks: set[int] = field(default_factory=set)
+
+    def read(self, meta: Device, area: LogArea) -> None:
+        """Add the log in `area`."""
+        log = _read_settled(meta, area)
+        if log.damage:
+            self.losses[area.rid] = log.damage
+        if log.records:
+            self.records[area.rid] = log.records
+        if log.damage or log.records:
+            self.blocks.update(area.blknos)
 
 
 @dataclass
@@ -123,14 +138,9 @@ def read_logs(meta: Device, super_block: SuperBlock) -> Logs:
             area = find_log(writer, trees)
         except ScoutfsError as error:
             logs.losses[trees.rid] = str(error)
-            continue
-        log = _read_settled(meta, area)
-        if log.damage:
-            logs.losses[trees.rid] = log.damage
-        if log.records:
-            logs.records[trees.rid] = log.records
-        if log.damage or log.records:
-            logs.blocks.update(area.blknos)
+            logs.tags[trees.rid] = trees.meta_avail.ref.seq
+        else:
+            logs.read(meta, area)
     return logs
 
 
@@ -139,13 +149,13 @@ def _open_transactions(reader: BlockReader, super_block: SuperBlock, losses: dic
     try:
         for item in Btree(reader, Root.of(super_block.raw.logs_root)).items():
             if len(item.value) != LogTrees.sizeof():
-                losses[0] = str(wrong_size(reader.device.path, item.key, item.value, LogTrees.sizeof()))
+                losses[UNKNOWN_NODES] = str(wrong_size(reader.device.path, item.key, item.value, LogTrees.sizeof()))
                 continue
             trees = LogTrees.parse(item.value)
             if is_open(trees) and not is_finalized(trees):
                 yield trees
     except ScoutfsError as error:
-        losses[0] = str(error)
+        losses[UNKNOWN_NODES] = str(error)
 
 
 def _read_settled(meta: Device, area: LogArea) -> ParsedLog:
