@@ -62,7 +62,7 @@ class _Rebuilder:
         self._replaced: list[tuple[int, DirEntry]] = []
         """(directory, entry) for stale entries, which reappeared because their deletion was lost in a hole."""
         self._places: dict[int, tuple[int, int, DirEntry]] = {}
-        """(seq, parent, entry) for each directory: its newest entry.  The seq is `NUMBER_MAX` if that is beyond doubt."""
+        """(seq, parent, entry) of the newest entry for each directory.  The seq is `NUMBER_MAX` if it is certain."""
 
     def run(self) -> Leaf:
         # The search must come first, because it also discovers all holes.
@@ -91,7 +91,9 @@ class _Rebuilder:
         self._items |= dict.fromkeys(outdated_extents(self._snapshot, self._fmt_vers), b"")
         keys = sorted(self._items)
         values = [self._items[key] for key in keys]
-        return Leaf(keys, [NUMBER_MAX] * len(keys), [0 if value else int(ItemFlag.DELETION) for value in values], values)
+        return Leaf(
+            keys, [NUMBER_MAX] * len(keys), [0 if value else int(ItemFlag.DELETION) for value in values], values
+        )
 
     def _search(self) -> tuple[dict[int, int], set[int]]:
         """Scan the surviving items for inodes that have no back reference, and thus no known name.
@@ -208,7 +210,7 @@ class _Rebuilder:
                     self._add_unnamed(unnamed, (entry.ino, batch.values[0]))
 
     def _leads_to(self, key: bytes, ino: int) -> bool:
-        """Return True if the rebuilt or surviving entry with `key` is for this inode, rather than one exchanged for it."""
+        """Return True if the rebuilt or surviving entry with `key` is for this inode.  An exchange changes that."""
         item = self._snapshot.version(key)
         value = self._items.get(key, item.value if item else b"")
         return int.from_bytes(value[:_INO_SIZE], "little") == ino

@@ -195,7 +195,7 @@ def current_among(lists: Mapping[int, ListBlock]) -> Iterator[int]:
 def merge_results(blocks: BlockReader, super_block: SuperBlock) -> Iterator[Extent]:
     """Yield the blocks of the merged subtrees that are not yet spliced in, as far as they can be read.
 
-    Such a subtree shares its unchanged leaves with the main tree, and has all live items of the leaves that it replaces.
+    Such a subtree shares its unchanged leaves with the main tree, and has all live items of the replaced ones.
     """
     with suppress(*UNREADABLE):
         for parsed in _parsed(blocks, super_block.raw.log_merge, {Zone.LOG_MERGE_COMPLETE: LogMergeComplete}):

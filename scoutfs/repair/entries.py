@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import struct
 from collections import Counter
-from collections.abc import Callable, Iterator, Set
+from collections.abc import Callable, Iterator, Mapping, Set
 from enum import IntEnum
 from itertools import chain, groupby
 from typing import NamedTuple
@@ -122,7 +122,7 @@ class Entries:
 
     def write(self) -> None:
         """Write all three items of each chosen entry, break directory cycles, and update the link counts."""
-        cyclic = set(self._table.cycles(self._doubts))
+        cyclic = set(map(self._least_certain, self._table.cycles()))
         for record in self._entries:
             entry = _unpacked(record)[1]
             if entry.ino in cyclic:
@@ -205,6 +205,11 @@ class Entries:
             and deleted.isdisjoint((entry.ino, _ANY_INODE))
             and self._deleted.isdisjoint((entry.ino, entry.directory))
         ]
+
+    def _least_certain(self, cycle: Mapping[int, int]) -> int:
+        """Return the directory with the oldest entry that may be outdated, which it can be only if both ends are."""
+        suspects = [ino for ino, parent in cycle.items() if ino in self._newest and parent in self._doubts]
+        return min(suspects, key=self._newest.__getitem__, default=min(cycle))
 
     def _drop(self, entry: FoundEntry) -> None:
         self.dropped += 1

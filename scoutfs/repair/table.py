@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left
-from collections.abc import Container, Iterator
+from collections.abc import Iterator
 
 from scoutfs.format.dirent import DirentType
 
@@ -66,11 +66,8 @@ class InodeTable:
         index = self.find(ino)
         return index is not None and self.kind(index) is DirentType.DIR
 
-    def cycles(self, doubts: Container[int]) -> Iterator[int]:
-        """Yield one directory from each cycle of directories that are their own ancestors.
-
-        doubts: inodes that may be outdated.  An entry can be outdated only if both of its inodes are.
-        """
+    def cycles(self) -> Iterator[dict[int, int]]:
+        """Yield each cycle of directories that are their own ancestors, as {directory: parent}."""
         # The state of each directory: 0 if unvisited, 1 if on the current path, 2 if finished.
         state = bytearray(len(self))
         for start in range(len(self)):
@@ -81,8 +78,6 @@ class InodeTable:
                 path.append(index)
                 index = self.find(self.parents[index])
             if index is not None and state[index] == 1:
-                cycle = path[path.index(index) :]
-                suspects = [place for place in cycle if self.inos[place] in doubts and self.parents[place] in doubts]
-                yield self.inos[min(suspects or cycle)]
+                yield {self.inos[place]: self.parents[place] for place in path[path.index(index) :]}
             for place in path:
                 state[place] = 2
