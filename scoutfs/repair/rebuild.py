@@ -60,12 +60,14 @@ class Rebuilt:
     named: all files that may differ from their state before the damage
     counts: statistics on what was salvaged, dropped, renamed or copied
     advice: the steps that the administrator must take for the archive
+    is_mixed: True if old and new states of the volume are mixed, because free leaves could not be told from used ones
     """
 
     fields: Mapping[str, Any]
     named: AffectedFiles
     counts: Mapping[str, int]
     advice: list[str]
+    is_mixed: bool
 
 
 def rebuild(
@@ -163,7 +165,7 @@ def rebuild(
         "dropped_attributes": output.dropped_attributes,
         "copied_extents": extents.copied,
     }
-    return Rebuilt(fields, named, counts, archive.advice())
+    return Rebuilt(fields, named, counts, archive.advice(), survivors.is_mixed)
 
 
 def paths_of(items: Snapshot, ino: int) -> list[bytes]:

@@ -67,6 +67,7 @@ class SurvivingItems:
     progress: called with the number of blocks read
     doubts: the inodes that may be outdated or incomplete; final only after iteration has finished
     deleted: the inodes in `doubts` that are known to be deleted, and whose items are skipped; final at the same time
+    is_mixed: True if a parent and free space records are both lost, so that outdated leaves may be used
     """
 
     def __init__(
@@ -86,6 +87,7 @@ class SurvivingItems:
         self._walker, self._trees = self._begin()
         self._salvaged = Sorter()
         self.salvaged_blocks = 0
+        self.is_mixed = False
         self.doubts = Doubts()
         self.deleted: set[int] = set()
         self._indexed: set[int] | None = None  # the inodes in `doubts` that exist, if the inode index can tell
@@ -183,6 +185,7 @@ class SurvivingItems:
         extents = [*self._evidence.unaccounted(), *merged] if wanted else []
         leaves = search.leaves_in_use(extents) if self._evidence.knows_free else search.leaves(extents)
         found = [leaf.ref.blkno for leaf in leaves]
+        self.is_mixed = bool(found) and not self._evidence.knows_free
         # A leaf found where a different block was expected may be the current version, or an older one.
         has_suspects = any(is_leaf(self._meta, self._super.fsid, blkno) for blkno in walker.unusable)
         is_exact = self._evidence.knows_free and search.is_exact and not has_suspects
