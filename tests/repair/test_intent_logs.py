@@ -313,6 +313,11 @@ def test_only_yes_gives_up_a_damaged_log(crashed: Crashed, capsys):
     assert crashed.files(replays=False) == SYNCED | {"0": b"a"}
 
 
+def test_every_file_is_named_if_records_are_lost(crashed: Crashed):
+    crashed.damage_second_record()
+    assert {file.path for file in crashed.repair().files()} == {b"/", b"/old", b"/0", b"/1"}
+
+
 def test_a_repair_does_not_trust_the_free_list_of_a_log(crashed: Crashed):
     crashed.list_a_used_block_as_free()
     used = crashed.super.raw.fs_root.ref.blkno * LARGE_BLOCK_SIZE

@@ -1,0 +1,29 @@
+"""Which blocks of free lists are current, when nothing refers to any of them."""
+
+from __future__ import annotations
+
+from scoutfs.format.alloc import ListBlock
+from scoutfs.format.block import NO_REF
+from scoutfs.metadata.salvage import current_among
+
+
+def block(*blknos: int, start: int = 0) -> ListBlock:
+    return ListBlock(NO_REF, blknos, start)
+
+
+def test_a_list_that_a_commit_has_copied_is_outdated():
+    """The commit has put the free list into block 10, the freed list into 11, and a leaf into 12."""
+    lists = {1: block(10, 11, 12, 13, 14), 2: block(3), 10: block(13, 14, start=3), 11: block(3, 1, 2)}
+    assert set(current_among(lists)) == {10, 11}
+
+
+def test_a_list_in_a_free_block_is_outdated_even_if_it_is_longer():
+    assert set(current_among({1: block(2, 3), 2: block(4, 5, 6)})) == {1}
+
+
+def test_an_old_freed_list_at_the_front_of_a_free_list_is_not_its_copy():
+    assert set(current_among({1: block(2, 3, 4, 5), 2: block(3, 4)})) == {1}
+
+
+def test_an_old_list_may_name_the_block_of_the_current_one():
+    assert set(current_among({1: block(3, 2, 4), 2: block(1, 5)})) == {1}
