@@ -55,8 +55,8 @@ MIXING = (
 )
 """The consequences of a repair with `may_mix`."""
 _NEEDS_MERGE = (
-    "the superblock is lost, and has no current backup: restore the volume from a copy or an archive if you can; the"
-    f" last resort is -y --offline --merge-all-leaves, but {MIXING}"
+    "restore the volume from a copy or an archive if you can; the last resort is -y --offline --merge-all-leaves, but"
+    f" {MIXING}"
 )
 _RESTORED = "the start of the device was restored from its backup, which has the last commit"
 _ONLY_THE_START = (
@@ -123,7 +123,7 @@ def repair_volume(
     identity: result of `identify` for the devices; without it, a lost superblock is not replaced
     is_confirmed: True if the administrator has confirmed that `data` is the data device
     automatic: fix only errors that affect no user data and have a single correct result
-    may_mix: if the superblock is lost and has no backup, merge all leaves that the device holds; see `MIXING`
+    may_mix: merge all leaves that the device holds if nothing tells which are current; see `MIXING`
     undo: path of a file to create, in which the old contents of blocks that are overwritten in place are saved
 
     Raises ScoutfsError, in which case the volume still has the same files as before.
@@ -192,7 +192,7 @@ class _Repair:
         is_searched = before is None
         if before is None and self._identity is not None:
             if self._automatic or not self._may_mix:
-                result.reason = _NEEDS_MERGE
+                result.reason = f"the superblock is lost, and has no current backup: {_NEEDS_MERGE}"
                 return False
             before = self._checked_with(searching_super_block(self._identity))
         if before is None or before.super_block is None:
@@ -226,6 +226,9 @@ class _Repair:
                 known = replace(known, super_block=count_write(self._meta, known.super_block))
                 super_block = counted(super_block)
             rebuilt = self._rebuild(super_block, before, records, bool(lost_logs))
+            if rebuilt.is_mixed and not self._may_mix:
+                result.reason = f"an inner block of a tree and records of free blocks are lost: {_NEEDS_MERGE}"
+                return False
         new = new_super_block(super_block, before.report, rebuilt.fields if rebuilt else {})
         if rebuilt is not None and rebuilt.counts["copied_extents"]:
             # Advance the generation, because earlier copies of either device do not have the copied blocks.

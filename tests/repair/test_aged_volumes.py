@@ -102,10 +102,10 @@ def aged(seed: int) -> dict[str, Aged]:
     return {state: Aged(images) for state, images in run.value.items()}
 
 
-def repair(images: Images) -> Repaired:
+def repair(images: Images, *, may_mix: bool = False) -> Repaired:
     io = MemoryIO(images)
     with Device.open("meta", writable=True, io=io) as meta, Device.open("data", writable=True, io=io) as data:
-        result = repair_volume(meta, data, check_replayed(meta, data), now=0)
+        result = repair_volume(meta, data, check_replayed(meta, data), now=0, may_mix=may_mix)
     assert not result.after.report.errors, result.reason
     return result
 
@@ -185,7 +185,9 @@ def test_states_are_mixed_only_if_free_space_records_are_lost_too():
     images = volume.images
     for block in (*volume.blocks["fs_root parent"], *volume.blocks["meta_alloc leaf"]):
         images = block.destroy(images)
-    result = repair(images)
+    with pytest.raises(AssertionError, match="--merge-all-leaves"):
+        repair(images)
+    result = repair(images, may_mix=True)
     assert result.rebuilt[0].is_mixed
     after = Reader(images).files
     assert not list(faults(volume.files, after, {*volume.files, *after}, {file.ino for file in result.files()}))

@@ -185,7 +185,7 @@ def test_leaves_are_merged_only_on_request(aged, capsys) -> None:
     assert "--merge-all-leaves, but a merge of all leaves on the device mixes old and new" in capsys.readouterr().out
     assert Image.of_file(Path("meta")) == before
     assert cli.main(["fsck", "-y", "--offline", "--merge-all-leaves", *devices]) == 1
-    assert "warning: a merge of all leaves on the device mixes old and new" in capsys.readouterr().err
+    assert "a merge of all leaves on the device mixes old and new" in capsys.readouterr().err
 
 
 def test_an_earlier_copy_of_the_metadata_is_refused_without_its_superblock(aged, capsys) -> None:

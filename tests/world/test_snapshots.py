@@ -84,12 +84,12 @@ def test_snapshot_that_lacks_uncommitted_syncs_is_refused_after_a_crash(
     world: World, change: Callable[[SystemCalls, int], None], is_leader: bool
 ) -> None:
     world.has_intent_log = True
-    leader, client = steps.start(world, 1, 1, f"{steps.FAST},orphan_scan_delay_ms=60000")  # a scan causes a commit
+    leader, client = steps.start(world, 1, 1)
     writer = leader if is_leader else client
     steps.write(writer, "file")
     writer.run(change, 0)
     writer.run(SystemCalls.syncfs)
-    world.sleep(2 * generations.STEP_INTERVAL)
+    world.sleep(11)  # until the commits that follow a mount are over
     copy = snapshot(world, DATA)
     commits = writer.inside.files.transactions.commits
     writer.run(change, 1)

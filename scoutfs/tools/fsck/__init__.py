@@ -72,7 +72,7 @@ device.  Two devices can be given in any order, or as -m META DATA.  A DEVICE ca
       --accept-data-device
                    accept a data device without a superblock, or an earlier copy of either device
       --merge-all-leaves
-                   the last resort if the superblock and its backup are lost: rebuild the volume from all
+                   the last resort, which a repair asks for if nothing tells which blocks are current: use all
                    leaves that the device still holds.  This mixes old and new states of files and directories
   -f           do not warn if the volume seems to be in use
   -v           show all findings, not only the first of each kind
@@ -199,8 +199,8 @@ def _check(request: _Request, program: str, io: SystemIO | None) -> int:
     repairs = (bool(outcome.report.errors) or ends_mounts) and mode != "no-change"
     if not request.json:
         print(text(meta.path, outcome, show_all=request.verbose, repairs=repairs), flush=True)
-    if repairs and request.merge_all_leaves and outcome.super_block is None and found.backup is None:
-        print(f"{program}: warning: {MIXING}", file=sys.stderr, flush=True)
+    if repairs and request.merge_all_leaves:
+        print(f"{program}: warning: if no exact repair is possible, {MIXING}", file=sys.stderr, flush=True)
     result = None
     if repairs and (mode != "ask" or _is_wanted()):
         result = _repair(request, outcome, mode == "automatic", io)
