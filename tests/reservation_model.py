@@ -51,6 +51,17 @@ class Traits:
     max_keys: int | None = None
     """Further registrations are refused."""
 
+    sysfs: Path = Path()
+    """Directory with the files by which the device describes itself; see `describe_linux_target`."""
+
+
+def describe_linux_target(directory: Path, product: str, cache: str = "write through") -> Path:
+    """Write the files that sysfs has for a disk of Linux's SCSI target, and return their directory."""
+    (directory / "device/scsi_disk/2:0:0:0").mkdir(parents=True)
+    for name, text in (("vendor", "LIO-ORG "), ("model", f"{product:16}"), ("scsi_disk/2:0:0:0/cache_type", cache)):
+        (directory / "device" / name).write_text(f"{text}\n")
+    return directory
+
 
 TARGETS = {
     # as tests/hosts/targets.py finds them
@@ -140,7 +151,7 @@ class ModelUnit(LogicalUnit):
     """The real unit, with the paths of an `Initiator` in place of those in sysfs."""
 
     def __init__(self, host: Initiator, number: int, name: str) -> None:
-        super().__init__(name, -1, Path(), is_multipath=False)
+        super().__init__(name, -1, host.target.traits.sysfs, is_multipath=False)
         self._host, self._number = host, number
 
     def paths(self) -> frozenset[str]:

@@ -122,6 +122,9 @@ class Unit(Protocol):
     def initiators(self) -> frozenset[str]:
         """Return the paths' iSCSI initiator names or NVMe host IDs.  Other transports have none."""
 
+    def backstore_risk(self) -> str:
+        """Return how the backstore of the target may lose synced data, with the remedy, or "" if none is known."""
+
     def read(self) -> UnitState:
         """Read the device's current reservation and keys."""
 

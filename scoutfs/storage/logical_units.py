@@ -42,8 +42,13 @@ _NAME_FILES = (
 )
 _NO_NAMES = frozenset({"", "(null)", "00000000-0000-0000-0000-000000000000"})
 
-_LINUX_TARGET = (("device/vendor", b"LIO-ORG"), ("device/wwid", b"naa.6001405"))
+_LINUX_TARGET = (("device/vendor", "LIO-ORG"), ("device/wwid", "naa.6001405"))
 """Files in sysfs, and how they begin for a disk of Linux's SCSI target.  An appliance may have changed either."""
+
+_SAFE_BACKSTORE = (
+    "log the hosts out, delete the backstore, run 'targetcli /backstores/fileio create NAME DISK write_back=false' and"
+    " 'targetcli /backstores/fileio/NAME set attribute emulate_model_alias=0', and create its LUN again"
+)
 
 _Result = TypeVar("_Result")
 
@@ -162,6 +167,13 @@ class LogicalUnit:
         """Return True if Linux's SCSI target serves the unit, so that `preempt` aborts no commands."""
         return any(map(_is_linux_target, self._disks()))
 
+    def backstore_risk(self) -> str:
+        """Return how the backstore of the target may lose synced data, with the remedy, or "" (spec 07 §11.1)."""
+        for disk in filter(_is_linux_target, self._disks()):
+            if risk := _backstore_risk(disk):
+                return f"{self.name}: Linux's SCSI target {risk}: {_SAFE_BACKSTORE}"
+        return ""
+
     def _disks(self) -> list[Path]:
         """Return the directories in sysfs of all paths."""
         return list((self._directory / "slaves").glob("*")) if self._is_multipath else [self._directory]
@@ -224,11 +236,32 @@ def _failure_of(error: OSError) -> Failure:
 
 
 def _is_linux_target(directory: Path) -> bool:
-    for name, prefix in _LINUX_TARGET:
-        with contextlib.suppress(OSError):
-            if (directory / name).read_bytes().startswith(prefix):
-                return True
-    return False
+    return any(_attribute(directory, name).startswith(prefix) for name, prefix in _LINUX_TARGET)
+
+
+def _backstore_risk(directory: Path) -> str:
+    """Judge a disk of Linux's SCSI target by its product ID and its write cache bit.
+
+    The target cannot abort a write that hangs in its own disk.  Only fileio keeps later writes to the same block behind
+    it, in the page cache.  The product ID is the type of the backstore, unless emulate_model_alias makes it the name.
+    """
+    hung_write = "a fenced host's hung write can overwrite synced data"
+    product = _attribute(directory, "device/model")
+    if product == "IBLOCK":
+        return f"uses a block backstore, on which {hung_write}"
+    if product != "FILEIO":
+        return f"does not show the type of the backstore {product!r}, and unless that is fileio, {hung_write}"
+    if _attribute(directory, "device/scsi_disk/*/cache_type") != "write through":
+        return "uses fileio with a write cache, so a restart of the target can lose writes that it has acknowledged"
+    return ""
+
+
+def _attribute(directory: Path, pattern: str) -> str:
+    """Return the text of a file in sysfs, or "" if it cannot be read."""
+    with contextlib.suppress(OSError):
+        for file in directory.glob(pattern):
+            return file.read_text(errors="replace").strip()
+    return ""
 
 
 def _is_nvme(directory: Path) -> bool:

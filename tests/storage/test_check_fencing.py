@@ -20,7 +20,7 @@ from scoutfs.fencing.reservation_rules import Reserved
 from scoutfs.storage import Device, Sharing, SystemIO
 from scoutfs.tools.offline import check_fencing
 from tests import reservation_model
-from tests.reservation_model import TARGETS, Disk, Initiator, Traits
+from tests.reservation_model import TARGETS, Disk, Initiator, Traits, describe_linux_target
 from tests.storage.test_reservations import Mount, Storage
 
 
@@ -104,13 +104,39 @@ def test_good_devices_pass_in_any_order_of_commands(
     assert (result["verdict"], len(result["passed"]), start_of(storage)) == ("works", 5, before)
 
 
-@pytest.mark.parametrize("is_linux", [False, True])
-def test_the_verdict_warns_of_a_target_that_cannot_abort_writes(
-    storage: Storage, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], is_linux: bool
+@pytest.mark.parametrize(
+    ("product", "cache", "cause"),
+    [
+        ("IBLOCK", "write through", "uses a block backstore"),
+        ("shared", "write through", "does not show the type of the backstore 'shared'"),
+        ("FILEIO", "write back", "uses fileio with a write cache"),
+    ],
+)
+def test_a_backstore_at_risk_does_not_pass(
+    storage: Storage, tmp_path: Path, capsys: pytest.CaptureFixture[str], product: str, cache: str, cause: str
 ) -> None:
-    monkeypatch.setattr(reservation_model.ModelUnit, "is_linux_target", lambda unit: is_linux)
+    storage.target.traits = Traits(sysfs=describe_linux_target(tmp_path / "disk", product, cache))
+    assert on_two_hosts(storage) == [4, 4]
+    for line in capsys.readouterr().out.splitlines():
+        assert json.loads(line)["verdict"] == "at_risk"
+        assert "works" not in line
+        assert line.count(cause) == line.count("write_back=false") == len(storage.paths)
+
+
+def test_a_backstore_at_risk_is_named_beside_lost_keys(
+    storage: Storage, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    storage.target.traits = Traits(ignores_persistence=True, sysfs=describe_linux_target(tmp_path / "disk", "IBLOCK"))
+    assert on_two_hosts(storage) == [3, 3]
+    assert "write_back=false" in capsys.readouterr().out
+
+
+def test_the_backstore_of_the_guide_passes(
+    storage: Storage, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    storage.target.traits = Traits(sysfs=describe_linux_target(tmp_path / "disk", "FILEIO"))
     assert on_two_hosts(storage) == [0, 0]
-    assert ("can overwrite newer data" in capsys.readouterr().out) == is_linux
+    assert "async_io" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(

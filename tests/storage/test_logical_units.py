@@ -16,6 +16,7 @@ from scoutfs.fencing.reservation_rules import NotSupported, ReservationConflict,
 from scoutfs.storage.logical_units import LogicalUnit, NoReservations, unit_in
 from scoutfs.storage.nvme import parse_nvme_state
 from scoutfs.storage.scsi import parse_scsi_state
+from tests.reservation_model import describe_linux_target
 
 ScsiAnswer = tuple[int, int, str]
 """Status, host status, and sense data in hexadecimal."""
@@ -104,6 +105,13 @@ def test_linuxs_target_is_not_asked_to_abort(kernel: Kernel, tmp_path: Path, ven
     (tmp_path / "disk/device/wwid").write_text(f"{wwid}{0:025}\n")
     unit.preempt(1, 2)
     assert kernel.sent == [f"5f0{action}0700000000001800 {1:016x}{2:016x}0000000000000000"]
+
+
+def test_the_backstore_of_a_multipath_device_is_that_of_its_paths(tmp_path: Path) -> None:
+    for name in ("dm", "mq"):
+        (tmp_path / name).mkdir()
+    describe_linux_target(tmp_path / "slaves/sda", "IBLOCK")
+    assert unit_in(tmp_path, -1, "disk").backstore_risk().startswith("disk: Linux's SCSI target uses a block backstore")
 
 
 def test_nvme_commands(kernel: Kernel) -> None:

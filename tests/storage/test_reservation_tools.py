@@ -17,7 +17,7 @@ from scoutfs.mount.session.preflight import MountRequest, prepare_volume
 from scoutfs.storage import SystemIO
 from scoutfs.tools import fsck
 from scoutfs.tools.offline import change_fencing, change_quorum_config
-from tests.reservation_model import Initiator
+from tests.reservation_model import Initiator, Traits, describe_linux_target
 from tests.storage import test_reservations
 from tests.storage.test_reservations import SLOTS, Mount, Storage, is_reserved
 
@@ -42,6 +42,23 @@ def test_mkfs_decides_whether_to_use_reservations(
     assert blank.open().super.uses_reservations == is_used
     assert blank.target.registered() == set()
     assert fsck.main(["-n", *blank.paths]) == 0
+
+
+@pytest.mark.parametrize("product", ["IBLOCK", "FILEIO"])
+def test_the_tools_that_choose_the_fencing_warn_of_a_backstore_at_risk(
+    blank: Storage, tmp_path: Path, capsys: pytest.CaptureFixture[str], product: str
+) -> None:
+    blank.target.traits = Traits(sysfs=describe_linux_target(tmp_path / "disk", product))
+    is_at_risk = product == "IBLOCK"
+    assert blank.mkfs() == 0
+    output, warnings = capsys.readouterr()
+    assert output.splitlines()[-1].startswith("Fencing is built in")
+    assert ("AT RISK" in output, "write_back=false" in warnings) == (is_at_risk, is_at_risk)
+
+    assert blank.mkfs("-f", "--quiet", "--fencing=daemon") == 0
+    assert ("write_back=false" in capsys.readouterr().err) == is_at_risk
+    assert change_fencing.main(["reservations", *blank.paths], io=Initiator(blank.target, "tool")) == 0
+    assert ("write_back=false" in capsys.readouterr().err) == is_at_risk
 
 
 def test_mkfs_changes_nothing_if_reservations_are_impossible(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import sys
 from collections.abc import Sequence
 
 from scoutfs.errors import ScoutfsError
@@ -11,7 +12,13 @@ from scoutfs.storage import SystemIO
 from scoutfs.storage.backup import write_super_block
 from scoutfs.storage.reservations import distinct, fence_all_nodes
 from scoutfs.tools.fsck.devices import open_devices
-from scoutfs.tools.offline.fencing_method import DAEMON, RESERVATIONS, no_reservations, try_reservations
+from scoutfs.tools.offline.fencing_method import (
+    DAEMON,
+    RESERVATIONS,
+    backstore_warnings,
+    no_reservations,
+    try_reservations,
+)
 from scoutfs.tools.offline.super_blocks import changed_super, check_unused, is_dead_here, read_super
 from scoutfs.tools.parser import CommandParser
 
@@ -55,6 +62,8 @@ def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None) -> in
         for device, old in ((data, data_super), (meta, meta_super)):
             flags = old.raw.flags & ~flag | (flag if args.method == RESERVATIONS else 0)
             write_super_block(device, changed_super(old, {"flags": flags}))
+        for line in backstore_warnings(distinct(meta, data)):
+            print(line, file=sys.stderr)
     by = "persistent reservations" if args.method == RESERVATIONS else "scoutfs-fenced"
     print(f"{meta.path}: the hosts of the volume are now fenced by {by}")
     return 0

@@ -26,8 +26,8 @@ from scoutfs.tools.wrong_paths import refuse_directory
 _POLL = 0.1
 
 _LINUX_TARGET = (
-    "Note that Linux's SCSI target cannot abort writes: if one hangs in the target's own disk until its host is fenced,"
-    " it can overwrite newer data."
+    "Linux's SCSI target cannot abort writes, and relies on its page cache to order them: do not give the backstore"
+    " fd_async_io, which bypasses that cache and which no host can see."
 )
 
 _STEP_TIMEOUT = 60.0
@@ -42,7 +42,8 @@ keys are left behind."""
 
 _EPILOG = """\
 exit status: 0 if the devices can fence, 1 if the check could not be made, 2 if they cannot,
-3 if they can but lose the keys at a restart, 64 for a usage error
+3 if they can but lose the keys at a restart, 4 if the backstore of Linux's SCSI target may lose data,
+64 for a usage error
 
 examples:
   scoutfs check-fencing /dev/lun              # on two hosts
@@ -54,6 +55,7 @@ class _Verdict(IntEnum):
     UNDECIDED = 1
     FAILS = 2
     LOSES_KEYS = 3
+    AT_RISK = 4
 
 
 def main(
@@ -100,8 +102,7 @@ def main(
                 with interruptions.allowed():
                     _wait_for_restart()
             verdict, text = _check_persistence(trial, units, wait, is_restarted=args.restart)
-            if any(unit.is_linux_target() for unit in units):
-                text += f" {_LINUX_TARGET}"
+            verdict, text = _with_backstores(verdict, text, units)
         except (NoReservations, ReservationError) as error:
             remedy = "fix that, or create the volume with --fencing daemon and use scoutfs-fenced(8)"
             verdict = _Verdict.FAILS
@@ -163,6 +164,16 @@ def _check_persistence(
     feature = " or ".join(sorted({unit.vocabulary().persistence for unit in units}))
     risk = f"a fenced host can then write until a node notices: make the storage keep reservations ({feature})"
     return _Verdict.LOSES_KEYS, f"Fencing by reservations works, but the storage loses the keys at a restart; {risk}."
+
+
+def _with_backstores(verdict: _Verdict, text: str, units: Sequence[TrialUnit]) -> tuple[_Verdict, str]:
+    """Amend the verdict on devices that can fence by what the trial cannot test: writes that hang in the target."""
+    risks = " ".join(f"{risk}." for unit in units if (risk := unit.backstore_risk()))
+    if risks and verdict is _Verdict.WORKS:
+        return _Verdict.AT_RISK, f"The devices refuse a fenced host's new writes, but your data is AT RISK. {risks}"
+    if any(unit.is_linux_target() for unit in units):
+        text += f" {risks or _LINUX_TARGET}"
+    return verdict, text
 
 
 def _is_reserved_again(trial: Trial, sleep: Callable[[float], None]) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import ipaddress
 import sys
@@ -45,9 +46,10 @@ def choose_method(
     else:
         obstacle = try_reservations(devices)
     if not obstacle:
+        but = ", but your data is AT RISK: see the warning" if backstore_warnings(devices) else ""
         return (
             RESERVATIONS,
-            "Fencing is built in, by persistent reservations. For the kernel module, use --kernel-hosts.",
+            f"Fencing is built in, by persistent reservations{but}. For the kernel module, use --kernel-hosts.",
         )
     if wanted == RESERVATIONS:
         raise no_reservations(obstacle)
@@ -74,6 +76,15 @@ def try_reservations(devices: Sequence[Device]) -> str:
     except ReservationError as error:
         return f"persistent reservations do not work on {error}"
     return ""
+
+
+def backstore_warnings(devices: Sequence[Device]) -> list[str]:
+    """Return a warning for each device whose target may lose synced data.  The fence daemon does not prevent that."""
+    risks = []
+    for device in devices:
+        with contextlib.suppress(NoReservations):
+            risks.append(device.logical_unit().backstore_risk())
+    return [f"warning: {risk}" for risk in risks if risk]
 
 
 def no_reservations(obstacle: str) -> ScoutfsError:

@@ -36,7 +36,7 @@ from scoutfs.tools.arguments import (
 from scoutfs.tools.json_output import json_address, json_id, json_line, json_name
 from scoutfs.tools.offline.change_kernel_hosts import MODULE_CANNOT_REPLAY, module_obstacle
 from scoutfs.tools.offline.contents import refuse_contents, running_node_warnings, wipe_signatures
-from scoutfs.tools.offline.fencing_method import AUTO, DAEMON, RESERVATIONS, choose_method
+from scoutfs.tools.offline.fencing_method import AUTO, DAEMON, RESERVATIONS, backstore_warnings, choose_method
 from scoutfs.tools.offline.live_mounts import refuse_mounted
 from scoutfs.tools.offline.super_blocks import parse_format_version
 from scoutfs.tools.quorum_slots import add_slot, resolve_slots, slot_lines, slot_warnings
@@ -286,6 +286,7 @@ def _make(request: _Request, io: SystemIO, environment: Mapping[str, str]) -> No
         _check_zone(request.zone_blocks, data_blocks)
         warnings += _size_warnings(meta_size, len(request.slots), admits_module=not request.intent_log)
         warnings += slot_warnings(request.slots)
+        warnings += backstore_warnings(whole)
         if request.root_owner is None and os.geteuid():
             text = "only root can write to this volume: to own its root directory, use --root-owner"
             warnings.append(f"warning: {text} {os.geteuid()}:{os.getegid()}")
