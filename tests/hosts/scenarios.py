@@ -244,12 +244,13 @@ def test_tools_refuse_a_mounted_volume(cluster: Cluster) -> None:
     idle.run("systemctl start /mnt")
 
 
-@pytest.mark.parametrize(("keep_keys", "status"), [(True, 0), (False, 3)], ids=["keys_kept", "keys_lost"])
+@pytest.mark.parametrize(("keep_keys", "status"), [(True, 4), (False, 3)], ids=["keys_kept", "keys_lost"])
 def test_check_fencing_with_a_restart(cluster: Cluster, keep_keys: bool, status: int) -> None:
+    """The spare device has the block backstore, so the status is 4 at best."""
     first, second, _ = cluster.hosts
     first.run(f"wipefs -aq {cluster.spare}; rm -f /run/enter; mkfifo /run/enter")
     with first.start(f"scoutfs check-fencing --restart {cluster.spare} <>/run/enter") as check:
-        second.run(f"scoutfs check-fencing {cluster.spare}")
+        assert "uses a block backstore" in second.attempt(f"scoutfs check-fencing {cluster.spare}")[1]
         cluster.restart_target(keep_keys=keep_keys)
         first.run("echo >/run/enter")
         check.settimeout(STEP_TIMEOUT)

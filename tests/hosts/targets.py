@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 from collections.abc import Iterator, Sequence
@@ -128,22 +129,45 @@ def site() -> Iterator[IscsiSite]:
             guest.power_off()
 
 
-@pytest.fixture
-def targetcli(site: IscsiSite) -> Iterator[IscsiSite]:
-    """Set the target up with the commands of the guide."""
+@contextlib.contextmanager
+def exported(site: IscsiSite, recipe: str, disk: str) -> Iterator[None]:
+    """Export a disk of the server with commands like those of the guide, and log in."""
     # what systemd starts at boot on a host that masks and disables nothing
     site.server.run(
         "systemctl unmask modprobe@configfs.service sys-kernel-config.mount; systemctl enable --now rtslib-fb-targetctl"
     )
     site.server.run(START_DBUS)
     names = " ".join(f"{DOMAIN}:{host}" for host in site.hosts)
-    recipe = GuideSteps.read().target.replace("NAME1 NAME2 NAME3", names).replace("/dev/disk/by-id/DISK", "/dev/ubdb")
+    recipe = recipe.replace("NAME1 NAME2 NAME3", names).replace("/dev/disk/by-id/DISK", disk)
     site.server.run(f"{recipe}\nsync")
     site.log_in(lun=0)
-    yield site
-    site.hosts[0].run(f"wipefs -aq {LUN}")
-    site.log_out()
-    site.server.run(f"{START_DBUS}; targetcli clearconfig confirm=True; rm -r {RESERVATIONS}")
+    try:
+        yield
+    finally:
+        site.hosts[0].run(f"wipefs -aq {LUN}")
+        site.log_out()
+        site.server.run(f"{START_DBUS}; targetcli clearconfig confirm=True; rm -r {RESERVATIONS}")
+
+
+@pytest.fixture
+def targetcli(site: IscsiSite) -> Iterator[IscsiSite]:
+    """Set the target up with the commands of the guide."""
+    with exported(site, GuideSteps.read().target, "/dev/ubdb"):
+        yield site
+
+
+@pytest.fixture
+def disk_with_a_slow_path(site: IscsiSite) -> Iterator[str]:
+    """Return a disk of the server with two path groups.  The second one goes through the mapping "slow"."""
+    groups = " ".join(f"round-robin 0 1 1 /dev/mapper/{path} 1" for path in ("fast", "slow"))
+    site.server.run(
+        # a flush would hang on the slow path too, and so hold up the writes on the other one
+        "echo 'write through' >/sys/block/ubdb/queue/write_cache; size=$(blockdev --getsz /dev/ubdb)\n"
+        'for path in fast slow; do dmsetup create $path --table "0 $size linear /dev/ubdb 0"; done\n'
+        f'dmsetup create disk --table "0 $size multipath 2 queue_mode bio 0 2 1 {groups}"'
+    )
+    yield "/dev/mapper/disk"
+    site.server.run("dmsetup remove --retry disk fast slow")
 
 
 @pytest.fixture
@@ -181,6 +205,51 @@ class TestIscsi:
         assert output.strip().endswith("exit status 0"), output
         assert "The keys have survived a restart" in output
         assert targetcli.has_no_keys()
+        # a host reads the type of the backstore only when it logs in
+        targetcli.log_out()
+        targetcli.log_in(lun=0)
+        assert [status for status, _ in targetcli.check_on_both()] == [0, 0]
+
+    @pytest.mark.parametrize(
+        ("edits", "status", "survivor"),
+        [
+            ({}, 0, "new"),
+            ({"=false": "=true"}, 4, "new"),
+            ({"fileio": "block", " write_back=false": "", "alias=0": "alias=1"}, 4, "old"),
+        ],
+        ids=["guide", "write_back", "block"],
+    )
+    def test_targetcli_with_a_write_that_hangs_in_its_disk(
+        self, site: IscsiSite, disk_with_a_slow_path: str, edits: dict[str, str], status: int, survivor: str
+    ) -> None:
+        server, (fenced, fencer) = site.server, site.hosts
+        recipe = GuideSteps.read().target
+        for old, new in edits.items():
+            recipe = recipe.replace(old, new)
+        persist = f"sg_turs -n 3 {LUN} || true; sg_persist -no -d {LUN}"
+        write = f"dd of={LUN} bs=4K seek=99999 conv=sync,fsync oflag=direct status=none"
+        read = "dd bs=4K skip=99999 count=1 status=none"
+        read_disk = f"{read} if=/dev/ubdb iflag=direct"
+        with exported(site, recipe, disk_with_a_slow_path):
+            assert [found for found, _ in site.check_on_both()] == [status, status]
+            fencer.run(f"udevadm settle; {persist} --register -S 1; {persist} --reserve -K 1 -T 7")
+            fenced.run(f"udevadm settle; {persist} --register -S 2")
+            server.run("udevadm settle; dmsetup suspend --nolockfs slow; dmsetup message disk 0 switch_group 2")
+            with fenced.start(f"echo old | {write}") as hung:
+                inflight = f"/sys/block/$(basename $(realpath {disk_with_a_slow_path}))/inflight"
+                server.run(f"until read -r _ writes <{inflight}; ((writes)); do sleep 0.2; done")
+                server.run("dmsetup message disk 0 switch_group 1")
+                with fencer.start(f"{persist} --preempt -K 1 -S 2 -T 7; echo new | {write}") as later:
+                    # in the page cache with fileio, or on the disk with block
+                    arrived = f"({read} if={disk_with_a_slow_path}; {read_disk}) | grep -qa new"
+                    server.run(f"until {arrived}; do sleep 0.2; done; dmsetup resume slow")
+                    for connection in (hung, later):
+                        connection.settimeout(STEP_TIMEOUT)
+                    hung.makefile().read()
+                    assert later.makefile().read().strip().endswith("exit status 0")
+            found = server.run(f"{read_disk} | head -c 3")
+            fencer.run(f"{persist} --clear -K 1; {write} if=/dev/zero count=1")
+        assert found == survivor
 
     def test_targetcli_fences_once_its_directory_exists(self, targetcli: IscsiSite) -> None:
         first = targetcli.hosts[0]
