@@ -21,6 +21,7 @@ from scoutfs.tools.offline.contents import identify_for_writing
 from scoutfs.tools.offline.super_blocks import (
     changed_super,
     check_stopped,
+    data_part,
     mark_members_stopped,
     open_device,
     read_meta_super,
@@ -30,11 +31,17 @@ from scoutfs.tools.parser import CommandParser
 MODULE_CANNOT_REPLAY = "the kernel module cannot replay an intent log, and would lose synced changes"
 """The reason why a volume cannot have both kernel hosts and intent logs."""
 
+MODULE_NEEDS_TWO_DEVICES = "the kernel module needs two devices, and loop devices over a shared one return stale data"
+"""The reason why a volume on one device cannot have kernel hosts."""
+
+_SECTOR_SIZE = 512
+
 _DESCRIPTION = """\
 Record whether hosts running the kernel module share a volume, which must be unmounted.
 
 answers:
   yes    They do.  The last member waits for all clients to leave, and mounts with key_file are refused.
+         The module needs two devices.  For a volume on one, the command shows how to map it as two with dmsetup.
   no     They do not.  A leader without a key changes this to `yes` when it sees a node that runs the module.
   never  The module refuses to mount the volume.  Choose this with a shared key or persistent reservations.
          Version 0.2.0 of this program refuses the volume too, so upgrade all hosts first.  `no` reverts it.
@@ -44,7 +51,7 @@ host is powered off or has rebooted, run 'scoutfs confirm-dead -m META RID'."""
 
 _EXAMPLES = """\
 examples:
-  scoutfs change-kernel-hosts yes /dev/lun
+  scoutfs change-kernel-hosts yes /dev/meta
   scoutfs change-kernel-hosts never /dev/lun"""
 
 _RESULTS = MappingProxyType(
@@ -72,6 +79,8 @@ def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None) -> in
             raise ScoutfsError(f"{meta.path}: {MODULE_CANNOT_REPLAY}: {remedy}", errno.EINVAL)
         if belong and (obstacle := module_obstacle(config.slots, uses_reservations=old.uses_reservations)):
             raise ScoutfsError(f"{meta.path}: {obstacle}", errno.EINVAL)
+        if belong and (data := data_part(meta, old)):
+            raise ScoutfsError(f"{meta.path}: {MODULE_NEEDS_TWO_DEVICES}: {_mapping_advice(data)}", errno.EINVAL)
         check_stopped(meta, old, "change its hosts")
         if not belong:
             _forget_members(meta, old)
@@ -97,6 +106,17 @@ def module_obstacle(slots: Mapping[int, SlotAddress], *, uses_reservations: bool
     if any(":" in slot.address for slot in slots.values()):
         return "the kernel module cannot use IPv6: give the quorum slots IPv4 addresses"
     return ""
+
+
+def _mapping_advice(data: Device) -> str:
+    """Return how to present a volume on one device, whose data part is `data`, as two devices."""
+    meta_sectors, data_sectors = data.start // _SECTOR_SIZE, data.size // _SECTOR_SIZE
+    return (
+        "on each host with the module, run"
+        f" 'dmsetup create scoutfs-meta --table \"0 {meta_sectors} linear {data.path} 0\"' and"
+        f" 'dmsetup create scoutfs-data --table \"0 {data_sectors} linear {data.path} {meta_sectors}\"';"
+        " then, on one of them, 'scoutfs change-kernel-hosts yes /dev/mapper/scoutfs-meta'"
+    )
 
 
 def _forget_members(meta: Device, super_block: SuperBlock) -> None:

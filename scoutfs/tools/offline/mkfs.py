@@ -34,7 +34,7 @@ from scoutfs.tools.arguments import (
     version,
 )
 from scoutfs.tools.json_output import json_address, json_id, json_line, json_name
-from scoutfs.tools.offline.change_kernel_hosts import MODULE_CANNOT_REPLAY, module_obstacle
+from scoutfs.tools.offline.change_kernel_hosts import MODULE_CANNOT_REPLAY, MODULE_NEEDS_TWO_DEVICES, module_obstacle
 from scoutfs.tools.offline.contents import refuse_contents, running_node_warnings, wipe_signatures
 from scoutfs.tools.offline.fencing_method import AUTO, DAEMON, RESERVATIONS, backstore_warnings, choose_method
 from scoutfs.tools.offline.live_mounts import refuse_mounted
@@ -106,7 +106,7 @@ As in the other commands, two devices can also be given as -m META-DEVICE DATA-D
                                      NVMe devices; daemon: by scoutfs-fenced; auto (default):
                                      reservations if they work
       --kernel-hosts                 hosts with the kernel module will mount the volume too; implies
-                                     --fencing daemon
+                                     --fencing daemon, and needs two devices
       --intent-log                   make fsync faster with a log for each node; the kernel module and
                                      version 0.2.0 of this program then refuse the volume
   -q, --quiet                        print only errors and warnings
@@ -188,6 +188,8 @@ def _parse(arguments: Sequence[str], program: str) -> _Request:
         obstacle = module_obstacle(request.slots, uses_reservations=request.fencing == RESERVATIONS)
         if obstacle:
             raise UsageError(obstacle)
+        if len(request.paths) == 1:
+            raise UsageError(f"{MODULE_NEEDS_TWO_DEVICES}: give two, such as two linear mappings of dmsetup(8)")
         request.fencing = DAEMON
     return request
 

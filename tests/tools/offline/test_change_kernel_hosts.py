@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -83,6 +84,29 @@ def test_kernel_module_members_are_forgotten_once_they_are_dead() -> None:
     with Volume.open("d", "m") as volume:
         block = volume.read_quorum_block(1)
     assert (flags(), block.is_of_module, block.may_be_running, block.greatest_term) == (META, False, False, 3)
+
+
+def test_mkfs_refuses_kernel_hosts_on_one_device(capsys: pytest.CaptureFixture[str]) -> None:
+    assert cli.main(["mkfs", "-A", *SLOTS, "--kernel-hosts", "m"]) == 64
+    assert "needs two devices" in capsys.readouterr().err
+    assert Path("m").stat().st_blocks == 0
+
+
+def test_a_volume_on_one_device_gets_kernel_hosts_through_two_mappings(capsys: pytest.CaptureFixture[str]) -> None:
+    assert cli.main(["mkfs", "-q", "-A", *SLOTS, "--metadata-size=80M", "m"]) == 0
+    whole = Path("m").read_bytes()
+    capsys.readouterr()
+    assert cli.main(["change-kernel-hosts", "yes", "m"]) == 1
+    assert Path("m").read_bytes() == whole
+    tables = re.findall(r'--table "0 (\d+) linear m (\d+)"', capsys.readouterr().err)
+    for answer in ("never", "no"):
+        assert cli.main(["change-kernel-hosts", answer, "m"]) == 0
+
+    meta, data = (whole[512 * int(start) :][: 512 * int(length)] for length, start in tables)
+    assert (len(meta), meta + data) == (80 << 20, whole)
+    Path("m").write_bytes(meta)
+    assert cli.main(["change-kernel-hosts", "yes", "m"]) == 0
+    assert flags() == META | KERNEL_HOSTS
 
 
 def test_features_the_kernel_module_cannot_use_are_refused(capsys: pytest.CaptureFixture[str]) -> None:
