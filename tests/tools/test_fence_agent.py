@@ -16,6 +16,10 @@ TABLE = """\
 10.0.0.2 fence_power ip=broken
 10.0.0.2 fence_scsi key=a2 devices=/dev/meta,/dev/data
 10.0.0.3 fence_power ip=broken
+10.0.0.5 ssh User=fence
+10.0.0.5 fence_power ip=10.1.0.5
+10.0.0.6 ssh
+10.0.0.6 fence_power ip=broken
 """
 
 
@@ -26,6 +30,22 @@ def host(tmp_path: Path) -> Path:
         command(tmp_path, name, f'cat >>"{tmp_path}/input"; ! tail -n 1 "{tmp_path}/input" | grep -q broken')
     command(tmp_path, "sg_persist", 'echo "  scope: LU_SCOPE,  type: Write Exclusive, registrants only"')
     return tmp_path
+
+
+@pytest.fixture
+def remote(host: Path) -> Path:
+    """Return the root directory of the host that ssh reaches.  It has no mounts."""
+    root = host / "remote"
+    (root / "sys/fs").mkdir(parents=True)
+    command(host, "ssh", f'echo "$@" >"{host}/arguments"; sed -E "s,/(sys|run)/,{root}&,g" | "${{@: -1}}"')
+    return root
+
+
+def mount_with_module(remote: Path, rid: str) -> Path:
+    directory = remote / f"sys/fs/scoutfs/f.012345.r.{rid[:6]}"
+    directory.mkdir(parents=True)
+    (directory / "rid").write_text(f"{rid}\n")
+    return directory
 
 
 def command(directory: Path, name: str, body: str) -> None:
@@ -72,3 +92,40 @@ def test_a_host_that_is_not_fenced_is_an_error(host: Path, address: str, reason:
     done = fence(host, address)
     assert done.returncode == 1
     assert reason in done.stderr
+
+
+@pytest.mark.parametrize("rids", [[], ["0123456789abcdef"], [RID[:6] + "0" * 10, "0123456789abcdef"]])
+def test_a_module_host_that_has_rebooted_stays_on(host: Path, remote: Path, rids: list[str]) -> None:
+    for rid in rids:
+        mount_with_module(remote, rid)
+    done = fence(host, "10.0.0.5")
+    assert done.returncode == 0
+    assert done.stderr.endswith("the host no longer has this mount\n")
+    assert not (host / "input").exists()
+    arguments = (host / "arguments").read_text()
+    assert "-o StrictHostKeyChecking=yes -o User=fence 10.0.0.5" in arguments
+
+
+@pytest.mark.parametrize(
+    "doubt", ["same rid", "unreadable rid", "node of ours", "no sysfs", "unreachable", "other command", "silent"]
+)
+def test_a_module_host_is_switched_off_unless_its_mount_is_proved_gone(host: Path, remote: Path, doubt: str) -> None:
+    other = mount_with_module(remote, "0123456789abcdef")
+    match doubt:
+        case "same rid":
+            mount_with_module(remote, RID)
+        case "unreadable rid":
+            (other / "rid").unlink()
+        case "node of ours":
+            (remote / "run/scoutfs").mkdir(parents=True)
+            (remote / f"run/scoutfs/f.012345.r.{RID[:6]}").symlink_to("/nowhere")
+        case "no sysfs":
+            (remote / "sys").rename(remote / "hidden")
+        case _:
+            command(host, "ssh", {"unreachable": "exit 255", "other command": "true", "silent": "exec sleep 50"}[doubt])
+    assert fence(host, "10.0.0.5").stderr.endswith("fenced by fence_power\n")
+
+
+def test_a_mount_that_still_exists_is_not_reported_as_fenced(host: Path, remote: Path) -> None:
+    mount_with_module(remote, RID)
+    assert fence(host, "10.0.0.6").returncode == 1
