@@ -15,7 +15,7 @@ _CONFIG = """\
 NFS_CORE_PARAM {{ Protocols = 4; Enable_NLM = false; Enable_RQUOTA = false; }}  # the others need rpcbind
 NFSv4 {{ RecoveryRoot = "{local}"; }}
 EXPORT {{
-    Export_Id = 1; Path = "{share}"; Pseudo = /share; Access_Type = RW;
+    Export_Id = 1; Path = "{share}"; Pseudo = /share; Access_Type = RW; Attr_Expiration_Time = 0;
     # By default a handle contains the minor number of the device, which differs between hosts.
     FSAL {{ Name = VFS; fsid_type = Major64; }}
 }}
