@@ -68,7 +68,9 @@ def test_snapshot_with_an_earlier_leader_does_not_fence_the_current_one(world: W
 
 
 def append_and_sync(calls: SystemCalls, number: int) -> None:
-    calls.write_file(f"letter{number}", b"text", syncs=True)
+    with calls.opened("file", os.O_WRONLY | os.O_APPEND) as file:
+        calls.write(file, 0, bytes([number]) * 4096)
+        calls.fsync(file)
 
 
 def overwrite_and_sync(calls: SystemCalls, number: int) -> None:
@@ -89,7 +91,7 @@ def test_snapshot_that_lacks_uncommitted_syncs_is_refused_after_a_crash(
     steps.write(writer, "file")
     writer.run(change, 0)
     writer.run(SystemCalls.syncfs)
-    world.sleep(11)  # until the commits that follow a mount are over
+    world.sleep(2 * generations.STEP_INTERVAL)
     copy = snapshot(world, DATA)
     commits = writer.inside.files.transactions.commits
     writer.run(change, 1)
