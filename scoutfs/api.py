@@ -24,8 +24,7 @@ from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.inode import Inode
 from scoutfs.files.namespace.directory import DirectoryEntry
 from scoutfs.files.namespace.links import Link
-from scoutfs.files.quota import TREE_XATTR
-from scoutfs.files.quota_ledger import LIMIT_PRIO, REACHED_PRIO, QuotaOwner, limit_rule, limited_owner
+from scoutfs.files.quota_ledger import LIMIT_PRIO, REACHED_PRIO, TREE_XATTR, QuotaOwner, limit_rule, limited_owner
 from scoutfs.files.quota_rules import Rule, RuleName, parse_rule, rule_text
 from scoutfs.files.quota_usage import charged_bytes
 from scoutfs.files.walk import Visited, walk

@@ -15,7 +15,7 @@ from scoutfs.files.errors import Exists, NotFound, NotPermitted, OtherProject, Q
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import NUMBER_MAX, Items, key_fields, key_of
 from scoutfs.files.quota_index import RuleIndex
-from scoutfs.files.quota_ledger import NOTHING, Account, Attributes, Usage
+from scoutfs.files.quota_ledger import NOTHING, TREE_XATTR, Account, Attributes, Usage
 from scoutfs.files.quota_rules import Rule, encode_rule, rank, read_rules
 from scoutfs.files.quota_usage import attributes_of, bytes_to_allocate, bytes_to_write, charged_bytes
 from scoutfs.files.store import QUOTA_LOCK, QUOTA_READ_LOCK, Quotas
@@ -32,11 +32,6 @@ Quota totals do not count xattrs, so they need a separate limit.  It is large en
 """
 XATTR_OVERHEAD = 64
 """Bytes charged for each xattr in addition to its name and value."""
-TREE_XATTR = b"scoutfs.hide.quota.project"
-"""Xattr that marks the top directory of a project tree and holds the project ID in decimal.
-
-A subdirectory that was moved out of the tree keeps the project ID, but lacks this xattr.
-"""
 
 _NO_RULES = RuleIndex()
 

@@ -22,6 +22,11 @@ from scoutfs.format.quota import QuotaOp, QuotaRuleFlag, QuotaSource
 
 TOTALS = 0x61726300
 """Base value for the first number in the name of a quota total.  The kind of owner is added to it."""
+TREE_XATTR = b"scoutfs.hide.quota.project"
+"""Xattr that marks the top directory of a project tree and holds the project ID in decimal.
+
+A subdirectory that was moved out of the tree keeps the project ID, but lacks this xattr.
+"""
 LIMIT_PRIO = 100
 """Priority of the rule that defines a limit."""
 REACHED_PRIO = 101

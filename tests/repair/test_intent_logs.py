@@ -238,7 +238,7 @@ def test_tools_import_the_server_only_for_a_replay_and_need_no_compiled_module(c
         sys.path_importer_cache.clear()
 
         from scoutfs.tools import fsck
-        from scoutfs.tools.reading import cat
+        from scoutfs.tools.reading import cat, cp
         assert "scoutfs.server" not in sys.modules
         sys.exit(cat.main(sys.argv[1:]))
     """

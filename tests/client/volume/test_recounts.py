@@ -22,8 +22,8 @@ from scoutfs.files.errors import OtherProject, QuotaExceeded
 from scoutfs.files.namespace.create import create, create_unlinked
 from scoutfs.files.namespace.linking import link
 from scoutfs.files.namespace.rename import Names, RenameFlag
-from scoutfs.files.quota import TREE_XATTR, add_rule
-from scoutfs.files.quota_ledger import Account, QuotaOwner, limit_rule
+from scoutfs.files.quota import add_rule
+from scoutfs.files.quota_ledger import TREE_XATTR, Account, QuotaOwner, limit_rule
 from scoutfs.files.quota_rules import parse_rule
 from scoutfs.format.quota import QuotaOp, QuotaSource
 from tests.world import steps

@@ -9,7 +9,7 @@ from scoutfs.archive import marks
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.inode import Inode
-from scoutfs.files.quota import TREE_XATTR
+from scoutfs.files.quota_ledger import TREE_XATTR
 from scoutfs.tools.reading.cp.projects import ProjectCopier
 from scoutfs.tools.reading.cp.report import CopyReport
 
