@@ -9,7 +9,9 @@ import pytest
 from trio.testing import MockClock
 
 from scoutfs.format.backup import places
+from scoutfs.format.extent import Extent
 from scoutfs.format.superblock import SuperBlock
+from scoutfs.metadata.block_lists import BlockList, read_first
 from scoutfs.server.trees.group_commit import OpenTransactions, QueuedChange
 from scoutfs.server.trees.volume import ServerVolume
 from scoutfs.server.trees.volume_options import resize
@@ -54,8 +56,8 @@ def count(volume: ServerVolume) -> None:
     volume.allocator.exchange(0, volume.allocator.exchange(1))
 
 
-def churn(volume: ServerVolume) -> None:
-    volume.allocator.exchange(0, volume.allocator.exchange(30))
+def churn(volume: ServerVolume, blocks: int = 30) -> None:
+    volume.allocator.exchange(0, volume.allocator.exchange(blocks))
 
 
 def commit(transactions: OpenTransactions, *makes) -> None:
@@ -75,20 +77,30 @@ def test_places() -> None:
     assert len(list(places(1 << 20))) == 79
 
 
-def test_the_backup_follows_every_commit() -> None:
-    """Enough commits for several refills of both lists, and for the allocator to come back to the start."""
-    images = new_images(96 * MIB)
+@pytest.mark.parametrize("size", [96 * MIB, 64 << 30], ids=["small", "full-size"])
+def test_the_backup_follows_every_commit(size: int) -> None:
+    """Enough commits for several refills of both lists."""
+    images = new_images(size)
     transactions = server(images)
     commit(transactions, mount(1))
-    start = images["meta"].read(2 << 16, 14 << 16)
+    backup = backup_of(images["meta"])
+    for _ in range(6):
+        commit(transactions, *[partial(churn, blocks=transactions.current.targets.of_change // 2)] * 15)
+        assert_current(images["meta"])
+        transactions = server(images)
+        assert transactions.current.allocator.backup_place == backup.blocks.start
 
-    for number in range(300):
-        commit(transactions, churn)
-        assert backup_of(images["meta"]).super_block.build() == transactions.stable.build()
-        if number % 50 == 0:
-            assert_current(images["meta"])
-            transactions = server(images)
-    assert images["meta"].read(2 << 16, 14 << 16) == start
+
+def test_no_list_gets_blocks_at_the_start() -> None:
+    images = new_images(96 * MIB)
+    commit(server(images), mount(1), *[churn] * 10)
+    allocator = server(images).current.allocator
+    while allocator.meta_avail.total_len:
+        allocator.meta_avail.allocate(allocator.meta_avail.total_len)
+    allocator.meta_avail.insert(Extent(10, 10))
+    blocks = BlockList()
+    allocator.fill(blocks, 4, 4)
+    assert list(read_first(allocator.writer, blocks).blknos) == [16, 17, 18, 19]
 
 
 @pytest.mark.parametrize("ours", [1, 2, 3, 70])
@@ -190,10 +202,9 @@ async def test_a_crash_at_any_write_leaves_a_whole_backup_with_all_finished_comm
 
 def test_a_crash_after_a_crash_that_left_the_backup_ahead() -> None:
     images = new_images()
-    transactions = server(images)
-    commit(transactions, mount(1))
+    commit(server(images), mount(1))
     earlier = images["meta"].read(SUPER_OFFSET, 4096)
-    commit(transactions, count)
+    commit(server(images), count)
     images["meta"].write(SUPER_OFFSET, earlier)
     base = images["meta"].copy()
     io = Recording(images)
