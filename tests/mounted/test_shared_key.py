@@ -315,3 +315,5 @@ def test_a_key_that_is_not_used_is_reported(cluster: Cluster) -> None:
     assert f"the keys in {path} have changed" in problems(member)
     assert cluster.try_mount(volume.device, f"remount,key_file={path}", member.directory.name).returncode == 0
     assert problems(member) == ""
+    path.unlink()
+    assert "the next mount will fail" in problems(member)

@@ -6,6 +6,7 @@ import contextlib
 import errno
 import json
 import os
+import shlex
 import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
@@ -82,7 +83,7 @@ class LocalNodeState:
     metrics: the contents of `.scoutfs/metrics`, or empty if the node has none
     key_ids: the IDs of the node's shared keys
     lacks_usual_key: True if it has no keys, although its host has one in the usual place
-    changed_key_file: its key file if that has other keys than the node; otherwise ""
+    key_problem: a message if its key file is unusable, or has other keys than the node
     read_at: when the state was read, in seconds since the epoch
     is_late: True if the only error is a timeout, which can also be caused by a busy host
     is_out_of_reach: True if the error says nothing about the node, but only that this process cannot get to it
@@ -102,7 +103,7 @@ class LocalNodeState:
     read_at: float = 0.0
     key_ids: tuple[str, ...] = ()
     lacks_usual_key: bool = False
-    changed_key_file: str = ""
+    key_problem: str = ""
     is_late: bool = False
     is_out_of_reach: bool = False
 
@@ -280,12 +281,17 @@ def _state(control: Path, directory: str, view: LiveNode) -> LocalNodeState:
         read_at=time.time(),
         key_ids=key_ids,
         lacks_usual_key=not is_offline and not key_ids and has_usual_key(),
-        changed_key_file=key_file if key_ids and _has_other_keys(key_file, key_ids) else "",
+        key_problem=_key_problem(key_file, key_ids, directory) if key_ids else "",
     )
 
 
-def _has_other_keys(path: str, ids: tuple[str, ...]) -> bool:
+def _key_problem(path: str, ids: tuple[str, ...], directory: str) -> str:
+    if os.geteuid() or not os.path.isdir(os.path.dirname(path)):
+        return ""  # other users and containers need not see the file
     try:
-        return {json_id(id) for id in read_key_file(path).ids} != set(ids)
-    except KeyRefused:
-        return False  # the node keeps its keys in memory, and a container need not see the file
+        if {json_id(id) for id in read_key_file(path).ids} == set(ids):
+            return ""
+    except KeyRefused as error:
+        return f"the next mount will fail: {error}"
+    command = shlex.join(["mount", "-o", f"remount,key_file={path}", directory])
+    return f"the keys in {path} have changed: copy it to all hosts, and run on each: {command}"

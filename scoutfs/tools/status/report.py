@@ -401,12 +401,8 @@ def _problems_of_keys(volume: VolumeState | None, mounts: tuple[LocalNodeState, 
         has_kernel_hosts = volume is not None and volume.has_kernel_hosts
         yield Problem(ProblemSeverity.DEGRADED, unused_key_text(has_kernel_hosts=has_kernel_hosts))
     for mount in mounts:
-        if path := mount.changed_key_file:
-            command = shlex.join(["mount", "-o", f"remount,key_file={path}", mount.directory])
-            text = (
-                f"{mount.directory}: the keys in {path} have changed: copy it to all hosts, and run on each: {command}"
-            )
-            yield Problem(ProblemSeverity.DEGRADED, text)
+        if mount.key_problem:
+            yield Problem(ProblemSeverity.DEGRADED, f"{mount.directory}: {mount.key_problem}")
 
 
 def _space(volume: VolumeState | None, mounts: tuple[LocalNodeState, ...]) -> tuple[SpaceUsage, ...]:
