@@ -158,6 +158,10 @@ class Device:
         name, offset = self._file.place()
         return f"{name} at {offset + self.start}"
 
+    def shares_storage_with(self, other: Device) -> bool:
+        """Return True if both devices are one file or block device, or loop devices over it.  Raises DeviceError."""
+        return self._file.place()[0] == other._file.place()[0]
+
     def is_same_as(self, other: Device) -> bool:
         """Return True if `other` is the same block device or file as this device, even under a different path."""
         mine = self._file.status

@@ -62,6 +62,8 @@ _ZONE_BLOCKS_MIN = 1 << 20
 _ZONES_MAX = 1024
 _ID_MAX = 2**32 - 2
 
+_MAP_TWO_DEVICES = f"{MODULE_NEEDS_TWO_DEVICES}: give two, such as two linear mappings of dmsetup(8)"
+
 _OPTIONS = (
     Option("quorum-slot", "Q", takes_value=True),
     Option("force", "f"),
@@ -189,7 +191,7 @@ def _parse(arguments: Sequence[str], program: str) -> _Request:
         if obstacle:
             raise UsageError(obstacle)
         if len(request.paths) == 1:
-            raise UsageError(f"{MODULE_NEEDS_TWO_DEVICES}: give two, such as two linear mappings of dmsetup(8)")
+            raise UsageError(_MAP_TWO_DEVICES)
         request.fencing = DAEMON
     return request
 
@@ -280,6 +282,8 @@ def _make(request: _Request, io: SystemIO, environment: Mapping[str, str]) -> No
     with _devices(request, io) as (meta, data):
         warnings: list[str] = []
         whole = (meta,) if meta is data else (meta, data)
+        if request.kernel_hosts and meta.shares_storage_with(data):
+            raise ScoutfsError(f"{meta.path}: {_MAP_TWO_DEVICES}", errno.EINVAL)
         if len(request.paths) == 1:
             meta, data = _split(meta, request)
         meta_size = _usable_size("meta", meta.size, request.meta_limit, META_BLOCKS_MIN * LARGE_BLOCK_SIZE, request)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from pathlib import Path
 
@@ -11,6 +12,7 @@ from scoutfs import cli
 from scoutfs.format.quorum import Event
 from scoutfs.quorum.blocks import update_block
 from scoutfs.storage.volume import Volume
+from tests.loops import loop_device, needs_loop_devices
 
 SLOTS = ("-Q0,127.0.0.1,6000", "-Q1,127.0.0.2,6000")
 META, DATA = 1, 0
@@ -89,6 +91,15 @@ def test_kernel_module_members_are_forgotten_once_they_are_dead() -> None:
 def test_mkfs_refuses_kernel_hosts_on_one_device(capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.main(["mkfs", "-A", *SLOTS, "--kernel-hosts", "m"]) == 64
     assert "needs two devices" in capsys.readouterr().err
+    assert Path("m").stat().st_blocks == 0
+
+
+@needs_loop_devices
+def test_mkfs_refuses_kernel_hosts_on_two_loop_devices_over_one(capsys: pytest.CaptureFixture[str]) -> None:
+    os.truncate("m", 256 << 20)
+    with loop_device(Path("m"), "--sizelimit", "128M") as meta, loop_device(Path("m"), "--offset", "128M") as data:
+        assert cli.main(["mkfs", "-A", *SLOTS, "--kernel-hosts", meta, data]) == 1
+    assert "loop devices over a shared one return stale data" in capsys.readouterr().err
     assert Path("m").stat().st_blocks == 0
 
 
