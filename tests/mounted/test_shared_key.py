@@ -284,7 +284,7 @@ def test_nodes_with_and_without_a_key_stay_apart(cluster: Cluster):
 def test_a_key_that_is_not_used_is_reported(cluster: Cluster) -> None:
     path = cluster.directory / "key"
     cluster.constants["scoutfs.keys.files.KEY_FILE"] = str(path)
-    volume = cluster.volume(1)
+    volume = cluster.volume(1, devices=2)
 
     def problems(mount: Mount) -> str:
         done = cluster.run("scoutfs", "status", "--check", *STATUS_TIMEOUT, str(mount.directory), check=False)
@@ -301,12 +301,12 @@ def test_a_key_that_is_not_used_is_reported(cluster: Cluster) -> None:
     assert problems(member).startswith(f"SCOUTFS WARNING - {unused}option key_file is missing")
     cluster.umount_all([reader, member])
 
-    cluster.run("scoutfs", "change-kernel-hosts", "yes", volume.metadev or volume.device)
+    cluster.run("scoutfs", "change-kernel-hosts", "yes", volume.metadev)
     member = cluster.mount(volume, 0, "wait=60")
     for shown in (member.started.stderr, problems(member)):
         assert f"{unused}volume is shared with the kernel module" in shown
     member.umount()
-    cluster.run("scoutfs", "change-kernel-hosts", "no", volume.metadev or volume.device)
+    cluster.run("scoutfs", "change-kernel-hosts", "no", volume.metadev)
 
     path.chmod(0o600)
     member = cluster.mount(volume, 0, f"key_file={path}", "wait=60")
