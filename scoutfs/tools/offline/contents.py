@@ -46,7 +46,8 @@ def refuse_signatures(device: Device) -> None:
         if error.errno != errno.EPERM:
             raise
         text = "check the device name; if it is right and these contents are not needed"
-        advice = f"{text}, erase their signature with 'wipefs -a {device.path}' and run this command again"
+        options = "-a" if device.is_block_device else "-af"  # or wipefs leaves the partition table of a file
+        advice = f"{text}, erase their signature with 'wipefs {options} {device.path}' and run this command again"
         raise ScoutfsError(f"{error}: nothing was changed: {advice}", errno.EPERM) from error
 
 

@@ -177,7 +177,7 @@ def test_a_device_with_a_damaged_superblock_is_not_assumed_to_be_ours(devices, f
 def test_the_advice_for_a_signature_works(devices, capsys):
     assert cli.main(["fsck", "-y", "A.meta", "A.data+swap"]) == 8
     advice = capsys.readouterr().err.split("'")[1]
-    assert advice == "wipefs -a A.data+swap"
+    assert advice == "wipefs -af A.data+swap"
     subprocess.run(advice.split(), check=True, capture_output=True, env={"PATH": "/usr/sbin:/sbin:/usr/bin"})
     assert cli.main(["fsck", "-y", "A.meta", "A.data+swap"]) == 1
 
