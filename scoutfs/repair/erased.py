@@ -39,9 +39,9 @@ def searching_super_block(found: Identity) -> SuperBlock:
 
 
 def files_in(
-    meta: Device, super_block: SuperBlock, is_doubtful: Callable[[int], bool], *, is_unproven: bool
+    meta: Device, super_block: SuperBlock, is_doubtful: Callable[[int, int], bool], *, is_unproven: bool
 ) -> AffectedFiles:
-    """Return the files that have a written extent starting at a data block for which `is_doubtful` returns True.
+    """Return the files that have a written extent for which `is_doubtful` returns True.
 
     This reads every item, so the metadata must be intact.
 
@@ -54,7 +54,7 @@ def files_in(
         key = Key.from_sort_bytes(sort_key)
         if key.type == FsType.DATA_EXTENT and not value[_FLAGS_AT] & ExtentFlag.UNWRITTEN:
             blkno = int.from_bytes(value[:_FLAGS_AT], "little")
-            if blkno and is_doubtful(blkno):
+            if blkno and is_doubtful(blkno, key.third):
                 named.add(key.first, Reason.OVERWRITTEN)
             if blkno and is_unproven:
                 named.add(key.first, Reason.UNPROVEN)

@@ -76,13 +76,13 @@ def open_readable(
     return volume
 
 
-def doubtful_blocks(found: Identity) -> Callable[[int], bool] | None:
+def doubtful_blocks(found: Identity) -> Callable[[int, int], bool] | None:
     """Return a predicate that is True for data blocks that may have lost their contents; None if there are none.
 
-    The doubtful blocks are always a prefix of the device.  The predicate raises DeviceError.
+    The predicate takes the first block and the length of an extent, and raises DeviceError.
     """
     if found.outdated:
-        return lambda blkno: True
+        return lambda blkno, length: True
     if found.data is None or found.proof is Proof.SUPER_BLOCK:
         return None
     return ErasedStart(found).is_doubtful
@@ -162,11 +162,14 @@ class ErasedStart:
                 self._end += 1
         return blkno < self._end
 
-    def is_doubtful(self, blkno: int) -> bool:
-        """Return True if the 4 KiB block was erased, or may have been overwritten with foreign data."""
+    def is_doubtful(self, blkno: int, length: int) -> bool:
+        """Return True if some of these 4 KiB blocks were erased, or may have been overwritten with foreign data."""
         if self.is_unbounded or (self.is_overwritten and blkno < SAMPLED_BLKNO):
             return True
-        return blkno in self or self._is_followed_by_signature
+        if blkno in self or self._is_followed_by_signature:
+            return True
+        # A node that was running at the time may have written into the run of zeros since.
+        return any(map(self._is_zero, range(blkno, min(blkno + length, SAMPLED_BLKNO))))
 
     @cached_property
     def _is_followed_by_signature(self) -> bool:

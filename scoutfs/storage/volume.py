@@ -73,7 +73,7 @@ class Volume(VolumeSizes):
         self.data_path = data.path
         self.single_device = single_device
         self.is_whole = is_whole
-        self.is_doubtful: Callable[[int], bool] | None = None
+        self.is_doubtful: Callable[[int, int], bool] | None = None
         self.is_unproven = False
         self.committed: Volume | None = None
         self.log_losses: tuple[str, ...] = ()

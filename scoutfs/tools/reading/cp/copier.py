@@ -188,10 +188,10 @@ class Copier:
         volume = self._files.volume
         if volume.is_doubtful is not None and visited.inode.is_regular:
             extents = self._files.extents(visited.inode.ino)
-            lowest = min((extent.blkno for extent in extents if extent.blkno and not extent.unwritten), default=0)
-            if lowest and volume.is_doubtful(lowest):
+            written = [extent for extent in extents if extent.blkno and not extent.unwritten]
+            if any(volume.is_doubtful(extent.blkno, extent.end - extent.start) for extent in written):
                 self._report.add(visited.path, "overwritten", OVERWRITTEN)
-            elif lowest and volume.is_unproven:
+            elif written and volume.is_unproven:
                 self._report.add(visited.path, "unproven", UNPROVEN)
 
     def _apply(self, visited: Visited, path: bytes) -> None:
