@@ -11,7 +11,7 @@ import hashlib
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from construct import Bytes
+from construct import Bytes, Int64ul
 
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE, BlockHeader, Magic, seal, verify_block
 from scoutfs.format.fixed import FixedStruct
@@ -21,6 +21,11 @@ START_BYTES = 1 << 20
 """Size of the start of a device, which partitioning tools and volume managers overwrite."""
 BACKUP_BLOCKS = START_BYTES // LARGE_BLOCK_SIZE
 """Number of 64 KiB blocks in a backup, and in the start of a device."""
+
+WITNESS_BLKNO = BACKUP_BLOCKS
+"""The first 64 KiB block after the start.  It changes after a repair by a version that knows no backups."""
+FIRST_ALLOCATED_BLKNO = WITNESS_BLKNO + 1
+"""The lowest 64 KiB block that a server allocates if the volume can have a backup."""
 
 SAMPLED_BLKNO = START_BYTES // SMALL_BLOCK_SIZE
 """The 4 KiB block of the data device whose digest a backup holds: the first one after the start."""
@@ -32,9 +37,10 @@ _PLACES_PER_ORDER = 8
 BackupPage = FixedStruct(
     "hdr" / BlockHeader,
     "sample" / Bytes(len(NO_SAMPLE)),
+    "witness" / Int64ul,
     "super_block" / Bytes(SuperBlockStruct.sizeof()),
 )
-"""First 1536 bytes of blocks 0 and 1 of a backup; the rest of their first 4096 bytes is zero."""
+"""First 1544 bytes of blocks 0 and 1 of a backup; the rest of their first 4096 bytes is zero."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +50,7 @@ class Page:
     blkno: number of the 64 KiB block that holds the page
     tag: a random number that both pages of a backup share
     sample: `sample_of` the data block `SAMPLED_BLKNO`, or `NO_SAMPLE`
+    witness: the seq of the block `WITNESS_BLKNO`, or 0 if that is not an intact block of the volume
     super_block: the 4096 bytes of the metadata device's superblock
     """
 
@@ -51,6 +58,7 @@ class Page:
     blkno: int
     tag: int
     sample: bytes
+    witness: int
     super_block: bytes
 
     @classmethod
@@ -60,12 +68,13 @@ class Page:
         raw = BackupPage.parse(data)
         super_block = bytes(raw.super_block).ljust(SMALL_BLOCK_SIZE, b"\0")
         SuperBlock.parse(super_block, "backup")
-        return cls(header.fsid, blkno, header.seq, bytes(raw.sample), super_block)
+        return cls(header.fsid, blkno, header.seq, bytes(raw.sample), raw.witness, super_block)
 
     def build(self) -> bytes:
         """Encode the page as 4096 bytes with a valid checksum."""
         hdr = {"crc": 0, "magic": Magic.BACKUP, "fsid": self.fsid, "seq": self.tag, "blkno": self.blkno}
-        fields = {"hdr": hdr, "sample": self.sample, "super_block": self.super_block[: SuperBlockStruct.sizeof()]}
+        start = self.super_block[: SuperBlockStruct.sizeof()]
+        fields = {"hdr": hdr, "sample": self.sample, "witness": self.witness, "super_block": start}
         return seal(BackupPage.build(fields), SMALL_BLOCK_SIZE)
 
 

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.format.backup import WITNESS_BLKNO
 from scoutfs.format.block import SMALL_BLOCK_SIZE
 from scoutfs.format.intent_log import Record
 from scoutfs.format.superblock import GENERATION_TAG_BITS, INTENT_LOG, SuperBlock
@@ -220,7 +221,7 @@ class _Repair:
                 return False
             if self._backup is not None:
                 # An interrupted or undone repair needs the backup again.
-                _keep(before, [*COPIED_BLOCKS, *self._backup.blocks])
+                _keep(before, [*COPIED_BLOCKS, WITNESS_BLKNO, *self._backup.blocks])
             if known.super_block is not None:
                 self._check_unused(known)
                 known = replace(known, super_block=count_write(self._meta, known.super_block))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from scoutfs.format.backup import BACKUP_BLOCKS, Page, places
+from scoutfs.format.backup import BACKUP_BLOCKS, WITNESS_BLKNO, Page, places
 from scoutfs.format.block import (
     LARGE_BLOCK_SIZE,
     META_START_BLKNO,
@@ -56,8 +56,9 @@ class Backup:
             except DeviceError:
                 if not skips_unreadable:
                     raise
-        # There are several only if a version that knows no backups has rebuilt the free lists.
-        return max(found, key=lambda backup: backup.super_block.raw.seq, default=None)
+        # If an older version has rebuilt the free lists, its commits leave the backup alone.
+        newest = max(found, key=lambda backup: backup.super_block.raw.seq, default=None)
+        return newest if newest and read_witness(meta, fsid) in (0, newest.page.witness) else None
 
     @property
     def super_block(self) -> SuperBlock:
@@ -100,7 +101,8 @@ class Backup:
 def write_super_block(device: Device, block: bytes) -> None:
     """Durably replace the superblock of a device on which no server runs, and its backup.  Raises DeviceError."""
     new = SuperBlock.parse(block)
-    backup = Backup.find(device, new.fsid) if new.is_meta else None
+    size = min(new.total_meta_blocks * LARGE_BLOCK_SIZE, device.size)
+    backup = Backup.find(device.part(0, size), new.fsid) if new.is_meta else None
     device.write(SUPER_OFFSET, block, durable=True)
     if backup is not None:
         device.write(backup.offset, backup.page_for(block), durable=True)
@@ -111,6 +113,12 @@ def erase_backups(meta: Device) -> None:
     for place in places(meta.size // LARGE_BLOCK_SIZE):
         if _page(meta, place, None):
             meta.write(place * LARGE_BLOCK_SIZE, bytes(SMALL_BLOCK_SIZE), durable=True)
+
+
+def read_witness(meta: Device, fsid: int) -> int:
+    """Return the current value for `Page.witness`."""
+    block = intact_block(meta, WITNESS_BLKNO, fsid, WITNESS_BLKNO)
+    return 0 if block is None else int(BlockHeader.parse(block).seq)
 
 
 def intact_block(meta: Device, place: int, fsid: int, blkno: int) -> bytes | None:

@@ -197,13 +197,14 @@ def _of_one(device: Device, read_super: _ReadSuper) -> Identity:
     fsid = _fsid(device, meta_super)
     backup = None if meta_super is not None else Backup.find(device, fsid, skips_unreadable=True)
     known = meta_super if backup is None else backup.super_block
-    for blocks in _splits(device, known):
+    for blocks in _splits(device, meta_super, backup):
         split = blocks * LARGE_BLOCK_SIZE
         if not device.reaches(split + SUPER_OFFSET + SMALL_BLOCK_SIZE):
             continue
         data = device.part(split)
         raw = SuperBlockStruct.parse(_read(data, SUPER_OFFSET, SMALL_BLOCK_SIZE))
-        if known is None and (raw.hdr.magic, raw.hdr.fsid, raw.total_meta_blocks) != (Magic.SUPER, fsid, blocks):
+        is_expected = known is not None and blocks == known.total_meta_blocks
+        if not is_expected and (raw.hdr.magic, raw.hdr.fsid, raw.total_meta_blocks) != (Magic.SUPER, fsid, blocks):
             continue
         found = _of_pair(fsid, device.part(0, split), meta_super, data, read_super(data))
         fits = found.data_super is None and known is not None and _has_size_of_data(data, known)
@@ -220,15 +221,20 @@ def _of_pair(
     return Identity(fsid, meta, meta_super, data, data_super, _proof(data, data_super, fsid, known, backup), backup)
 
 
-def _splits(device: Device, meta_super: SuperBlock | None) -> Iterator[int]:
-    """Yield candidates for the size of a single device's metadata part, in 64 KiB blocks, the most likely first."""
+def _splits(device: Device, meta_super: SuperBlock | None, backup: Backup | None) -> Iterator[int]:
+    """Yield candidates for the size of a single device's metadata part, in 64 KiB blocks, the most likely first.
+
+    backup: a backup anywhere on the device.  It comes last, because a user may have forged it in the data part.
+    """
     if meta_super is not None:
         yield meta_super.total_meta_blocks
         return
     yield single_device_split(device.size) // LARGE_BLOCK_SIZE
-    for blkno in device.blocks_with_data(LARGE_BLOCK_SIZE, META_START_BLKNO):
+    for blkno in device.blocks_with_data(LARGE_BLOCK_SIZE, META_START_BLKNO, backup.blocks.start if backup else None):
         if _magic(_read(device, blkno * LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE)) == Magic.SUPER:
             yield blkno - SUPER_OFFSET // LARGE_BLOCK_SIZE
+    if backup is not None:
+        yield backup.super_block.total_meta_blocks
 
 
 def _fsid(meta: Device, super_block: SuperBlock | None) -> int:

@@ -7,6 +7,7 @@ import json
 import os
 import random
 import subprocess
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -14,8 +15,11 @@ import pytest
 from scoutfs import cli
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.walk import walk
-from scoutfs.storage import Device, Volume
+from scoutfs.format.backup import places
+from scoutfs.format.superblock import SuperBlock
+from scoutfs.storage import Device, Volume, read_super_block
 from scoutfs.storage.backup import Backup
+from scoutfs.storage.identity import identify
 from tests.memory import PAGE, Image
 from tests.server.servers import other_software
 from tests.server.test_backup import commit, count, server
@@ -213,3 +217,44 @@ def test_a_wiped_filesystem_makes_all_files_doubtful(aged, capsys) -> None:
     subprocess.run(["/sbin/wipefs", "-qa", "data"], check=True)
     _overwrite("data", sampled, MIB)  # which other filesystems leave alone
     assert _repair(capsys, "--accept-data-device", *devices).keys() == CONTENTS.keys()
+
+
+def test_a_backup_that_an_older_repair_has_left_behind_is_not_used(aged, capsys, monkeypatch) -> None:
+    devices = _store(aged("crash"))
+    with monkeypatch.context() as older:
+        older.setattr(Backup, "find", lambda *arguments, **keywords: None)
+        assert cli.main(["fsck", "-y", "--offline", *devices]) == 0
+    images = {name: Image.of_file(Path(name)) for name in devices}
+    with other_software():
+        commit(server(images), *[count] * 6)
+    _store(images)
+    _overwrite("meta", bytes(MIB))
+    assert cli.main(["fsck", "-y", "--offline", *devices]) == 4
+    assert "has no current backup" in capsys.readouterr().out
+
+
+def test_a_backup_that_a_user_has_forged_in_a_file_is_not_used(aged, capsys) -> None:
+    images = aged("unmount")
+    _store(images, is_single=True)
+    split = images["meta"].size
+    with Device.open("meta") as device:
+        real = Backup.find(device.part(0, split), read_super_block(device).fsid)
+    raw = real.super_block.raw
+    place = next(place for place in places(1 << 30) if place << 16 > split + MIB)
+    raw.total_meta_blocks = place + 16
+    os.truncate("meta", 2 * split - 16 * MIB)
+    for blkno in (place, place + 1):
+        _overwrite("meta", replace(real.page, blkno=blkno, super_block=SuperBlock(raw).build()).build(), blkno << 16)
+    _overwrite("meta", bytes(PAGE), real.offset)
+    _overwrite("meta", bytes(MIB))
+    with Device.open("meta") as device:
+        found = identify([device])
+        assert (found.backup, found.meta.size) == (None, split)
+
+
+def test_a_write_after_the_accident_hides_no_erased_file(aged, capsys) -> None:
+    devices = _store(aged("unmount"))
+    _, early = _files(devices)
+    _overwrite("data", bytes(MIB))
+    _overwrite("data", b"later", 64 * PAGE)
+    assert _repair(capsys, *devices).keys() == early

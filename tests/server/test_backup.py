@@ -97,10 +97,10 @@ def test_no_list_gets_blocks_at_the_start() -> None:
     allocator = server(images).current.allocator
     while allocator.meta_avail.total_len:
         allocator.meta_avail.allocate(allocator.meta_avail.total_len)
-    allocator.meta_avail.insert(Extent(10, 10))
+    allocator.meta_avail.insert(Extent(10, 11))
     blocks = BlockList()
     allocator.fill(blocks, 4, 4)
-    assert list(read_first(allocator.writer, blocks).blknos) == [16, 17, 18, 19]
+    assert list(read_first(allocator.writer, blocks).blknos) == [17, 18, 19, 20]
 
 
 @pytest.mark.parametrize("ours", [1, 2, 3, 70])

@@ -14,7 +14,7 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
-from scoutfs.format.backup import BACKUP_BLOCKS, list_front, places
+from scoutfs.format.backup import BACKUP_BLOCKS, FIRST_ALLOCATED_BLKNO, list_front, places
 from scoutfs.format.block import META_START_BLKNO
 from scoutfs.format.extent import Extent
 from scoutfs.metadata.allocator import ListAllocator, empty_list, fill_list, has_room, rearrange_list, splice_list
@@ -95,7 +95,7 @@ class ServerAllocator:
     def fill(self, list: BlockList, low: int, target: int) -> None:
         """Refill a client's or the server's block list to `target` if it is below `low`; see `fill_list`."""
         # Avoid the start even before there is a backup: a node might write a block long after the backup has copied it.
-        lowest = BACKUP_BLOCKS if any(places(self._total_blocks)) else META_START_BLKNO
+        lowest = FIRST_ALLOCATED_BLKNO if any(places(self._total_blocks)) else META_START_BLKNO
         fill_list(self, list, self.meta_avail, low, target, LISTED_EXTENTS, lowest)
 
     def reserve_backup(self) -> None:
@@ -107,8 +107,8 @@ class ServerAllocator:
                     continue
                 if has_room(self, 1, tree.tree.root.height, 2 * BACKUP_BLOCKS):
                     tree.remove(Extent(place, BACKUP_BLOCKS))
-                    self._active.skip(list_front(place, self._index), BACKUP_BLOCKS)
-                    rearrange_list(self, self.other_avail, list_front(place, 1 - self._index), BACKUP_BLOCKS)
+                    self._active.skip(list_front(place, self._index), FIRST_ALLOCATED_BLKNO)
+                    rearrange_list(self, self.other_avail, list_front(place, 1 - self._index), FIRST_ALLOCATED_BLKNO)
                     self.backup_place = place
                 return
 
@@ -142,7 +142,7 @@ class ServerAllocator:
             if self.other_avail.head.first_nr - len(front) < self.targets.of_change:
                 raise
         if front and self.other_avail.head.first_nr != entries:
-            rearrange_list(self, self.other_avail, front, BACKUP_BLOCKS)  # a refill also prepends entries
+            rearrange_list(self, self.other_avail, front, FIRST_ALLOCATED_BLKNO)  # a refill also prepends entries
         if self.other_freed.head.total_nr >= self.targets.gathered:
             empty_list(self, self.other_freed, self.meta_freed, self.meta_avail, limit=self._emptied_extents(clients))
         self._active.prepare()

@@ -8,7 +8,7 @@ from dataclasses import replace
 from scoutfs.format.backup import NO_SAMPLE, Page
 from scoutfs.format.block import LARGE_BLOCK_SIZE
 from scoutfs.format.superblock import SuperBlock
-from scoutfs.storage.backup import COPIED_BLOCKS, Backup, intact_block
+from scoutfs.storage.backup import COPIED_BLOCKS, Backup, intact_block, read_witness
 from scoutfs.storage.device import Device
 
 
@@ -22,7 +22,7 @@ class BackupWriter:
     def __init__(self, meta: Device, place: int, stable: SuperBlock) -> None:
         self._meta = meta
         found = Backup.at(meta, place, stable.fsid)
-        self._page = found.page if found else Page(stable.fsid, place, secrets.randbits(64), NO_SAMPLE, b"")
+        self._page = found.page if found else Page(stable.fsid, place, secrets.randbits(64), NO_SAMPLE, 0, b"")
         block = stable.build()
         if found and found.page.super_block != block:
             self._page = replace(self._page, super_block=block)
@@ -31,7 +31,7 @@ class BackupWriter:
     def copy_blocks(self, super_block: bytes) -> None:
         """Write everything but the second superblock.  A block that is damaged at the start keeps its earlier copy."""
         meta = self._meta
-        page = self._page
+        page = self._page = replace(self._page, witness=read_witness(meta, self._page.fsid) or self._page.witness)
         for blkno in COPIED_BLOCKS:
             block = intact_block(meta, blkno, page.fsid, blkno)
             if block is not None and block != intact_block(meta, page.blkno + blkno, page.fsid, blkno):
