@@ -56,7 +56,7 @@ MIXING = (
 )
 """The consequences of a repair with `may_mix`."""
 _NEEDS_MERGE = (
-    "restore the volume from a copy or an archive if you can; the last resort is -y --offline --merge-all-leaves, but"
+    "restore the volume from a copy or an archive if you can; the last resort is to add --merge-all-leaves, but"
     f" {MIXING}"
 )
 _RESTORED = "the start of the device was restored from its backup, which has the last commit"
@@ -192,7 +192,10 @@ class _Repair:
         before = self._with_possible_totals(restored) if restored.super_block is not None else self._recovered()
         is_searched = before is None
         if before is None and self._identity is not None:
-            if self._automatic or not self._may_mix:
+            if self._automatic:
+                result.reason = _NEEDS_YES
+                return False
+            if not self._may_mix:
                 result.reason = f"the superblock is lost, and has no current backup: {_NEEDS_MERGE}"
                 return False
             before = self._checked_with(searching_super_block(self._identity))

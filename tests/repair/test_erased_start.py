@@ -96,7 +96,7 @@ def test_erased_start_of_the_metadata(original, layout, erased, capsys):
     expected = {path: contents for path, (contents, _) in original.items()}
     assert expected.items() <= _rescued(devices)[0].items()
     assert cli.main(["fsck", "-p", "--offline", *devices]) == 4
-    assert "--merge-all-leaves" in capsys.readouterr().out
+    assert "repair with -y" in capsys.readouterr().out
     assert cli.main(["fsck", "-y", *devices]) == 4
     assert "use --offline" in capsys.readouterr().out
     named = _repaired(capsys, "--merge-all-leaves", *devices)
