@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import stat
 from collections.abc import Mapping
+from functools import lru_cache, reduce
+from operator import and_, or_
 from typing import NamedTuple, Protocol
 
+from scoutfs.api import AclTag
 from scoutfs.archive.rows import CatalogRow, to_bytes
+from scoutfs.format.acl import parse_acl
+from scoutfs.format.block import BlockError
 
 ACCESS_ACL = b"system.posix_acl_access"
 CAPABILITIES = b"security.capability"
 BARRIERS_MAX = 64
 """Maximum number of different barriers that are tracked along a path.  Users control the depth of their trees."""
 
-_PASSAGE = stat.S_IRGRP | stat.S_IXGRP | stat.S_IROTH | stat.S_IXOTH
-"""Permissions with which users other than the owner can list a directory and enter it."""
+_PASSAGE = stat.S_IROTH | stat.S_IXOTH
+"""Permissions with which a user can list a directory and enter it."""
 
 
 class Owned(Protocol):
@@ -58,7 +63,7 @@ ROOT_ONLY = InodeAccess(0, 0, stat.S_IRWXU)
 
 def with_directory(above: Barriers, directory: InodeAccess) -> Barriers:
     """Return the barriers of a path that continues with `directory`.  Beyond `BARRIERS_MAX`, nothing is added."""
-    is_open = directory.mode & _PASSAGE == _PASSAGE and not directory.acl
+    is_open = _admits_no_more(InodeAccess(0, directory.gid, 0o777), directory, _PASSAGE)
     return above if is_open or len(above) >= BARRIERS_MAX else above | {directory}
 
 
@@ -66,7 +71,7 @@ def protects(now: Barriers, then: Barriers) -> bool:
     """Return True if the barriers `now` are certain to keep out everybody whom the barriers `then` kept out."""
     if len(then) >= BARRIERS_MAX:  # some may be missing
         then = frozenset([ROOT_ONLY])
-    return all(any(_is_as_strict(new, old) for new in now) for old in then - now)
+    return all(any(_admits_no_more(new, old, _PASSAGE) for new in now) for old in then - now)
 
 
 def for_owner_only(row: CatalogRow) -> CatalogRow:
@@ -75,8 +80,35 @@ def for_owner_only(row: CatalogRow) -> CatalogRow:
     return row._replace(mode=stat.S_IFREG | row.mode & stat.S_IRWXU, xattrs=xattrs)
 
 
-def _is_as_strict(new: InodeAccess, old: InodeAccess) -> bool:
+@lru_cache(maxsize=256)
+def _admits_no_more(new: InodeAccess, old: InodeAccess, permissions: int) -> bool:
+    """Return True if `new` gives nobody any of `permissions` (rwx bits) that `old` denies, whatever their groups."""
     if new.uid not in (0, old.uid):
         return False
-    passage = new.mode & _PASSAGE  # with an ACL, the group's bits are the mask of all its entries
-    return not passage or ((new.gid, new.acl) == (old.gid, old.acl) and not passage & ~old.mode)
+    try:
+        users, groups, other = _grants(new)
+        old_users, old_groups, old_other = _grants(old)
+    except BlockError:
+        return False
+    # A user without an entry may be in any of the groups, or in none.
+    most = reduce(or_, groups.values(), other)
+    least = reduce(and_, old_groups.values(), old_other)
+    pairs = [(other, old_other)]
+    pairs += [(groups.get(gid, other), old_groups.get(gid, least)) for gid in {*groups, *old_groups}]
+    pairs += [(users.get(uid, most), old_users.get(uid, least)) for uid in {*users, *old_users} - {0, old.uid}]
+    return not any(now & ~then & permissions for now, then in pairs)
+
+
+def _grants(inode: InodeAccess) -> tuple[dict[int, int], dict[int, int], int]:
+    """Return the effective permissions of named users, of groups and of others.  Raises BlockError for a bad ACL."""
+    mask = inode.mode >> 3 & 7
+    users: dict[int, int] = {}
+    groups: dict[int, int] = {}
+    # Linux ignores an ACL whose mask is empty.
+    for tag, permissions, id in parse_acl(inode.acl, "catalog") if inode.acl and mask else ():
+        if tag == AclTag.USER:
+            users.setdefault(id, permissions & mask)
+        elif tag in (AclTag.GROUP, AclTag.GROUP_OBJ):
+            gid = id if tag == AclTag.GROUP else inode.gid
+            groups[gid] = groups.get(gid, 0) | permissions & mask
+    return users, groups or {inode.gid: mask}, inode.mode & 7

@@ -185,6 +185,39 @@ def test_a_move_that_admits_nobody_keeps_the_mode(catalog: WrittenCatalog, volum
     assert (mode_of(volume.root / "d/new/f"), volume.problems) == (0o644, {"d/new/f": EARLIER_VERSION})
 
 
+def with_acl(mode: int, *named: tuple[int, int, int], group: int = 7) -> CatalogRow:
+    """Return the directory `d` with an ACL that has the entries `named`, each (tag, permissions, ID)."""
+    entries = sorted([(1, 7, -1), (4, group, -1), (0x10, mode >> 3 & 7, -1), (0x20, mode & 7, -1), *named])
+    return with_mode(directory(2, 1, "d", xattrs={ACL: acl(*entries)}), mode)
+
+
+ACL_CHANGES = {
+    "user removed": (with_acl(0o770, (2, 7, 8), (2, 7, 9)), with_acl(0o770, (2, 7, 8)), 0o644),
+    "group removed": (with_acl(0o770, (8, 5, 8)), with_mode(PUBLIC, 0o770), 0o644),
+    "mask narrowed": (with_acl(0o770, (2, 7, 8)), with_acl(0o710, (2, 7, 8)), 0o644),
+    "always open": (with_acl(0o775, (2, 7, 8)), with_acl(0o775, (2, 7, 9)), 0o644),
+    "user added": (with_acl(0o770, (2, 7, 8)), with_acl(0o770, (2, 7, 8), (2, 1, 9)), 0o600),
+    "group added": (with_mode(PUBLIC, 0o770), with_acl(0o770, (8, 5, 8)), 0o600),
+    "mask widened": (with_acl(0o740, (2, 7, 8)), with_acl(0o770, (2, 7, 8)), 0o600),
+    "user no longer denied": (with_acl(0o770, (2, 0, 8)), with_mode(PUBLIC, 0o770), 0o600),
+    "group no longer denied": (with_acl(0o775, (8, 0, 8)), PUBLIC, 0o600),
+    "member of a denied group": (with_acl(0o775, group=0), with_acl(0o775, (8, 5, 8), group=0), 0o600),
+    "empty mask disables the ACL": (with_acl(0o755, (2, 0, 8)), with_acl(0o705, (2, 0, 8)), 0o600),
+    "malformed": (directory(2, 1, "d", xattrs={ACL: b"?"}), PUBLIC, 0o600),
+}
+
+
+@pytest.mark.parametrize("change", ACL_CHANGES)
+def test_acls_of_directories_are_compared_by_whom_they_admit(
+    catalog: WrittenCatalog, volume: DirectoryVolume, change: str
+):
+    before, after, expected = ACL_CHANGES[change]
+    catalog.full(before, file(0o644))
+    catalog.append(after, edited(0o644))
+    volume.restore()
+    assert mode_of(volume.root / "d/f") == expected
+
+
 def test_an_unchanged_file_keeps_its_mode_in_an_opened_directory(catalog: WrittenCatalog, volume: DirectoryVolume):
     catalog.full(PRIVATE, file(0o644))
     catalog.append(PUBLIC)
