@@ -74,6 +74,15 @@ def protects(now: Barriers, then: Barriers) -> bool:
     return all(any(_admits_no_more(new, old, _PASSAGE) for new in now) for old in then - now)
 
 
+def is_as_strict(new: CatalogRow, old: CatalogRow) -> bool:
+    """Return True if a file's row `new` grants no permission and no privilege that `old` does not."""
+    now, then = InodeAccess.of_row(new), InodeAccess.of_row(old)
+    set_id = now.mode & (stat.S_ISUID | stat.S_ISGID)
+    if set_id and (set_id & ~then.mode or (now.uid, now.gid) != (then.uid, then.gid)):
+        return False
+    return now == then or (now.capabilities in (b"", then.capabilities) and _admits_no_more(now, then, 7))
+
+
 def for_owner_only(row: CatalogRow) -> CatalogRow:
     """Return a file's row without permissions for anybody but its owner, and without privileges."""
     xattrs = {name: value for name, value in row.xattrs.items() if to_bytes(name) not in (ACCESS_ACL, CAPABILITIES)}

@@ -29,7 +29,7 @@ Report = Callable[[Names, str], None]
 
 EARLIER_VERSION = "restored from an earlier version"
 NO_ATTRIBUTES = (
-    "restored from an earlier version, whose owner and mode the catalog no longer has: it belongs to root;"
+    "restored from an earlier version, whose owner and mode the catalog cannot tell: it belongs to root;"
     " check its contents, then use chown and chmod"
 )
 OWNER_ONLY = (

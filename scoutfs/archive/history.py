@@ -82,6 +82,7 @@ class CatalogFile(NamedTuple):
     has_links: True if it ever had more than one hard link
     parents, number: directories in which it was as `row` describes it, and the last object for which that is known
     is_unlinked: True if it was found under a name that it had lost before its last row
+    candidates: its states, of which any may be the last one in which it had the contents of its copy
     """
 
     volume: str
@@ -90,6 +91,7 @@ class CatalogFile(NamedTuple):
     parents: tuple[int, ...] = ()
     number: int = LATEST
     is_unlinked: bool = False
+    candidates: tuple[CatalogFile, ...] = ()
 
     @property
     def inode(self) -> InodeId:

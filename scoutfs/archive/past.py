@@ -10,9 +10,10 @@ import marshal
 import os
 import sqlite3
 import stat
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache
+from itertools import product
 from typing import Any
 
 from scoutfs.archive import access, catalog, index, marks
@@ -29,6 +30,8 @@ PARENTS_MAX = 16
 """Maximum number of a file's directories that are considered.  Fewer can only make a restored file more private."""
 PATHS_MAX = 200_000
 """Number of directories at which the cache of their barriers is emptied."""
+WRITE_BACK_MAX = 600
+"""Seconds within which a store to a mapping is taken to be written back and committed.  Linux starts after about 30."""
 
 _DIRECTORY = ""
 """Value of the column `digest` for a directory."""
@@ -60,18 +63,32 @@ class CatalogPast:
     def with_copy(self, file: CatalogFile, record: CopyRecord) -> CatalogFile:
         """Return a file with the attributes and the directories that it had while it had the contents of `record`.
 
-        If the catalog no longer has them, the result is private to root, and has no `parents`.  The project and the pin
-        or skip rule grant nothing, so they stay as they are.
+        If the catalog cannot tell its owner, the result is private to root, and has no `parents`.
         """
-        unknown: Any = os.geteuid(), os.getegid(), stat.S_IFREG | 0o600, {}, False, False, ()
-        number, state = self._nearest(file.inode, record.digest, file.number) or (file.number, unknown)
-        uid, gid, mode, xattrs, lacks_xattrs, retention, parents = state
-        xattrs.pop(_RULE, None)
-        if _RULE in file.row.xattrs:
-            xattrs[_RULE] = file.row.xattrs[_RULE]
-        row = file.row._replace(uid=uid, gid=gid, mode=mode, retention=retention)
-        row = row._replace(xattrs=xattrs, lacks_xattrs=lacks_xattrs)
-        return file._replace(row=row, parents=parents, number=number)
+        states = tuple(self._states(file, record))
+        for state in states:
+            if all(access.is_as_strict(state.row, other.row) for other in states):
+                return state._replace(candidates=states)
+        if len({state.row.uid for state in states}) == 1:
+            return states[0]._replace(candidates=states)
+        return _in_state(file, file.number, (os.geteuid(), os.getegid(), stat.S_IFREG | 0o600, {}, False, False, ()))
+
+    def _states(self, file: CatalogFile, record: CopyRecord) -> Iterator[CatalogFile]:
+        """Yield the states that may be a file's last one with the contents of `record`, the newest first.
+
+        A row calls a copy current until a store to a mapping is written back.  So if the file has changed, its last
+        such rows may already describe the new contents.
+        """
+        found = self._nearest(file.inode, record.digest, file.number)
+        last_time = found[1][0] if found else 0
+        while found:
+            number, (time, *state) = found
+            yield _in_state(file, number, state)
+            if file.row.is_current or time <= last_time - WRITE_BACK_MAX:
+                return
+            found = self._nearest(file.inode, record.digest, number - 1)
+            if found and found[0] >= number:
+                return
 
     def row_behind(self, file: CatalogFile, places: Iterable[Barriers]) -> CatalogRow:
         """Return the row with which a file may appear in all of `places`, each given by the barriers of its path.
@@ -81,8 +98,10 @@ class CatalogPast:
         private = access.for_owner_only(file.row)
         if private == file.row:
             return file.row
-        for now in places:
-            paths = (self._barriers_of((file.volume, parent), file.number) for parent in file.parents)
+        if not all(access.is_as_strict(file.row, state.row) for state in file.candidates):
+            return private
+        for now, state in product(places, file.candidates or [file]):
+            paths = (self._barriers_of((state.volume, parent), state.number) for parent in state.parents)
             if not any(access.protects(now, then) for then in paths):
                 return private
         return file.row
@@ -148,13 +167,24 @@ class CatalogPast:
         with suppress(DamagedCatalog, UnreadableObject, ColdObject, OverflowError):
             header, found = catalog.read(self._target, number)
             for row in found:
-                if state := _state_in(row):
+                if state := _state_in(row, header.time):
                     digest, data = state
                     values = header.volume, row.ino, digest, number, marshal.dumps(data)
                     self._execute("REPLACE INTO past VALUES (?, ?, ?, ?, ?)", values)
 
 
-def _state_in(row: CatalogRow) -> tuple[str, tuple[Any, ...]] | None:
+def _in_state(file: CatalogFile, number: int, state: Sequence[Any]) -> CatalogFile:
+    """Return a file with an earlier state.  The project and the pin or skip rule grant nothing, so they stay."""
+    uid, gid, mode, xattrs, lacks_xattrs, retention, parents = state
+    xattrs.pop(_RULE, None)
+    if _RULE in file.row.xattrs:
+        xattrs[_RULE] = file.row.xattrs[_RULE]
+    row = file.row._replace(uid=uid, gid=gid, mode=mode, retention=retention)
+    row = row._replace(xattrs=xattrs, lacks_xattrs=lacks_xattrs)
+    return file._replace(row=row, parents=parents, number=number)
+
+
+def _state_in(row: CatalogRow, time: int) -> tuple[str, tuple[Any, ...]] | None:
     """Return the columns `digest` and `data` for a row, or None if it says nothing about a copy or a directory."""
     parents = tuple(dict.fromkeys(parent for parent, _ in row.names))[:PARENTS_MAX]
     if row.ino == ROOT_INO:
@@ -162,5 +192,5 @@ def _state_in(row: CatalogRow) -> tuple[str, tuple[Any, ...]] | None:
     if parents and stat.S_ISDIR(row.mode):
         return _DIRECTORY, (parents[0], *InodeAccess.of_row(row))
     if parents and row.is_current and (record := row.copy):
-        return record.digest, (row.uid, row.gid, row.mode, row.xattrs, row.lacks_xattrs, row.retention, parents)
+        return record.digest, (time, row.uid, row.gid, row.mode, row.xattrs, row.lacks_xattrs, row.retention, parents)
     return None

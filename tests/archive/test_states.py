@@ -79,7 +79,7 @@ def mode_of(path: Path) -> int:
 def test_an_earlier_copy_gets_the_last_attributes_that_it_had(
     catalog: WrittenCatalog, volume: DirectoryVolume, command: Any, has_index: bool, is_before_full_catalog: bool
 ):
-    catalog.full(parent := directory(2, 1, "d"), file(0o644))
+    catalog.full(parent := directory(2, 1, "d"), file(0o644, uid=5))
     catalog.append(file(0o640, uid=5, gid=6, xattrs={ACL: READ_BY_9, "user.a": b"old"}))
     last = edited(0o6755, uid=7, gid=8, xattrs={CAPABILITY: SETUID_CAPABILITY, "user.b": b"new"}, retention=True)
     (catalog.full if is_before_full_catalog else catalog.append)(parent, last)
@@ -108,6 +108,41 @@ def test_a_chmod_of_an_unchanged_file_is_restored(catalog: WrittenCatalog, volum
     catalog.append(file(0o644))
     command(volume)
     assert (mode_of(volume.root / "d/f"), volume.problems) == (0o644, {})
+
+
+@needs_root
+@each_command
+@pytest.mark.parametrize(
+    ("states", "expected"),
+    [
+        ([file(0o600), file(0o644)], (0o600, 0)),
+        ([file(0o640), file(0o644), file(0o644)], (0o640, 0)),
+        ([file(0o644), file(0o600), file(0o644)], (0o600, 0)),
+        ([file(0o755), file(0o4755)], (0o755, 0)),
+        ([file(0o644), file(0o640)], (0o640, 0)),
+        ([file(0o640, uid=5), file(0o640, uid=5, gid=6)], (0o600, 5)),
+        ([file(0o640, uid=5), file(0o640, uid=6)], (0o600, 0)),
+    ],
+)
+def test_access_that_may_have_been_granted_after_a_store_to_a_mapping_is_not_restored(
+    catalog: WrittenCatalog, volume: DirectoryVolume, command: Any, states: list[CatalogRow], expected: tuple[int, int]
+):
+    catalog.full(directory(2, 1, "d"), states[0])
+    for state in [*states[1:], states[-1]._replace(is_current=False)]:
+        catalog.append(state)
+    command(volume)
+    assert attributes(volume.root / "d/f")[:2] == expected
+
+
+def test_a_chmod_is_restored_if_the_copy_was_still_current_long_after_it(
+    catalog: WrittenCatalog, volume: DirectoryVolume
+):
+    catalog.full(directory(2, 1, "d"), file(0o600))
+    catalog.append(file(0o644))
+    catalog.append(file(0o644), time=catalog.header.time + 3600)
+    catalog.append(edited(0o644))
+    volume.restore()
+    assert mode_of(volume.root / "d/f") == 0o644
 
 
 def test_an_emptied_file_is_undeleted_with_the_mode_of_its_copy(catalog: WrittenCatalog, volume: DirectoryVolume):
@@ -144,6 +179,8 @@ OTHER_PRIVATE = with_mode(directory(3, 1, "private"), 0o700)
 EXPOSURES = {
     "opened": ([PRIVATE, file(0o644)], [PUBLIC, edited(0o644)]),
     "moved": ([PUBLIC, OTHER_PRIVATE, file(0o644, 3)], [edited(0o644)]),
+    "moved before write-back": ([PUBLIC, OTHER_PRIVATE, file(0o644, 3)], [file(0o644)], [edited(0o644)]),
+    "opened before write-back": ([PRIVATE, file(0o644)], [PUBLIC, file(0o644)], [edited(0o644)]),
     "linked": ([PUBLIC, OTHER_PRIVATE, file(0o644, 3)], [edited(0o644)._replace(names=[[3, "f"], [2, "f"]])]),
     "directory moved": ([OTHER_PRIVATE, directory(2, 3, "d"), file(0o644)], [PUBLIC, edited(0o644)]),
     "directory replaced": ([with_mode(directory(3, 1, "d"), 0o700), file(0o644, 3)], [PUBLIC]),
@@ -159,9 +196,10 @@ EXPOSURES = {
 def test_contents_that_a_directory_protected_stay_protected(
     catalog: WrittenCatalog, volume: DirectoryVolume, command: Any, exposure: str
 ):
-    before, after = EXPOSURES[exposure]
+    before, *after = EXPOSURES[exposure]
     catalog.full(*before)
-    catalog.append(*after)
+    for rows in after:
+        catalog.append(*rows)
     command(volume)
     assert (mode_of(volume.root / "d"), mode_of(volume.root / "d/f")) == (0o755, 0o600)
     assert OWNER_ONLY in volume.problems["d/f"]
