@@ -11,7 +11,6 @@ import sqlite3
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from functools import cached_property, partial
-from itertools import groupby
 
 from scoutfs.api import Description, Inode, ScoutfsError
 from scoutfs.archive import access, catalog, copier, decisions, marks, new_inodes, packs, recall
@@ -83,21 +82,14 @@ class _CopyRows:
         self._database = database
 
     @cached_property
-    def _timeline(self) -> Timeline:
-        return Timeline(self._volume.target, self._volume.clock.now())
-
-    @cached_property
     def _past(self) -> CatalogPast:
-        return CatalogPast(self._database, self._timeline, self._timeline.last_at(None))
+        timeline = Timeline(self._volume.target, self._volume.clock.now())
+        return CatalogPast(self._database, timeline, timeline.last_at(None))
 
     def row_for(self, file: Description, record: CopyRecord) -> CatalogRow:
         """Return the row that a file must match before it gets the contents of `record`.  Raises TargetError."""
         row = CatalogRow.of(file, self._volume.policy)
-        # An adoption after the repair has given the volume a new name.
-        headers = self._timeline.headers_back(self._timeline.last_at(None))
-        names = (name for name, _ in groupby(header.volume for header in headers))
-        states = (self._past.with_copy(CatalogFile(name, row), record) for name in names)
-        state = next((it for it in states if it.parents), None) or self._past.with_copy(CatalogFile("", row), record)
+        state = self._past.with_copy(CatalogFile(self._volume.note("head").get("volume", ""), row), record)
         return self._past.row_behind(state, map(self._barriers, {parent for parent, _ in file.names}))
 
     def _barriers(self, directory: int) -> Barriers:

@@ -12,8 +12,8 @@ import sqlite3
 import stat
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from functools import lru_cache
-from itertools import product
+from functools import cached_property, lru_cache
+from itertools import groupby, product
 from typing import Any
 
 from scoutfs.archive import access, catalog, index, marks
@@ -48,7 +48,8 @@ class CatalogPast:
         self, database: sqlite3.Connection, timeline: Timeline, last: int, tree: CatalogTree | None = None
     ) -> None:
         self._execute = database.execute
-        self._target = timeline.target
+        self._timeline = timeline
+        self._last = last
         self._loader = IndexedLoader(self._load, timeline, last)
         self._objects_with = lru_cache(maxsize=64)(self._find)
         """Cached function that returns the indexed objects with rows of an inode.  Files share their ancestors."""
@@ -57,7 +58,7 @@ class CatalogPast:
         self._barriers: dict[tuple[InodeId, int], Barriers] = {}
         # The rows of directories, and those of files whose copy was current.
         self._execute(
-            "CREATE TABLE past (volume, ino, digest, number, data, PRIMARY KEY (volume, ino, digest, number))"
+            "CREATE TABLE past (volume, ino, digest, number, place, data, PRIMARY KEY (volume, digest, ino, number))"
         )
 
     def with_copy(self, file: CatalogFile, record: CopyRecord) -> CatalogFile:
@@ -79,16 +80,41 @@ class CatalogPast:
         A row calls a copy current until a store to a mapping is written back.  So if the file has changed, its last
         such rows may already describe the new contents.
         """
-        found = self._nearest(file.inode, record.digest, file.number)
+        inode = self._holder(file, record)
+        found = self._nearest(inode, record.digest, file.number)
         last_time = found[1][0] if found else 0
         while found:
             number, (time, *state) = found
-            yield _in_state(file, number, state)
+            yield _in_state(file._replace(volume=inode[0]), number, state)
             if file.row.is_current or time <= last_time - WRITE_BACK_MAX:
                 return
-            found = self._nearest(file.inode, record.digest, number - 1)
+            found = self._nearest(inode, record.digest, number - 1)
             if found and found[0] >= number:
                 return
+
+    def _holder(self, file: CatalogFile, record: CopyRecord) -> InodeId:
+        """Return the inode whose rows describe a file's copy.  It may be from before an adoption."""
+        if self._nearest(file.inode, record.digest, file.number):
+            return file.inode
+        query = (
+            "SELECT volume, ino FROM past WHERE volume = ? AND digest = ? AND place = ? ORDER BY number DESC LIMIT 1"
+        )
+        for volume, numbers in self._volumes:
+            # The indexes find the rows if the inode has kept its number, as in a repair.  A restore changes it.
+            self._nearest((volume, file.row.ino), record.digest, file.number)
+            values = volume, record.digest, _place(record)
+            unread = (number for number in numbers if volume != file.volume and number not in self._loaded)
+            while not (found := self._execute(query, values).fetchone()) and (number := next(unread, 0)):
+                self._load(number)
+            if found:
+                return found
+        return file.inode
+
+    @cached_property
+    def _volumes(self) -> list[tuple[str, list[int]]]:
+        """The name of each volume that has written to the catalog, with its objects, the newest first."""
+        runs = groupby(self._timeline.headers_back(self._last), lambda header: header.volume)
+        return [(volume, [header.number for header in headers]) for volume, headers in runs]
 
     def row_behind(self, file: CatalogFile, places: Iterable[Barriers]) -> CatalogRow:
         """Return the row with which a file may appear in all of `places`, each given by the barriers of its path.
@@ -165,12 +191,17 @@ class CatalogPast:
         self._loaded.add(number)
         # Other rows stand in for those of an unusable object, as they do in the tree.
         with suppress(DamagedCatalog, UnreadableObject, ColdObject, OverflowError):
-            header, found = catalog.read(self._target, number)
+            header, found = catalog.read(self._timeline.target, number)
             for row in found:
                 if state := _state_in(row, header.time):
                     digest, data = state
-                    values = header.volume, row.ino, digest, number, marshal.dumps(data)
-                    self._execute("REPLACE INTO past VALUES (?, ?, ?, ?, ?)", values)
+                    values = header.volume, row.ino, digest, number, _place(row.copy), marshal.dumps(data)
+                    self._execute("REPLACE INTO past VALUES (?, ?, ?, ?, ?, ?)", values)
+
+
+def _place(record: CopyRecord | None) -> str:
+    """Return the column `place`, which identifies a copy on any volume.  Other files may have the same digest."""
+    return f"{record.pack} {record.offset}" if record else ""
 
 
 def _in_state(file: CatalogFile, number: int, state: Sequence[Any]) -> CatalogFile:
@@ -192,5 +223,6 @@ def _state_in(row: CatalogRow, time: int) -> tuple[str, tuple[Any, ...]] | None:
     if parents and stat.S_ISDIR(row.mode):
         return _DIRECTORY, (parents[0], *InodeAccess.of_row(row))
     if parents and row.is_current and (record := row.copy):
-        return record.digest, (time, row.uid, row.gid, row.mode, row.xattrs, row.lacks_xattrs, row.retention, parents)
+        attributes = row.uid, row.gid, row.mode, row.xattrs, row.lacks_xattrs, row.retention
+        return record.digest, (time, *attributes, parents)
     return None

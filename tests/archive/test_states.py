@@ -164,6 +164,23 @@ def test_a_copy_whose_attributes_have_expired_belongs_to_root(
     assert volume.problems["d/f"] == NO_ATTRIBUTES
 
 
+@each_command
+@pytest.mark.parametrize("has_index", [False, True])
+def test_a_file_that_was_edited_before_an_adoption_gets_the_attributes_from_the_old_volume(
+    catalog: WrittenCatalog, volume: DirectoryVolume, command: Any, has_index: bool
+):
+    """The restore has renumbered the inodes, and its number belonged to another file with the same contents."""
+    twin = with_mode(copied(20, 2, "twin", 7), 0o666)
+    twin = twin._replace(record=twin.copy._replace(offset=0).build().decode())
+    catalog.full(directory(2, 1, "d"), file(0o640), twin)
+    catalog.adopt()
+    catalog.full(directory(12, 1, "d", crtime=2), edited(0o644, 12)._replace(ino=20))
+    if has_index:
+        index.extend(catalog.target, 1, catalog.header.number)
+    command(volume)
+    assert (mode_of(volume.root / "d/f"), volume.problems) == (0o640, {"d/f": EARLIER_VERSION})
+
+
 def test_a_removed_link_comes_back_with_the_mode_that_it_had(catalog: WrittenCatalog, volume: DirectoryVolume):
     private = with_mode(directory(3, 1, "private"), 0o700)
     catalog.full(directory(2, 1, "d"), private, file(0o600)._replace(names=[[2, "f"], [3, "f"]]))
