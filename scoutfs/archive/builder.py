@@ -156,9 +156,10 @@ class TreeRestorer:
             self._leave(1)
             self._retain()
             self._finish(self._fd, self._path[0], 0)
-            self._trees.finish()
         finally:
             os.close(self._fd)
+            self._trees.set_limits()
+        self._trees.finish()
 
     @contextmanager
     def _reporting(self, name: bytes) -> Iterator[None]:

@@ -224,6 +224,23 @@ def test_rescued_files_are_in_their_trees_after_a_merge(clusters: Callable[[str]
         assert len(volume.quota_rules()) == 3
 
 
+def test_a_rescue_is_not_stopped_by_the_limits_that_it_brought(clusters: Callable[[str], Cluster]):
+    old, new = Site(clusters("old")).init(), Site(clusters("new"))
+    nested_trees(old)
+    limit(old, old.root / "outer/inner", "--inodes", "2")
+    old.archive("collect", old.root)
+    for _ in range(2):
+        done = old.cluster.run("scoutfs", "cp", "-r", str(old.root / "outer"), str(new.root), check=False)
+        assert "1 error" in done.stderr
+        with ArchivedVolume(str(new.root)) as volume:
+            volume.commit()
+            Scanner(volume).run()
+            volume.commit()
+        wait_until(lambda: df(new.root / "outer/inner")[3] >= 2, "the count")
+    new.archive("restore", "--merge", new.root, old.target)
+    assert df(new.root / "outer/inner/cold")[::2] == (5 * MIB, 2)
+
+
 def test_an_inode_whose_number_is_its_project_is_not_a_tree(cluster: Cluster):
     site = Site(cluster)
     file, _ = site.file("tree/file", 1)

@@ -371,7 +371,8 @@ class Copier:
     def _check(self, error: OSError) -> None:
         """Raise DestinationError if `error` means that the destination is full or read-only."""
         if error.errno in _FULL:
-            raise DestinationError(f"{shown(self._target)}: {error.strerror}", error.errno) from error
+            advice = ": raise the limit there first" if error.errno == errno.EDQUOT else ""
+            raise DestinationError(f"{shown(self._target)}: {error.strerror}{advice}", error.errno) from error
 
 
 def _write(fd: int, data: bytes, offset: int) -> None:
