@@ -18,9 +18,10 @@ class ImportedTrees:
     because a tree may exceed them.  For the same reason, those that an earlier run has set are lifted until then.
 
     rules: the source's quota rules; without any, only trees whose limit this volume still has come back as trees
+    is_aside: leave the limits that this volume has to the original trees, even to deleted ones
     """
 
-    def __init__(self, volume: MountedVolume, rules: Iterable[Rule] = ()) -> None:
+    def __init__(self, volume: MountedVolume, rules: Iterable[Rule] = (), *, is_aside: bool = False) -> None:
         self._volume = volume
         self._rules: dict[int, list[Rule]] = {}
         for rule in rules:
@@ -29,7 +30,7 @@ class ImportedTrees:
         self._present = quotas.own_rules(volume)
         self._closed = projects.limited_projects(volume)
         """Projects whose directories take no inodes of other projects."""
-        self.taken = set[int]()
+        self.taken = set(self._closed if is_aside else ())
         """Projects that had a tree here before.  Only what is put into that tree is charged to it."""
         if self._closed or self._rules:
             volume.commit()

@@ -241,6 +241,16 @@ def test_a_rescue_is_not_stopped_by_the_limits_that_it_brought(clusters: Callabl
     assert df(new.root / "outer/inner/cold")[::2] == (5 * MIB, 2)
 
 
+def test_an_undelete_to_another_place_leaves_the_limit_to_the_tree(cluster: Cluster):
+    site = Site(cluster).init()
+    nested_trees(site)
+    shutil.rmtree(site.root / "outer")
+    site.archive("undelete", "--to", site.root / "aside", site.root / "outer")
+    assert {inode_of(path).proj for path in (site.root / "aside").rglob("*")} == {0}
+    site.archive("undelete", site.root / "outer")
+    check_nested_trees(site)
+
+
 def test_an_inode_whose_number_is_its_project_is_not_a_tree(cluster: Cluster):
     site = Site(cluster)
     file, _ = site.file("tree/file", 1)
