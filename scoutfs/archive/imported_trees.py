@@ -19,10 +19,14 @@ class ImportedTrees:
 
     rules: the source's quota rules; without any, only trees whose limit this volume still has come back as trees
     is_aside: leave the limits that this volume has to the original trees, even to deleted ones
+    is_whole: this volume replaces the source, so a tree that is here already may be one of the source's
     """
 
-    def __init__(self, volume: MountedVolume, rules: Iterable[Rule] = (), *, is_aside: bool = False) -> None:
+    def __init__(
+        self, volume: MountedVolume, rules: Iterable[Rule] = (), *, is_aside: bool = False, is_whole: bool = False
+    ) -> None:
         self._volume = volume
+        self._is_whole = is_whole
         self._rules: dict[int, list[Rule]] = {}
         for rule in rules:
             if project := projects.limited_project(rule):
@@ -31,7 +35,7 @@ class ImportedTrees:
         self._closed = projects.limited_projects(volume)
         """Projects whose directories take no inodes of other projects."""
         self.taken = set(self._closed if is_aside else ())
-        """Projects that had a tree here before.  Only what is put into that tree is charged to it."""
+        """Projects that had a tree here before."""
         if self._closed or self._rules:
             volume.commit()
             self.taken.update(projects.tops(volume))
@@ -67,7 +71,9 @@ class ImportedTrees:
 
     def project_for(self, original: int, inherited: int) -> int:
         """Return the project to give an inode, or 0 if it must keep the one that it has inherited."""
-        return 0 if original == inherited or original in self.taken or inherited in self._closed else original
+        # Only a random ID proves that the tree here is the source's.  Those of version 0.3.0 are inode numbers.
+        is_foreign = original in self.taken and not (self._is_whole and original in projects.NEW_IDS)
+        return 0 if original == inherited or is_foreign or inherited in self._closed else original
 
     def set_limits(self) -> None:
         """Set the limits of the trees.  Call this even if the run fails."""

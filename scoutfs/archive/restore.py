@@ -68,7 +68,7 @@ def restore(volume: ArchivedVolume, url: str, endpoint: str, at: Moment, report:
         tree.keeps_rivals = True
         past = CatalogPast(database, timeline, header.number, tree)
         rules = list(_quota_rules(header, failures))
-        trees = ImportedTrees(volume, rules)
+        trees = ImportedTrees(volume, rules, is_whole=True)
         builder = TreeRestorer(volume, database, past, trees, report, failures, is_undelete=False)
         builder.build(tree.newest(tree.roots()), tree.walk_all())
         quotas.add_missing(volume, (rule for rule in rules if projects.limited_project(rule) not in trees.taken))

@@ -251,6 +251,16 @@ def test_an_undelete_to_another_place_leaves_the_limit_to_the_tree(cluster: Clus
     check_nested_trees(site)
 
 
+def test_a_merge_keeps_the_project_of_a_file_that_has_left_its_tree(clusters: Callable[[str], Cluster]):
+    old, new = Site(clusters("old")).init(), Site(clusters("new"))
+    nested_trees(old)
+    (old.root / "outer/inner/cold").rename(old.root / "cold")
+    old.archive("collect", old.root)
+    old.cluster.run("scoutfs", "cp", "-r", str(old.root / "outer"), str(new.root))
+    new.archive("restore", "--merge", new.root, old.target)
+    assert inode_of(new.root / "cold").proj == inode_of(new.root / "outer/inner").proj
+
+
 def test_an_inode_whose_number_is_its_project_is_not_a_tree(cluster: Cluster):
     site = Site(cluster)
     file, _ = site.file("tree/file", 1)
