@@ -31,7 +31,8 @@ from scoutfs.files.walk import Visited, walk
 from scoutfs.files.xattr.indexes import IndexedInode, Total
 from scoutfs.files.xattr.reading import XattrName
 from scoutfs.files.xattr.tags import BadTag
-from scoutfs.format.acl import AclEntry, AclTag
+from scoutfs.format.acl import AclEntry, AclTag, parse_acl
+from scoutfs.format.block import BlockError
 from scoutfs.format.keys import InodeIndexType
 from scoutfs.format.quota import QuotaOp, QuotaRuleFlag, QuotaSource
 from scoutfs.format.xattr import IndxEntry, Xattr
@@ -48,6 +49,7 @@ __all__ = [
     "AclEntry",
     "AclTag",
     "BadTag",
+    "BlockError",
     "BlockedCall",
     "DamagedBlock",
     "DamagedItem",
@@ -87,6 +89,7 @@ __all__ = [
     "charged_bytes",
     "limit_rule",
     "limited_owner",
+    "parse_acl",
     "parse_rule",
     "rule_text",
     "walk",

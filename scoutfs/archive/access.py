@@ -8,10 +8,8 @@ from functools import lru_cache, reduce
 from operator import and_, or_
 from typing import NamedTuple, Protocol
 
-from scoutfs.api import AclTag
+from scoutfs.api import AclTag, BlockError, parse_acl
 from scoutfs.archive.rows import CatalogRow, to_bytes
-from scoutfs.format.acl import parse_acl
-from scoutfs.format.block import BlockError
 
 ACCESS_ACL = b"system.posix_acl_access"
 CAPABILITIES = b"security.capability"
