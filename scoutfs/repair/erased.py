@@ -6,6 +6,7 @@ import uuid
 from collections.abc import Callable
 from functools import partial
 
+from scoutfs.format.backup import SAMPLED_BLKNO
 from scoutfs.format.block import Ref
 from scoutfs.format.extent import ExtentFlag
 from scoutfs.format.keys import FsType, Key, Zone
@@ -50,13 +51,20 @@ def files_in(
     roots = Roots(Root.of(super_block.raw.fs_root), Root.of(super_block.raw.logs_root))
     items = Snapshot(BlockReader(meta, super_block.fsid), roots)
     named = AffectedFiles()
+    early: dict[int, bool] = {}  # for each file with data in the first MiB, whether that data is doubtful
     for sort_key, value in items.items(Key(Zone.FS).sort_bytes, Key(Zone.FS + 1).sort_bytes):
         key = Key.from_sort_bytes(sort_key)
         if key.type == FsType.DATA_EXTENT and not value[_FLAGS_AT] & ExtentFlag.UNWRITTEN:
             blkno = int.from_bytes(value[:_FLAGS_AT], "little")
-            if blkno and is_doubtful(blkno, key.third):
+            if 0 < blkno < SAMPLED_BLKNO:
+                early[key.first] = early.get(key.first) or is_doubtful(blkno, key.third)
+            elif blkno and is_doubtful(blkno, key.third):
                 named.add(key.first, Reason.OVERWRITTEN)
             if blkno and is_unproven:
                 named.add(key.first, Reason.UNPROVEN)
+    # A node that was running at the time may have appended to an erased block, which then looks intact.
+    if any(early.values()):
+        for ino in early:
+            named.add(ino, Reason.OVERWRITTEN)
     named.find_paths(partial(paths_of, items))
     return named

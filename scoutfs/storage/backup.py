@@ -51,14 +51,15 @@ class Backup:
             if found and place >= found[0].super_block.total_meta_blocks:
                 break
             try:
-                if backup := cls.at(meta, place, fsid):
-                    found.append(backup)
+                backup = cls.at(meta, place, fsid)
             except DeviceError:
                 if not skips_unreadable:
                     raise
-        # If an older version has rebuilt the free lists, its commits leave the backup alone.
-        newest = max(found, key=lambda backup: backup.super_block.raw.seq, default=None)
-        return newest if newest and read_witness(meta, fsid) in (0, newest.page.witness) else None
+                continue
+            # If an older version has rebuilt the free lists, its commits leave the backup alone.
+            if backup is not None and read_witness(meta, fsid) in (0, backup.page.witness):
+                found.append(backup)
+        return max(found, key=lambda backup: backup.super_block.raw.seq, default=None)
 
     @property
     def super_block(self) -> SuperBlock:

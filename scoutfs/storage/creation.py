@@ -57,9 +57,11 @@ _FREE_START = _DATA_ALLOC + 3
 WRITTEN_BLOCKS = (_FS_ROOT, _SERVER_LIST, _DATA_ALLOC, *_META_ALLOCS)
 """Numbers of the 64 KiB blocks that are written for every new volume."""
 
+SINGLE_ROUNDING = 1 << 20
+"""Bytes of which the default size of the metadata part of a single device is a multiple."""
+
 _SINGLE_META_SIZE = 64 << 30
 _SINGLE_META_SHARE = 8
-_SINGLE_ROUNDING = 1 << 20
 _SEQ = 1
 _ROOT_MODE = 0o040755
 _ZERO_INODE_FIELDS = (
@@ -227,7 +229,7 @@ class NewVolume:
 def single_device_split(size: int) -> int:
     """Return the default size in bytes of the metadata part of a single device that has `size` bytes."""
     wanted = max(_SINGLE_META_SIZE, size // _SINGLE_META_SHARE)
-    return min(wanted, size // 2) // _SINGLE_ROUNDING * _SINGLE_ROUNDING
+    return min(wanted, size // 2) // SINGLE_ROUNDING * SINGLE_ROUNDING
 
 
 def write_volume(meta: Device, data: Device, new: NewVolume) -> None:

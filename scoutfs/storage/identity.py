@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
-from itertools import islice
+from itertools import chain, islice
 
 from scoutfs.format.backup import START_BYTES, sample_of
 from scoutfs.format.block import (
@@ -26,7 +26,7 @@ from scoutfs.format.block import (
 )
 from scoutfs.format.superblock import SuperBlock, SuperBlockStruct
 from scoutfs.storage.backup import Backup
-from scoutfs.storage.creation import WRITTEN_BLOCKS, single_device_split
+from scoutfs.storage.creation import SINGLE_ROUNDING, WRITTEN_BLOCKS, single_device_split
 from scoutfs.storage.device import Device, DeviceError
 from scoutfs.storage.overlay import Overlay
 from scoutfs.storage.volume import (
@@ -224,15 +224,19 @@ def _of_pair(
 def _splits(device: Device, meta_super: SuperBlock | None, backup: Backup | None) -> Iterator[int]:
     """Yield candidates for the size of a single device's metadata part, in 64 KiB blocks, the most likely first.
 
-    backup: a backup anywhere on the device.  It comes last, because a user may have forged it in the data part.
+    Users can forge superblocks and backups in the data part, so each search goes upward from the start.
+
+    backup: a backup anywhere on the device
     """
     if meta_super is not None:
         yield meta_super.total_meta_blocks
         return
-    yield single_device_split(device.size) // LARGE_BLOCK_SIZE
-    for blkno in device.blocks_with_data(LARGE_BLOCK_SIZE, META_START_BLKNO, backup.blocks.start if backup else None):
-        if _magic(_read(device, blkno * LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE)) == Magic.SUPER:
-            yield blkno - SUPER_OFFSET // LARGE_BLOCK_SIZE
+    usual = device.blocks_with_data(SINGLE_ROUNDING, 1, single_device_split(device.size) // SINGLE_ROUNDING + 1)
+    others = device.blocks_with_data(LARGE_BLOCK_SIZE, META_START_BLKNO, backup.blocks.start if backup else None)
+    offsets = (number * SINGLE_ROUNDING + SUPER_OFFSET for number in usual)
+    for offset in chain(offsets, (blkno * LARGE_BLOCK_SIZE for blkno in others)):
+        if _magic(_read(device, offset, SMALL_BLOCK_SIZE)) == Magic.SUPER:
+            yield (offset - SUPER_OFFSET) // LARGE_BLOCK_SIZE
     if backup is not None:
         yield backup.super_block.total_meta_blocks
 

@@ -11,6 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from construct import Container
 
 from scoutfs import cli
 from scoutfs.files.filesystem import Filesystem
@@ -242,7 +243,8 @@ def test_a_backup_that_a_user_has_forged_in_a_file_is_not_used(aged, capsys) -> 
     raw = real.super_block.raw
     place = next(place for place in places(1 << 30) if place << 16 > split + MIB)
     raw.total_meta_blocks = place + 16
-    os.truncate("meta", 2 * split - 16 * MIB)
+    os.truncate("meta", raw.total_meta_blocks << 17)  # so that the forged layout is the default one
+    _overwrite("meta", SuperBlock(Container(raw | {"flags": 0})).build(), (raw.total_meta_blocks + 1) << 16)
     for blkno in (place, place + 1):
         _overwrite("meta", replace(real.page, blkno=blkno, super_block=SuperBlock(raw).build()).build(), blkno << 16)
     _overwrite("meta", bytes(PAGE), real.offset)
@@ -256,5 +258,5 @@ def test_a_write_after_the_accident_hides_no_erased_file(aged, capsys) -> None:
     devices = _store(aged("unmount"))
     _, early = _files(devices)
     _overwrite("data", bytes(MIB))
-    _overwrite("data", b"later", 64 * PAGE)
+    _overwrite("data", b"later" * (MIB // 10), 64 * PAGE)
     assert _repair(capsys, *devices).keys() == early
