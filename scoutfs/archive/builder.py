@@ -36,6 +36,7 @@ OWNER_ONLY = (
     "only its owner has access, because more users can reach it than could when it had these contents;"
     " check them, then use chmod"
 )
+RAISE_THE_LIMIT = "raise the limit with 'scoutfs quota set', and run this command again"
 NO_COPY = "not restored: it had no copy"
 EXISTS = "not restored: a file has this name; move that away, or use --to"
 FOREIGN_DIRECTORY = (
@@ -156,10 +157,9 @@ class TreeRestorer:
             self._leave(1)
             self._retain()
             self._finish(self._fd, self._path[0], 0)
+            self._trees.finish()
         finally:
             os.close(self._fd)
-            self._trees.set_limits()
-        self._trees.finish()
 
     @contextmanager
     def _reporting(self, name: bytes) -> Iterator[None]:
@@ -170,7 +170,8 @@ class TreeRestorer:
             raise
         except (OSError, ScoutfsError) as error:
             self._volume.refresh()  # raises if the whole volume has failed, not just this file
-            self._failed(self._names(name), getattr(error, "strerror", None) or str(error))
+            text = getattr(error, "strerror", None) or str(error)
+            self._failed(self._names(name), f"{text}: {RAISE_THE_LIMIT}" if error.errno == errno.EDQUOT else text)
 
     def _names(self, name: bytes) -> Names:
         """Return the path of an entry in the current directory, shortened if it exceeds PATH_MAX."""

@@ -15,7 +15,7 @@ class ImportedTrees:
     """Keeper of the projects of inodes that come from a source.  Methods raise ScoutfsError and OSError.
 
     The top of a tree gets its project before its contents are created, so that they inherit it.  The limits come last,
-    because a tree may exceed them.  For the same reason, those that an earlier run has set are lifted until then.
+    because a tree may exceed them.
 
     rules: the source's quota rules; without any, only trees whose limit this volume still has come back as trees
     is_aside: leave the limits that this volume has to the original trees, even to deleted ones
@@ -31,7 +31,6 @@ class ImportedTrees:
         for rule in rules:
             if project := projects.limited_project(rule):
                 self._rules.setdefault(project, []).append(rule)
-        self._present = quotas.own_rules(volume)
         self._closed = projects.limited_projects(volume)
         """Projects whose directories take no inodes of other projects."""
         self.taken = set(self._closed if is_aside else ())
@@ -65,8 +64,6 @@ class ImportedTrees:
         if project != original:
             self._closed.add(project)
         self._tops[project] = ino, original
-        for rule in self._present.intersection(self._limits(project)):
-            quotas.set_limit(self._volume, QuotaSource.PROJ, project, rule.op, 0)
         return project
 
     def project_for(self, original: int, inherited: int) -> int:
@@ -75,18 +72,15 @@ class ImportedTrees:
         is_foreign = original in self.taken and not (self._is_whole and original in projects.NEW_IDS)
         return 0 if original == inherited or is_foreign or inherited in self._closed else original
 
-    def set_limits(self) -> None:
-        """Set the limits of the trees.  Call this even if the run fails."""
-        quotas.add_missing(self._volume, (rule for project in self._tops for rule in self._limits(project)))
-
-    def _limits(self, project: int) -> list[Rule]:
-        """Return the source's limits for a tree of this run."""
-        owner = QuotaOwner(QuotaSource.PROJ, project)
-        return [limit_rule(owner, rule.op, rule.limit) for rule in self._rules.get(self._tops[project][1], ())]
-
     def finish(self) -> None:
-        """Give the trees' projects to the files that were in them before.  The limits must be set."""
+        """Set the limits of the trees, and give their projects to the files that were in them before."""
         volume = self._volume
+        limits = [
+            limit_rule(QuotaOwner(QuotaSource.PROJ, project), rule.op, rule.limit)
+            for project, (_, original) in self._tops.items()
+            for rule in self._rules.get(original, ())
+        ]
+        quotas.add_missing(volume, limits)
         for project, (ino, _) in self._tops.items():
             top = volume.describe(ino)
             if top is None or MIXED not in top.xattrs:

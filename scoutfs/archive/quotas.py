@@ -84,8 +84,7 @@ def set_limit(volume: MountedVolume, kind: QuotaSource, id: int, op: QuotaOp, li
 
 def add_missing(volume: MountedVolume, rules: Iterable[Rule]) -> None:
     """Add the rules of another volume.  A limit that this volume has already, of any size, stays as it is."""
-    # The service may have added the second rule of a limit just after that limit was removed.
-    present = {(rule.names, rule.op) for rule in own_rules(volume) if rule.prio == LIMIT_PRIO}
+    present = {(rule.names, rule.op) for rule in own_rules(volume)}
     _replace(volume, set(), {it for it in rules if not (limited_owner(it) and (it.names, it.op) in present)})
 
 

@@ -224,21 +224,22 @@ def test_rescued_files_are_in_their_trees_after_a_merge(clusters: Callable[[str]
         assert len(volume.quota_rules()) == 3
 
 
-def test_a_rescue_is_not_stopped_by_the_limits_that_it_brought(clusters: Callable[[str], Cluster]):
+def test_a_merge_into_a_full_tree_says_to_raise_the_limit(clusters: Callable[[str], Cluster]):
     old, new = Site(clusters("old")).init(), Site(clusters("new"))
     nested_trees(old)
     limit(old, old.root / "outer/inner", "--inodes", "2")
     old.archive("collect", old.root)
-    for _ in range(2):
-        done = old.cluster.run("scoutfs", "cp", "-r", str(old.root / "outer"), str(new.root), check=False)
-        assert "1 error" in done.stderr
-        with ArchivedVolume(str(new.root)) as volume:
-            volume.commit()
-            Scanner(volume).run()
-            volume.commit()
-        wait_until(lambda: df(new.root / "outer/inner")[3] >= 2, "the count")
+    old.cluster.run("scoutfs", "cp", "-r", str(old.root / "outer"), str(new.root), check=False)
+    with ArchivedVolume(str(new.root)) as volume:
+        volume.commit()
+        Scanner(volume).run()
+        volume.commit()
+    wait_until(lambda: df(new.root / "outer/inner")[3] >= 2, "the count")
+    done = new.archive("restore", "--merge", new.root, old.target, check=False)
+    assert "raise the limit with 'scoutfs quota set', and run this command again" in done.stdout + done.stderr
+    limit(new, new.root / "outer/inner", "--inodes", "20")
     new.archive("restore", "--merge", new.root, old.target)
-    assert df(new.root / "outer/inner/cold")[::2] == (5 * MIB, 2)
+    assert df(new.root / "outer/inner/cold")[::2] == (5 * MIB, 20)
 
 
 def test_an_undelete_to_another_place_leaves_the_limit_to_the_tree(cluster: Cluster):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 
 from scoutfs.archive.imported_trees import ImportedTrees
@@ -58,20 +58,12 @@ def project_copier(
             with suppress(ScoutfsError):
                 volume = stack.enter_context(MountedVolume(os.fsdecode(directory)))
                 copier = ProjectCopier(files, volume, _rules(files, source, report))
+        yield copier
         try:
-            yield copier
-        finally:
             if copier:
-                _attempt(copier.trees.set_limits, source, report)
-        if copier:
-            _attempt(copier.trees.finish, source, report)
-
-
-def _attempt(step: Callable[[], None], source: bytes, report: CopyReport) -> None:
-    try:
-        step()
-    except (ScoutfsError, OSError) as error:
-        report.add(source, "limits", error)
+                copier.trees.finish()
+        except (ScoutfsError, OSError) as error:
+            report.add(source, "limits", error)
 
 
 def _rules(files: Filesystem, source: bytes, report: CopyReport) -> list[Rule]:
