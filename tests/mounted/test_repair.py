@@ -51,7 +51,7 @@ def test_a_repaired_volume_works(cluster: Cluster):
     _spoil(volume.device)
     found = cluster.run("fsck.scoutfs", volume.device, timeout=150.0, check=False)
     assert found.returncode == 4, found.stdout
-    repaired = cluster.run("fsck.scoutfs", "-y", volume.device, timeout=150.0, check=False)
+    repaired = cluster.run("fsck.scoutfs", "-y", "--merge-all-leaves", volume.device, timeout=150.0, check=False)
     assert repaired.returncode == 1, repaired.stdout + repaired.stderr
     assert_undamaged(volume)
     mount = cluster.mount(volume, 0, *FAST)

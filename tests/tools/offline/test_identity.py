@@ -107,7 +107,9 @@ def _may_write(command: str, paths: tuple[str, ...]) -> set[str]:
             return metas if sorted(names) == ["A.data", "A.meta"] else set()
         case "change-format-version":
             return set(paths) if names in VOLUMES else set()
-        case "change-quorum-config" | "change-kernel-hosts" | "change-intent-log":
+        case "change-kernel-hosts":
+            return metas if len(paths) == 1 and names[0].endswith(".meta") else set()
+        case "change-quorum-config" | "change-intent-log":
             return metas if len(paths) == 1 else set()
         case _:
             return {paths[1]} if is_pair and command.endswith("-f") else set()
