@@ -102,8 +102,10 @@ class Backup:
 def write_super_block(device: Device, block: bytes) -> None:
     """Durably replace the superblock of a device on which no server runs, and its backup.  Raises DeviceError."""
     new = SuperBlock.parse(block)
-    size = min(new.total_meta_blocks * LARGE_BLOCK_SIZE, device.size)
-    backup = Backup.find(device.part(0, size), new.fsid) if new.is_meta else None
+    backup = None
+    if new.is_meta:
+        size = min(new.total_meta_blocks * LARGE_BLOCK_SIZE, device.size)
+        backup = Backup.find(device.part(0, size), new.fsid)
     device.write(SUPER_OFFSET, block, durable=True)
     if backup is not None:
         device.write(backup.offset, backup.page_for(block), durable=True)
