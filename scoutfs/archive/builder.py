@@ -36,7 +36,7 @@ OWNER_ONLY = (
     "only its owner has access, because more users can reach it than could when it had these contents;"
     " check them, then use chmod"
 )
-RAISE_THE_LIMIT = "raise the limit with 'scoutfs quota set', and run this command again"
+RAISE_THE_LIMIT = "raise the limit, see 'scoutfs quota --help', and run this command again"
 NO_COPY = "not restored: it had no copy"
 EXISTS = "not restored: a file has this name; move that away, or use --to"
 FOREIGN_DIRECTORY = (

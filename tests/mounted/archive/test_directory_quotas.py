@@ -236,7 +236,7 @@ def test_a_merge_into_a_full_tree_says_to_raise_the_limit(clusters: Callable[[st
         volume.commit()
     wait_until(lambda: df(new.root / "outer/inner")[3] >= 2, "the count")
     done = new.archive("restore", "--merge", new.root, old.target, check=False)
-    assert "raise the limit with 'scoutfs quota set', and run this command again" in done.stdout + done.stderr
+    assert "raise the limit, see 'scoutfs quota --help', and run this command again" in done.stdout + done.stderr
     limit(new, new.root / "outer/inner", "--inodes", "20")
     new.archive("restore", "--merge", new.root, old.target)
     assert df(new.root / "outer/inner/cold")[::2] == (5 * MIB, 20)
