@@ -1,4 +1,4 @@
-"""Who can get at a file's contents, by its own attributes and by the directories above it (spec 08 §6.3).  Pure."""
+"""Access to a file's contents, as its own attributes and the directories above it allow (spec 08 §6.3).  Pure."""
 
 from __future__ import annotations
 

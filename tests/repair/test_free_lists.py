@@ -1,4 +1,4 @@
-"""Which blocks of free lists are current, when nothing refers to any of them."""
+"""Selection of the current blocks of free lists when nothing refers to any of them."""
 
 from __future__ import annotations
 

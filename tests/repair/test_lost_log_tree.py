@@ -1,4 +1,4 @@
-"""What readers and repairs find after the loss of a log tree, or of the list of all log trees."""
+"""Reading and repair after the loss of a log tree, or of the list of all log trees."""
 
 from __future__ import annotations
 
