@@ -168,6 +168,9 @@ class _Kernel(KernelConnection):
         self._dispatcher = operations.raw_handler
         # The dispatcher polls in real time, during which no simulated device responds.
         self._dispatcher.turn = 0
+        # It also measures latencies in real time, so the size of `.scoutfs/metrics` would differ between runs.
+        no_latencies = operations.latencies() | {"kinds": {}}
+        operations.latencies = lambda: no_latencies
         self.is_serving = True
         self._node_started()
         yield

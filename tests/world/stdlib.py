@@ -126,6 +126,9 @@ def _clocks(scheduler: Scheduler) -> dict[Any, Any]:
         time.clock_gettime: clock_gettime,
         time.clock_gettime_ns: lambda clock: int(clock_gettime(clock) * 1e9),
         time.sleep: scheduler.sleep,
+        # Computing takes no virtual time.
+        time.thread_time: lambda: 0.0,
+        time.process_time: lambda: 0.0,
     }
 
 

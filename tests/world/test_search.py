@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import time
 from functools import partial
 
 import pytest
 
 from tests.budget import SEED, budget, soak
+from tests.world import steps
 from tests.world.archive_search import ArchiveSearch
 from tests.world.daemon_search import ModuleSearch
 from tests.world.search import Search
@@ -34,3 +36,15 @@ def test_seed_determines_the_whole_run(kind: type[Search], seconds: float) -> No
     assert not first.failure, first.report()
     assert first.history == second.history
     assert first.digest == second.digest
+
+
+def test_no_real_time_reaches_the_world() -> None:
+    """The test above notices such a leak only by chance, as when a measured time has one digit more."""
+
+    def measured_times(world: World) -> tuple[object, ...]:
+        [host] = steps.start(world, 1)
+        return host.metrics, time.thread_time(), time.process_time()
+
+    first, second = (simulate(measured_times, SEED) for _ in range(2))
+    assert not first.failure, first.report()
+    assert first.value == second.value
