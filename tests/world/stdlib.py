@@ -33,7 +33,7 @@ import trio
 from scoutfs.host.workers import WorkerPool
 from scoutfs.mount.fuse import protocol
 from scoutfs.mount.host import credentials
-from scoutfs.storage import aio, lease
+from scoutfs.storage import aio, device, lease
 from tests.world.aio import Context
 from tests.world.descriptors import FIRST_FD, Descriptors, Epoll, Poll, error
 from tests.world.linux import Connection
@@ -58,6 +58,7 @@ def install(scheduler: Scheduler, table: Descriptors, network: Network) -> None:
         **_files(scheduler, table),
         **_processes(scheduler),
         aio.Context: partial(Context, table),
+        device.is_aligned: partial(_is_aligned_on_purpose, device.is_aligned),
         socket.socket: network.socket,
         socket.socketpair: network.socketpair,
         trio.socket.from_stdlib_socket: TrioSocket,
@@ -95,6 +96,11 @@ def _replace_everywhere(replacements: dict[int, Any]) -> None:
                 elif name.startswith("scoutfs"):
                     for function in vars(value).values() if isinstance(value, type) else (value,):
                         replace_defaults(function)
+
+
+def _is_aligned_on_purpose(is_aligned: Callable[[Any], bool], part: Any) -> bool:
+    """Ignore buffers on the heap that are aligned by chance, because their writes would take another path."""
+    return is_aligned(part) and not isinstance(part.obj, bytes | bytearray)
 
 
 def _switch_process(old: Process, new: Process) -> None:
