@@ -34,7 +34,7 @@ from scoutfs.archive.probe import TargetProbe
 from scoutfs.archive.reconcile import reconcile
 from scoutfs.archive.scanner import FileMarker, Scanner, readable_files, skipping_damage
 from scoutfs.archive.targets import TargetError
-from scoutfs.archive.volume import ArchivedVolume, read_fsid, read_policy
+from scoutfs.archive.volume import MODULE_LEADS, ArchivedVolume, read_fsid, read_policy
 from scoutfs.archive.waiters import RECALLS_MAX, WaiterService
 from scoutfs.host import linux, mount_table
 
@@ -155,7 +155,9 @@ class _Background:
             except OSError as error:
                 if str(error) != reported:
                     reported = str(error)
-                    _log.warning("%s: %s: %s", volume.name, status.STOPPED, error.strerror or error)
+                    # After any other error, such as that of an unmount, another host may be running the jobs.
+                    effect = status.STOPPED if error.strerror == MODULE_LEADS else "this host cannot take over the jobs"
+                    _log.warning("%s: %s: %s", volume.name, effect, error.strerror or error)
             time.sleep(TICK)
 
     def _lead(self) -> NoReturn:

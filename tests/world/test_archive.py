@@ -286,6 +286,20 @@ def test_jobs_that_were_running_name_a_kernel_module_leader_too(world: World) ->
     assert "jobs have stopped, because the leader runs the" in output_of_failing(world, client, "archive", "status")
 
 
+@simulated
+def test_a_standby_host_that_unmounts_does_not_report_stopped_jobs(world: World) -> None:
+    leader, standby = world.start(1, 1)
+    init_archive(leader)
+    service = ArchiveService(leader)
+    world.wait_until(lambda: service.leads, "the jobs")
+    ArchiveService(standby)
+    world.sleep(3)
+    standby.unmount()
+    world.sleep(3)
+    assert service.leads
+    assert not any("have stopped" in line for line in world.history)
+
+
 @pytest.mark.usefixtures("timeless_reports")
 @simulated
 def test_a_running_service_is_not_to_be_started(world: World) -> None:
