@@ -268,7 +268,7 @@ def test_setuid_is_dropped_for_another_owner(rich: Commands, target: Path, monke
     def refused(*arguments: object, **more: object) -> None:
         raise OSError(1, os.strerror(1))
 
-    monkeypatch.setattr(os, "lchown", refused)
+    monkeypatch.setattr(os, "chown", refused)
     done = rich.on_paths("cp", "-r", "perms", str(target))
     assert done.status == 1
     assert "owner: Operation not permitted" in done.err
@@ -358,8 +358,8 @@ def test_times_that_the_target_cannot_store_are_reported(
     """Some filesystems store no times after the year 2446, or only whole seconds."""
     real_utime = os.utime
 
-    def utime(path: bytes, *, ns: tuple[int, int], follow_symlinks: bool) -> None:
-        real_utime(path, ns=(ns[0], ns[1] // 10**9 * 10**9), follow_symlinks=follow_symlinks)
+    def utime(path: bytes, *, ns: tuple[int, int]) -> None:
+        real_utime(path, ns=(ns[0], ns[1] // 10**9 * 10**9))
 
     monkeypatch.setattr(os, "utime", utime)
     done = rich.on_paths("cp", "files/one", str(target / "one"))

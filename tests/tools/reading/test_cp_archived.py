@@ -54,7 +54,7 @@ def test_the_state_of_the_archiver_is_not_copied(
     assert not built.failure, built.report()
     report = CopyReport(None)
     names = []
-    monkeypatch.setattr(os, "setxattr", lambda path, name, value, follow_symlinks: names.append(name))
+    monkeypatch.setattr(os, "setxattr", lambda path, name, value: names.append(name))
     with Volume.open(DATA, META, writable=False, io=MemoryIO(built.value)) as volume:
         files = Filesystem(volume)
         copier = Copier(files, Settings(with_owner=False), report, lambda count, size: None)

@@ -40,8 +40,8 @@ their inode numbers.  The list also includes all files and directories that may 
 incomplete, and the files whose contents the data device may have lost.
 
 Run the same command again to continue an interrupted copy or to retry failed files.  A file gets its final name only
-when it is complete.  Files that exist with the right size and time are not copied again; only their other attributes
-are updated.
+when it is complete.  Files that exist with the right size, time, owner and privileges are not copied again; only their
+other attributes are updated.
 """
 _EXAMPLES = """\
   scoutfs cp -r /dev/scoutfs / /rescue

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 import stat
+from contextlib import suppress
 
 from scoutfs.archive import marks
+from scoutfs.archive.access import CAPABILITIES
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.inode import Inode
@@ -31,20 +33,17 @@ def apply(
     """Copy all of a file's attributes except the timestamps, skipping any that already match.
 
     inode, source: the source file and its path on the volume
-    target: path of the copy
+    target: path of a descriptor of the copy in /proc, because users might replace the file at any other path
     report: receives attributes that cannot be set
     projects: None if the target has no projects
     with_owner: False to leave owner and group unchanged
     """
-    found = os.lstat(target)
-    mode = stat.S_IMODE(inode.mode)
+    found = os.stat(target)
     if with_owner and (found.st_uid, found.st_gid) != (inode.uid, inode.gid):
         try:
-            os.lchown(target, inode.uid, inode.gid)
+            os.chown(target, inode.uid, inode.gid)
         except OSError as error:
             report.add(source, "owner", error, value=f"{inode.uid}:{inode.gid}".encode())
-            # The copy has a different owner, so setuid or setgid would grant the wrong user's privileges.
-            mode &= ~_PRIVILEGES
     is_unprivileged_owner = found.st_uid == os.geteuid() != 0
     if not inode.is_symlink and is_unprivileged_owner and ~found.st_mode & _USED:
         os.chmod(target, stat.S_IMODE(found.st_mode) | _USED)
@@ -52,7 +51,7 @@ def apply(
     if not inode.is_symlink:
         # Set the mode after the extended attributes: it may deny the owner the write permission that they require.
         try:
-            _chmod(target, mode)
+            _chmod(target, inode)
         except OSError as error:
             report.add(source, "mode", error)
     if inode.retention:
@@ -66,13 +65,24 @@ def apply(
             report.add(source, "project", error, value=str(inode.proj).encode())
 
 
+def lacks_privileges(files: Filesystem, inode: Inode, target: bytes) -> bool:
+    """Return True if `apply` would add a set-ID bit or capabilities to `target`, which has its final owner."""
+    found = os.stat(target)
+    present = found.st_mode if found.st_gid == inode.gid else 0
+    if found.st_uid == inode.uid and inode.mode & ~present & _PRIVILEGES:
+        return True
+    with suppress(ScoutfsError):  # `apply` reports this, and sets no capabilities
+        return any(name == CAPABILITIES and _value(target, name) != value for name, value in files.xattrs(inode.ino))
+    return False
+
+
 def apply_times(inode: Inode, source: bytes, target: bytes, report: CopyReport) -> None:
     """Set atime and mtime of the copy at `target`. Call this last: every other change modifies the times."""
     times = (inode.atime, inode.mtime)
     if _times(target) == times:
         return
     try:
-        os.utime(target, ns=times, follow_symlinks=False)
+        os.utime(target, ns=times)
     except (OSError, OverflowError) as error:
         report.add(source, "times", error)
         return
@@ -81,12 +91,17 @@ def apply_times(inode: Inode, source: bytes, target: bytes, report: CopyReport) 
 
 
 def _times(target: bytes) -> tuple[int, int]:
-    found = os.lstat(target)
+    found = os.stat(target)
     return found.st_atime_ns, found.st_mtime_ns
 
 
-def _chmod(target: bytes, mode: int) -> None:
-    if stat.S_IMODE(os.lstat(target).st_mode) != mode:
+def _chmod(target: bytes, inode: Inode) -> None:
+    found = os.stat(target)
+    mode = stat.S_IMODE(inode.mode)
+    if (found.st_uid, found.st_gid) != (inode.uid, inode.gid):
+        # The copy has a different owner, so setuid or setgid would grant the wrong user's privileges.
+        mode &= ~_PRIVILEGES
+    if stat.S_IMODE(found.st_mode) != mode:
         os.chmod(target, mode)
 
 
@@ -104,7 +119,7 @@ def _apply_xattrs(files: Filesystem, inode: Inode, source: bytes, target: bytes,
             continue
         try:
             if _value(target, name) != value:
-                os.setxattr(target, name, value, follow_symlinks=False)
+                os.setxattr(target, name, value)
         except OSError as error:
             report.add(source, "xattr", error, name=name, value=value)
 
@@ -119,7 +134,7 @@ def _is_archive_state(name: bytes) -> bool:
 
 def _value(target: bytes, name: bytes) -> bytes | None:
     try:
-        return os.getxattr(target, name, follow_symlinks=False)
+        return os.getxattr(target, name)
     except OSError:
         # If the attribute is not supported, setting it reports the error.
         return None

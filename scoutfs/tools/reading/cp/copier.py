@@ -1,4 +1,8 @@
-"""Copying of directory trees out of a volume.  Each file keeps a temporary name until its copy is complete."""
+"""Copying of directory trees out of a volume.  Each file keeps a temporary name until its copy is complete.
+
+Users may own directories of the target, at the latest when a copy is repeated.  So attributes are set through
+descriptors, and a file that is there already never gets another owner or more privileges.
+"""
 
 from __future__ import annotations
 
@@ -8,10 +12,12 @@ import errno
 import os
 import stat
 from collections import OrderedDict
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Self
 
 from scoutfs.archive.lock_files import FOLDER, ROOT_INO
+from scoutfs.archive.new_inodes import closing_fd
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.errors import OfflineError
 from scoutfs.files.filesystem import READ_SIZE, Filesystem
@@ -31,6 +37,7 @@ PARTIAL = b".partial"
 """The suffix that is appended to the name of an incomplete copy."""
 
 _TEMPORARY = b".scoutfs-cp.%d"
+_BY_DESCRIPTOR = b"/proc/self/fd/%d"
 _LOCK_FILES = ROOT_INO, 1, FOLDER.encode()
 """The archiver's lock directory as (starting inode, depth, name).  It is not copied: each volume creates its own."""
 _LINKS_REMEMBERED = 50_000
@@ -68,7 +75,7 @@ class _Directory:
 
     @property
     def base(self) -> bytes:
-        return b"/proc/self/fd/%d" % self.fd
+        return _BY_DESCRIPTOR % self.fd
 
     def close(self) -> None:
         os.close(self.fd)
@@ -156,19 +163,17 @@ class Copier:
                 os.mkdir(path, 0o700)
             except FileExistsError:
                 _make_writable(path)
-            self._begin_tree(visited, path)
-            return _Directory.open(path, join(parent.path, name) if name else parent.path)
+            directory = _Directory.open(path, join(parent.path, name) if name else parent.path)
         except OSError as error:
             self._check(error)
             self._report.add(visited.path, "create", error)
             return None
-
-    def _begin_tree(self, visited: Visited, path: bytes) -> None:
         try:
             if self._projects:
-                self._projects.enter(visited.inode, path)
-        except ScoutfsError as error:
+                self._projects.enter(visited.inode, directory.base)
+        except (ScoutfsError, OSError) as error:
             self._report.add(visited.path, "limits", error)
+        return directory
 
     def _leave(self, directory: _Directory | None, visited: Visited) -> None:
         if directory is None:
@@ -211,15 +216,12 @@ class Copier:
         path = join(parent.base, name)
         size = 0
         try:
-            exists = self._exists(path, inode)
-            if inode.nlink > 1 and self._linked(parent, name, visited, exists=exists):
-                if exists:
-                    self._report.kept += 1
-                else:
-                    self._report.copied += 1
-            elif exists:
-                self._apply(visited, path)
+            exists = self._kept(parent, path, visited)
+            is_linked = inode.nlink > 1 and self._linked(parent, name, visited, exists=exists)
+            if exists:
                 self._report.kept += 1
+            elif is_linked:
+                self._report.copied += 1
             elif self._created(parent, name, visited):
                 self._report.copied += 1
                 size = inode.online_blocks * BLOCK_SIZE
@@ -239,29 +241,56 @@ class Copier:
         finally:
             self._advance(1, size)
 
-    def _exists(self, path: bytes, inode: Inode) -> bool:
-        """Return True if `path` is already a complete copy of the inode.
+    def _kept(self, parent: _Directory, path: bytes, visited: Visited) -> bool:
+        """Return True if `path` is already a complete copy, and in that case update its attributes."""
+        with contextlib.suppress(FileNotFoundError), _pinned(path) as fd:
+            if self._is_complete(parent, fd, visited.inode):
+                self._apply(visited, _BY_DESCRIPTOR % fd)
+                return True
+        return False
 
-        The file type must match, and so must the size and mtime, the link target or the device number.
-        """
-        try:
-            found = os.lstat(path)
-        except FileNotFoundError:
+    def _is_complete(self, parent: _Directory, fd: int, inode: Inode) -> bool:
+        """Return True if the file `fd` passes for a copy from an earlier run."""
+        if not self._resembles(fd, inode) or (inode.is_regular and os.fstat(fd).st_mtime_ns != inode.mtime):
             return False
+        if not self._has_final_owner(parent, fd, inode):
+            return False
+        return not attributes.lacks_privileges(self._files, inode, _BY_DESCRIPTOR % fd)
+
+    def _resembles(self, fd: int, inode: Inode) -> bool:
+        """Return True if the file `fd` has the type of `inode`, and its size, link target or device number."""
+        found = os.fstat(fd)
         if stat.S_IFMT(found.st_mode) != stat.S_IFMT(inode.mode):
             return False
         if inode.is_regular:
-            return (found.st_size, found.st_mtime_ns) == (inode.size, inode.mtime)
+            return found.st_size == inode.size
         if inode.is_symlink:
-            return os.readlink(path) == self._files.readlink(inode.ino)
+            return os.readlink(b"", dir_fd=fd) == self._files.readlink(inode.ino)
         return found.st_rdev == inode.device_number
+
+    def _has_final_owner(self, parent: _Directory, fd: int, inode: Inode) -> bool:
+        """Return True if the file `fd` belongs to the user who would own a new copy in `parent`."""
+        uid = os.fstat(fd).st_uid
+        if uid == inode.uid or not self._settings.with_owner:
+            return True
+        # The target may be unable to store that owner, like an NFS export that squashes root.  Only a trial shows it.
+        trial = join(parent.base, _TEMPORARY % inode.ino)
+        _remove(trial)
+        trial_fd = _create(trial)
+        try:
+            with contextlib.suppress(OSError):
+                os.chown(trial_fd, inode.uid, inode.gid)
+            return uid == os.fstat(trial_fd).st_uid
+        finally:
+            os.close(trial_fd)
+            _remove(trial)
 
     def _linked(self, parent: _Directory, name: bytes, visited: Visited, *, exists: bool) -> bool:
         """Create the copy as a hard link to an earlier copy of the same inode; return False if there is none."""
         known = self._links.get(visited.inode.ino)
         path = join(parent.base, name)
         if known is None and not exists:
-            known = self._earlier_copy(visited)
+            known = self._earlier_copy(parent, visited)
         if known is None:
             return False
         if exists and os.path.samestat(os.lstat(known), os.lstat(path)):
@@ -269,7 +298,11 @@ class Copier:
         temporary = join(parent.base, _TEMPORARY % visited.inode.ino)
         _remove(temporary)
         try:
-            os.link(known, temporary, follow_symlinks=False)
+            with _pinned(known) as fd:
+                if not (self._resembles(fd, visited.inode) and self._has_final_owner(parent, fd, visited.inode)):
+                    raise OSError(errno.ESTALE, "the copy of its other name was replaced")
+                # Only with a directory descriptor does Python make the call that follows the link in /proc.
+                os.link(_BY_DESCRIPTOR % fd, temporary, dst_dir_fd=parent.fd)
         except OSError as error:
             self._check(error)
             self._report.add(visited.path, "link", error)
@@ -277,7 +310,7 @@ class Copier:
         os.rename(temporary, path)
         return True
 
-    def _earlier_copy(self, visited: Visited) -> bytes | None:
+    def _earlier_copy(self, parent: _Directory, visited: Visited) -> bytes | None:
         """Find a copy of the inode that `_links` does not list, because it was evicted or made by a previous run."""
         # Damage that affects the inode's other paths is not an error for this one.
         with contextlib.suppress(ScoutfsError):
@@ -287,8 +320,8 @@ class Copier:
                 if not all(map(is_possible_name, path.split(b"/"))):
                     continue
                 candidate = join(self._target, path[len(self._source) :].lstrip(b"/"))
-                with contextlib.suppress(OSError):
-                    if self._exists(candidate, visited.inode):
+                with contextlib.suppress(OSError), _pinned(candidate) as fd:
+                    if self._is_complete(parent, fd, visited.inode):
                         return candidate
         return None
 
@@ -304,49 +337,59 @@ class Copier:
         temporary = join(parent.base, _TEMPORARY % inode.ino)
         _remove(temporary)
         try:
-            complete = self._make(temporary, visited)
-            if not complete and not self._settings.partial:
+            with (self._new_regular if inode.is_regular else self._new_special)(temporary, visited) as (fd, complete):
+                is_wanted = complete or self._settings.partial
+                if is_wanted:
+                    self._apply(visited, _BY_DESCRIPTOR % fd)
+            if is_wanted:
+                os.rename(temporary, join(parent.base, name if complete else name + PARTIAL))
+            else:
                 _remove(temporary)
-                return False
-            self._apply(visited, temporary)
-            os.rename(temporary, join(parent.base, name if complete else name + PARTIAL))
         except BaseException:
             _remove(temporary)
             raise
         return complete
 
-    def _make(self, temporary: bytes, visited: Visited) -> bool:
-        """Create a file, symbolic link or special file.  Return False, after reporting it, if data is missing."""
+    @contextlib.contextmanager
+    def _new_regular(self, temporary: bytes, visited: Visited) -> Iterator[tuple[int, bool]]:
+        """Create and fill a regular file.  Provide an O_PATH descriptor for it, and True if it is complete."""
+        with contextlib.ExitStack() as stack:
+            # Close it before it gets its attributes: some filesystems write, and set the mtime, only then.
+            with closing_fd(_create(temporary)) as writer:
+                fd = stack.enter_context(closing_fd(os.open(_BY_DESCRIPTOR % writer, os.O_PATH)))
+                complete = self._contents(writer, visited)
+            yield fd, complete
+
+    @contextlib.contextmanager
+    def _new_special(self, temporary: bytes, visited: Visited) -> Iterator[tuple[int, bool]]:
+        """Create a symbolic link or a special file, like `_new_regular`."""
         inode = visited.inode
-        if inode.is_regular:
-            return self._contents(temporary, visited)
         if inode.is_symlink:
             os.symlink(self._files.readlink(inode.ino), temporary)
         elif stat.S_IFMT(inode.mode) in (stat.S_IFCHR, stat.S_IFBLK, stat.S_IFIFO, stat.S_IFSOCK):
             os.mknod(temporary, stat.S_IFMT(inode.mode) | 0o600, inode.device_number)
         else:
             raise ScoutfsError(f"mode {inode.mode:#o}: {type_name(inode)} type")
-        return True
+        with _pinned(temporary) as fd:
+            if not self._resembles(fd, inode):
+                raise OSError(errno.ESTALE, "its copy was replaced concurrently")
+            yield fd, True
 
-    def _contents(self, temporary: bytes, visited: Visited) -> bool:
+    def _contents(self, fd: int, visited: Visited) -> bool:
         """Copy a regular file's data, preserving holes.  Return False, after reporting it, if some is unreadable."""
         inode = visited.inode
         if inode.size > SIZE_MAX:
             raise ScoutfsError(f"its size {inode.size} is not valid", errno.EFBIG)
         complete = True
-        fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
-        try:
-            for start, length in self._files.data_segments(inode.ino):
-                for offset in range(start, start + length, READ_SIZE):
-                    size = min(READ_SIZE, start + length - offset)
-                    complete = self._piece(fd, visited, offset, size) and complete
-                    if not complete and not self._settings.partial:
-                        return False
-            os.ftruncate(fd, inode.size)
-            if self._settings.fsync:
-                os.fsync(fd)
-        finally:
-            os.close(fd)
+        for start, length in self._files.data_segments(inode.ino):
+            for offset in range(start, start + length, READ_SIZE):
+                size = min(READ_SIZE, start + length - offset)
+                complete = self._piece(fd, visited, offset, size) and complete
+                if not complete and not self._settings.partial:
+                    return False
+        os.ftruncate(fd, inode.size)
+        if self._settings.fsync:
+            os.fsync(fd)
         return complete
 
     def _piece(self, fd: int, visited: Visited, offset: int, size: int) -> bool:
@@ -383,6 +426,15 @@ def _write(fd: int, data: bytes, offset: int) -> None:
         offset += written
 
 
+def _create(path: bytes) -> int:
+    return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+
+
+def _pinned(path: bytes) -> contextlib.AbstractContextManager[int]:
+    """Provide an O_PATH descriptor for a file of any type.  A symbolic link is not followed."""
+    return closing_fd(os.open(path, os.O_PATH | os.O_NOFOLLOW))
+
+
 def _remove(path: bytes) -> None:
     with contextlib.suppress(FileNotFoundError):
         os.unlink(path)
@@ -390,6 +442,7 @@ def _remove(path: bytes) -> None:
 
 def _make_writable(directory: bytes) -> None:
     """Make a directory left by an earlier run writable, since that run may already have set its final mode."""
-    found = os.lstat(directory)
-    if stat.S_ISDIR(found.st_mode) and found.st_uid == os.geteuid() and found.st_mode & 0o700 != 0o700:
-        os.chmod(directory, stat.S_IMODE(found.st_mode) | 0o700)
+    with _pinned(directory) as fd:
+        found = os.fstat(fd)
+        if stat.S_ISDIR(found.st_mode) and found.st_uid == os.geteuid() and found.st_mode & 0o700 != 0o700:
+            os.chmod(_BY_DESCRIPTOR % fd, stat.S_IMODE(found.st_mode) | 0o700)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import stat
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 
@@ -28,7 +27,7 @@ class ProjectCopier:
 
     def enter(self, inode: Inode, target: bytes) -> None:
         """Prepare the copy of a directory for its contents."""
-        if inode.proj and (ino := self.ino_of(target)) and stat.S_ISDIR(os.lstat(target).st_mode):
+        if inode.proj and (ino := self.ino_of(target)):
             self.trees.enter(ino, dict(self._files.xattrs(inode.ino)))
 
     def apply(self, inode: Inode, ino: int) -> None:
@@ -39,7 +38,7 @@ class ProjectCopier:
 
     def ino_of(self, target: bytes) -> int:
         """Return the inode number of a copy, or 0 if it is on another filesystem that is mounted below the target."""
-        found = os.lstat(target)
+        found = os.stat(target)
         return found.st_ino if found.st_dev == self._device else 0
 
 
