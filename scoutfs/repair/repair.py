@@ -115,6 +115,7 @@ def repair_volume(
     may_mix: bool = False,
     undo: Path | None = None,
     progress: Callable[[Progress], None] = lambda progress: None,
+    before_commit: Callable[[], None] = lambda: None,
 ) -> Repaired:
     """Repair the errors that a check has found.  The volume must not be mounted on any host.
 
@@ -126,12 +127,13 @@ def repair_volume(
     automatic: fix only errors that affect no user data and have a single correct result
     may_mix: merge all leaves that the device holds if nothing tells which are current; see `MIXING`
     undo: path of a file to create, in which the old contents of blocks that are overwritten in place are saved
+    before_commit: called before each commit, after which only the result tells which files were damaged
 
     Raises ScoutfsError, in which case the volume still has the same files as before.
     """
     is_doubtful = doubtful_blocks(identity) if identity is not None else None
     is_unproven = identity is not None and identity.is_unproven and not is_confirmed
-    repair = _Repair(meta, data, identity, now, automatic, may_mix, undo, progress)
+    repair = _Repair(meta, data, identity, now, automatic, may_mix, undo, progress, before_commit)
     result = Repaired(outcome, outcome)
     if outcome.is_replayed:
         result.after = repair.check_again(outcome)
@@ -168,6 +170,7 @@ class _Repair:
         may_mix: bool,
         undo: Path | None,
         progress: Callable[[Progress], None],
+        before_commit: Callable[[], None],
     ) -> None:
         self._device = meta
         self._meta = meta
@@ -182,6 +185,7 @@ class _Repair:
         self._may_mix = may_mix
         self._undo = undo
         self._progress = progress
+        self._before_commit = before_commit
 
     def step(self, result: Repaired) -> bool:
         """Run one round of repair, updating `result`.  Return True if it changed the volume but errors remain."""
@@ -254,6 +258,7 @@ class _Repair:
             return False
         if is_readable:
             self._check_unused(known)
+        self._before_commit()
         commit({"meta": self._device, "data": self._data}, writes, self._undo)
         result.after = after
         result.changed = True

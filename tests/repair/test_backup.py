@@ -6,6 +6,7 @@ import functools
 import json
 import os
 import random
+import signal
 import subprocess
 from dataclasses import replace
 from pathlib import Path
@@ -18,6 +19,7 @@ from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.walk import walk
 from scoutfs.format.backup import places
 from scoutfs.format.superblock import SuperBlock
+from scoutfs.repair import transaction
 from scoutfs.storage import Device, Volume, read_super_block
 from scoutfs.storage.backup import Backup
 from scoutfs.storage.identity import identify
@@ -260,3 +262,20 @@ def test_a_write_after_the_accident_hides_no_erased_file(aged, capsys) -> None:
     _overwrite("data", bytes(MIB))
     _overwrite("data", b"later" * (MIB // 10), 64 * PAGE)
     assert _repair(capsys, *devices).keys() == early
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+def test_an_interruption_after_the_commit_does_not_lose_the_report(aged, capsys, monkeypatch, number: int) -> None:
+    def interrupted(*arguments) -> None:
+        transaction.commit(*arguments)
+        signal.raise_signal(number)
+
+    devices = _store(aged("unmount"))
+    _, early = _files(devices)
+    _overwrite("data", bytes(MIB))
+    monkeypatch.setattr("scoutfs.repair.repair.commit", interrupted)
+    earlier = signal.signal(number, signal.default_int_handler)
+    try:
+        assert _repair(capsys, *devices).keys() == early
+    finally:
+        assert signal.signal(number, earlier) is signal.default_int_handler

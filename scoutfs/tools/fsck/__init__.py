@@ -5,12 +5,14 @@ from __future__ import annotations
 import errno
 import os
 import re
+import signal
 import sys
 import time
 import traceback
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from scoutfs.errors import ScoutfsError, UsageError
@@ -119,15 +121,13 @@ def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None) -> in
             print(_information(request.information, program), flush=True)
             return CLEAN
         try:
-            status = _check(request, program, io)
+            return _check(request, program, io)
         except DataDeviceOnly as error:
             if request.mode != "automatic":
                 raise
             # At boot, fsck(8) passes only the data device from fstab.  Failing here would prevent the mount.
             print(f"{program}: nothing was checked: {error}", file=sys.stderr)
             return CLEAN
-        sys.stdout.flush()
-        return status
     except OSError as error:
         output_lost(program, error)
         return OPERATIONAL
@@ -202,14 +202,30 @@ def _check(request: _Request, program: str, io: SystemIO | None) -> int:
     if repairs and request.merge_all_leaves:
         print(f"{program}: warning: if no exact repair is possible, {MIXING}", file=sys.stderr, flush=True)
     result = None
-    if repairs and (mode != "ask" or _is_wanted()):
-        result = _repair(request, outcome, mode == "automatic", io)
-    if request.json:
-        print(json_text(meta, data, outcome, result), end="")
-    elif result is not None:
-        for line in repair_lines(meta.path, result):
-            print(line)
+    with ExitStack() as until_reported:
+        if repairs and (mode != "ask" or _is_wanted()):
+            before_commit = partial(_decline_signals, until_reported, program)
+            result = _repair(request, outcome, mode == "automatic", io, before_commit)
+        if request.json:
+            print(json_text(meta, data, outcome, result), end="")
+        elif result is not None:
+            for line in repair_lines(meta.path, result):
+                print(line)
+        sys.stdout.flush()
     return _status(outcome, result)
+
+
+def _decline_signals(stack: ExitStack, program: str) -> None:
+    """Answer interruptions with a message until `stack` closes.  A second run could not list the damaged files."""
+    message = f"{program}: the repair can no longer be interrupted: wait for its list of damaged files\n"
+
+    def decline(number: int, frame: object) -> None:
+        with suppress(OSError):
+            os.write(2, message.encode())  # `print` is not reentrant
+
+    with suppress(ValueError):  # not the main thread
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            stack.callback(signal.signal, number, signal.signal(number, decline))
 
 
 def _is_wanted() -> bool:
@@ -219,7 +235,9 @@ def _is_wanted() -> bool:
         return False
 
 
-def _repair(request: _Request, outcome: Outcome, automatic: bool, io: SystemIO | None) -> Repaired:
+def _repair(
+    request: _Request, outcome: Outcome, automatic: bool, io: SystemIO | None, before_commit: Callable[[], None]
+) -> Repaired:
     """Repair the volume and return the result.
 
     If the volume may still be mounted or its data device is in doubt, nothing is changed and the result says why.
@@ -254,6 +272,7 @@ def _repair(request: _Request, outcome: Outcome, automatic: bool, io: SystemIO |
             may_mix=request.merge_all_leaves,
             undo=undo,
             progress=progress,
+            before_commit=before_commit,
         )
 
 
