@@ -110,7 +110,6 @@ def repair_volume(
     *,
     now: int,
     identity: Identity | None = None,
-    is_confirmed: bool = False,
     automatic: bool = False,
     may_mix: bool = False,
     undo: Path | None = None,
@@ -123,7 +122,6 @@ def repair_volume(
     outcome: result of `check_volume` or `check_replayed`
     now: nanoseconds since the epoch
     identity: result of `identify` for the devices; without it, a lost superblock is not replaced
-    is_confirmed: True if the administrator has confirmed that `data` is the data device
     automatic: fix only errors that affect no user data and have a single correct result
     may_mix: merge all leaves that the device holds if nothing tells which are current; see `MIXING`
     undo: path of a file to create, in which the old contents of blocks that are overwritten in place are saved
@@ -132,7 +130,7 @@ def repair_volume(
     Raises ScoutfsError, in which case the volume still has the same files as before.
     """
     is_doubtful = doubtful_blocks(identity) if identity is not None else None
-    is_unproven = identity is not None and identity.is_unproven and not is_confirmed
+    is_unproven = identity is not None and identity.is_unproven
     repair = _Repair(meta, data, identity, now, automatic, may_mix, undo, progress, before_commit)
     result = Repaired(outcome, outcome)
     if outcome.is_replayed:
@@ -149,7 +147,8 @@ def repair_volume(
         if identity is not None and identity.has_sampled_block:
             result.advice.append(_ONLY_THE_START)
         if is_unproven:
-            result.advice.append(f"only its size suggests that {data.path} is the data device: inspect some files")
+            text = f"nothing proves that {data.path} is the data device, or how much of it was overwritten"
+            result.advice.append(f"{text}: inspect some files")
     if result.rebuilt:
         result.advice += result.rebuilt[-1].advice
     elif not result.changed:

@@ -97,7 +97,7 @@ class Reason(IntFlag):
     OVERWRITTEN = 256
     """The file has data in a part of the data device that was erased or overwritten."""
     UNPROVEN = 512
-    """The file has data, and the data device might belong to another volume."""
+    """The file has data, and the data device might belong to another volume, or be erased in more places."""
     OFFLINE = 1024
     """Some extents were lost or removed, but an archive has their data, so those blocks are now offline."""
 

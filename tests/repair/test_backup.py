@@ -279,3 +279,11 @@ def test_an_interruption_after_the_commit_does_not_lose_the_report(aged, capsys,
         assert _repair(capsys, *devices).keys() == early
     finally:
         assert signal.signal(number, earlier) is signal.default_int_handler
+
+
+def test_accepting_the_data_device_vouches_for_no_file(aged, capsys) -> None:
+    """A later write ends the run of zeros early, and nothing else tells how far the erasure went."""
+    devices = _store(aged("unmount"))
+    _overwrite("data", bytes(10 * MIB))
+    _overwrite("data", b"later", 64 * PAGE)
+    assert _repair(capsys, "--accept-data-device", *devices).keys() == CONTENTS.keys()

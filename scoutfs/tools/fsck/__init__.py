@@ -267,7 +267,6 @@ def _repair(
             outcome,
             now=time.time_ns(),
             identity=found,
-            is_confirmed=request.accept_data_device,
             automatic=automatic,
             may_mix=request.merge_all_leaves,
             undo=undo,

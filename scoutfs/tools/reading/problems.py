@@ -14,7 +14,7 @@ from scoutfs.host.quoting import shown
 MAY_BE_OLDER = "the file may be older than the last commit, incomplete, or previously deleted"
 """The warning for a file for which `Filesystem.may_be_older` is True."""
 OVERWRITTEN = "the data device may have lost contents of the file"
-UNPROVEN = "the identity of the data device is unproven: the file may have contents of another volume"
+UNPROVEN = "the data device is unproven: the file may be erased, or have contents of another volume"
 
 _T = TypeVar("_T")
 
