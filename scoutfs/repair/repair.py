@@ -64,6 +64,10 @@ _ONLY_THE_START = (
     "file data has no checksums: if a program has also written to other places than the start of the data device, as"
     " mkfs does, files that are not listed may be damaged too"
 )
+_AGE_UNKNOWN = (
+    "without its superblock, an earlier copy of the data device would pass too: if snapshots of it exist, inspect the"
+    " files that were written last"
+)
 _LOGS_ARE_OFF = "if the volume had intent logs, they are now off, and changes that were only in them are lost"
 _LOG_NEEDS_YES = "an intent log cannot be replayed: to give up the synced changes in it, repair with -y"
 
@@ -145,7 +149,7 @@ def repair_volume(
         else:
             result.advice.append("files that had data at the start of the data device have lost it")
         if identity is not None and identity.has_sampled_block:
-            result.advice.append(_ONLY_THE_START)
+            result.advice += _ONLY_THE_START, _AGE_UNKNOWN
         if is_unproven:
             text = f"nothing proves that {data.path} is the data device, or how much of it was overwritten"
             result.advice.append(f"{text}: inspect some files")

@@ -287,3 +287,12 @@ def test_accepting_the_data_device_vouches_for_no_file(aged, capsys) -> None:
     _overwrite("data", bytes(10 * MIB))
     _overwrite("data", b"later", 64 * PAGE)
     assert _repair(capsys, "--accept-data-device", *devices).keys() == CONTENTS.keys()
+
+
+def test_a_data_device_of_unknown_age_needs_the_administrator(aged, capsys) -> None:
+    """An old snapshot has the same sample, and its generation is lost with its superblock."""
+    devices = _store(aged("unmount"))
+    _overwrite("data", bytes(MIB))
+    assert cli.main(["fsck", "-p", *devices]) == 4
+    assert cli.main(["fsck", "-y", *devices]) == 1
+    assert "an earlier copy of the data device would pass too" in " ".join(capsys.readouterr().out.split())

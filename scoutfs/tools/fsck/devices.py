@@ -34,12 +34,12 @@ def open_devices(
 def reason_not_to_accept(found: Identity, *, automatic: bool) -> str:
     """Return why a repair must not trust `found.data` to be the volume's data device, or "" if it may."""
     assert found.data is not None
-    if found.is_proven or (found.proof is Proof.SIZE and not automatic):
+    if found.proof is Proof.SUPER_BLOCK or (found.proof is not Proof.NONE and not automatic):
         return ""
-    options = "-y" if found.proof is Proof.SIZE else "-y --accept-data-device"
-    text = f"nothing proves that {found.data.path} has the data of this volume"
+    options = "-y --accept-data-device" if found.proof is Proof.NONE else "-y"
+    text = f"nothing proves that {found.data.path} has the current data of this volume"
     return (
-        f"{text}: inspect some files with 'scoutfs cat [-m META] DEVICE PATH'; if they are correct, repair with"
+        f"{text}: inspect recent files with 'scoutfs cat [-m META] DEVICE PATH'; if they are correct, repair with"
         f" {options}"
     )
 
