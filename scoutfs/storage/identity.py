@@ -166,9 +166,10 @@ def identify(devices: Sequence[Device], read_super: _ReadSuper = intact_super_bl
     if data_super is not None and data_super.fsid != fsid:
         text = f"its metadata has the fsid {fsid:#x}, but {data.path} has {data_super.fsid:#x}"
         raise VolumeError(f"{meta.path}: {text}: the two devices belong to different volumes")
-    if data_super is None and _of_one(meta, read_super).data_super is not None:
+    pair = _of_pair(fsid, meta, meta_super, data, data_super)
+    if data_super is None and _has_data_part(pair, read_super):
         raise VolumeError(f"{meta.path}: this volume is on one device: omit {data.path}")
-    return _of_pair(fsid, meta, meta_super, data, data_super)
+    return pair
 
 
 def metadata_fsid(device: Device) -> int | None:
@@ -187,6 +188,16 @@ def _rank(device: Device, super_block: SuperBlock | None) -> int:
     if super_block is not None:
         return 0 if super_block.is_meta else 3
     return 1 if metadata_fsid(device) is not None else 2
+
+
+def _has_data_part(pair: Identity, read_super: _ReadSuper) -> bool:
+    """Return True if the metadata device of a supposed pair also holds the data of its volume."""
+    if pair.backup is None:
+        return _of_one(pair.meta, read_super).data_super is not None
+    # Without a superblock, `_of_one` reads a device that has no data part nearly to its end.
+    split = pair.backup.super_block.total_meta_blocks * LARGE_BLOCK_SIZE
+    found = read_super(pair.meta.part(split)) if pair.meta.reaches(split) else None
+    return found is not None and found.fsid == pair.fsid
 
 
 def _of_one(device: Device, read_super: _ReadSuper) -> Identity:

@@ -10,6 +10,7 @@ import signal
 import subprocess
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from construct import Container
@@ -20,7 +21,7 @@ from scoutfs.files.walk import walk
 from scoutfs.format.backup import places
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.repair import transaction
-from scoutfs.storage import Device, Volume, read_super_block
+from scoutfs.storage import Device, SystemIO, Volume, read_super_block
 from scoutfs.storage.backup import Backup
 from scoutfs.storage.identity import identify
 from tests.memory import PAGE, Image
@@ -296,3 +297,23 @@ def test_a_data_device_of_unknown_age_needs_the_administrator(aged, capsys) -> N
     assert cli.main(["fsck", "-p", *devices]) == 4
     assert cli.main(["fsck", "-y", *devices]) == 1
     assert "an earlier copy of the data device would pass too" in " ".join(capsys.readouterr().out.split())
+
+
+def test_two_lost_superblocks_cause_no_scan_of_the_device(aged) -> None:
+    devices = _store(aged("unmount"))
+    for path in devices:
+        _overwrite(path, bytes(MIB))
+    io = mock.Mock(wraps=SystemIO())
+    io.next_data.side_effect = OSError  # like a block device, which shows no holes
+    with Device.open("meta", io=io) as meta, Device.open("data", io=io) as data:
+        assert identify([meta, data]).backup is not None
+    assert io.pread.call_count < 2000
+
+
+def test_a_second_device_is_refused_for_a_volume_on_one(aged, capsys) -> None:
+    _store(aged("unmount"))
+    _store(aged("unmount"), is_single=True)
+    for path in ("meta", "data"):
+        _overwrite(path, bytes(MIB))
+    assert cli.main(["fsck", "-y", "--offline", "meta", "data"]) == 8
+    assert "this volume is on one device" in capsys.readouterr().err
