@@ -46,8 +46,10 @@ _LINUX_TARGET = (("device/vendor", "LIO-ORG"), ("device/wwid", "naa.6001405"))
 """Files in sysfs, and how they begin for a disk of Linux's SCSI target.  An appliance may have changed either."""
 
 _SAFE_BACKSTORE = (
-    "log the hosts out, delete the backstore, run 'targetcli /backstores/fileio create NAME DISK write_back=false' and"
-    " 'targetcli /backstores/fileio/NAME set attribute emulate_model_alias=0', and create its LUN again"
+    "unmount and log out on all hosts, delete the backstore after noting its wwn, run"
+    " 'targetcli /backstores/fileio create NAME DISK write_back=false wwn=WWN' and"
+    " 'targetcli /backstores/fileio/NAME set attribute emulate_model_alias=0', create its LUN again, and run"
+    " 'targetcli saveconfig'"
 )
 
 _Result = TypeVar("_Result")

@@ -26,8 +26,8 @@ from scoutfs.tools.wrong_paths import refuse_directory
 _POLL = 0.1
 
 _LINUX_TARGET = (
-    "Linux's SCSI target cannot abort writes, and relies on its page cache to order them: do not give the backstore"
-    " fd_async_io, which bypasses that cache and which no host can see."
+    "Linux's SCSI target cannot abort writes, and relies on its page cache to order them. Avoid two settings that no"
+    " host can see: fd_async_io, and emulate_write_cache=0 in place of write_back=false."
 )
 
 _STEP_TIMEOUT = 60.0
@@ -160,7 +160,7 @@ def _check_persistence(
         keeps = all(unit.promises_to_keep_keys() for unit in units)
         how = "The storage reports that it keeps the keys across a restart; --restart tests that"
     if keeps:
-        return _Verdict.WORKS, f"Fencing by reservations works: continue with mkfs.scoutfs. {how}."
+        return _Verdict.WORKS, f"Fencing by reservations works: you can create or mount the volume. {how}."
     feature = " or ".join(sorted({unit.vocabulary().persistence for unit in units}))
     risk = f"a fenced host can then write until a node notices: make the storage keep reservations ({feature})"
     return _Verdict.LOSES_KEYS, f"Fencing by reservations works, but the storage loses the keys at a restart; {risk}."
