@@ -17,13 +17,13 @@ class ImportedTrees:
     The top of a tree gets its project before its contents are created, so that they inherit it.  The limits come last,
     because a tree may exceed them.
 
-    rules: the source's quota rules; without any, only trees whose limit this volume still has come back as trees
+    rules: the source's quota rules; only directories that have a limit in them come back as trees
     is_aside: leave the limits that this volume has to the original trees, even to deleted ones
     is_whole: this volume replaces the source, so a tree that is here already may be one of the source's
     """
 
     def __init__(
-        self, volume: MountedVolume, rules: Iterable[Rule] = (), *, is_aside: bool = False, is_whole: bool = False
+        self, volume: MountedVolume, rules: Iterable[Rule], *, is_aside: bool = False, is_whole: bool = False
     ) -> None:
         self._volume = volume
         self._is_whole = is_whole
@@ -38,8 +38,8 @@ class ImportedTrees:
         if self._closed or self._rules:
             volume.commit()
             self.taken.update(projects.tops(volume))
-        self._tops: dict[int, tuple[int, int]] = {}
-        """For each tree of this run: {project here: (top directory, project in the source)}."""
+        self._tops: dict[int, tuple[int, list[Rule]]] = {}
+        """For each tree of this run: {project here: (top directory, rules of the source to apply)}."""
 
     def enter(self, ino: int, xattrs: Mapping[bytes, bytes]) -> int:
         """Prepare a directory, new or not, for its contents; return the project that they will inherit.
@@ -51,11 +51,11 @@ class ImportedTrees:
         found = projects.described(self._volume, ino)
         original = quotas.tree_project(xattrs)
         project = quotas.tree_project(found.xattrs)
-        is_free = original not in self.taken and original not in self._tops
-        has_limit = original in self._rules or (original in self._closed and (is_free or project == original))
-        if ino == ROOT_INO or not has_limit:
+        if ino == ROOT_INO or original not in self._rules:
             return found.inode.proj
+        is_other_tree = project != original and project in self._closed
         if not project:
+            is_free = original not in self.taken and original not in self._tops
             project = original if is_free else projects.new_project()
             is_mixed = found.inode.size > 0 or MIXED in xattrs  # a directory has a size if it has entries
             self._volume.set_hidden(ino, projects.top_xattrs(project) | ({MIXED: b""} if is_mixed else {}))
@@ -63,7 +63,7 @@ class ImportedTrees:
             self._volume.set_attributes(ino, project_id=project)
         if project != original:
             self._closed.add(project)
-        self._tops[project] = ino, original
+        self._tops[project] = ino, [] if is_other_tree else self._rules[original]
         return project
 
     def project_for(self, original: int, inherited: int) -> int:
@@ -77,8 +77,8 @@ class ImportedTrees:
         volume = self._volume
         limits = [
             limit_rule(QuotaOwner(QuotaSource.PROJ, project), rule.op, rule.limit)
-            for project, (_, original) in self._tops.items()
-            for rule in self._rules.get(original, ())
+            for project, (_, rules) in self._tops.items()
+            for rule in rules
         ]
         quotas.add_missing(volume, limits)
         for project, (ino, _) in self._tops.items():

@@ -95,7 +95,8 @@ def undelete(volume: ArchivedVolume, places: dict[Names, Names], at: Moment, rep
     timeline = Timeline(volume.target, volume.clock.now())
     with catalog_tree(volume.target, _Failures(report).damaged) as tree, scratch_database() as database:
         past = CatalogPast(database, timeline, _last_at(timeline, at))
-        trees = ImportedTrees(volume, is_aside=any(old != new for old, new in places.items()))
+        is_aside = any(old != new for old, new in places.items())
+        trees = ImportedTrees(volume, () if is_aside else quotas.own_rules(volume), is_aside=is_aside)
         builder = TreeRestorer(volume, database, past, trees, report, report, is_undelete=True)
         builder.build(None, _Paths(tree, timeline, at, report).entries(places), set(places.values()))
     volume.sync()

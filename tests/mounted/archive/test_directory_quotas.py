@@ -252,6 +252,19 @@ def test_an_undelete_to_another_place_leaves_the_limit_to_the_tree(cluster: Clus
     check_nested_trees(site)
 
 
+def test_a_tree_that_is_undeleted_beside_its_renamed_self_is_limited_too(cluster: Cluster):
+    site = Site(cluster).init()
+    nested_trees(site)
+    last = max(int(path.name.partition(".")[0]) for path in Path(site.target, "catalog").iterdir())
+    (site.root / "outer").rename(site.root / "spoiled")
+    for _ in range(2):
+        site.archive("undelete", "--at", f"catalog:{last}", site.root / "outer")
+        check_nested_trees(site)
+        assert df(site.root / "outer")[2] != 50
+        limit(site, site.root / "spoiled", "--inodes", "50")
+    check_nested_trees(site, "spoiled")
+
+
 def test_a_merge_keeps_the_project_of_a_file_that_has_left_its_tree(clusters: Callable[[str], Cluster]):
     old, new = Site(clusters("old")).init(), Site(clusters("new"))
     nested_trees(old)
