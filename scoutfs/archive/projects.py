@@ -94,7 +94,9 @@ def tops(volume: MountedVolume) -> dict[int, Description]:
     """Return {project ID: top directory} for the trees of a volume, as of the last commit."""
     volume.changes(1 << 63)  # an empty query, which brings the committed view up to date
     found: dict[int, Description] = {}
-    for project, ino in volume.indexed(marks.TREES):
+    # Version 0.3.0 used the inode number as the project ID, and its trees enter the index only with the next scan.
+    unindexed = [(project, project) for project in limited_projects(volume) if project < NEW_IDS.start]
+    for project, ino in [*volume.indexed(marks.TREES), *unindexed]:
         top = volume.describe(ino, committed=True)
         if top and top.names and tree_project(top.xattrs) == project:
             found.setdefault(project, top)

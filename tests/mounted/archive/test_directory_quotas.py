@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from scoutfs.api import MountedVolume, QuotaSource, ScoutfsError
+from scoutfs.api import TREE_XATTR, MountedVolume, QuotaSource, ScoutfsError
 from scoutfs.archive import marks, projects
 from scoutfs.archive.scanner import Scanner
 from scoutfs.archive.volume import ArchivedVolume
@@ -294,6 +294,19 @@ def test_the_service_indexes_the_trees_of_version_0_3_0(cluster: Cluster):
         assert not trees(site)
         Scanner(volume).run()
     assert trees(site) == {"tree": 4}
+
+
+def test_trees_of_version_0_3_0_are_found_before_the_first_scan(cluster: Cluster):
+    site = Site(cluster)
+    (tree := site.root / "tree").mkdir()
+    ino = tree.stat().st_ino
+    with ArchivedVolume(str(site.root)) as volume:
+        volume.set_hidden(ino, {TREE_XATTR: b"%d" % ino})
+        volume.set_attributes(ino, project_id=ino)
+    for project in (ino, (1 << 64) - 1):
+        cluster.run("scoutfs", "quota", "set", str(site.root), "--project", str(project), "4M")
+    cluster.run("scoutfs", "cp", "-rT", str(tree), str(site.root / "copy"))
+    assert trees(site) == {"tree": 4, "copy": 4}
 
 
 def test_df_in_a_tree_answers_without_a_leader(cluster: Cluster):
