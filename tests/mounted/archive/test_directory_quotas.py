@@ -275,6 +275,13 @@ def test_a_merge_keeps_the_project_of_a_file_that_has_left_its_tree(clusters: Ca
     assert inode_of(new.root / "cold").proj == inode_of(new.root / "outer/inner").proj
 
 
+def test_a_copy_into_the_root_reports_the_lost_limit(cluster: Cluster):
+    site = Site(cluster)
+    limit(site, tree := site.root / "tree", "4M")
+    done = cluster.run("scoutfs", "cp", "-rT", str(tree), str(site.root), check=False)
+    assert "the root of a volume cannot have a limit" in done.stderr
+
+
 def test_an_inode_whose_number_is_its_project_is_not_a_tree(cluster: Cluster):
     site = Site(cluster)
     file, _ = site.file("tree/file", 1)

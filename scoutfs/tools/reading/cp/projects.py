@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 
 from scoutfs.archive.imported_trees import ImportedTrees
+from scoutfs.archive.lock_files import ROOT_INO
+from scoutfs.archive.quotas import tree_project
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.inode import Inode
@@ -28,7 +30,10 @@ class ProjectCopier:
     def enter(self, inode: Inode, target: bytes) -> None:
         """Prepare the copy of a directory for its contents."""
         if inode.proj and (ino := self.ino_of(target)):
-            self.trees.enter(ino, dict(self._files.xattrs(inode.ino)))
+            xattrs = dict(self._files.xattrs(inode.ino))
+            if ino == ROOT_INO and tree_project(xattrs):
+                raise ScoutfsError("the root of a volume cannot have a limit: copy the tree to a directory below it")
+            self.trees.enter(ino, xattrs)
 
     def apply(self, inode: Inode, ino: int) -> None:
         """Give the copy `ino` the project of `inode`."""
