@@ -257,7 +257,7 @@ def test_a_full_target_stops_the_copy(rich: Commands, target: Path, monkeypatch:
     monkeypatch.setattr(os, "pwrite", full)
     done = rich.on_paths("cp", "-r", "files", str(target))
     assert done.status == 1
-    assert "No space left on device; run the same command again to continue\n" in done.err
+    assert f"{target}/files: No space left on device; run the same command again to continue\n" in done.err
     names = os.listdir(target / "files")
     assert not [name for name in names if name.startswith(".scoutfs")]
     assert b"./files/sz7" not in tree(target)

@@ -112,7 +112,7 @@ class Copier:
             os.makedirs(directory, exist_ok=True)
             top = _Directory.open(directory.rstrip(b"/") + b"/.", directory)
         except OSError as error:
-            self._check(error)
+            self._check(error, directory)
             raise ScoutfsError(f"{os.fsdecode(error.filename)}: {error.strerror}", error.errno or 0) from error
         try:
             with project_copier(self._files, source, directory, self._report) as self._projects:
@@ -165,7 +165,7 @@ class Copier:
                 _make_writable(path)
             directory = _Directory.open(path, join(parent.path, name) if name else parent.path)
         except OSError as error:
-            self._check(error)
+            self._check(error, parent.path)
             self._report.add(visited.path, "create", error)
             return None
         try:
@@ -208,7 +208,7 @@ class Copier:
             )
             attributes.apply_times(visited.inode, visited.path, path, report)
         except OSError as error:
-            self._check(error)
+            self._check(error, self._target)
             report.add(visited.path, "attributes", error)
 
     def _copy_file(self, parent: _Directory, name: bytes, visited: Visited) -> None:
@@ -231,7 +231,7 @@ class Copier:
             if inode.nlink > 1:
                 self._remember(inode.ino, join(parent.path, name))
         except OSError as error:
-            self._check(error)
+            self._check(error, parent.path)
             self._report.add(visited.path, "create", error)
         except ScoutfsError as error:
             self._report.add(visited.path, "read", error)
@@ -304,7 +304,7 @@ class Copier:
                 # Only with a directory descriptor does Python make the call that follows the link in /proc.
                 os.link(_BY_DESCRIPTOR % fd, temporary, dst_dir_fd=parent.fd)
         except OSError as error:
-            self._check(error)
+            self._check(error, parent.path)
             self._report.add(visited.path, "link", error)
             return False
         os.rename(temporary, path)
@@ -411,11 +411,11 @@ class Copier:
                     _write(fd, self._files.read(visited.inode.ino, block, rest), block)
         return False
 
-    def _check(self, error: OSError) -> None:
-        """Raise DestinationError if `error` means that the destination is full or read-only."""
+    def _check(self, error: OSError, directory: bytes) -> None:
+        """Raise DestinationError if `error` means that a directory of the destination is full or read-only."""
         if error.errno in _FULL:
             advice = ": raise the limit there first" if error.errno == errno.EDQUOT else ""
-            raise DestinationError(f"{shown(self._target)}: {error.strerror}{advice}", error.errno) from error
+            raise DestinationError(f"{shown(directory)}: {error.strerror}{advice}", error.errno) from error
 
 
 def _write(fd: int, data: bytes, offset: int) -> None:
