@@ -128,7 +128,9 @@ def _adoption_risk(volume: ArchivedVolume, head: CatalogHead, last: int) -> str:
     """Return the reason why adopting the archive could lose files, or "" if it is safe."""
     if restore := volume.note("restore"):
         reason = restore.get("reason", "it was interrupted")
-        return f"the restore is incomplete ({reason}): run scoutfs archive restore DIR TARGET"
+        remedy = "run scoutfs archive restore DIR TARGET"
+        warning = "quota limits and the owners and modes of directories are missing until a restore has run to its end"
+        return f"the restore is incomplete ({reason}): {remedy}; {warning}"
     if last > head.number:
         return "the archive is newer than this volume, so another volume may still be using it"
     return ""
