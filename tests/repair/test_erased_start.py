@@ -121,7 +121,7 @@ def test_erased_start_of_the_data(original, erased, capsys):
     named = _repaired(capsys, "--undo", "undo", "d", "m")
     assert named == {path: ["overwritten"] * (path in lost) + ["unproven"] for path in _with_data(original)}
     assert cli.main(["undo", "undo", "m", "d"]) == 0
-    assert _repaired(capsys, "--accept-data-device", "d", "m") == {path: ["overwritten"] for path in lost}
+    assert _repaired(capsys, "--accept-data-device", "d", "m") == named
     assert cli.main(["fsck", "-n", "m", "d"]) == 0
 
 
