@@ -12,6 +12,7 @@ import pytest
 
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.format.xattr import Xattr
+from tests.archive.written_catalog import acl
 from tests.tools.reading.conftest import Commands
 
 USER = 4242
@@ -100,3 +101,11 @@ def test_copies_are_kept_on_a_target_without_owners(
     monkeypatch.setattr(os, "chown", refuse)
     rich.on_paths("cp", "-r", "perms", str(target))
     assert json.loads(rich.on_paths("cp", "-r", "--json", "perms", str(target)).out)["copied"] == 0
+
+
+def test_copies_inherit_no_acl(rich: Commands, target: Path) -> None:
+    target.mkdir()
+    entries = (1, 7, -1), (2, 7, USER), (4, 0, -1), (0x10, 7, -1), (0x20, 0, -1)
+    os.setxattr(target, "system.posix_acl_default", acl(*entries))
+    assert rich.on_paths("cp", "-r", "files/one", "dirs/empty", str(target)).status == 0
+    assert [os.listxattr(path) for path in target.iterdir()] == [[], []]

@@ -12,6 +12,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.inode import Inode
 from scoutfs.files.quota_ledger import TREE_XATTR
+from scoutfs.format import acl
 from scoutfs.tools.reading.cp.projects import ProjectCopier
 from scoutfs.tools.reading.cp.report import CopyReport
 
@@ -106,12 +107,16 @@ def _chmod(target: bytes, inode: Inode) -> None:
 
 
 def _apply_xattrs(files: Filesystem, inode: Inode, source: bytes, target: bytes, report: CopyReport) -> None:
+    xattrs: dict[bytes, bytes] = {}
     try:
-        xattrs = files.xattrs(inode.ino)
+        xattrs.update(files.xattrs(inode.ino))
     except ScoutfsError as error:
         report.add(source, "xattr", error)
-        return
-    for name, value in xattrs:
+    # A copy inherits these if its directory has a default ACL, as it may from an earlier run.
+    for name in (acl.ACCESS_NAME, acl.DEFAULT_NAME):
+        if name not in xattrs and _value(target, name) is not None:
+            os.removexattr(target, name)
+    for name, value in xattrs.items():
         if _is_archive_state(name) or name == TREE_XATTR:  # the latter is part of the project
             continue
         if b"\0" in name:
