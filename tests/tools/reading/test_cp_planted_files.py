@@ -81,9 +81,12 @@ def test_a_planted_symlink_is_not_followed(
     assert victim.stat().st_mode == 0o100600
 
 
-def test_a_planted_file_gets_no_hard_links(rich: Commands, target: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("options", [(), ("--no-owner",)])
+def test_a_planted_file_gets_no_hard_links(
+    rich: Commands, target: Path, monkeypatch: pytest.MonkeyPatch, options: tuple[str, ...]
+) -> None:
     before_call(monkeypatch, "xattrs", lambda: plant(next(target.iterdir()), USER, USER))
-    rich.on_paths("cp", "links/b/hl0", "links/b/hl1", str(target))
+    rich.on_paths("cp", *options, "links/b/hl0", "links/b/hl1", str(target))
     assert [(target / name).stat().st_uid for name in ("hl0", "hl1")] == [USER, 0]
 
 

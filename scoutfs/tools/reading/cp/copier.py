@@ -269,17 +269,18 @@ class Copier:
         return found.st_rdev == inode.device_number
 
     def _has_final_owner(self, parent: _Directory, fd: int, inode: Inode) -> bool:
-        """Return True if the file `fd` belongs to the user who would own a new copy in `parent`."""
+        """Return True if the file `fd` has the owner of `inode`, or the one that a new copy in `parent` would get."""
         uid = os.fstat(fd).st_uid
-        if uid == inode.uid or not self._settings.with_owner:
+        if uid == inode.uid or (uid == os.geteuid() and not self._settings.with_owner):
             return True
         # The target may be unable to store that owner, like an NFS export that squashes root.  Only a trial shows it.
         trial = join(parent.base, _TEMPORARY % inode.ino)
         _remove(trial)
         trial_fd = _create(trial)
         try:
-            with contextlib.suppress(OSError):
-                os.chown(trial_fd, inode.uid, inode.gid)
+            if self._settings.with_owner:
+                with contextlib.suppress(OSError):
+                    os.chown(trial_fd, inode.uid, inode.gid)
             return uid == os.fstat(trial_fd).st_uid
         finally:
             os.close(trial_fd)
