@@ -24,6 +24,7 @@ from scoutfs.repair import transaction
 from scoutfs.storage import Device, SystemIO, Volume, read_super_block
 from scoutfs.storage.backup import Backup
 from scoutfs.storage.identity import identify
+from scoutfs.tools import fsck
 from tests.memory import PAGE, Image
 from tests.server.servers import other_software
 from tests.server.test_backup import commit, count, server
@@ -280,6 +281,28 @@ def test_an_interruption_after_the_commit_does_not_lose_the_report(aged, capsys,
         assert _repair(capsys, *devices).keys() == early
     finally:
         assert signal.signal(number, earlier) is signal.default_int_handler
+
+
+@pytest.mark.parametrize("stream", ["stdout", "stderr"])
+def test_the_report_survives_the_loss_of_one_stream(aged, capsys, monkeypatch, stream: str) -> None:
+    """Ctrl-C also ends a `tee`, and a hangup takes the terminal with the progress bar."""
+    lost = mock.Mock()
+
+    def commit_and_lose(*arguments) -> None:
+        transaction.commit(*arguments)
+        lost.flush.side_effect = BrokenPipeError
+
+    devices = _store(aged("unmount"))
+    _, early = _files(devices)
+    _overwrite("data", bytes(MIB))
+    with monkeypatch.context() as patches:
+        patches.setattr("scoutfs.repair.repair.commit", commit_and_lose)
+        patches.setattr("scoutfs.tools.fsck.output._INTERVAL", 0)
+        patches.setattr("scoutfs.tools.fsck.output_lost", lambda program, error: None)
+        patches.setattr(f"sys.{stream}", lost)
+        fsck.main(["-y", "-C", *devices])
+    output = "".join(capsys.readouterr())
+    assert all(path in output for path in early)
 
 
 def test_accepting_the_data_device_vouches_for_no_file(aged, capsys) -> None:

@@ -14,6 +14,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from typing import TextIO
 
 from scoutfs.errors import ScoutfsError, UsageError
 from scoutfs.fsck.check import Outcome
@@ -201,17 +202,26 @@ def _check(request: _Request, program: str, io: SystemIO | None) -> int:
         print(text(meta.path, outcome, show_all=request.verbose, repairs=repairs), flush=True)
     if repairs and request.merge_all_leaves:
         print(f"{program}: warning: if no exact repair is possible, {MIXING}", file=sys.stderr, flush=True)
-    result = None
+    result: Repaired | None = None
+
+    def report(stream: TextIO) -> None:
+        if request.json:
+            stream.write(json_text(meta, data, outcome, result))
+        elif result is not None:
+            stream.writelines(f"{line}\n" for line in repair_lines(meta.path, result))
+        stream.flush()
+
     with ExitStack() as until_reported:
         if repairs and (mode != "ask" or _is_wanted()):
             before_commit = partial(_decline_signals, until_reported, program)
             result = _repair(request, outcome, mode == "automatic", io, before_commit)
-        if request.json:
-            print(json_text(meta, data, outcome, result), end="")
-        elif result is not None:
-            for line in repair_lines(meta.path, result):
-                print(line)
-        sys.stdout.flush()
+        try:
+            report(sys.stdout)
+        except OSError:
+            # Ctrl-C also ends the other commands of a pipeline.
+            if result is not None and result.changed:
+                report(sys.stderr)
+            raise
     return _status(outcome, result)
 
 

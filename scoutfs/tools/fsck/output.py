@@ -6,6 +6,7 @@ import textwrap
 import time
 from collections import Counter
 from collections.abc import Container, Iterator
+from contextlib import suppress
 from itertools import groupby
 from typing import Any, TextIO
 
@@ -208,17 +209,20 @@ class ProgressBar:
         self._next = now + _INTERVAL
         expected = max(progress.expected, progress.blocks, 1)
         if self._as_lines:
-            self._stream.write(f"{progress.walk} {progress.blocks} {expected} {self._path}\n")
+            self._write(f"{progress.walk} {progress.blocks} {expected} {self._path}\n")
         else:
             done = _BAR * progress.blocks // expected
             again = "" if progress.walk == 1 else f", pass {progress.walk} to locate the damage"
             bar = "=" * done + " " * (_BAR - done)
-            self._stream.write(f"\r{self._path}: [{bar}] {100 * progress.blocks // expected:3}%{again}\x1b[K")
+            self._write(f"\r{self._path}: [{bar}] {100 * progress.blocks // expected:3}%{again}\x1b[K")
             self._drawn = True
-        self._stream.flush()
 
     def end(self) -> None:
         """Erase the progress line."""
-        if self._stream is not None and self._drawn:
-            self._stream.write("\r\x1b[K")
-            self._stream.flush()
+        if self._drawn:
+            self._write("\r\x1b[K")
+
+    def _write(self, text: str) -> None:
+        # The loss of the terminal must not end a repair before it has written its report.
+        with suppress(OSError):
+            print(text, end="", file=self._stream, flush=True)
