@@ -148,7 +148,9 @@ def repair_volume(
             result.overwritten = files_in(meta, result.after.super_block, is_doubtful, is_unproven=is_unproven)
         else:
             result.advice.append("files that had data at the start of the data device have lost it")
-        if identity is not None and identity.has_sampled_block:
+        if identity is not None and identity.is_single:
+            result.advice.append(_ONLY_THE_START)
+        elif identity is not None and identity.has_sampled_block:
             result.advice += _ONLY_THE_START, _AGE_UNKNOWN
         if is_unproven:
             text = f"nothing proves that {data.path} is the data device, or how much of it was overwritten"
