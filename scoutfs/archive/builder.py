@@ -238,7 +238,8 @@ class TreeRestorer:
         self, name: bytes, found: os.stat_result, file: CatalogFile | None, path_size: int, rule: bytes, above: Barriers
     ) -> None:
         is_unfinished = file is not None and new_inodes.is_unfinished(found, file.row)
-        project = self._trees.enter(found.st_ino, file.row.attributes() if file else {})
+        may_clone = is_unfinished or not self._is_undelete
+        project = self._trees.enter(found.st_ino, file.row.attributes() if file else {}, may_clone=may_clone)
         if file and is_unfinished:
             data = marshal.dumps(tuple(self._in_project(file.row, project)))
             self._database.execute("REPLACE INTO unfinished VALUES (?, ?)", (len(self._path), data))

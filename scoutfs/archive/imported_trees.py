@@ -41,10 +41,11 @@ class ImportedTrees:
         self._tops: dict[int, tuple[int, list[Rule]]] = {}
         """For each tree of this run: {project here: (top directory, rules of the source to apply)}."""
 
-    def enter(self, ino: int, xattrs: Mapping[bytes, bytes]) -> int:
+    def enter(self, ino: int, xattrs: Mapping[bytes, bytes], *, may_clone: bool = True) -> int:
         """Prepare a directory, new or not, for its contents; return the project that they will inherit.
 
         xattrs: those that the directory has in the source
+        may_clone: if its project has another top here, give it a new one with the same limits
         """
         if not (self._closed or self._rules):
             return 0
@@ -56,6 +57,8 @@ class ImportedTrees:
         is_other_tree = project != original and project in self._closed
         if not project:
             is_free = original not in self.taken and original not in self._tops
+            if not (is_free or may_clone):
+                return found.inode.proj
             project = original if is_free else projects.new_project()
             is_mixed = found.inode.size > 0 or MIXED in xattrs  # a directory has a size if it has entries
             self._volume.set_hidden(ino, projects.top_xattrs(project) | ({MIXED: b""} if is_mixed else {}))

@@ -263,6 +263,10 @@ def test_a_tree_that_is_undeleted_beside_its_renamed_self_is_limited_too(cluster
         assert df(site.root / "outer")[2] != 50
         limit(site, site.root / "spoiled", "--inodes", "50")
     check_nested_trees(site, "spoiled")
+    limit(site, site.root / "outer", "0")
+    (site.root / "outer/file").unlink()
+    site.archive("undelete", "--at", f"catalog:{last}", site.root / "outer/file")
+    assert "outer" not in trees(site), "a directory that was there already gets no new limit"
 
 
 def test_a_merge_keeps_the_project_of_a_file_that_has_left_its_tree(clusters: Callable[[str], Cluster]):
