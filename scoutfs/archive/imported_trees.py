@@ -31,6 +31,7 @@ class ImportedTrees:
         for rule in rules:
             if project := projects.limited_project(rule):
                 self._rules.setdefault(project, []).append(rule)
+        self._own_rules = quotas.own_rules(volume)
         self._closed = projects.limited_projects(volume)
         """Projects whose directories take no inodes of other projects."""
         self.taken = set(self._closed if is_aside else ())
@@ -54,6 +55,10 @@ class ImportedTrees:
         project = quotas.tree_project(found.xattrs)
         if ino == ROOT_INO or original not in self._rules:
             return found.inode.proj
+        # The IDs of version 0.3.0 recur on other volumes, so one with other limits here belongs to something else.
+        may_collide = project != original and original in self._closed and original not in projects.NEW_IDS
+        if may_collide and not self._own_rules.issuperset(self._rules[original]):
+            self.taken.add(original)
         is_other_tree = project != original and project in self._closed
         if not project:
             is_free = original not in self.taken and original not in self._tops

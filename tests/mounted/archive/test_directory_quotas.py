@@ -320,6 +320,18 @@ def test_trees_of_version_0_3_0_are_found_before_the_first_scan(cluster: Cluster
     assert trees(site) == {"tree": 4, "copy": 4}
 
 
+def test_a_tree_of_version_0_3_0_joins_no_other_project_with_its_id(clusters: Callable[[str], Cluster]):
+    old, new = Site(clusters("old")), Site(clusters("new"))
+    (tree := old.root / "tree").mkdir()
+    with ArchivedVolume(str(old.root)) as volume:
+        volume.set_hidden(tree.stat().st_ino, {TREE_XATTR: b"7"})
+        volume.set_attributes(tree.stat().st_ino, project_id=7)
+    for site, size in ((old, "4M"), (new, "9M")):
+        site.cluster.run("scoutfs", "quota", "set", str(site.root), "--project", "7", size)
+    old.cluster.run("scoutfs", "cp", "-r", str(tree), str(new.root))
+    assert trees(new) == {"tree": 4}
+
+
 def test_df_in_a_tree_answers_without_a_leader(cluster: Cluster):
     site = Site(cluster)
     limit(site, tree := site.root / "tree", "4M")
