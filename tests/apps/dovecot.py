@@ -34,7 +34,9 @@ class Dovecot(Application):
         def store(token: str) -> None:
             mail = _mail(token)
             run(*_doveadm(site), "save", input=mail)
-            ask(". NOOP")
+            # NOOP would trust the mtime of new/ in the index.  The other session records that after it has listed the
+            # directory, which hides a delivery in between for up to two seconds, on any filesystem.
+            ask(". CHECK")
             uids = re.findall(r"^\* SEARCH (\d+)$", ask(f'. UID SEARCH UNSEEN SUBJECT "<{token}>"'), re.MULTILINE)
             is_shown = len(uids) == 1 and mail in ask(f". UID FETCH {uids[0]} BODY[]")
             # Errors come first: if its mount has gone, Dovecot logs that, and still answers a search with OK.
