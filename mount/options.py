@@ -270,7 +270,7 @@ class MountOptions:
 
     @property
     def read_only(self) -> bool:
-        """True if the filesystem is mounted read-only.  The node may still write to the metadata device."""
+        """True if the mount starts out read-only.  Only `norecovery` keeps the node from writing to the devices."""
         return bool(self.flags & MountFlag.RDONLY)
 
     def with_slot(self, slot: int) -> MountOptions:

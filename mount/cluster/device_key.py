@@ -41,7 +41,7 @@ def needs_key(volume: Volume, options: MountOptions) -> bool:
     Image files count as a copy of such a volume, and need no key.  Raises ScoutfsError for other devices that do not
     support reservations.
     """
-    if not volume.super.uses_reservations or (options.read_only and not options.is_member):
+    if not volume.super.uses_reservations or options.norecovery:
         return False
     try:
         _units(volume)
@@ -76,7 +76,7 @@ def check_key(volume: Volume, ending_timeout: float) -> None:
         if time.monotonic() - start > timeout:
             where = " and ".join(record.mount_point for record in others) or "another directory"
             text = f"this host already has the volume mounted at {where}, and can register only one reservation key"
-            remedy = "use 'mount --bind', or ro without a quorum slot"
+            remedy = "use 'mount --bind', or 'mount --bind -o ro' for a read-only view"
             raise ScoutfsError(f"{volume.data_path}: {text}: {remedy}", errno.EBUSY)
         time.sleep(_POLL)
 

@@ -22,7 +22,6 @@ from scoutfs.host.workers import offload, run_in_thread
 from scoutfs.log import Log
 from scoutfs.member.handle import MemberHandle
 from scoutfs.member.orders import Order, Verb
-from scoutfs.mount.cluster.device_key import needs_key
 from scoutfs.mount.cluster.duplicate_hosts import check_slot_is_free
 from scoutfs.mount.cluster.slots import check_no_other_member, check_writable, find_slot, move_only_slot
 from scoutfs.mount.control.tree import RunningOptions
@@ -299,11 +298,7 @@ class Membership:
 
     async def _check_host(self, slot: int, config: QuorumConfig) -> SlotAddress:
         """Return the address of a slot.  Raises ScoutfsError unless this node can run the member of that slot."""
-        options = self._options.given.with_slot(slot)
-        check_writable(self._volume, options)
-        if needs_key(self._volume, options) and self._volume.key is None:
-            text = "a member must write to the devices, but this read-only node has no reservation key"
-            raise ScoutfsError(f"{text}: unmount it, and mount it with quorum_slot_nr={slot}", errno.EROFS)
+        check_writable(self._volume)
         address = verify_slots(config, slot)
         bind_socket(slot, address).close()
         await self._check_keys()

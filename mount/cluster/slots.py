@@ -11,7 +11,7 @@ from scoutfs.fencing.registration import LocalFencer
 from scoutfs.format.quorum import QuorumBlock, QuorumConfig, config_to_struct
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.host.addresses import is_local
-from scoutfs.mount.options import NOT_A_MEMBER, MountOptions
+from scoutfs.mount.options import NOT_A_MEMBER
 from scoutfs.quorum.leaders import previous_leaders, with_nodes_ended
 from scoutfs.quorum.roster import running_rids
 from scoutfs.storage.backup import write_super_block
@@ -31,18 +31,9 @@ def find_slot(config: QuorumConfig, say: Callable[[str], None]) -> int:
     return own[0] if own else NOT_A_MEMBER
 
 
-def check_writable(volume: Volume, options: MountOptions) -> None:
-    """Raise ScoutfsError (EROFS) if a device that the node has to write is read-only.
-
-    A member writes its quorum block even if it is mounted read-only.
-    """
-    if not options.read_only:
-        written = [volume.meta, volume.data]
-    elif options.is_member:
-        written = [volume.meta]
-    else:
-        written = []
-    for device in written:
+def check_writable(volume: Volume) -> None:
+    """Raise ScoutfsError (EROFS) if a device is read-only.  Every node of a cluster writes, even with `ro`."""
+    for device in (volume.meta, volume.data):
         if device.is_read_only:
             remedy = f"try 'blockdev --setrw {device.path}', or mount with ro,norecovery to read the volume as it is"
             fence = (

@@ -45,7 +45,7 @@ def remount(target: str, text: str, options: MountOptions, *, fake: bool = False
     given = {item.partition("=")[0] for item in split_options(text)}
     for name in NUMBERS:
         if name in given and name != "quorum_slot_nr":
-            _check_number(directory, name, running, options.numbers[name])
+            _check_number(directory, name, running, options.numbers[name], is_read_only=mounted.is_read_only)
     others_may = "allow_other" in mounted.options.split(",")
     for wanted, present in _non_numeric_options(given, options, running, others_may=others_may):
         if wanted != present:
@@ -86,23 +86,18 @@ def _check_mode(directory: str, running: MountOptions, options: MountOptions) ->
     """Raise OptionError if the mount cannot switch to the requested access mode."""
     if options.norecovery and not running.norecovery:
         raise OptionError("norecovery cannot be changed by a remount: unmount first")
-    if running.norecovery and not options.read_only:
-        raise OptionError(f"{directory} is mounted with norecovery, which requires ro: unmount first")
     if running.read_only and not options.read_only:
-        raise OptionError(
-            f"{directory} was mounted with ro and takes no cluster locks, so it cannot become writable: "
-            "unmount it and mount it without ro, or keep ro in the options of the remount"
-        )
+        raise OptionError(f"{directory} cannot become writable: unmount it, and mount it without ro and norecovery")
 
 
-def _check_number(directory: str, name: str, running: MountOptions, value: int) -> None:
+def _check_number(directory: str, name: str, running: MountOptions, value: int, *, is_read_only: bool) -> None:
     option = NUMBERS[name]
     # Like the kernel module, we omit some options from the option string.  Each of them has a control file instead.
     present = running.numbers[name] if option.shown else int(_read(directory, f"mount_options/{name}"))
     if value == present:
         return
     # the control files of a read-only mount are read-only too
-    may_write = option.writable and not running.read_only
+    may_write = option.writable and not is_read_only
     remedy = f"write to {directory}/.scoutfs/mount_options/{name}, or " if may_write else ""
     raise OptionError(f"{name}={value} cannot be changed by a remount (currently {present}): {remedy}unmount first")
 

@@ -186,9 +186,9 @@ class RunningOptions:
 
     @property
     def text(self) -> str:
-        """Option string with the current values.  It starts with `ro` if the node was mounted read-only."""
+        """Option string with the current values.  It starts with `ro` if no remount can make the mount writable."""
         text = option_string(self.current)
-        return f"ro,{text}" if self.given.read_only else text
+        return f"ro,{text}" if self.given.norecovery else text
 
     def write(self, option: NumberOption, data: bytes) -> None:
         """Set an option from the data written to its file; an invalid value is logged and raises OSError (EINVAL)."""

@@ -48,7 +48,7 @@ class LostLocks:
     """Tracker of a fenced node's file locks, from the fence until their programs have released them.
 
     device: MAJOR:MINOR of the mount
-    locked_files: returns the files that still have locks; see `granted_locks`, `local_locks` and `lockable_files`
+    locked_files: returns the files that still have locks; see `granted_locks` and `lockable_files`
     """
 
     def __init__(self, device: str, locked_files: Callable[[], Awaitable[LockedFiles]]) -> None:
@@ -88,8 +88,6 @@ class LostLocks:
             opened = open_inodes(thread, self._device)
             inos = {*opened.values(), *processes.mapped_inodes(thread, self._device)}
             lockers = frozenset(uid for ino in inos for uid in locked.get(ino, ()))
-            if not lockers and any(processes.shows_lock(thread, fd) for fd, ino in opened.items() if ino in locked):
-                lockers = frozenset(processes.users_of(process.pid))
             if lockers and _may_signal(lockers, process):
                 found[process] = lockers
         return found
@@ -141,12 +139,6 @@ async def granted_locks(granted: Callable[[], Iterable[Lock]]) -> LockedFiles:
     for lock in granted():
         users[lock.ino].add(lock.uid)
     return dict(users)
-
-
-async def local_locks(device: str, open_files: Callable[[], Iterable[int]]) -> LockedFiles:
-    """Return the open regular files that have a local lock in Linux.  Such a lock would not survive a rejoin."""
-    inos = await in_own_thread(partial(processes.locked_inodes, device))
-    return {ino: set() for ino in inos.intersection(open_files())}
 
 
 async def lockable_files(open_files: Callable[[], Iterable[int]]) -> LockedFiles:

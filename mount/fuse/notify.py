@@ -161,10 +161,6 @@ class Notifications:
             if not self._watches[ino]:
                 del self._watches[ino]
 
-    def store(self, ino: int, offset: int, data: bytes) -> None:
-        """Store data in the cached pages of a file, which may extend its cached size.  Blocks on pending requests."""
-        self._send(_CODE_STORE, _STORE.pack(node_of(ino), offset, len(data)) + data)
-
     def grow(self, ino: int, size: int) -> None:
         """Raise the cached size of a file without changing any page.  May then block on the lock of the last page.
 

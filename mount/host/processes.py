@@ -13,8 +13,6 @@ from pathlib import Path
 
 from scoutfs.host.scheduling import read_status
 
-_LOCK = re.compile(rb"\b(?:POSIX|FLOCK|OFDLCK) .* (\w+):(\w+):(\d+) ")
-"""Pattern for a line of /proc/locks.  It captures the major and minor numbers (hexadecimal) and the inode number."""
 _MAPPING = re.compile(rb"^\S+ \S+ \w+ (\w+):(\w+) (\d+) ", re.MULTILINE)
 """Pattern for a line of /proc/PID/maps.  It captures the major and minor numbers (hexadecimal) and the inode number."""
 
@@ -77,17 +75,6 @@ def name_of(pid: int) -> str:
 def users_of(pid: int) -> set[int]:
     """Return the real and saved user IDs of a process, which determine who may signal it (see kill(2))."""
     return set(_numbers(read_status(pid), b"Uid")[::2])
-
-
-def locked_inodes(device: str) -> set[int]:
-    """Return the inode numbers on `device` ("MAJOR:MINOR") for which /proc/locks lists a file lock or a waiter."""
-    found = _LOCK.findall(_read("/proc/locks"))
-    return {int(ino) for major, minor, ino in found if _device(major, minor) == device}
-
-
-def shows_lock(tid: int, fd: int) -> bool:
-    """Return True if /proc shows that a thread holds a file lock through the descriptor `fd`."""
-    return _LOCK.search(_read(f"/proc/{tid}/fdinfo/{fd}")) is not None
 
 
 def _device(major: bytes, minor: bytes) -> str:

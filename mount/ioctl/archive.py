@@ -179,7 +179,7 @@ async def data_wait_err(call: Call, ino: int, data_version: int, offset: int, co
         raise WrongType(f"inode {ino} is not a regular file")
     first = offset // BLOCK_SIZE
     last = (offset + count - 1) // BLOCK_SIZE
-    return await call.writable().staging.fail(ino, first, last, Waits(ops), -err)
+    return await call.runner().staging.fail(ino, first, last, Waits(ops), -err)
 
 
 async def listen(call: Call, serial: int, rows: int, room: int) -> int:
@@ -197,7 +197,7 @@ async def fail_waiters(call: Call, ino: int, ops: int, error: int) -> int:
     check_flags(ops, sum(Waits))
     if ops & Waits.REMOTE:
         call.mount.relay.fail_remote(ino, error)
-    return await call.writable().staging.fail(ino, 0, NUMBER_MAX, Waits(ops), error)
+    return await call.runner().staging.fail(ino, 0, NUMBER_MAX, Waits(ops), error)
 
 
 @asynccontextmanager
@@ -244,7 +244,7 @@ async def _check_file(call: Call, want: int = 0) -> None:
     Raises the errors of `Call.inode`, and NotPermitted without CAP_SYS_ADMIN if the file is under retention or the
     volume has an archive.  Ordinary users could otherwise release data that has no copy, or stage different data.
     """
-    if not call.thread.has(Capability.SYS_ADMIN) and await call.writable().staging.has_archiver():
+    if not call.thread.has(Capability.SYS_ADMIN) and await call.runner().staging.has_archiver():
         call.thread.need(Capability.SYS_ADMIN, " on a volume with an archive: use scoutfs archive release FILE")
     if (await call.inode(call.ino, want)).retention:
         call.thread.need(Capability.SYS_ADMIN, " for a retained file")

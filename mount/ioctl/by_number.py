@@ -102,7 +102,7 @@ async def read(call: Call, data: int, offset: int, length: int) -> int:
     """
     if length > abi.READ_MAX or offset + length > SIZE_MAX:
         raise Refused(f"{length} bytes at {offset} are too many for one read")
-    found = await _online_data(call.writable(), call.ino, offset, length)
+    found = await _online_data(call.runner(), call.ino, offset, length)
     await call.write(data, found)
     return len(found)
 

@@ -47,9 +47,10 @@ class Cluster(ExtendedServer, Protocol):
 class IoctlNodeParts(NamedTuple):
     """The components of a node that ioctl handlers use.
 
-    runner: runs operations that modify the volume; None on a read-only mount
+    runner: runs operations that modify the volume; None with `norecovery`
     reader: reads the committed trees
     is_synced: the kernel forwards sync(2) to this node
+    is_read_only: returns True if the filesystem is currently mounted with `ro`
     """
 
     runner: OperationRunner | None
@@ -57,6 +58,7 @@ class IoctlNodeParts(NamedTuple):
     reader: VolumeReader
     rid: int
     is_synced: bool
+    is_read_only: Callable[[], bool]
     options: MountOptions
     relay: RecallRelay
 
@@ -96,16 +98,26 @@ class Call:
         run = runner.upkeep if self.is_by_number else runner.run
         return await run(operation, self.ino, *arguments)
 
-    def writable(self) -> OperationRunner:
-        """Return the runner for modifying operations.  Raises ScoutfsError (EROFS) on a read-only mount."""
+    def runner(self) -> OperationRunner:
+        """Return the runner for work that changes no file.  Raises ScoutfsError (EROFS) with `norecovery`."""
         if self.mount.runner is None:
-            raise ScoutfsError("the volume is mounted read-only", errno.EROFS)
+            raise ScoutfsError("the volume is mounted read-only, with norecovery", errno.EROFS)
         return self.mount.runner
+
+    def writable(self) -> OperationRunner:
+        """Return the runner for modifying operations.  Raises ScoutfsError (EROFS) on a read-only mount.
+
+        Linux passes on every ioctl, because it does not know which of them modify the volume.
+        """
+        runner = self.runner()
+        if self.mount.is_read_only():
+            raise ScoutfsError("the volume is mounted read-only: remount it with rw, or use another host", errno.EROFS)
+        return runner
 
     @contextmanager
     def in_use(self, ino: int) -> Iterator[CachedInode]:
-        """Pin an inode so that no node deletes it, and yield its cached state.  Raises EROFS on a read-only mount."""
-        cache = self.writable().cache
+        """Pin an inode so that no node deletes it, and yield its cached state.  Raises EROFS with `norecovery`."""
+        cache = self.runner().cache
         try:
             yield cache.remember(ino)
         finally:
@@ -147,7 +159,7 @@ class Call:
         if inode.is_regular and self.mount.runner is not None:
             return await self.mount.runner.client.with_durable_version(inode)
         if is_open(inode):
-            # A read-only mount cannot close an open version, so report a random one that will never match.
+            # A `norecovery` mount cannot close an open version, so report a random one that will never match.
             return InodeItem(inode.frozen()._replace(data_version=1 << 62 | secrets.randbits(62)))
         return inode
 
@@ -156,7 +168,7 @@ class Call:
         return self.ask_under(read_lock(ino), question, *arguments)
 
     def ask_under(self, lock: LockRequest, question: Callable[..., Any], *arguments: Any) -> Awaitable[Any]:
-        """Return `question(items, *arguments)` under a cluster lock.  A read-only mount reads the committed items."""
+        """Return `question(items, *arguments)` under a cluster lock.  `norecovery` reads the committed items."""
         if self.mount.runner is not None:
             return self.mount.runner.client.ask(lock, question, *arguments)
         return self.ask_committed(question, *arguments)

@@ -77,8 +77,8 @@ class RecallRelay:
             self._remote = [entry for entry in self._remote if entry.ino != ino]
             self._failed.append(WantedBlock(ino, error=number))
 
-    async def run(self, staging: StagingWaits | None) -> None:
-        """Exchange waiters with other nodes until cancelled; `staging` is None on a read-only mount."""
+    async def run(self, staging: StagingWaits) -> None:
+        """Exchange waiters with other nodes until cancelled."""
         posted: dict[int, WantedBlock] = {}
         while True:
             wanted: dict[int, WantedBlock] = {}
@@ -90,10 +90,8 @@ class RecallRelay:
                 for entry in await self._exchange(Command.POST_RECALLS, wanted.values()):
                     served_at = trio.current_time()
                     self.waiters.relayed_at = served_at
-                    if entry.error and staging:
+                    if entry.error:
                         await staging.fail(entry.ino, 0, NUMBER_MAX, Waits.OFFLINE, entry.error)
-                    elif entry.error:
-                        self.waiters.fail(entry.ino, 0, NUMBER_MAX, Waits.OFFLINE, entry.error)
             posted = wanted
             if posted and trio.current_time() - served_at > ABSENT_AFTER:
                 served_at = float("inf")  # warn only once for these waiters

@@ -122,7 +122,7 @@ async def _answer(
     argument: bytes,
     request: Request,
 ) -> tuple[int, bytes]:
-    # Directories, and files on a read-only mount, have no flags and are open for reading only.
+    # Directories, and files on a `norecovery` mount, have no flags and are open for reading only.
     flags = getattr(file, "flags", os.O_RDONLY)
     async with callers.calling(request) as thread:
         if number == abi.ENVELOPE:

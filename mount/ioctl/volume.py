@@ -69,7 +69,7 @@ async def grow(call: Call) -> int:
 async def sync(call: Call) -> int:
     """Commit this node's changes.  Like syncfs(2), fail if earlier changes were lost when the node was fenced."""
     await commit(call)
-    await call.writable().report_loss(VOLUME, call.thread.tid)
+    await call.runner().report_loss(VOLUME, call.thread.tid)
     return 0
 
 
@@ -78,7 +78,7 @@ async def commit(call: Call) -> int:
 
     An old transaction that stays open, even an empty one, holds back the index listings of all nodes.
     """
-    client = call.writable().client
+    client = call.runner().client
     await client.finish_deletions()
     await client.commit()
     return 0

@@ -1,1 +1,1 @@
-"""Read-only access to a volume, for the mount options `ro` and `norecovery`."""
+"""File access for the mount option `norecovery`, which joins no cluster and writes nothing."""

@@ -1,4 +1,4 @@
-"""Rejection of all modifying requests on a read-only mount."""
+"""Rejection of all modifying requests on a `norecovery` mount."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class RefusingChanges:
         self._refuse()
 
     async def finish_deletions(self) -> None:
-        """Do nothing, since a read-only node deletes no files."""
+        """Do nothing, since this mount deletes no files."""
 
     async def sync(self, ino: int | None = None, data_only: bool = False) -> None:
         """Do nothing, since there are no changes to commit."""

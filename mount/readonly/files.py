@@ -1,21 +1,18 @@
-"""Handlers of FUSE requests on a read-only node."""
+"""Handlers of FUSE requests on a `norecovery` mount."""
 
 from __future__ import annotations
 
 import errno
 import os
 from bisect import bisect_left
-from collections.abc import Awaitable, Callable, Iterable
-from contextlib import closing, suppress
-from functools import partial
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from itertools import islice
 from stat import S_IFDIR
 
-from scoutfs.client.connection.renewals import NodeEnded
-from scoutfs.errors import ScoutfsError
 from scoutfs.files.errors import DamagedItem, NoAttribute, NotFound
 from scoutfs.files.filesystem import Filesystem
-from scoutfs.files.inode import BLOCK_SIZE, Inode
+from scoutfs.files.inode import Inode
 from scoutfs.files.namespace.directory import POSITION_END, DirectoryEntry, list_directory, unlisted
 from scoutfs.format.acl import ACCESS_NAME, DEFAULT_NAME
 from scoutfs.format.dirent import FIRST_POS, LAST_POS
@@ -31,11 +28,8 @@ from scoutfs.mount.fuse.protocol import DirectoryReply, Entry, OpenReply, Reques
 from scoutfs.mount.fuse.root import RootDirectory, root_directory
 from scoutfs.mount.kernel_cache.directory_names import DirectoryNames
 from scoutfs.mount.readonly.erofs import RefusingChanges
-from scoutfs.mount.readonly.file_size import KernelFileSize
 from scoutfs.mount.readonly.open_file import OpenFile
-from scoutfs.mount.readonly.stale_pages import StalePages
 from scoutfs.mount.readonly.volume_reader import VolumeReader
-from scoutfs.mount.readwrite.staging_waiters import DataWaiters
 from scoutfs.storage.device import DeviceError
 
 FIRST_LISTED, MOST_LISTED = 32, 512
@@ -46,7 +40,7 @@ _ACL_NAMES = (ACCESS_NAME, DEFAULT_NAME)
 
 
 class ReadOnlyFiles(RefusingChanges):
-    """Handlers of all file requests on a read-only node.  They raise ScoutfsError or OSError.
+    """Handlers of all file requests on a `norecovery` mount.  They raise ScoutfsError or OSError.
 
     root: the root directory as it was when the volume was mounted
     report: callback for corruption that a request skips instead of failing
@@ -65,14 +59,13 @@ class ReadOnlyFiles(RefusingChanges):
     ) -> None:
         super().__init__(log)
         self._reader = reader
-        self._log = log
         self._report = report
         self._acl = acl
         self.directory_names = DirectoryNames()
         self.root = RootGuard(
             root,
             lambda: reader.ask(root_directory, reader.files),
-            lambda: reader.is_responsive,
+            lambda: True,  # there is no server to wait for
             report,
             acl=acl,
             may_lead_to_mounts=lambda name: self.directory_names.find(ROOT_INO, name) is not None,
@@ -80,9 +73,6 @@ class ReadOnlyFiles(RefusingChanges):
         self._notifications = notifications
         self.buffers = ReplyBuffers()
         self._prefetcher = Prefetcher(self.buffers, reader.read)
-        self.waiters = DataWaiters()
-        self._sizes: dict[int, KernelFileSize] = {}
-        self.stale_pages = StalePages(reader, self._sizes, self.waiters)
 
     @property
     def keeps_listings(self) -> bool:
@@ -90,7 +80,7 @@ class ReadOnlyFiles(RefusingChanges):
         return False
 
     async def lookup_probed(self, request: Request) -> Entry | None:
-        """Return None, since a read-only node does not probe file sizes."""
+        """Return None, since only a node of a cluster probes file sizes."""
         return None
 
     async def lookup(self, parent: int, name: bytes, request: Request) -> Entry:
@@ -98,7 +88,7 @@ class ReadOnlyFiles(RefusingChanges):
             inode = await self._reader.ask(self._reader.files.lookup, parent, name)
         except NotFound:
             return Entry(self._entry_timeout(parent))
-        except (NodeEnded, DeviceError):
+        except DeviceError:
             # Failing the lookup of a cached directory would detach the mounts below it.
             ino = self.directory_names.find(parent, name)
             if ino is None:
@@ -108,7 +98,7 @@ class ReadOnlyFiles(RefusingChanges):
         # The kernel looks up "." to open a file handle, which must fail for an unlinked inode.
         if not inode.nlink and name == b".":
             return Entry(0)
-        entry = await self._entry(inode)
+        entry = self._entry(inode)
         entry.entry_timeout = self._entry_timeout(parent)
         self._introduced(parent, name, inode)
         return entry
@@ -123,8 +113,6 @@ class ReadOnlyFiles(RefusingChanges):
 
     def forget(self, ino: int, count: int) -> None:
         """Drop the state of an inode that the kernel has evicted together with its pages."""
-        self.stale_pages.forget(ino)
-        self._sizes.pop(ino, None)
         self.directory_names.remove(ino)
 
     async def getattr(self, ino: int, request: Request) -> Entry:
@@ -137,7 +125,7 @@ class ReadOnlyFiles(RefusingChanges):
             with suppress(NotFound):
                 await self._reader.ask(self._reader.files.lookup, *unverified)
             raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
-        return await self._entry(await self._inode(ino))
+        return self._entry(await self._inode(ino))
 
     async def readlink(self, ino: int, request: Request) -> bytes:
         return await self._reader.ask(self._reader.files.readlink, ino)
@@ -163,12 +151,8 @@ class ReadOnlyFiles(RefusingChanges):
         inode = await self._inode(ino)
         if not inode.is_regular:
             raise OSError(errno.EISDIR if inode.is_directory else errno.ENXIO, "not a regular file")
-        kernel_size = self._sizes.get(ino)
-        if kernel_size is not None:
-            await kernel_size.drop_padding(inode.size)
-        closed = partial(self.stale_pages.closed, ino)
-        file = OpenFile(self._reader, self.buffers, self._prefetcher, ino, kernel_size, self.waiters, closed)
-        return file, OpenReply(keep_cache=self.stale_pages.opened(inode))
+        file = OpenFile(self._reader, self.buffers, self._prefetcher, ino)
+        return file, OpenReply(keep_cache=self._reader.unchanging)
 
     async def find_data(self, ino: int, offset: int, request: Request) -> int | None:
         return await self._reader.ask(self._reader.files.find_data, ino, offset)
@@ -177,12 +161,10 @@ class ReadOnlyFiles(RefusingChanges):
         return await self._reader.ask(self._reader.files.find_hole, ino, offset)
 
     async def opendir(self, ino: int, request: Request) -> ReadOnlyDirectory:
-        # `df` opens the root directory, and must not have to wait for a server.
+        # `df` opens the root directory, and must work even if that is unreadable.
         if ino != ROOT_INO and not (await self._inode(ino)).is_directory:
             raise OSError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))
-        return ReadOnlyDirectory(
-            self._reader, ino, self._report, self._before_attributes, self._entry_timeout, self._introduced
-        )
+        return ReadOnlyDirectory(self._reader, ino, self._report, self._entry_timeout, self._introduced)
 
     async def _inode(self, ino: int) -> Inode:
         try:
@@ -191,27 +173,12 @@ class ReadOnlyFiles(RefusingChanges):
             # The kernel has a stale dentry.  ESTALE makes it look the path up again.
             raise OSError(errno.ESTALE, os.strerror(errno.ESTALE)) from error
 
-    async def _entry(self, inode: Inode) -> Entry:
+    def _entry(self, inode: Inode) -> Entry:
         if inode.ino >= tree.FIRST_INO:
             raise DamagedItem(
                 f"inode number {inode.ino} is out of range: such numbers belong to the control files of the mount"
             )
-        await self._before_attributes(inode)
         return attributes_of(inode, self._reader.timeout)
-
-    async def _before_attributes(self, inode: Inode) -> None:
-        if inode.ino in self._sizes:
-            await self._sizes[inode.ino].before_attributes(inode.size)
-        elif inode.is_regular and not self._reader.unchanging:
-            self._sizes[inode.ino] = KernelFileSize(inode.ino, inode.size, self._last_byte, self._notifications)
-
-    async def _last_byte(self, ino: int, size: int) -> bytes | None:
-        file = OpenFile(self._reader, self.buffers, self._prefetcher, ino, None, self.waiters)
-        with closing(file), suppress(ScoutfsError, OSError):
-            # A read of two blocks counts as readahead, which does not wait for offline data.
-            rest = bytes(await file.read(size - 1, 2 * BLOCK_SIZE, pages=True))
-            return rest if len(rest) == 1 else None
-        return None
 
 
 class _Chunk:
@@ -238,14 +205,12 @@ class ReadOnlyDirectory:
         reader: VolumeReader,
         ino: int,
         report: Report,
-        before_attributes: Callable[[Inode], Awaitable[None]],
         entry_timeout: Callable[[int], float],
         introduced: Callable[[int, bytes, Inode], None],
     ) -> None:
         self._reader = reader
         self.ino = ino
         self._report = report
-        self._before_attributes = before_attributes
         self._entry_timeout = entry_timeout
         self._introduced = introduced
         self._chunk = _Chunk(0, [], 0)
@@ -265,8 +230,6 @@ class ReadOnlyDirectory:
                 count = MOST_LISTED if start else FIRST_LISTED
                 self._chunk = await self._reader.ask(self._read, start, count, fetches=0)
             for entry, inode in self._chunk.from_position(start):
-                if inode is not None:
-                    await self._before_attributes(inode)
                 next_pos = min(entry.next_pos, POSITION_END)
                 if not reply.add(entry.name, _attributes(entry, inode, self._entry_timeout(self.ino)), next_pos):
                     return

@@ -46,9 +46,6 @@ class OfflineClient:
     async def wait_usable(self) -> None:
         """Return immediately, since the volume is already open."""
 
-    async def farewell(self, report_delay: Callable[[str], None], /) -> None:
-        """Return immediately, since no server knows about this node."""
-
     async def confirm_end(self) -> None:
         """Return immediately, since the volume has no record of this node."""
 

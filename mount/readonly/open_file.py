@@ -1,29 +1,20 @@
-"""Open regular files on a read-only node."""
+"""Open regular files on a `norecovery` mount."""
 
 from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Callable
-from contextlib import suppress
 from typing import NamedTuple
 
-import trio
-
 from scoutfs.files.data.extent_map import ExtentMap, KnownExtents, Piece, read_map
-from scoutfs.files.errors import NotFound, OfflineError
+from scoutfs.files.errors import NotFound
 from scoutfs.files.inode import BLOCK_SIZE, read_inode
 from scoutfs.files.items import Items
 from scoutfs.format.checksum import Buffer
 from scoutfs.mount.fuse.buffers import ZEROS, ReplyBuffers
 from scoutfs.mount.fuse.prefetch import FileView, Prefetcher
 from scoutfs.mount.fuse.protocol import Request
-from scoutfs.mount.readonly.file_size import KernelFileSize
-from scoutfs.mount.readonly.volume_reader import LOOK_INTERVAL, VolumeReader
-from scoutfs.mount.readwrite.staging_waiters import DataWaiters, KernelLocks, Waits
-
-FIRST_PAUSE = 0.02
-"""Seconds that a reader of offline data first waits before it checks again.  The pause then grows."""
+from scoutfs.mount.readonly.volume_reader import VolumeReader
 
 
 class _Version(NamedTuple):
@@ -35,79 +26,32 @@ class _Version(NamedTuple):
 
 
 class OpenFile:
-    """Handle of an open regular file, which caches its size and the extents read so far.
+    """Handle of an open regular file, which caches its size and the extents read so far."""
 
-    kernel_size: tracker of the kernel's size, or None if no node is expected to change the file
-    on_close: called when the handle is closed
-    """
-
-    def __init__(
-        self,
-        reader: VolumeReader,
-        buffers: ReplyBuffers,
-        prefetcher: Prefetcher,
-        ino: int,
-        kernel_size: KernelFileSize | None,
-        waiters: DataWaiters,
-        on_close: Callable[[], None] = lambda: None,
-    ) -> None:
+    def __init__(self, reader: VolumeReader, buffers: ReplyBuffers, prefetcher: Prefetcher, ino: int) -> None:
         self._reader = reader
         self._buffers = buffers
         self._prefetcher = prefetcher
         self.ino = ino
-        self._kernel_size = kernel_size
-        self._waiters = waiters
-        self._on_close = on_close
         self._version = _Version(-1, 0, KnownExtents())
 
     async def read(self, offset: int, size: int, *, pages: bool = False, pid: int = 0, uid: int = 0) -> Buffer:
         """Return `size` bytes at `offset`, or fewer at EOF.  Holes read as zeros.
 
-        pages: the data is for the page cache
-
-        The result is valid only until the next read of any file.  As with the kernel module, a read of offline data
-        blocks until another node has staged it (spec 06 §5.8).
-
-        Raises OfflineError for readahead of offline data, or if no node can stage it.  Raises OSError (EAGAIN) as
-        `KernelFileSize.before_pages` does.
+        The result is valid only until the next read of any file.  Raises OfflineError for offline data, because
+        nothing can stage it without a cluster.
         """
-        reader = self._reader
-        kernel_size = self._kernel_size if pages else None
-        in_flight = kernel_size.in_flight if kernel_size else 0
         first, skipped = divmod(offset, BLOCK_SIZE)
-        while True:
-            generation = await reader.fresh()
-            try:
-                version, known, pieces, length = await self._locate(generation, offset, size)
-                buffer = None
-                if known is not None and (length > len(ZEROS) or any(piece.blkno for piece in pieces)):
-                    view = FileView(version.generation, known, version.size)
-                    buffer = await self._prefetcher.take(self, view, first, pieces)
-                    if not buffer:
-                        buffer = await self._read_pieces(pieces)
-                    if not reader.unchanging:
-                        # No lock protects the blocks, so another node may have freed and reused them during the read.
-                        # But reuse requires a commit first, so the data is good if the latest roots still map them.
-                        version, _, latest_pieces, latest_length = await self._locate(
-                            await reader.latest(), offset, size
-                        )
-                        if (latest_pieces, latest_length) != (pieces, length):
-                            continue
-            except OfflineError as error:
-                # Readahead need not wait.  If it fails, the kernel requests the pages that a program needs one by one.
-                if reader.unchanging or (pages and size > BLOCK_SIZE):
-                    raise
-                await self._wait_for_staging(error, KernelLocks(pid, reader=uid))
-                continue
-            if kernel_size is not None:
-                if length < size and version.generation != reader.generation:
-                    # The kernel may already have a newer size, which this short READ would undo.
-                    continue
-                kernel_size.before_pages(version.size, offset, size, in_flight)
-            if buffer is None:
-                return ZEROS[:length]
-            self._buffers.hand_out(buffer)
-            return buffer[skipped : skipped + length]
+        version, known, pieces, length = await self._locate(await self._reader.fresh(), offset, size)
+        is_hole = not any(piece.blkno for piece in pieces)
+        if known is None or (is_hole and length <= len(ZEROS)):
+            return ZEROS[:length]
+        view = FileView(version.generation, known, version.size)
+        buffer = await self._prefetcher.take(self, view, first, pieces)
+        if not buffer:
+            buffer = await self._read_pieces(pieces)
+        self._buffers.hand_out(buffer)
+        return buffer[skipped : skipped + length]
 
     async def write(self, offset: int, data: Buffer, request: Request) -> int:
         """Raise OSError (EBADF), since the file is open only for reading."""
@@ -116,22 +60,6 @@ class OpenFile:
     def close(self) -> None:
         """Close the handle, and drop its prefetched data."""
         self._prefetcher.forget(self)
-        self._on_close()
-
-    async def _wait_for_staging(self, error: OfflineError, locks: KernelLocks) -> None:
-        """Poll until the block in `error` is no longer offline.  Raises OSError if an archiver reports a failure."""
-        waiter = self._waiters.add(error, Waits.READ, locks)
-        pause = FIRST_PAUSE
-        try:
-            while True:
-                await trio.sleep(pause)
-                pause = min(1.2 * pause, LOOK_INTERVAL)
-                with suppress(OfflineError):
-                    await self._locate(await self._reader.latest(), error.offset, 1)
-                    return
-                waiter.check()
-        finally:
-            self._waiters.remove(waiter)
 
     async def _locate(
         self, generation: int, offset: int, size: int

@@ -1,9 +1,8 @@
-"""Asynchronous, lock-free queries of a volume's files, for read-only nodes.
+"""Asynchronous, lock-free queries of a volume's files, for ioctls and for `norecovery` mounts.
 
 A query that the block cache can answer runs immediately in the event loop.  The others wait for their blocks
 concurrently (see `scoutfs.metadata.fetches`), or else run in a worker thread, one at a time.  The tree roots come from
-the server, or from the superblock if there is no cluster.  They are polled at most twice a second for queries, and
-again after each read of file data.
+the server, or from the superblock if there is no cluster.  They are polled at most twice a second.
 """
 
 from __future__ import annotations
@@ -24,14 +23,8 @@ from scoutfs.metadata.snapshot import Roots
 from scoutfs.storage.transfers import Transfer, Transfers
 from scoutfs.storage.volume import Volume
 
-MAX_LAG = 1.0
-"""Seconds by which a program's view may lag behind the commits (docs/guarantees.md)."""
-
-LOOK_INTERVAL = MAX_LAG / 2
-"""Maximum age of the roots, in seconds.  It is also the timeout of replies while the volume may change.
-
-The two add up: the kernel caches a reply for its whole timeout, even if the roots were about to expire.
-"""
+LOOK_INTERVAL = 0.5
+"""Maximum age of the roots, in seconds.  It is also the timeout of replies once the volume has changed."""
 
 UNCHANGING_TIMEOUT = 3600.0
 """Timeout of replies, in seconds, if no node is expected to write to the volume."""
@@ -43,13 +36,10 @@ class RootsSource(Protocol):
     """Source of the tree roots.
 
     unchanging: no node is expected to write to the volume; a warning is logged if one does
-    connected: `roots` can be expected to return soon
     """
 
     @property
     def unchanging(self) -> bool: ...
-    @property
-    def connected(self) -> bool: ...
     async def roots(self) -> Roots: ...
 
 
@@ -96,11 +86,6 @@ class VolumeReader:
     def timeout(self) -> float:
         """Timeout in seconds for replies to the kernel."""
         return UNCHANGING_TIMEOUT if self._unchanging else LOOK_INTERVAL
-
-    @property
-    def is_responsive(self) -> bool:
-        """False if a query would have to wait for the server to come back."""
-        return self._source.connected or trio.current_time() < self._poll_at
 
     async def ask(self, question: Callable[..., _Result], *arguments: Any, fetches: int = FETCHES_MAX) -> _Result:
         """Call `question`, a query of `self.files`, with the given arguments, and return its result.
@@ -193,9 +178,8 @@ class VolumeReader:
     def _note_change(self) -> None:
         if self._unchanging:
             self._unchanging = False
-            text = "another node is writing to the volume: reads may mix old and new data"
-            cached = f"names and attributes in the kernel's cache may be stale for up to {UNCHANGING_TIMEOUT:.0f} s"
-            self._log(logging.WARNING, f"{text}, and {cached}")
+            text = "another node is writing to the volume, so reads may return stale data, or data of other files"
+            self._log(logging.WARNING, f"{text}: mount without norecovery")
 
     def _use_latest_roots(self) -> None:
         """Make the next query use the latest roots.  Call this only while no query is running."""

@@ -1,4 +1,4 @@
-"""Interface between a node and its file access layer, which is either read-write or read-only."""
+"""Interface between a node and its file access layer: that of a cluster, or that of `norecovery`."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class VolumeAccess(Protocol):
 
     @property
     def runner(self) -> OperationRunner | None:
-        """Runner for the modifying operations of ioctls; None on a read-only node."""
+        """Runner for the modifying operations of ioctls; None with `norecovery`."""
 
     @property
     def cache(self) -> KernelCaches:

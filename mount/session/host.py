@@ -22,6 +22,7 @@ from scoutfs.host.mount_table import mounted_at
 from scoutfs.log import Log
 from scoutfs.member.supervisor import MemberMain, Supervisor, WantedSlot, fork_supervisor
 from scoutfs.mount.host import fuseblk, loop_devices, programs, syscalls
+from scoutfs.mount.host.access_mode import AccessMode
 from scoutfs.mount.host.daemonize import signals_to_handle
 from scoutfs.mount.host.malloc import reuse_freed_memory
 from scoutfs.mount.host.privileges import protect_from_resource_shortage
@@ -58,7 +59,7 @@ class Host:
     def dedicated_process(self, *, writes: bool) -> Iterator[None]:
         """Tune this process for serving requests, and start its guardian.  Raises ScoutfsError.
 
-        writes: the mount is read-write
+        writes: the mount is read-write, or a remount can make it so
         """
         if writes:
             reuse_freed_memory()
@@ -137,8 +138,10 @@ def _attach(prepared: Prepared, log: Log) -> KernelConnection:
     except ScoutfsError as error:
         fuse = syscalls.attach(source, directory, options, root_mode=root_mode)
         is_fuseblk = False
-        if not options.read_only:
+        if not options.norecovery:
             text = f"sync(1) does not reach this mount, which commits changes every {COMMIT_INTERVAL:.0f} s instead"
             log(logging.INFO, f"{text}: {error}")
     mounted = mounted_at(directory)
-    return KernelConnection(directory, fuse, "" if mounted is None else mounted.device, is_fuseblk)
+    device = "" if mounted is None else mounted.device
+    mode = AccessMode(device, is_read_only=options.read_only)
+    return KernelConnection(directory, fuse, device, is_fuseblk, mode.is_read_only)

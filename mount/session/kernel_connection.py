@@ -31,13 +31,22 @@ class KernelConnection:
     fuse: descriptor of /dev/fuse
     device: MAJOR:MINOR of the mount in the mount table
     is_fuseblk: Linux passes on sync(2) and the end of umount(2), see `scoutfs.mount.host.fuseblk`
+    is_read_only: returns True while the filesystem is mounted with `ro`
     """
 
-    def __init__(self, directory: str, fuse: int, device: str, is_fuseblk: bool = False) -> None:
+    def __init__(
+        self,
+        directory: str,
+        fuse: int,
+        device: str,
+        is_fuseblk: bool = False,
+        is_read_only: Callable[[], bool] = lambda: False,
+    ) -> None:
         self.directory = directory
         self.fuse = fuse
         self.device = device
         self.is_fuseblk = is_fuseblk
+        self.is_read_only = is_read_only
         self.notifications = Notifications(
             fuse, self.drop_unused, self.probe_size, self.revalidate, self.walk, self.start_write_back
         )

@@ -122,9 +122,10 @@ class Node:
     async def _run_leased_tasks(self, renewals: Renewals) -> None:
         notifications = BlockingNotifications(self.mount.kernel.notifications)
         runner = self.access.runner
+        assert runner is not None, "only a node of a cluster has a lease"
         async with trio.open_nursery() as nursery:
             nursery.start_soon(invalidate_without_lease, renewals, self.operations, notifications, self.access.cache)
-            nursery.start_soon(self.relay.run, None if runner is None else runner.staging)
+            nursery.start_soon(self.relay.run, runner.staging)
 
     async def _serve_kernel(self) -> None:
         """Answer FUSE requests until the directory is unmounted, or until the successor takes over."""

@@ -181,7 +181,6 @@ class ClusterParticipation:
             dial=self._shared_keys.dial,
             proofs=proofs,
         )
-        self.client.writes = not first_options.read_only
         self.client.is_confirmed_dead = self._is_confirmed_dead
         self._membership = Membership(
             volume, self.client, handle, options, self._shared_keys.check, self._change_keys, log, role

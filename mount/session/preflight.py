@@ -122,8 +122,8 @@ def prepare_volume(
     try:
         if request.options.finds_slot and not request.options.norecovery:
             request = replace(request, options=request.options.with_slot(find_slot(volume.super.quorum_config, say)))
-        check_writable(volume, request.options)
         if not request.options.norecovery:
+            check_writable(volume)
             check_not_a_copy(volume)
             check_direct(volume)
         check_slot(volume, request.options, say)
@@ -151,14 +151,14 @@ def prepare_volume(
 
 
 def check_platform(options: MountOptions, page_size: int, machine: str, say: Callable[[str], None]) -> None:
-    """Raise ScoutfsError (EOPNOTSUPP) for a writable mount with an untested page size; warn of an unknown architecture.
+    """Raise ScoutfsError (EOPNOTSUPP) for a cluster node with an untested page size; warn of an unknown architecture.
 
     page_size: in bytes
     machine: the architecture, as `uname -m` prints it
     """
-    if page_size != TESTED_PAGE_SIZE and not options.read_only:
-        text = f"this kernel has pages of {page_size // 1024} KiB, and writing has been tested only with 4 KiB"
-        raise ScoutfsError(f"{text}: boot a kernel with 4 KiB pages, or mount with ro", errno.EOPNOTSUPP)
+    if page_size != TESTED_PAGE_SIZE and not options.norecovery:
+        text = f"this kernel has pages of {page_size // 1024} KiB, and clusters have been tested only with 4 KiB"
+        raise ScoutfsError(f"{text}: boot a kernel with 4 KiB pages, or mount with ro,norecovery", errno.EOPNOTSUPP)
     if not knows_system_calls(machine):
         say(
             f"warning: the system calls of {machine} are unknown, so programs that share a file across hosts or wait"

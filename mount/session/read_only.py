@@ -1,31 +1,27 @@
-"""File access of a read-only node.  It takes no cluster locks, and reads the committed trees."""
+"""File access of a `norecovery` mount.  It takes no cluster locks, and reads the committed trees."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import trio
 
 from scoutfs.host.memory import usable_memory
 from scoutfs.metadata.block_cache import BlockCache, cache_limit
-from scoutfs.mount.file_locks.lost import LockedFiles, local_locks
+from scoutfs.mount.file_locks.lost import LockedFiles
 from scoutfs.mount.fuse.free_space import NoChanges
 from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.ioctl.caller import Callers
+from scoutfs.mount.kernel_cache.directory_names import DirectoryNames
 from scoutfs.mount.kernel_cache.inodes import CachedInodes
 from scoutfs.mount.readonly.files import ReadOnlyFiles
 from scoutfs.mount.readwrite.lost_changes import LostChanges
+from scoutfs.mount.readwrite.staging_waiters import DataWaiters
 
 
-class ExpiringCaches:
-    """Kernel caches of a read-only node.  Attributes and dentries time out within a second, so none is tracked.
-
-    Only the names of directories have to outlast a fence.
-    """
-
-    def __init__(self, files: ReadOnlyFiles) -> None:
-        self._files = files
+class UntrackedCaches:
+    """Kernel caches of a `norecovery` mount.  It has no lease to lose and is never fenced, so none is tracked."""
 
     def remember(self, ino: int) -> None:
         pass
@@ -46,47 +42,31 @@ class ExpiringCaches:
         pass
 
     def left_behind(self) -> CachedInodes:
-        return CachedInodes({}, {}, self._files.directory_names)
+        return CachedInodes({}, {}, DirectoryNames())
 
     def inherit(self, inodes: CachedInodes) -> None:
-        self._files.directory_names = inodes.directory_names
+        pass
 
 
 class ReadOnlyAccess:
     """Read-only implementation of `VolumeAccess`, which documents the members.
 
     blocks: the cache of the metadata blocks that `files` reads
-    device: MAJOR:MINOR of the mount
-    waiting_text: returns the reason why the cluster is not usable
-    farewell: signs the node off at the server
     """
 
     runner = None
     keeps_pages = False
     mapped = False
     failing = ""
+    waiting_for = ""
 
-    def __init__(
-        self,
-        files: ReadOnlyFiles,
-        blocks: BlockCache,
-        device: str,
-        waiting_text: Callable[[], str],
-        farewell: Callable[[Callable[[str], None]], Awaitable[None]],
-    ) -> None:
+    def __init__(self, files: ReadOnlyFiles, blocks: BlockCache) -> None:
         self.files = files
-        self.waiters = files.waiters
+        self.waiters = DataWaiters()
         self.buffers = files.buffers
-        self.cache = ExpiringCaches(files)
+        self.cache = UntrackedCaches()
         self.space = NoChanges()
         self._blocks = blocks
-        self._device = device
-        self._waiting_text = waiting_text
-        self._farewell = farewell
-
-    @property
-    def waiting_for(self) -> str:
-        return self._waiting_text()
 
     def lock_handlers(self, callers: Callers, unanswered: Callable[[], list[Request]]) -> None:
         return None
@@ -106,7 +86,6 @@ class ReadOnlyAccess:
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         task_status.started()
-        await self.files.stale_pages.run()
 
     async def refusal(self) -> str:
         return ""
@@ -115,7 +94,7 @@ class ReadOnlyAccess:
         return []
 
     async def leave(self, report_delay: Callable[[str], None], *, is_in_use: bool) -> None:
-        await self._farewell(report_delay)
+        pass
 
     def record_losses(self, lost: LostChanges) -> int:
         return 0
@@ -123,5 +102,5 @@ class ReadOnlyAccess:
     def count_file_locks(self) -> int:
         return 0
 
-    def locked_files(self, open_files: Callable[[], Iterable[int]]) -> Awaitable[LockedFiles]:
-        return local_locks(self._device, open_files)
+    async def locked_files(self, open_files: Callable[[], Iterable[int]]) -> LockedFiles:
+        return {}

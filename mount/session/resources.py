@@ -77,8 +77,7 @@ class NodeResources:
                 text = "all other hosts have unmounted the volume, so a tool such as fsck.scoutfs may be changing it"
                 raise ScoutfsError(f"{text}: mount it on one of them, or unmount and mount here", errno.EBUSY)
             successor.register(log)
-            if not request.options.read_only:
-                volume.probe_writes()
+            volume.probe_writes()
         except (ScoutfsError, FormatError):
             successor.withdraw()
             raise

@@ -119,7 +119,7 @@ class _MountSession:
         outcome: MountOutcome | ScoutfsError | FormatError
         try:
             self._resources.register(self._log)
-            with self._host.dedicated_process(writes=not self._request.options.read_only):
+            with self._host.dedicated_process(writes=not self._request.options.norecovery):
                 outcome = self._serve()
             is_clean = outcome.is_clean
         except (ScoutfsError, FormatError) as error:

@@ -1,4 +1,4 @@
-"""Construction of a node.  This is the only place that chooses between read-write, read-only and offline."""
+"""Construction of a node.  This is the only place that chooses between a cluster and `norecovery`."""
 
 from __future__ import annotations
 
@@ -74,14 +74,13 @@ def build_node(mount: MountContext, resources: NodeResources, member: MemberHand
     errors = RequestErrors(log, client.ended.is_set)
     reader = VolumeReader(client.leased(volume), client, log, tolerant=options.norecovery)
     access: VolumeAccess
-    if isinstance(participation, ClusterParticipation) and not options.read_only:
+    if isinstance(participation, ClusterParticipation):
         access = ReadWriteAccess(
             prepared, participation.client, kernel, mount.options, errors.damaged, carried.lost_changes, log
         )
     else:
         files = ReadOnlyFiles(reader, prepared.root, log, errors.damaged, kernel.notifications, acl=options.acl)
-        blocks = reader.files.blocks.cache
-        access = ReadOnlyAccess(files, blocks, kernel.device, participation.waiting_text, client.farewell)
+        access = ReadOnlyAccess(files, reader.files.blocks.cache)
         access.option_changed("metadata_cache_mb", mount.options["metadata_cache_mb"])
 
     # The handlers of FUSE requests.
@@ -90,7 +89,9 @@ def build_node(mount: MountContext, resources: NodeResources, member: MemberHand
     callers = Callers(kernel.fuse, kernel.device, log)
     cluster = cast(Cluster, client)  # a mount without a cluster asks its client only for the free space
     relay = RecallRelay(access.waiters, cluster, unanswered.pending, log)
-    ioctl_parts = IoctlNodeParts(access.runner, cluster, reader, resources.rid, kernel.is_fuseblk, options, relay)
+    ioctl_parts = IoctlNodeParts(
+        access.runner, cluster, reader, resources.rid, kernel.is_fuseblk, kernel.is_read_only, options, relay
+    )
     read_space = partial(run_in_thread, _stored_space, volume)
     free_space = FreeSpace(client.statfs, read_space, lambda: client.connected, access.space)
     control = ControlDentry(kernel.open_control, kernel.is_mounted, client)

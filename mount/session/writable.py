@@ -1,4 +1,4 @@
-"""File access of a read-write node: cluster locks, transactions, background work and the state of Linux's caches."""
+"""File access in a cluster: cluster locks, transactions, background work and the state of Linux's caches."""
 
 from __future__ import annotations
 
@@ -56,6 +56,8 @@ _APPLIED_OPTIONS = (
 
 class ReadWriteAccess:
     """Read-write implementation of `VolumeAccess`, which documents the members.  Create it before `client` runs.
+
+    A mount with `ro` uses it too.  Linux then refuses changes, and `Call.writable` refuses those made by ioctl.
 
     report_damage: receives errors that do not fail a request
     lost_changes: changes that fences of earlier nodes of this mount have discarded

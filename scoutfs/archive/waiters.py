@@ -7,7 +7,6 @@ import logging
 import threading
 import time
 from collections import Counter
-from itertools import count
 from typing import Any, NamedTuple, NoReturn
 
 from scoutfs.api import BlockedCall, ScoutfsError
@@ -142,19 +141,13 @@ class WaiterService:
     def _recall(self, call: BlockedCall) -> None:
         volume = self._volume
         ino = call.ino
-        steps = count()
 
         def wanted() -> int | None:
             waiter = self._readers.get(ino)
-            is_first_step = next(steps) == 0
-            if not is_first_step and waiter and waiter.is_remote:
-                volume.sync()  # a read-only node sees staged data only after a commit
             return waiter.offset if waiter else None
 
         try:
             recall(volume, self._reader, ino, wanted)
-            if call.is_remote:
-                volume.sync()
         except TargetError as error:
             self._delay(ino, error)
             return

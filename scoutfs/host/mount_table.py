@@ -40,6 +40,11 @@ class MountEntry:
         """True if this is a user-space ScoutFS mount."""
         return self.type in FUSE_TYPES
 
+    @property
+    def is_read_only(self) -> bool:
+        """True if the whole filesystem is read-only, as opposed to only this bind mount of it."""
+        return "ro" in self.options.split(",")
+
 
 def mount_table(text: str | None = None) -> list[MountEntry]:
     """Return the mounts in this process's namespace, oldest first.  Raises OSError.

@@ -69,16 +69,12 @@ class Description(NamedTuple):
 
 
 class BlockedCall(NamedTuple):
-    """System call by the user `uid` that is waiting for byte `offset` of an offline file, or for free space.
-
-    is_remote: True if the call is waiting on another node, which may only see committed changes
-    """
+    """System call by the user `uid` that is waiting for byte `offset` of an offline file, or for free space."""
 
     ino: int
     offset: int
     uid: int
     needs_space: bool
-    is_remote: bool
 
 
 class MountedVolume:
@@ -298,7 +294,6 @@ class MountedVolume:
                 entry["block"] * BLOCK_SIZE,
                 entry["uid"],
                 needs_space=entry["op"] == abi.WAITS_FOR_SPACE,
-                is_remote=entry["op"] == abi.WAITS_REMOTELY,
             )
             for entry in reply.entries(abi.ListenEntry)
             if entry["op"]

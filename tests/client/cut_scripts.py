@@ -191,7 +191,7 @@ def administered(world: World, workers: list[Worker], steps: int) -> None:
 
 
 def mount_leader(world: World) -> None:
-    """Mount the only member read-only, so that it has no transaction."""
+    """Mount the only member read-only, so that only the clients change files."""
     world.hosts[0].mount(f"ro,{AUTO}")
 
 

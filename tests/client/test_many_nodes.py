@@ -19,7 +19,7 @@ from tests.world.system_calls import SystemCalls
 from tests.world.world import World, simulated
 
 MIB, GIB = 1 << 20, 1 << 30
-NO_ROOM = "too little free metadata for another read-write node"
+NO_ROOM = "too little free metadata for another node"
 
 
 def start_idle(world: World, count: int, meta_bytes: int, data_bytes: int) -> list[Machine]:

@@ -79,7 +79,8 @@ def test_setup_needs_no_extra_steps(cluster: Cluster) -> None:
     first.run("mount -o remount /mnt")
 
     assert "only one reservation key" in first.attempt(cluster.mount_command("rw", "/srv"))[1]
-    first.run(f"{cluster.mount_command('ro,wait', '/srv')}; ls /srv/shared; umount /srv")
+    assert "mount --bind -o ro" in first.attempt(cluster.mount_command("ro", "/srv"))[1]
+    first.run("mount --bind -o ro /mnt /srv; ls /srv/shared; umount /srv")
 
 
 def test_tools_work_with_reservations(cluster: Cluster) -> None:

@@ -221,18 +221,17 @@ def test_a_volume_in_use_by_the_kernel(cluster: Cluster):
 def test_read_only_devices(cluster: Cluster):
     volume = cluster.volume(1, devices=2)
     data, meta = volume.device, volume.metadev
-    for device, options in ((data, ""), (meta, "ro"), (meta, "")):
+    for device, options in ((data, ""), (data, "ro"), (meta, "ro"), (meta, "")):
         with cluster.read_only(device):
             text = refused(cluster, data, volume.options(0, options))
             assert f"{device}: the device is read-only: try 'blockdev --setrw {device}'" in text
-    with cluster.read_only(data):
-        # a read-only member does not write there
-        cluster.mount(volume, 0, "ro,wait=20").umount()
-        with cluster.read_only(meta):
-            cluster.mount(volume, None, "ro,norecovery").umount()
-            done = cluster.run("mkfs.scoutfs", "-f", "-Q", "0,127.0.0.1,1000", meta, data, check=False)
-            assert done.returncode != 0
-            assert "the device is read-only" in done.stderr
+            assert "ro,norecovery" in text
+    with cluster.read_only(data), cluster.read_only(meta):
+        assert "ro,norecovery" in refused(cluster, data, volume.options(None, "ro"))
+        cluster.mount(volume, None, "ro,norecovery").umount()
+        done = cluster.run("mkfs.scoutfs", "-f", "-Q", "0,127.0.0.1,1000", meta, data, check=False)
+        assert done.returncode != 0
+        assert "the device is read-only" in done.stderr
 
 
 def test_a_node_is_refused_for_lack_of_space_and_the_others_continue(cluster: Cluster):
@@ -243,8 +242,8 @@ def test_a_node_is_refused_for_lack_of_space_and_the_others_continue(cluster: Cl
     while not (done := cluster.try_mount(image, "rw", f"c{len(directories)}")).returncode:
         directories.append(cluster.directory / f"c{len(directories)}")
         assert len(directories) < 5
-    assert (done.returncode, "too little free metadata for another read-write node" in done.stderr) == (32, True)
+    assert (done.returncode, "too little free metadata for another node" in done.stderr) == (32, True)
     assert len(cluster.mounted()) == len(directories)
-    cluster.mount(volume, None, "ro", "wait=20", name="reader")
+    assert "mount --bind" in cluster.try_mount(image, "ro,wait=20", "reader").stderr
     for directory in directories:
         (directory / directory.name).write_text("contents")

@@ -13,6 +13,8 @@ from pathlib import Path
 import pytest
 
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE
+from scoutfs.mount.host import syscalls
+from scoutfs.mount.options import MountFlag
 from tests.files.building import FIRST_BLKNO, Builder
 from tests.mounted.cluster import Cluster, Mount, Volume, wait_until
 
@@ -142,6 +144,10 @@ def test_a_remount_cannot_join_the_cluster(built: Built):
         assert done.returncode != 0
         assert "norecovery" in done.stderr
     assert built.cluster.try_mount(built.volume.device, "remount,ro,nosuid", mount.directory.name).returncode == 0
+    # mount(8) without its helper uses only the kernel, which does not refuse
+    syscalls.remount(str(mount.directory), MountFlag.NONE)
+    with pytest.raises(OSError, match=os.strerror(errno.EROFS)):
+        (mount.directory / "f").touch()
 
 
 # -- offline data ------------------------------------------------------------------------------------------------------

@@ -85,7 +85,7 @@ def test_an_idle_transaction_cannot_undo_the_commit_of_a_healthy_host(hosts: Hos
         assert db.execute("select count(*) from t where v != 0").fetchall() == [(501,)]
 
 
-@pytest.mark.parametrize("options", [(), ("ro",)], ids=["cluster locks", "local locks"])
+@pytest.mark.parametrize("options", [(), ("ro",)], ids=["rw", "ro"])
 def test_the_node_waits_for_the_last_lock(hosts: Hosts, options: tuple[str, ...]) -> None:
     healthy, mount = mounted(hosts, *options)
     paths = [mount.directory / name for name in ("closed", "killed", "inherited")]
@@ -155,7 +155,7 @@ def test_the_node_waits_for_background_jobs_of_a_signaled_holder(hosts: Hosts) -
 
 
 def test_the_signal_spares_other_programs(hosts: Hosts) -> None:
-    """One has the locked file open on a mount where Linux knows the holders, and one was started by the same script."""
+    """One has another file open, and one was started by the same script."""
     healthy, mount = mounted(hosts, "ro", "lost_lock_signal=KILL")
     path = mount.directory / "lock"
     (healthy.directory / "lock").touch()
@@ -164,7 +164,8 @@ def test_the_signal_spares_other_programs(hosts: Hosts) -> None:
     script = 'flock --shared "$0" sh -c "echo 0; exec sleep 600" & (sleep 600 & echo $!)'
     with programs_on(hosts) as start, job("sh", "-c", script, path) as (shell, first):
         service = max(first, int(shell.stdout.readline()))
-        reader = start(path)
+        (healthy.directory / "other").touch()
+        reader = start(mount.directory / "other")
         await_rejoin(mount, fence(hosts, 1))
         assert is_running(service)
         assert reader("os.pread(fd, 1, 0)") == "EIO"

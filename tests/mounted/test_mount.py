@@ -18,7 +18,6 @@ from scoutfs.host.mount_table import FUSE_TYPES
 from scoutfs.host.waiting import within
 from scoutfs.mount.control.tree import FIRST_INO
 from scoutfs.mount.host import syscalls
-from scoutfs.mount.options import MountFlag
 from tests.mounted.cluster import Cluster, Mount, in_mount_namespace, wait_until, waits_for_answer
 
 FAST = "quorum_heartbeat_timeout_ms=2000"
@@ -483,19 +482,12 @@ def test_read_only_and_remount(cluster: Cluster):
     def remount(options: str) -> subprocess.CompletedProcess[str]:
         return cluster.run("mount.scoutfs", "-o", f"remount,{options}", image, str(mount.directory), check=False)
 
-    for options in ("rw", "rw,quorum_slot_nr=0", "nosuid"):
-        refused = remount(options)
-        assert refused.returncode == 32
-        assert refused.stderr.count("\n") == 1
-        assert "cannot become writable: unmount it and mount it without ro" in refused.stderr
-        assert os.statvfs(mount.directory).f_flag & os.ST_RDONLY
     assert remount("ro,nosuid,quorum_slot_nr=0").returncode == 0
     assert os.statvfs(mount.directory).f_flag & os.ST_NOSUID
     assert "(currently 10000): unmount first" in remount("ro,orphan_scan_delay_ms=100").stderr
-    # mount(8) without its helper uses only the kernel, which does not refuse
-    syscalls.remount(str(mount.directory), MountFlag.NONE)
-    with pytest.raises(OSError, match=os.strerror(errno.EROFS)):
-        (mount.directory / "f").touch()
+    assert remount("rw").returncode == 0
+    (mount.directory / "f").write_text("contents")
+    assert "write to" in remount("rw,orphan_scan_delay_ms=100").stderr
 
 
 def test_a_writable_mount_can_pause(cluster: Cluster):

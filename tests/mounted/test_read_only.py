@@ -1,18 +1,22 @@
-"""A mount with `ro` beside a writable one: no foreign bytes, no padding, and waits for offline data."""
+"""A mount with `ro` beside a writable one: it has the guarantees of any other node."""
 
 from __future__ import annotations
 
+import fcntl
 import mmap
 import os
 import signal
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
+from scoutfs.errors import ScoutfsError
+from scoutfs.ioctl.mounted_volume import MountedVolume
+from scoutfs.mount.host import syscalls
+from scoutfs.mount.options import MountFlag
 from tests.mounted.cluster import Cluster, Mount, at_once, wait_until
 
 BLOCK = 4096
@@ -51,8 +55,50 @@ def wchan(pid: int) -> str:
 def created(writer: Mount, reader: Mount, name: str, contents: bytes) -> Path:
     commit(writer.directory / name, contents)
     path = reader.directory / name
-    wait_until(lambda: path.exists() and path.stat().st_size == len(contents), "the file")
+    assert path.stat().st_size == len(contents)
     return path
+
+
+def test_completed_writes_are_visible_at_once(mounts: tuple[Mount, Mount]) -> None:
+    writer, reader = mounts
+    for number in range(20):
+        (writer.directory / "f").write_text(f"version {number}")
+        assert (reader.directory / "f").read_text() == f"version {number}"
+
+
+def test_file_locks_exclude_other_nodes(mounts: tuple[Mount, Mount]) -> None:
+    writer, reader = mounts
+    with created(writer, reader, "f", b"").open() as reading, (writer.directory / "f").open("r+") as writing:
+        fcntl.flock(writing, fcntl.LOCK_EX)
+        with pytest.raises(BlockingIOError):
+            fcntl.flock(reading, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        fcntl.lockf(reading, fcntl.LOCK_SH)
+        with pytest.raises(BlockingIOError):
+            fcntl.lockf(writing, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+def test_an_open_file_outlives_its_name(cluster: Cluster, mounts: tuple[Mount, Mount]) -> None:
+    writer, reader = mounts
+    contents = os.urandom(100_000)
+    with created(writer, reader, "f", contents).open("rb") as file:
+        (writer.directory / "f").unlink()
+        cluster.run("scoutfs", "sync", str(writer.directory))
+        assert file.read() == contents
+
+
+def test_ioctls_follow_each_remount(mounts: tuple[Mount, Mount]) -> None:
+    """These requests name their file by number, so no descriptor shows that the mount is read-only."""
+    writer, reader = mounts
+    ino = created(writer, reader, "f", b"data").stat().st_ino
+    with MountedVolume(str(reader.directory)) as volume:
+        for _ in range(2):
+            with pytest.raises(ScoutfsError, match="mounted read-only"):
+                volume.set_hidden(ino, {b"scoutfs.hide.note": b"refused"})
+            volume.sync()
+            syscalls.remount(str(reader.directory), MountFlag.NONE)
+            volume.set_hidden(ino, {b"scoutfs.hide.note": b"accepted"})
+            syscalls.remount(str(reader.directory), MountFlag.RDONLY)
+    assert os.getxattr(writer.directory / "f", "scoutfs.hide.note") == b"accepted"
 
 
 def test_freed_blocks_are_not_returned(mounts: tuple[Mount, Mount]) -> None:
@@ -75,14 +121,13 @@ def test_pages_are_consistent_with_the_file_size(mounts: tuple[Mount, Mount]) ->
         commit(writer.directory / "f", b"b" * 20)
         assert file.read(BLOCK) + file.read(BLOCK) == b"b" * 20
         commit(writer.directory / "f", b"c" * 10, "ab")
-        created(writer, reader, "later", b"x")
-        wait_until(lambda: os.pread(file.fileno(), BLOCK, 0) == b"b" * 20 + b"c" * 10, "the appended bytes")
+        assert os.pread(file.fileno(), BLOCK, 0) == b"b" * 20 + b"c" * 10
         commit(writer.directory / "f", b"d" * 5)
-        wait_until(lambda: os.pread(file.fileno(), BLOCK, 0) == b"d" * 5, "the shorter file")
+        assert os.pread(file.fileno(), BLOCK, 0) == b"d" * 5
 
 
 def test_a_listing_of_a_grown_file_shows_no_padding(cluster: Cluster, mounts: tuple[Mount, Mount]) -> None:
-    """The kernel drops pages after it has set the size, and a page that waits for offline data stops it."""
+    """A page fault that is waiting for offline data must not keep the old last page in the cache."""
     writer, reader = mounts
     original = writer.directory / "f"
     path = created(writer, reader, "f", b"a" * (64 * BLOCK + 10))
@@ -96,17 +141,10 @@ def test_a_listing_of_a_grown_file_shows_no_padding(cluster: Cluster, mounts: tu
         created(writer, reader, "later", b"x")
         mapper.send_signal(signal.SIGCONT)
         wait_until(lambda: "read" in reader.read(BLOCKED), "the page fault")
-        lister = cluster.start("ls", str(reader.directory))
-        wait_until(lambda: "folio" in wchan(lister.pid) or "readdir" in reader.read(BLOCKED), "the listing")
-        found: list[bytes] = []
-        thread = threading.Thread(target=lambda: found.append(os.pread(file.fileno(), BLOCK, 64 * BLOCK)))
-        thread.start()
-        wait_until(lambda: found or "getattr" in reader.read(BLOCKED), "the read")
-        mapper.kill()
-        thread.join(20)
-        assert found in ([b"a" * 10], [b"a" * 10 + b"b" * 10])
-        assert lister.wait(20) == 0
+        cluster.run("ls", "-l", str(reader.directory))
         assert os.pread(file.fileno(), BLOCK, 64 * BLOCK) == b"a" * 10 + b"b" * 10
+        mapper.kill()
+        mapper.wait(20)
 
 
 def test_no_padding_while_a_file_changes(mounts: tuple[Mount, Mount]) -> None:
@@ -125,11 +163,9 @@ def test_no_padding_while_a_file_changes(mounts: tuple[Mount, Mount]) -> None:
             while not done.is_set():
                 # a listing gives the kernel attributes at any time
                 os.listdir(path.parent)
-                # as documented for a file that is being truncated
-                with suppress(BlockingIOError):
-                    data = path.read_bytes() if reopens else os.pread(old.fileno(), 1 << 16, 0)
-                    if data and 0 in data:
-                        wrong.append((len(data), data.index(0)))
+                data = path.read_bytes() if reopens else os.pread(old.fileno(), 1 << 16, 0)
+                if 0 in data:
+                    wrong.append((len(data), data.index(0)))
 
     at_once(write, *(lambda reopens=reopens: read(reopens=reopens) for reopens in (False, False, True)))
     assert wrong == []

@@ -490,7 +490,7 @@ def test_a_host_has_only_one_writing_node(storage: Storage, monkeypatch: pytest.
 def test_which_nodes_need_a_key(storage: Storage) -> None:
     volume = storage.open(Initiator(storage.target, "a"))
     options = ("rw", "ro,quorum_slot_nr=0", "ro", "ro,norecovery")
-    assert [needs_key(volume, parse_options(text)) for text in options] == [True, True, False, False]
+    assert [needs_key(volume, parse_options(text)) for text in options] == [True, True, True, False]
     assert not needs_key(storage.open(), parse_options("rw"))
 
     class Virtual(SystemIO):

@@ -13,7 +13,7 @@ from tests.world.world import World
 def start_clients(world: World, count: int, **volume: int) -> list[Machine]:
     """Make a volume with one member, mount it, and return the leader and `count` clients.
 
-    The leader is read-only, so only the clients hold locks, transactions and free blocks.
+    The leader is read-only, so only the clients change files.
     """
     leader, *clients = world.create(1, count, **volume)
     leader.mount("ro,quorum_slot_nr=auto")

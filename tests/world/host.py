@@ -50,7 +50,9 @@ class SimulatedHost(Host):
         process = mount.scheduler.current.process
         process.after_running = mount.connection.collect_replies
         process.at_exit["guardian"] = mount.connection.end
-        self._kernel = _Kernel(prepared.directory, mount, self._machine.node_started)
+        self._kernel = _Kernel(
+            prepared.directory, mount, self._machine.node_started, prepared.request.options.read_only
+        )
         yield self._kernel
 
     def defer_signal(self, number: int) -> None:
@@ -156,8 +158,8 @@ def _forked(value: Any, copies: dict[int, Any]) -> Any:
 class _Kernel(KernelConnection):
     """Connection to the simulated Linux.  It also takes the place of the binding, of which a process has only one."""
 
-    def __init__(self, directory: str, mount: Mount, node_started: Callable[[], None]) -> None:
-        super().__init__(directory, mount.connection.number, DEVICE, is_fuseblk=True)
+    def __init__(self, directory: str, mount: Mount, node_started: Callable[[], None], is_read_only: bool) -> None:
+        super().__init__(directory, mount.connection.number, DEVICE, is_fuseblk=True, is_read_only=lambda: is_read_only)
         self._mount = mount
         self._node_started = node_started
         self._dispatcher: Any = None

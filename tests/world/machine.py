@@ -204,8 +204,6 @@ class Machine:
         self.log: list[str] = []
         self.errors: list[str] = []
         """Lines of `log` that report errors."""
-        self.local_locks: list[int] = []
-        """Inode numbers of the files on which Linux itself keeps a lock."""
         self.boots = 0
         self.is_on = False
         self.kernel: Process
@@ -457,8 +455,6 @@ class Machine:
                 return f"machine {self.nr}"
             case [*_, "boot_id"]:
                 return f"boot {self.boots} of machine {self.nr}"
-            case ["proc", "locks"]:
-                return "".join(f"1: FLOCK ADVISORY WRITE 1 {_HEX_DEVICE}:{ino} 0 EOF\n" for ino in self.local_locks)
             case ["proc", _, "mountinfo"] | ["proc", _, "net", _]:
                 return ""
             case ["proc", tid, *_, name] if thread := self._thread(tid):

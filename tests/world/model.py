@@ -20,7 +20,6 @@ may have lost it.
 
 from __future__ import annotations
 
-import errno
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable
@@ -31,8 +30,6 @@ from tests.mount.requests import Failed
 from tests.world.machine import NodeHistory
 from tests.world.world import World
 
-READ_ONLY_DELAY = 1.1
-"""Seconds by which a read-only node may lag behind the commits."""
 NOTICE = 0.5
 """Seconds that a node gets for invalidating its caches after a pause, and for logging a fence."""
 
@@ -45,7 +42,6 @@ class Write:
     ended: infinite while the call is running
     has_succeeded: False if the call has failed or is running; it may have taken effect nevertheless
     durable_since: time at which a sync of it has returned
-    committed_since: time by which it was certainly committed, which an fsync need not do on a volume with intent logs
     is_store: True for a store to a mapping.  As on ext4, it is lost if the device fails its write-back.
     """
 
@@ -55,7 +51,6 @@ class Write:
     ended: float = math.inf
     has_succeeded: bool = False
     durable_since: float = math.inf
-    committed_since: float = math.inf
     is_store: bool = False
 
     def __str__(self) -> str:
@@ -67,10 +62,8 @@ class Write:
     def is_durable(self) -> bool:
         return self.durable_since < math.inf
 
-    def must_be_seen(self, reader: NodeHistory, started: float) -> bool:
+    def must_be_seen(self, started: float) -> bool:
         """Return True if a read that has begun at a time must return this write, or a later one."""
-        if reader.is_read_only:
-            return self.committed_since + READ_ONLY_DELAY < started or self.node is None
         if not self.has_succeeded or self.ended >= started:
             return False
         if self.is_durable:
@@ -85,9 +78,9 @@ class Register:
 
     writes: list[Write] = field(default_factory=list)
 
-    def possible_writes(self, reader: NodeHistory, started: float) -> list[Write]:
+    def possible_writes(self, started: float) -> list[Write]:
         """Return the writes whose values a read may return that has begun at a time, and ends now."""
-        replaced_before = max(write.started for write in self.writes if write.must_be_seen(reader, started))
+        replaced_before = max(write.started for write in self.writes if write.must_be_seen(started))
         return [write for write in self.writes if write.ended >= replaced_before]
 
 
@@ -130,19 +123,10 @@ class Model:
         write.has_succeeded = True
         return write
 
-    def synced(self, writes: Iterable[Write], *, is_syncfs: bool = False) -> None:
+    def synced(self, writes: Iterable[Write]) -> None:
         """Record that a sync of these writes has succeeded, even if it ran on a later node."""
         for write in writes:
             write.durable_since = min(write.durable_since, self._world.now)
-            if not self._world.has_intent_log or (is_syncfs and not write.node.may_have_lost_changes):
-                write.committed_since = min(write.committed_since, self._world.now)
-
-    def all_committed(self) -> None:
-        """Record that every synced write has been committed."""
-        for register in self.registers.values():
-            for write in register.writes:
-                if write.is_durable:
-                    write.committed_since = min(write.committed_since, self._world.now)
 
     def read(self, key: Any, is_returned: Callable[[Any], bool], node: NodeHistory, started: float, seen: Any) -> None:
         """Judge a read that ends now.
@@ -153,8 +137,8 @@ class Model:
         self.reads += 1
         register = self.registers[key]
         # While its processes are stopped, and for a moment afterwards, Linux answers from its caches.
-        may_be_stale = node.machine.resumed_at + NOTICE > started and (node.may_have_lost_changes or node.is_read_only)
-        possible = register.writes if may_be_stale or node.is_dead else register.possible_writes(node, started)
+        may_be_stale = node.machine.resumed_at + NOTICE > started and node.may_have_lost_changes
+        possible = register.writes if may_be_stale or node.is_dead else register.possible_writes(started)
         history = "\n  ".join(map(str, register.writes[-8:]))
         assert any(is_returned(write.value) for write in possible), (
             f"{node.machine} has read {seen!r} from {key} between {started:.3f} and {self._world.now:.3f}, "
@@ -201,8 +185,6 @@ class Model:
 
     def call_failed(self, node: NodeHistory, started: float, failed: Failed, action: str) -> None:
         """Record an error that only a fault of the caller's own node can excuse."""
-        if node.is_read_only and failed.errno == errno.ESTALE:
-            return  # other nodes do not know of its open files, and delete them
         if not node.is_dead and node.machine.storage_failed_until < started:
             self._failures.append((node, self._world.now, f"{action} failed on {node.machine}: {failed}"))
 

@@ -175,7 +175,7 @@ class Program:
         offset = self._random.choice(CELLS)
         started = self._world.now
         try:
-            if self._random.random() < 0.5 and not opener.is_read_only:
+            if self._random.random() < 0.5:
                 byte = self._access_mapping(file, offset)
             else:
                 byte = self._calls.read(file, offset, 1)
@@ -314,7 +314,7 @@ class Program:
             self._unsynced.clear()
             return
         writes = [write for covered_by, write in self._unsynced if path in (None, covered_by)]
-        self._model.synced(writes, is_syncfs=path is None)
+        self._model.synced(writes)
         self._unsynced = [entry for entry in self._unsynced if not entry[1].is_durable]
 
     # -- helpers -------------------------------------------------------------------------------------------------------

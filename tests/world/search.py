@@ -10,7 +10,6 @@ from collections import Counter
 from collections.abc import Callable
 
 from scoutfs.client.connection.discovery import has_left
-from scoutfs.client.volume.transactions import COMMIT_INTERVAL
 from scoutfs.fencing.leases import LENGTH
 from scoutfs.format import ioctl as abi
 from scoutfs.format.quorum import QuorumConfig, SlotAddress
@@ -173,9 +172,6 @@ class Search:
             return is_staying and is_idle and self._are_lost_nodes_reclaimed() and all(map(self._is_usable, self.hosts))
 
         world.wait_until(has_healed, "the cluster to heal", 600.0)
-        if world.has_intent_log and self._read_only_host is not None:
-            world.sleep(COMMIT_INTERVAL + 1.0)
-            self.model.all_committed()
         world.sleep(2.0)
         world.wait_until(has_healed, "the cluster to stay healthy")
         for host in self.hosts:

@@ -17,6 +17,7 @@ from scoutfs.files.inode import Inode, read_inode
 from scoutfs.files.store import inode_request
 from scoutfs.files.xattr.writing import set_xattr
 from scoutfs.format.block import Ref
+from scoutfs.format.ioctl import ENVELOPE
 from scoutfs.format.payloads import LockMode
 from scoutfs.metadata.block_cache import BlockCache
 from scoutfs.storage.device import DeviceError
@@ -27,7 +28,7 @@ from tests.world.operations import Operations
 from tests.world.storage import META
 from tests.world.world import World, simulated
 
-KINDS = pytest.mark.parametrize("mode", ["rw", "ro"])
+KINDS = pytest.mark.parametrize("mode", ["locked", "committed"])
 
 
 class ColdNode:
@@ -41,29 +42,31 @@ class ColdNode:
             writing.run(set_xattr, ino, b"user.padding", bytes(65535), ROOT)
         writing.inside.call(writing.files.sync)
         self.host = world.add_host()
-        self.host.mount(mode)
+        self.host.mount()
         self.inside = self.host.inside
         self.mode = mode
+        self.reader = self.inside.node.operations.ioctls[ENVELOPE].args[0].reader
+        """Lock-free reader of the committed trees, which `norecovery` mounts use too."""
         self.inside.call(self.inode, self.inos[0])
 
     async def inode(self, ino: int) -> Inode:
-        if self.mode == "ro":
-            reader = self.inside.node.access.files._reader
+        if self.mode == "committed":
+            reader = self.reader
             return await reader.ask(reader.files.inode, ino)
         return await self.inside.files.ask(inode_request(ino >> 10, LockMode.READ), read_inode, ino, 2)
 
     async def all_inodes(self) -> list[Inode | None]:
         """Read all inodes in one query, which needs many leaves."""
-        if self.mode == "ro":
-            reader = self.inside.node.access.files._reader
+        if self.mode == "committed":
+            reader = self.reader
             return await reader.ask(lambda: [reader.files.inode(ino) for ino in self.inos])
         request = inode_request(self.inos[0] >> 10, LockMode.READ)
         return await self.inside.files.ask(request, lambda items: [read_inode(items, ino, 2) for ino in self.inos])
 
     @property
     def cache(self) -> BlockCache:
-        if self.mode == "ro":
-            return self.inside.node.access._blocks
+        if self.mode == "committed":
+            return self.reader.files.blocks.cache
         return self.inside.files._reader.cache
 
     @property
@@ -91,7 +94,7 @@ def test_reads_overlap_and_cached_queries_pass_them(world: World, mode: str) -> 
 
 @simulated
 def test_a_change_waits_for_its_block_without_holding_the_mutex(world: World) -> None:
-    node = ColdNode(world, "rw")
+    node = ColdNode(world, "locked")
     Operations(node.host).run(set_attributes, node.inos[0], NewAttributes(mode=0o600), ROOT)
     node.host.hang_storage()
     change = node.inside.start(node.inside.files.run, set_attributes, node.inos[3], NewAttributes(mode=0o604), ROOT)
@@ -136,7 +139,7 @@ def test_a_read_error_reaches_the_query_and_is_not_remembered(world: World, mode
 @simulated
 def test_nothing_is_fetched_without_a_lease(world: World, mode: str) -> None:
     node = ColdNode(world, mode)
-    fetcher = (node.inside.node.access.files._reader if mode == "ro" else node.inside.files)._fetcher
+    fetcher = (node.reader if mode == "committed" else node.inside.files)._fetcher
     lease = node.inside.client.lease
 
     async def fetch_after_expiry() -> None:
@@ -153,7 +156,7 @@ def test_nothing_is_fetched_without_a_lease(world: World, mode: str) -> None:
 
 @simulated
 def test_a_node_that_is_fenced_during_a_fetch_fails_the_request_and_rejoins(world: World) -> None:
-    node = ColdNode(world, "rw")
+    node = ColdNode(world, "locked")
     _, writer, _ = world.hosts
     node.host.hang_storage()
     waiting = node.inside.start(node.inode, node.inos[3])
@@ -176,6 +179,6 @@ def test_the_option_limits_the_cache(world: World, mode: str) -> None:
     host.mount(f"{mode},metadata_cache_mb=100")
     assert caches(leader)["metadata_blocks_limit_bytes"] == 32 << 20, "the memory of a simulated host is unknown"
     assert caches(host)["metadata_blocks_limit_bytes"] == 100 << 20
-    if mode == "rw":
+    if mode == "locked":
         steps.set_option(host, "metadata_cache_mb", 1)
         assert caches(host)["metadata_blocks_limit_bytes"] == 1 << 20

@@ -7,27 +7,19 @@ import os
 import pytest
 
 from tests.world import steps
-from tests.world.model import READ_ONLY_DELAY
 from tests.world.system_calls import SystemCalls
 from tests.world.world import World, simulated
 
 
 @simulated
-def test_read_only_node_lags_by_at_most_a_second(world: World) -> None:
-    """The worst case is a reply that comes from old roots, and that the kernel then caches."""
+def test_read_only_node_sees_unsynced_changes_at_once(world: World) -> None:
     [writer] = steps.start(world, 1)
     reader = world.add_host()
     reader.mount("ro")
-    for tenths in range(1, 10):
-        name = f"file-{tenths}"
-        world.sleep(3.0)
-        assert not reader.run(SystemCalls.exists, f"other-{tenths}")  # fetches the roots
-        steps.write(writer, name)
-        deadline = world.now + READ_ONLY_DELAY
-        world.sleep(tenths / 10)
-        reader.run(SystemCalls.exists, name)
-        world.sleep(deadline - world.now)
-        assert reader.run(SystemCalls.exists, name), f"after a lookup at {tenths / 10} s"
+    assert not reader.run(SystemCalls.exists, "file")
+    for contents in (b"first", b"second" * 1000):
+        writer.run(SystemCalls.write_file, "file", contents, syncs=False)
+        assert reader.run(SystemCalls.read_file, "file") == contents
 
 
 @pytest.mark.parametrize("is_mapped", [True, False], ids=["mapping", "descriptor"])
@@ -50,7 +42,6 @@ def test_open_file_on_a_read_only_node_shows_each_overwrite(world: World, is_map
     for byte in (b"b", b"c"):
         writing.call("write", written_file, 0, byte)
         writing.call("fsync", written_file, data_only=True)
-        world.sleep(READ_ONLY_DELAY)
         assert first_byte() == byte
 
 
@@ -66,5 +57,5 @@ def test_read_only_node_keeps_the_pages_of_an_unchanged_file(world: World) -> No
     file = shell.call("open", "file")
     shell.call("access_mapping", file, 0)
     steps.write(writer, "other")
-    world.sleep(3 * READ_ONLY_DELAY)
+    world.sleep(3.0)
     assert file.inode.pages

@@ -141,24 +141,6 @@ def test_node_waits_for_a_lost_lock_before_it_retires_the_file(world: World, is_
     world.await_rejoin(client, rid)
 
 
-@simulated
-def test_read_only_node_waits_for_a_local_lock_that_is_taken_late(world: World) -> None:
-    leader, client = world.create(1, 1)
-    leader.mount("quorum_slot_nr=0")
-    leader.run(SystemCalls.write_file, "file", b"data", syncs=True)
-    client.mount("ro")
-    file = client.shell().call("open", "file")
-    leader.pause()
-    rid = fence(world, client)
-    assert_waits(world, client, rid, "for the leader to reclaim it")
-    client.local_locks.append(file.inode.ino)
-    leader.heal()
-    assert_waits(world, client, rid, "to give up their lost file locks")
-    client.local_locks.clear()
-    world.await_rejoin(client, rid)
-    assert client.run(SystemCalls.read_file, "file") == b"data"
-
-
 @pytest.mark.parametrize("options", ["", "ro"])
 @simulated
 def test_fence_does_not_detach_a_mount_below_the_volume(world: World, options: str) -> None:

@@ -56,7 +56,7 @@ class Belonging:
         copy.  Raises ScoutfsError if the server uses a different metadata device, or if the data device cannot be
         verified yet.
 
-        needs_step: True if the node will write and the server is expected to advance the generation
+        needs_step: True if the server is expected to advance the generation
         """
         await self.check_record()
         leader = await self._offload(_check_server, self._volume, slot, term)

@@ -99,8 +99,6 @@ class Client:
     """Blocking function that checks whether this node was confirmed dead (spec 07 §2.4).  Set it before `run`."""
     on_end: Callable[[str], str] = staticmethod(lambda reason: f"{reason}: all requests fail")
     """Callback that `end` calls with its reason before any request fails.  Returns the message to log."""
-    writes = False
-    """True if the node may write to the data device.  Set it before `run`."""
     file_locks: FileLocks | None = None
     """The node's file locks; None unless `share_file_locks` has been called."""
 
@@ -264,7 +262,7 @@ class Client:
         Raises ScoutfsError.
         """
         roots = await self._ask(Command.GET_ROOTS, parse_roots)
-        await self.renewals.wait_valid()  # a read-only node trusts its caches for as long as it gets roots
+        await self.renewals.wait_valid()  # a reader without locks trusts its caches for as long as it gets roots
         return roots
 
     async def wait_usable(self) -> None:
@@ -582,7 +580,7 @@ class Client:
     async def _accepted(self, connection: Connection, server: FoundServer, greeting: Greeting, frame: Frame) -> None:
         """Handle the response to the greeting.  No other message is exchanged until the devices are verified."""
         answer = self._session.answer_in(frame, greeting)
-        needs_step = self.writes and bool(answer.flags & EXTENSIONS)
+        needs_step = bool(answer.flags & EXTENSIONS)
         try:
             if not self._leaving:  # a leaving node gets no new lease, and its record may already be gone
                 self._server_rid = await self._belonging.prove(

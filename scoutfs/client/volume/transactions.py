@@ -43,8 +43,8 @@ FEW_BLOCKS = 64
 """Maximum number of dirty data blocks for which a commit is still announced in advance to the node's own server."""
 
 NO_ROOM = (
-    "the volume has too little free metadata for another read-write node: unmount it elsewhere, delete files, enlarge"
-    " the metadata device ('scoutfs resize-devices'), or mount with -o ro"
+    "the volume has too little free metadata for another node: unmount it elsewhere, delete files, enlarge"
+    " the metadata device ('scoutfs resize-devices'), or use 'mount --bind' on a host that has it mounted"
 )
 """Error message for when the server refuses a node's first transaction with ENOSPC."""
 

@@ -197,7 +197,7 @@ def _answer(item: bytes, trees: Any, active: tuple[tuple[int, int], ...] = ()) -
 
 
 def _held_data(volume: ServerVolume, rid: int, newest: Mapping[int, Any]) -> dict[int, int]:
-    """Return {rid: free data blocks held} for `rid` and all other writers.  Read-only nodes have no log tree."""
+    """Return {rid: free data blocks held} for `rid` and all other nodes that have a log tree."""
     return {rid: 0} | {
         other: trees.data_avail.total_len + trees.data_freed.total_len
         for other, trees in newest.items()
@@ -206,7 +206,7 @@ def _held_data(volume: ServerVolume, rid: int, newest: Mapping[int, Any]) -> dic
 
 
 def _check_room(volume: ServerVolume, rid: int, clients: int) -> None:
-    """Raise NoBlocks if the volume is too full to admit another read-write node.
+    """Raise NoBlocks if the volume is too full to admit another node.
 
     Quorum members and a sole writer are always admitted, so that files can still be deleted from a full volume.
 

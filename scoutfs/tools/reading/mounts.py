@@ -38,7 +38,7 @@ class Mounted(NamedTuple):
     point: the mount point of the volume's root, if that is visible
     data: the data device
     metadata: the metadata device, or None for a single-device volume
-    has_changes: True for a writable user-space mount, which may have changes that are not on the devices yet
+    has_changes: True for a user-space node of a cluster, which may show uncommitted changes
     """
 
     point: str
@@ -77,7 +77,7 @@ def on_mount(first: str, others: Sequence[bytes] = ()) -> Mounted | None:
     # A bind mount of a directory has no control files: use the mount of the root.
     point = next((mount.target for mount in mounts if mount.device == entry.device and mount.root == "/"), entry.target)
     metadata = _metadata_of(point, entry.options)
-    has_changes = entry.is_scoutfs and "ro" not in entry.options.split(",")
+    has_changes = entry.is_scoutfs and "norecovery" not in _control_text(point, "options").split(",")
     # A mount of a volume on one device reports the same device twice.
     return Mounted(point, entry.source, None if metadata == entry.source else metadata, operands, has_changes)
 
@@ -126,10 +126,12 @@ def _below(directory: Operand, word: bytes) -> Operand:
 
 def _metadata_of(point: str, options: str) -> str | None:
     """Return a mount's metadata device, from the kernel module's mount options or from a control file, or None."""
-    if path := metadata_path(options):
-        return path
+    return metadata_path(options) or _control_text(point, "mount_options/metadev_path") or None
+
+
+def _control_text(point: str, name: str) -> str:
+    """Return the contents of a mount's control file, or an empty string if it cannot be read."""
     try:
-        text = Path(point, ".scoutfs", "mount_options", "metadev_path").read_text(errors="surrogateescape")
+        return Path(point, ".scoutfs", name).read_text(errors="surrogateescape").strip()
     except OSError:
-        return None
-    return text.strip() or None
+        return ""

@@ -68,7 +68,6 @@ async def test_a_writer_waits_until_the_leader_can_advance_the_generation(
         raise DeviceError("/dev/data", "writing: Input/output error", errno.EIO)
 
     async with mounted(member=False) as cluster:
-        cluster.client.writes = True
         monkeypatch.setattr(cluster.volume.volume.data, "write", fail)
         if is_snapshot:
             cluster.volume.data = snapshot().data

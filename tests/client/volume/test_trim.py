@@ -33,7 +33,7 @@ EACH_ROLE = pytest.mark.parametrize("is_leader", [True, False], ids=["leader", "
 
 
 class Trimmer(Operations):
-    """Only read-write node of a new volume, with a record of its discards.
+    """Only writer of a new volume, with a record of its discards.
 
     blocks: discarded blocks, in order
     commits: for each discard, the number of the node's commits before it
@@ -83,9 +83,9 @@ def blocks_of(world: World, node: Operations, ino: int) -> set[int]:
     return committed_blocks(world, ino)
 
 
-def held_by(node: Operations) -> int:
-    """Return the number of free data blocks in a node's open transaction."""
-    return node.inside.call(node.files.transactions.wait_open).space.available
+def held_in(world: World) -> int:
+    """Return the number of free data blocks in the open transactions of all nodes."""
+    return sum(host.inside.call(host.inside.files.transactions.wait_open).space.available for host in world.hosts)
 
 
 def assert_nothing_is_lost(world: World, node: Operations, used: int = 0) -> None:
@@ -115,7 +115,7 @@ def test_the_selected_free_blocks_are_discarded_once(
     node.blocks.clear()
     count = node.trim(0, 2**52, 0)
     used = blocks_of(world, node, ino)
-    assert count == len(node.blocks) == FREE - len(used) - held_by(node)
+    assert count == len(node.blocks) == FREE - len(used) - held_in(world)
     assert node.blocks == sorted(set(node.blocks) - used)
     assert before - used <= set(node.blocks)
     assert_nothing_is_lost(world, node, len(used))
@@ -163,7 +163,7 @@ def test_a_commit_interrupts_a_trim_which_then_continues(world: World, monkeypat
     node.release()
     trimming.result()
     assert node.commits[0] < node.commits[1] == node.commits[2]
-    assert node.blocks == list(range(DATA_START_BLKNO + held_by(node), DATA_BLOCKS))
+    assert node.blocks == list(range(DATA_START_BLKNO + held_in(world), DATA_BLOCKS))
 
 
 @simulated
@@ -190,7 +190,7 @@ def test_a_loan_is_returned_if_its_response_is_lost(world: World, monkeypatch: p
 
     node = Trimmer(world)
     monkeypatch.setattr(node.inside.client, "ask_if_shared", lose_once)
-    assert node.trim() == FREE - held_by(node)
+    assert node.trim() == FREE - held_in(world)
     assert_nothing_is_lost(world, node)
 
 

@@ -48,11 +48,10 @@ def test_all_notifications_name_inodes_by_node_ids() -> None:
         notifications = Notifications(mount.fileno(), revalidate=revalidated.append)
         notifications.invalidate_attributes(7)
         notifications.invalidate_pages(7, 0, 1)
-        notifications.store(7, 0, b"x")
         notifications.prune_inodes([7])
         notifications.drop_directories([7])
-        sent = [struct.unpack_from("=Q", kernel.recv(4096), at)[0] for at in (16, 16, 16, 32)]
-        assert sent + revalidated == [7 << 32] * 5
+        sent = [struct.unpack_from("=Q", kernel.recv(4096), at)[0] for at in (16, 16, 32)]
+        assert sent + revalidated == [7 << 32] * 4
 
 
 async def test_abandoned_invalidations_of_locked_pages_leave_threads_for_others() -> None:

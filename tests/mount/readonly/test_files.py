@@ -133,8 +133,8 @@ async def test_invalid_entries_do_not_hide_the_others(volume, monkeypatch):
     assert "entry b'a/a' of directory" in world.operations.errors.text()
 
 
-async def test_pages_stay_cached_until_the_contents_change(volume, autojump_clock):
-    world = make(volume, unchanging=False)
+async def test_pages_stay_cached_until_the_volume_changes(volume, autojump_clock):
+    world = make(volume)
     operations = world.operations
     ino = await found(operations, "files/sz1048589")
 
@@ -144,14 +144,10 @@ async def test_pages_stay_cached_until_the_contents_change(volume, autojump_cloc
         assert not info.direct_io
         return info.keep_cache
 
-    assert [await kept(), await kept()] == [False, True]
-    await operations.forget([(ino, 1)])
-    assert [await kept(), await kept()] == [False, True]
-    # another version of the file
-    operations.files.stale_pages._versions[ino] = (1, 2, 3)
-    assert [await kept(), await kept()] == [False, True]
-    always = make(volume).operations
-    assert (await always.open(ino, os.O_RDONLY, CALLER)).keep_cache
+    assert await kept()
+    world.source.answer = world.source.answer._replace(srch_root=world.source.answer.fs_root)
+    await trio.sleep(LOOK_INTERVAL)
+    assert not await kept()
 
 
 async def test_offline_data_cannot_be_read_without_a_cluster(volume):
@@ -241,12 +237,3 @@ async def test_numbers_of_control_files_are_refused_in_a_volume(volume, monkeypa
     monkeypatch.setattr(world.operations.files._reader.files, "lookup", lambda parent, name: inode)
     await refused(errno.EIO, world.operations.lookup(1, b"a", CALLER))
     assert "control files" in world.log[0][1]
-
-
-async def test_the_root_can_be_opened_without_a_server(volume, autojump_clock):
-    """As `df` does."""
-    world = make(volume, unchanging=False)
-    world.source.connected, world.source.answer = False, None
-    with trio.fail_after(1):
-        assert (await world.operations.getattr(1, CALLER)).attr_timeout == 0
-        await world.operations.opendir(1, CALLER)

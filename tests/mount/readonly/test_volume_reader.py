@@ -178,17 +178,6 @@ async def test_the_thread_of_a_cancelled_query_continues():
         assert (await world.root()).ino == 1
 
 
-async def test_a_reader_without_a_server_is_responsive_while_its_roots_are_recent(mock_clock):
-    world = World()
-    await world.root()
-    world.source.connected = False
-    assert world.reader.is_responsive
-    mock_clock.jump(LOOK_INTERVAL)
-    assert not world.reader.is_responsive
-    world.source.connected = True
-    assert world.reader.is_responsive
-
-
 async def test_callers_of_latest_share_one_follow_up_request_for_the_roots(autojump_clock):
     world = World()
     world.source.answer = None

@@ -239,7 +239,7 @@ def test_only_ro_mounts_are_allowed_with_an_untested_page_size(images, tmp_path,
     monkeypatch.setattr(mmap, "PAGESIZE", kibibytes << 10)
     with pytest.raises(ScoutfsError, match=f"pages of {kibibytes} KiB.*boot a kernel with 4 KiB pages.*with ro"):
         prepare(request(images, tmp_path, "quorum_slot_nr=1"), silent)
-    prepare(request(images, tmp_path, "ro,quorum_slot_nr=1"), silent).volume.close()
+    prepare(request(images, tmp_path, "ro,norecovery"), silent).volume.close()
 
 
 @pytest.mark.parametrize(("machine", "warnings"), [("x86_64", 0), ("aarch64", 0), ("armv7l", 1), ("i686", 1)])

@@ -120,8 +120,8 @@ def test_several_paths_on_a_mount(
     (tmp_path / "dirs").mkdir()
     monkeypatch.chdir(tmp_path / "dirs")
     assert rich.run("ls", "one", "three").out == rich.on_paths("ls", "/dirs/one", "/dirs/three").out
-    # a writable mount would be asked itself
-    (tmp_path / "mountinfo").write_text((tmp_path / "mountinfo").read_text().replace(" rw", " ro"))
+    # a node of a cluster would be asked itself
+    (tmp_path / ".scoutfs/options").write_text("ro,acl,norecovery\n")
     assert rich.run("stat", "-i", ".", "1").out == rich.on_paths("stat", "-i", "1").out
 
 
