@@ -26,9 +26,9 @@ from scoutfs.mount.ioctl.caller import CallingThread
 from scoutfs.mount.ioctl.recalls import ExtendedServer, RecallRelay
 from scoutfs.mount.kernel_cache.inode_state import CachedInode
 from scoutfs.mount.options import MountOptions
-from scoutfs.mount.readonly.volume_reader import VolumeReader
 from scoutfs.mount.readwrite.lookup import read_lock
 from scoutfs.mount.readwrite.runner import OperationRunner
+from scoutfs.mount.volume_reader import VolumeReader
 
 ROWS_MAX = 1000
 """Maximum number of rows returned by one query under a cluster lock.  Programs repeat a query until it returns none."""

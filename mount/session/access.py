@@ -35,7 +35,7 @@ class KernelCaches(Protocol):
 
 
 class VolumeAccess(Protocol):
-    """File access layer of a node: `ReadWriteAccess` or `ReadOnlyAccess`."""
+    """File access layer of a node: `ReadWriteAccess` or `NoRecoveryAccess`."""
 
     @property
     def files(self) -> Files:

@@ -32,7 +32,7 @@ from scoutfs.mount.control.health import ClusterHealth
 from scoutfs.mount.control.state import ShownParticipation
 from scoutfs.mount.control.tree import RunningOptions
 from scoutfs.mount.control.volume_options import LiveVolumeOptions
-from scoutfs.mount.readonly.offline_client import OfflineClient
+from scoutfs.mount.norecovery.offline_client import OfflineClient
 from scoutfs.mount.session.preflight import lacks_fence_daemon
 from scoutfs.mount.session.resources import NodeResources
 from scoutfs.mount.session.steps import StepRunner, cancel_on

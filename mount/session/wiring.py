@@ -23,22 +23,22 @@ from scoutfs.mount.ioctl.call import Cluster, IoctlNodeParts
 from scoutfs.mount.ioctl.caller import Callers
 from scoutfs.mount.ioctl.recalls import RecallRelay
 from scoutfs.mount.ioctl.requests import handlers
-from scoutfs.mount.readonly.files import ReadOnlyFiles
-from scoutfs.mount.readonly.volume_reader import VolumeReader
+from scoutfs.mount.norecovery.files import NoRecoveryFiles
 from scoutfs.mount.session.access import VolumeAccess
 from scoutfs.mount.session.context import MountContext
 from scoutfs.mount.session.dispatch import Operations, RequestErrors, UnansweredRequests
 from scoutfs.mount.session.inflight import InflightRequests
 from scoutfs.mount.session.leaving import Leaving
 from scoutfs.mount.session.node import Node
+from scoutfs.mount.session.norecovery import NoRecoveryAccess
 from scoutfs.mount.session.participation import ClusterParticipation, NoParticipation, Participation
-from scoutfs.mount.session.read_only import ReadOnlyAccess
 from scoutfs.mount.session.rejoining import Rejoining
 from scoutfs.mount.session.resources import NodeResources
 from scoutfs.mount.session.retirement import Retirement
 from scoutfs.mount.session.startup import Startup
 from scoutfs.mount.session.steps import StepRunner
 from scoutfs.mount.session.writable import ReadWriteAccess
+from scoutfs.mount.volume_reader import VolumeReader
 from scoutfs.storage.volume import Volume
 
 
@@ -79,8 +79,8 @@ def build_node(mount: MountContext, resources: NodeResources, member: MemberHand
             prepared, participation.client, kernel, mount.options, errors.damaged, carried.lost_changes, log
         )
     else:
-        files = ReadOnlyFiles(reader, prepared.root, log, errors.damaged, kernel.notifications, acl=options.acl)
-        access = ReadOnlyAccess(files, reader.files.blocks.cache)
+        files = NoRecoveryFiles(reader, prepared.root, log, errors.damaged, kernel.notifications, acl=options.acl)
+        access = NoRecoveryAccess(files, reader.files.blocks.cache)
         access.option_changed("metadata_cache_mb", mount.options["metadata_cache_mb"])
 
     # The handlers of FUSE requests.

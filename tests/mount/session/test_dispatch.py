@@ -18,7 +18,7 @@ from scoutfs.storage.volume import Volume
 from tests import images
 from tests.memory import MemoryIO
 from tests.mount.fakes import FakeMember, FakeMount
-from tests.mount.read_only import read_only_operations
+from tests.mount.norecovery.operations import read_only_operations
 from tests.mount.requests import SHORT_ENTRY, Requests, refused
 
 CALLER = SimpleNamespace(pid=0, uid=0, gid=0, umask=0)

@@ -14,7 +14,7 @@ from scoutfs.format.checksum import Buffer
 from scoutfs.mount.fuse.buffers import ZEROS, ReplyBuffers
 from scoutfs.mount.fuse.prefetch import FileView, Prefetcher
 from scoutfs.mount.fuse.protocol import Request
-from scoutfs.mount.readonly.volume_reader import VolumeReader
+from scoutfs.mount.volume_reader import VolumeReader
 
 
 class _Version(NamedTuple):

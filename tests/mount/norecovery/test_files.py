@@ -19,14 +19,14 @@ from scoutfs.metadata.btree import Root
 from scoutfs.metadata.forest import super_roots
 from scoutfs.mount.control.tree import FIRST_INO, ControlTree, control_directory
 from scoutfs.mount.fuse.protocol import attributes_of
-from scoutfs.mount.readonly.volume_reader import LOOK_INTERVAL, UNCHANGING_TIMEOUT
+from scoutfs.mount.volume_reader import LOOK_INTERVAL, UNCHANGING_TIMEOUT
 from scoutfs.storage.device import DeviceError
 from scoutfs.storage.volume import Volume
 from tests import kernel_images
 from tests.files.manifests import manifest
 from tests.memory import MemoryIO
 from tests.mount.fakes import FakeMount
-from tests.mount.read_only import read_only_operations
+from tests.mount.norecovery.operations import read_only_operations
 from tests.mount.requests import SHORT_ENTRY, Requests, refused
 
 NAME = "rich-v2-merged"
@@ -125,7 +125,7 @@ async def test_invalid_entries_do_not_hide_the_others(volume, monkeypatch):
         for entry in directories.list_directory(items, ino, pos):
             yield entry._replace(name=b"a/a") if entry.name == b"a" else entry
 
-    monkeypatch.setattr("scoutfs.mount.readonly.files.list_directory", list_directory)
+    monkeypatch.setattr("scoutfs.mount.norecovery.files.list_directory", list_directory)
     monkeypatch.setattr(files, "inode", lambda ino: real_inode(ino)._replace(size=1 << 63))
     handle = await world.operations.opendir(directory, CALLER)
     listed = [(entry.name, entry.attr_timeout) for entry in await world.operations.readdir(directory, 0, fh=handle)]

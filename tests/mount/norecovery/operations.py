@@ -7,10 +7,10 @@ from typing import Any
 
 from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.fuse.root import read_root
-from scoutfs.mount.readonly.files import ReadOnlyFiles
-from scoutfs.mount.readonly.volume_reader import VolumeReader
+from scoutfs.mount.norecovery.files import NoRecoveryFiles
 from scoutfs.mount.session.dispatch import Operations, RequestErrors, UnansweredRequests
 from scoutfs.mount.session.inflight import InflightRequests
+from scoutfs.mount.volume_reader import VolumeReader
 from scoutfs.storage.volume import Volume
 from tests.mount.requests import Requests
 
@@ -27,7 +27,7 @@ def read_only_operations(
     """Return the handlers for `volume`, with roots from `source`."""
     errors, root = RequestErrors(log), read_root(volume)
     reader = VolumeReader(volume, source, log)
-    files = ReadOnlyFiles(reader, root, log, errors.damaged, Notifications(None), acl=how.get("acl", True))
+    files = NoRecoveryFiles(reader, root, log, errors.damaged, Notifications(None), acl=how.get("acl", True))
 
     def connect(fd: int) -> Operations:
         unanswered = UnansweredRequests(fd, InflightRequests(log, connection_lost=connection_lost))

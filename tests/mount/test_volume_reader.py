@@ -13,7 +13,7 @@ from scoutfs.metadata.blocks import DamagedBlock
 from scoutfs.metadata.btree import Root
 from scoutfs.metadata.forest import super_roots
 from scoutfs.metadata.snapshot import Roots
-from scoutfs.mount.readonly.volume_reader import LOOK_INTERVAL, UNCHANGING_TIMEOUT, VolumeReader
+from scoutfs.mount.volume_reader import LOOK_INTERVAL, UNCHANGING_TIMEOUT, VolumeReader
 from scoutfs.storage.volume import Volume
 from tests import images
 from tests.memory import MemoryIO
@@ -57,7 +57,7 @@ async def test_cached_data_is_returned_without_a_thread(monkeypatch):
     async def no_thread(*_, **__):
         raise AssertionError("a thread")
 
-    monkeypatch.setattr("scoutfs.mount.readonly.volume_reader.offload", no_thread)
+    monkeypatch.setattr("scoutfs.mount.volume_reader.offload", no_thread)
     assert (await world.root()).ino == 1
 
 

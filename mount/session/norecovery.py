@@ -15,7 +15,7 @@ from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.ioctl.caller import Callers
 from scoutfs.mount.kernel_cache.directory_names import DirectoryNames
 from scoutfs.mount.kernel_cache.inodes import CachedInodes
-from scoutfs.mount.readonly.files import ReadOnlyFiles
+from scoutfs.mount.norecovery.files import NoRecoveryFiles
 from scoutfs.mount.readwrite.lost_changes import LostChanges
 from scoutfs.mount.readwrite.staging_waiters import DataWaiters
 
@@ -48,7 +48,7 @@ class UntrackedCaches:
         pass
 
 
-class ReadOnlyAccess:
+class NoRecoveryAccess:
     """Read-only implementation of `VolumeAccess`, which documents the members.
 
     blocks: the cache of the metadata blocks that `files` reads
@@ -60,7 +60,7 @@ class ReadOnlyAccess:
     failing = ""
     waiting_for = ""
 
-    def __init__(self, files: ReadOnlyFiles, blocks: BlockCache) -> None:
+    def __init__(self, files: NoRecoveryFiles, blocks: BlockCache) -> None:
         self.files = files
         self.waiters = DataWaiters()
         self.buffers = files.buffers

@@ -27,9 +27,9 @@ from scoutfs.mount.fuse.prefetch import Prefetcher
 from scoutfs.mount.fuse.protocol import DirectoryReply, Entry, OpenReply, Request, attributes_of
 from scoutfs.mount.fuse.root import RootDirectory, root_directory
 from scoutfs.mount.kernel_cache.directory_names import DirectoryNames
-from scoutfs.mount.readonly.erofs import RefusingChanges
-from scoutfs.mount.readonly.open_file import OpenFile
-from scoutfs.mount.readonly.volume_reader import VolumeReader
+from scoutfs.mount.norecovery.erofs import RefusingChanges
+from scoutfs.mount.norecovery.open_file import OpenFile
+from scoutfs.mount.volume_reader import VolumeReader
 from scoutfs.storage.device import DeviceError
 
 FIRST_LISTED, MOST_LISTED = 32, 512
@@ -39,7 +39,7 @@ _XATTR_PREFIXES = (b"user.", b"trusted.", b"security.", b"scoutfs.")
 _ACL_NAMES = (ACCESS_NAME, DEFAULT_NAME)
 
 
-class ReadOnlyFiles(RefusingChanges):
+class NoRecoveryFiles(RefusingChanges):
     """Handlers of all file requests on a `norecovery` mount.  They raise ScoutfsError or OSError.
 
     root: the root directory as it was when the volume was mounted
@@ -160,11 +160,11 @@ class ReadOnlyFiles(RefusingChanges):
     async def find_hole(self, ino: int, offset: int, request: Request) -> int | None:
         return await self._reader.ask(self._reader.files.find_hole, ino, offset)
 
-    async def opendir(self, ino: int, request: Request) -> ReadOnlyDirectory:
+    async def opendir(self, ino: int, request: Request) -> NoRecoveryDirectory:
         # `df` opens the root directory, and must work even if that is unreadable.
         if ino != ROOT_INO and not (await self._inode(ino)).is_directory:
             raise OSError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))
-        return ReadOnlyDirectory(self._reader, ino, self._report, self._entry_timeout, self._introduced)
+        return NoRecoveryDirectory(self._reader, ino, self._report, self._entry_timeout, self._introduced)
 
     async def _inode(self, ino: int) -> Inode:
         try:
@@ -197,7 +197,7 @@ class _Chunk:
         return islice(self.entries, bisect_left(self._positions, pos), None)
 
 
-class ReadOnlyDirectory:
+class NoRecoveryDirectory:
     """Open directory.  Its cookies are readdir positions (spec 06 §3.3), so no entry is repeated or skipped."""
 
     def __init__(
