@@ -215,6 +215,7 @@ def probe_size(directory: str, name: bytes, locks_inode: bool, end: Callable[[],
     attributes = ctypes.create_string_buffer(_STATX_LENGTH)
     with _private_path(directory, name, end) as path:
         if locks_inode:
+            # This fails on a read-only mount, where there is no writer for the lock to keep out.
             with contextlib.suppress(OSError):
                 os.chown(path, -1, -1)
         if _libc().statx(_AT_FDCWD, path, _AT_STATX_DONT_SYNC, _STATX_WANTED, attributes) != 0:

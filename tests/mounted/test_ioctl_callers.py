@@ -25,7 +25,7 @@ from scoutfs.format import ioctl as abi
 from scoutfs.mount.ioctl.caller import USER_REQUESTS_MAX
 from tests.budget import SEED, budget, only_soak, soak
 from tests.mounted import ioctl_calls as calls
-from tests.mounted.cluster import BIN, Cluster, Mount, cluster_in, wait_until
+from tests.mounted.cluster import BIN, Cluster, Mount, Volume, cluster_in, wait_until
 from tests.mounted.ioctl_calls import (
     GET_ATTR_X,
     INO_PATH,
@@ -54,20 +54,37 @@ MIB = 1 << 20
 
 
 @pytest.fixture(scope="module")
-def mounts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Mount]]:
-    """A writable mount with the original's rules and a read-only one; the volume is checked for damage at the end."""
+def volume(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Cluster, Volume]]:
+    """A volume that is checked for damage at the end, and its cluster."""
     with contextlib.contextmanager(cluster_in)(tmp_path_factory.mktemp("callers")) as cluster:
         made = cluster.volume(1, loop=False)
-        both = [cluster.mount(made, 0, *FAST, "user_archive"), cluster.mount(made, None, "wait=30", "ro")]
-        yield both
-        assert [mount.read("errors") for mount in both] == ["", ""]
-        cluster.umount_all(both)
+        yield cluster, made
         assert_undamaged(made)
 
 
+@pytest.fixture(scope="module")
+def mount(volume: tuple[Cluster, Volume]) -> Iterator[Mount]:
+    """A writable mount with the original's rules."""
+    cluster, made = volume
+    mount = cluster.mount(made, 0, *FAST, "user_archive")
+    yield mount
+    assert mount.read("errors") == ""
+    mount.umount()
+
+
 @pytest.fixture
-def top(mounts: list[Mount], request: pytest.FixtureRequest) -> Path:
-    (path := mounts[0].directory / request.node.name).mkdir()
+def reader(volume: tuple[Cluster, Volume], mount: Mount) -> Iterator[Mount]:
+    """A read-only mount.  It lasts for one test, because an idle node holds back the inode indexes of the others."""
+    cluster, made = volume
+    reader = cluster.mount(made, None, "wait=30", "ro", name="reader")
+    yield reader
+    assert reader.read("errors") == ""
+    reader.umount()
+
+
+@pytest.fixture
+def top(mount: Mount, request: pytest.FixtureRequest) -> Path:
+    (path := mount.directory / request.node.name).mkdir()
     return path
 
 
@@ -134,22 +151,22 @@ def test_buffers_in_mappings_of_this_mount(top: Path):
     assert (top / "archive").read_bytes()[MIB + 24 :].startswith(f"{top.name}/archive\0".encode())
 
 
-def test_stalled_buffers_delay_only_their_own_user_and_survive_signals(mounts: list[Mount], top: Path):
+def test_stalled_buffers_delay_only_their_own_user_and_survive_signals(mount: Mount, top: Path):
     buffer = bytearray(4096)
     old = signal.signal(signal.SIGURG, lambda *_: None)
     with opened(top) as fd:
         with stalling_page() as page:
             stalled = [started(free_blocks, fd, page, uid=NOBODY) for _ in range(USER_REQUESTS_MAX + 4)]
             stalled += [started(free_blocks, fd, page) for _ in range(USER_REQUESTS_MAX + 4)]
-            wait_until(lambda: len(blocked_for(mounts[0])) == len(stalled), "the stalled calls")
+            wait_until(lambda: len(blocked_for(mount)) == len(stalled), "the stalled calls")
             for each in stalled:
                 signal.pthread_kill(each.thread.ident, signal.SIGURG)
-            signalled = max(blocked_for(mounts[0]))
+            signalled = max(blocked_for(mount))
             assert as_user(1234, free_blocks, fd, address(buffer)) == free_blocks(fd, address(buffer)) == 2
             write_pages(top / "file", b"others go on")
             os.fsync(fd)
             # other requests end a second after a signal
-            wait_until(lambda: min(blocked_for(mounts[0])) > signalled + 1.6, "the time for interrupts")
+            wait_until(lambda: min(blocked_for(mount)) > signalled + 1.6, "the time for interrupts")
             assert not any(each.done() for each in stalled)
         assert [each.result(60) for each in stalled] == [2] * len(stalled)
     signal.signal(signal.SIGURG, old)
@@ -158,9 +175,9 @@ def test_stalled_buffers_delay_only_their_own_user_and_survive_signals(mounts: l
 STALLS = "with stalling_page() as page: call(os.open(sys.argv[1], 0), ALLOC_DETAIL, page, 99)"
 
 
-def test_a_caller_whose_buffer_stalls_can_be_killed(mounts: list[Mount], top: Path):
-    process = mounts[0].cluster.start(*python(STALLS, top))
-    wait_until(lambda: blocked_for(mounts[0]), "the stalled call")
+def test_a_caller_whose_buffer_stalls_can_be_killed(mount: Mount, top: Path):
+    process = mount.cluster.start(*python(STALLS, top))
+    wait_until(lambda: blocked_for(mount), "the stalled call")
     process.kill()
     assert process.wait(30) == -signal.SIGKILL
 
@@ -171,14 +188,14 @@ assert call(fd, RELEASE, 0, 4096, stat_more(fd)[0]) == 0
 call(fd, ALLOC_DETAIL, address(mapped), 99)"""
 
 
-def test_killing_a_caller_aborts_the_copy_of_its_buffer(mounts: list[Mount], top: Path):
+def test_killing_a_caller_aborts_the_copy_of_its_buffer(mount: Mount, top: Path):
     """It would keep the mount busy, and write into the file when that is staged."""
     (top / "file").write_bytes(data := b"x" * 4096)
-    process = mounts[0].cluster.start(*python("import mmap\n" + WRITES_LATE, top / "file"))
-    wait_until(lambda: " read(" in mounts[0].read("requests"), "the page fault of the copy")
+    process = mount.cluster.start(*python("import mmap\n" + WRITES_LATE, top / "file"))
+    wait_until(lambda: " read(" in mount.read("requests"), "the page fault of the copy")
     process.kill()
     assert process.wait(30) == -signal.SIGKILL
-    wait_until(lambda: not mounts[0].read("requests"), "the end of the copy", 20)
+    wait_until(lambda: not mount.read("requests"), "the end of the copy", 20)
     with opened(top / "file", os.O_RDWR) as fd:
         assert call(fd, STAGE, stat_more(fd)[0], address(buffer := bytearray(data)), 0, len(buffer)) == 4096
         assert os.pread(fd, 9999, 0) == data
@@ -244,12 +261,12 @@ def test_flags_that_forbid_staging_can_be_cleared(top: Path):
 
 
 @pytest.mark.real_kernel
-def test_descriptors_of_other_mounts_and_read_only_bind_mounts(mounts: list[Mount], top: Path, tmp_path: Path):
+def test_descriptors_of_other_mounts_and_read_only_bind_mounts(reader: Mount, top: Path, tmp_path: Path):
     for name, data in (("source", b"a" * 8192), ("target", b"")):
         write_pages(top / name, data)
     with opened(top) as fd:
         os.fsync(fd)
-    other = mounts[1].directory / top.name / "source"
+    other = reader.directory / top.name / "source"
     wait_until(other.exists, "the file on the other mount")
     with contextlib.ExitStack() as stack:
         target, source = (stack.enter_context(opened(top / name)) for name in ("target", "source"))
@@ -331,9 +348,9 @@ def test_write_permission_does_not_let_a_user_read(top: Path):
         assert as_user(NOBODY, call, own, MOVE, box, 0, 4096, 0) == 0
 
 
-def test_a_user_without_a_path_to_the_mount_has_no_way_in(mounts: list[Mount], top: Path):
+def test_a_user_without_a_path_to_the_mount_has_no_way_in(mount: Mount, top: Path):
     """No socket admits users, and no request that they may make takes an inode number."""
-    run = Path(mounts[0].read("control").strip()).parent
+    run = Path(mount.read("control").strip()).parent
     assert {path.lstat().st_mode & 0o777 for path in run.iterdir() if path.is_socket()} == {0o600}
     (top / "file").touch()
     with opened(top) as fd:
@@ -343,12 +360,12 @@ def test_a_user_without_a_path_to_the_mount_has_no_way_in(mounts: list[Mount], t
 
 
 @pytest.mark.real_kernel
-def test_a_running_program_can_be_staged_with_write_permission(mounts: list[Mount], top: Path):
+def test_a_running_program_can_be_staged_with_write_permission(mount: Mount, top: Path):
     """Linux does not open it for writing."""
     with released(top / "program", data := Path("/bin/dash").read_bytes()) as (fd, version):
         os.fchmod(fd, 0o755)
-    process = mounts[0].cluster.start("sh", "-c", f"exec {top}/program -c :")
-    wait_until(lambda: " read(" in mounts[0].read("requests"), "the program to wait")
+    process = mount.cluster.start("sh", "-c", f"exec {top}/program -c :")
+    wait_until(lambda: " read(" in mount.read("requests"), "the program to wait")
     with opened(top / "program") as fd:
         envelope = calls.words(calls.ENVELOPE, STAGE, version, 112, 0, 4096)
         assert as_user(NOBODY, ioctl, fd, calls.ENVELOPE, envelope) == 0
@@ -367,8 +384,8 @@ print(call(fd, STAT_MORE), call(fd, ALLOC_DETAIL, address(buffer), 2), call(fd, 
     [(["--user", "--map-root-user"], [0, 2, -EPERM]), (["--pid", "--fork"], [0, 2, 0])],
     ids=["user", "pid"],
 )
-def test_callers_in_other_namespaces(mounts: list[Mount], top: Path, unshare: list[str], results: list[int]):
-    assert mounts[0].cluster.run("unshare", *unshare, *python(TRIES, top)).stdout.split() == list(map(str, results))
+def test_callers_in_other_namespaces(mount: Mount, top: Path, unshare: list[str], results: list[int]):
+    assert mount.cluster.run("unshare", *unshare, *python(TRIES, top)).stdout.split() == list(map(str, results))
 
 
 def test_callers_that_are_out_of_reach(cluster: Cluster):
@@ -408,12 +425,12 @@ def _check_out_of_reach(directory: Path, copy: Path) -> None:
     assert "inaccessible" in scoutfs("set-attr-x", "-p", "7", directory, status=1)
 
 
-def test_a_read_only_mount_answers_queries(mounts: list[Mount], top: Path):
+def test_a_read_only_mount_answers_queries(reader: Mount, top: Path):
     write_pages(top / "file", bytes(4096))
     os.setxattr(top / "file", "scoutfs.hide.read", b"")
     scoutfs("sync", top)
-    path, buffer = mounts[1].directory / top.name / "file", bytearray(999)
-    wait_until(path.exists, "the file on the other mount")
+    path, buffer = reader.directory / top.name / "file", bytearray(999)
+    scoutfs("sync", reader.directory)
     with opened(path) as fd:
         assert (stat_more(fd), walk(fd, address(buffer)), call(fd, calls.STATFS_MORE)) == ((1, 1, 0), 1, 0)
         assert call(fd, INO_PATH, os.fstat(fd).st_ino, 0, 0, address(buffer), 999) == 0
@@ -429,7 +446,7 @@ def test_a_read_only_mount_answers_queries(mounts: list[Mount], top: Path):
 
 
 def test_commands_need_only_the_ioctls_of_the_kernel_module(
-    mounts: list[Mount], top: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+    mount: Mount, top: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ):
     def scoutfs(*words: object, status: int = 0) -> str:
         assert cli.main(list(map(str, words))) == status
@@ -447,7 +464,7 @@ def test_commands_need_only_the_ioctls_of_the_kernel_module(
     assert "a different data version" in scoutfs("release", "-V", "9", file, status=1)
     scoutfs("release", "-V", "2", file)
     reader = started(file.read_bytes)
-    wait_until(lambda: "read(" in mounts[0].read("requests"), "a blocked read")
+    wait_until(lambda: "read(" in mount.read("requests"), "a blocked read")
     assert scoutfs("data-waiting", "-p", top, "-I", "0", "-B", "0") == f"ino {ino} iblock 0 ops read\n"
     failing = "-I", ino, "-V", "2", "-F", "0", "-C", "1M", "-O", "read", "-E", -EIO
     assert "found 1 waiters" in scoutfs("data-wait-err", "-p", top, *failing)
@@ -463,7 +480,7 @@ def test_commands_need_only_the_ioctls_of_the_kernel_module(
     assert scoutfs("list-hidden-xattrs", file) == "scoutfs.hide.one\n"
     assert scoutfs("get-referring-entries", "-p", top, ino) == f"dir {top.stat().st_ino} pos 2 type 8 name file\n"
     assert scoutfs("get-allocated-inos", "-p", top, "-s", "-i", ino) == f"{ino}\n"
-    assert scoutfs("statfs", "-s", "rid", top) == f"{mounts[0].rid}\n"
+    assert scoutfs("statfs", "-s", "rid", top) == f"{mount.rid}\n"
     scoutfs("quota-add", "-p", top, "-r", rule)
     assert (scoutfs("quota-wipe", "-p", top), scoutfs("quota-list", "-p", top)) == (rule, "")
     scoutfs("resize-devices", "-p", top, "-d", "0")
@@ -471,13 +488,13 @@ def test_commands_need_only_the_ioctls_of_the_kernel_module(
     scoutfs("sync", top)
 
 
-def test_ctrl_c_aborts_a_command_that_waits_in_an_ioctl(mounts: list[Mount], top: Path):
+def test_ctrl_c_aborts_a_command_that_waits_in_an_ioctl(mount: Mount, top: Path):
     code = "from scoutfs import cli\nfrom scoutfs.ioctl.client import MountedPath, abi\nwith stalling_page() as page:\n"
     code += " cli.load = lambda _: lambda _: MountedPath(sys.argv[1]).call(abi.STAGE, 1, data=page, length=1)\n"
     code += " cli.main(['df'])"
     (top / "file").touch()
-    process = mounts[0].cluster.start("env", "--default-signal=INT", *python(code, top / "file"))
-    wait_until(lambda: blocked_for(mounts[0]), "the stalled call")
+    process = mount.cluster.start("env", "--default-signal=INT", *python(code, top / "file"))
+    wait_until(lambda: blocked_for(mount), "the stalled call")
     process.send_signal(signal.SIGINT)
     assert process.wait(30) == -signal.SIGINT
 
@@ -501,7 +518,7 @@ def test_the_examples_in_the_guide(top: Path, tmp_path: Path, language: str):
 
 
 @soak
-def test_arbitrary_arguments(mounts: list[Mount], top: Path):
+def test_arbitrary_arguments(mount: Mount, top: Path):
     """Recorded calls with other numbers in some words.  Afterwards the mount has had no error, and fsck finds none."""
     rng, vectors = random.Random(SEED), recorded("utility") + recorded("edges")
     memory = mmap.mmap(-1, 4 * MIB)
@@ -530,7 +547,7 @@ def test_arbitrary_arguments(mounts: list[Mount], top: Path):
                     values[0] = rng.choice(fds)
                 fd = rng.choice(fds)
                 result = as_user(NOBODY, call, fd, number, *values) if rng.random() < 0.1 else call(fd, number, *values)
-                assert result != -EIO, (vector["name"], values, mounts[0].read("errors"))
+                assert result != -EIO, (vector["name"], values, mount.read("errors"))
                 # totals must match the attributes, and rules could forbid the next files
                 if result == 0 and number == calls.INJECT:
                     assert call(fd, number, *values[:3], -values[3] & ONES, -values[4] & ONES) == 0

@@ -212,7 +212,7 @@ def test_requests_without_a_mount_that_serves_them(cluster: Cluster, volume: Vol
     assert scoutfs("stat", "-s", "type", mount.directory / "fifo") == "fifo\n"
     mount.umount()
     assert cluster.links() == []
-    mount = cluster.mount(volume, 0, *FAST, "ro")
+    mount = cluster.mount(volume, None, "ro,norecovery")
     assert "the volume is mounted read-only" in scoutfs("sync", "-p", mount.directory, status=1)
 
 

@@ -171,7 +171,7 @@ def test_a_node_that_is_fenced_during_a_fetch_fails_the_request_and_rejoins(worl
     assert steps.read(node.host, "3") == b"new"
 
 
-@KINDS
+@pytest.mark.parametrize("mode", ["rw", "ro,norecovery"])
 @simulated
 def test_the_option_limits_the_cache(world: World, mode: str) -> None:
     [leader] = world.start(1)
@@ -179,6 +179,6 @@ def test_the_option_limits_the_cache(world: World, mode: str) -> None:
     host.mount(f"{mode},metadata_cache_mb=100")
     assert caches(leader)["metadata_blocks_limit_bytes"] == 32 << 20, "the memory of a simulated host is unknown"
     assert caches(host)["metadata_blocks_limit_bytes"] == 100 << 20
-    if mode == "locked":
+    if mode == "rw":
         steps.set_option(host, "metadata_cache_mb", 1)
         assert caches(host)["metadata_blocks_limit_bytes"] == 1 << 20
