@@ -29,14 +29,18 @@ from scoutfs.mount.readwrite.runner import OperationRunner
 from scoutfs.mount.readwrite.write import whole_blocks
 
 
-def for_inode(serve: Callable[..., Awaitable[int]]) -> Callable[..., Awaitable[int]]:
-    """Wrap the handler `serve` so that it acts on the inode named in the argument, as if it were open for writing."""
+def for_inode(serve: Callable[..., Awaitable[int]], *, even_if_unlinked: bool = False) -> Callable[..., Awaitable[int]]:
+    """Wrap the handler `serve` so that it acts on the inode named in the argument, as if it were open for writing.
+
+    even_if_unlinked: for the steps of a recall, whose reader may have the file open on another node.  They return no
+        data, and a deletion that has already begun also removes what they add.
+    """
 
     async def handler(call: Call, ino: int, **fields: int) -> int:
         with call.in_use(ino) as cached:
             # An orphan that is not open on this node may already be partly deleted.
             inode = await call.inode(ino)
-            if not inode.nlink and not cached.opens:
+            if not (inode.nlink or cached.opens or even_if_unlinked):
                 raise NotFound(f"inode {ino} was deleted")
             call.ino = ino
             call.may_write = True

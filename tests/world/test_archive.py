@@ -97,6 +97,22 @@ def test_file_is_copied_released_and_recalled_for_a_reader_on_another_host(world
 
 
 @simulated
+def test_deleted_file_is_recalled_for_a_reader_on_another_host(world: World) -> None:
+    leader, reader = world.create(1, 1)
+    leader.mount("quorum_slot_nr=0")
+    reader.mount("ro")
+    init_archive(leader, *EAGER)
+    ArchiveService(leader)
+    data = random.randbytes(10_000)
+    leader.run(SystemCalls.write_file, "file", data, syncs=True)
+    world.wait_until(lambda: are_offline(leader, "file"), "the release")
+    shell = reader.shell()
+    file = shell.call("open", "file")
+    leader.run(SystemCalls.unlink, "file")
+    assert shell.call("read", file, 0, len(data)) == data
+
+
+@simulated
 def test_commands_release_and_recall_without_the_service(world: World) -> None:
     leader, client = world.start(1, 1)
     init_archive(leader)
