@@ -15,7 +15,7 @@ import struct
 from collections.abc import Callable, Iterable, Iterator
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.host.linux import clone_mount, mount
+from scoutfs.host.linux import clone_mount, make_clone_writable, mount
 from scoutfs.mount.fuse.notify import Probed
 from scoutfs.mount.options import MountFlag, MountOptions
 
@@ -215,7 +215,7 @@ def probe_size(directory: str, name: bytes, locks_inode: bool, end: Callable[[],
     attributes = ctypes.create_string_buffer(_STATX_LENGTH)
     with _private_path(directory, name, end) as path:
         if locks_inode:
-            # This fails on a read-only mount, where there is no writer for the lock to keep out.
+            # This fails on a read-only filesystem, where there is no writer for the lock to keep out.
             with contextlib.suppress(OSError):
                 os.chown(path, -1, -1)
         if _libc().statx(_AT_FDCWD, path, _AT_STATX_DONT_SYNC, _STATX_WANTED, attributes) != 0:
@@ -261,9 +261,12 @@ def _private_path(directory: str, name: bytes, end: Callable[[], object]) -> Ite
 
 def _clone(directory: str) -> int:
     """Return a descriptor for a detached clone of the mount at `directory`, or -1 if we lack the privileges."""
+    clone = -1
     with contextlib.suppress(OSError):
-        return clone_mount(directory)
-    return -1
+        clone = clone_mount(directory)
+        # This mount point may be read-only while programs write through another.
+        make_clone_writable(clone)
+    return clone
 
 
 def detach(directory: str, *, lazy: bool = False, force: bool = False) -> None:

@@ -22,7 +22,10 @@ _PIDFD_OPEN = 434
 _PIDFD_GETFD = 438
 _OPEN_TREE = 428
 _OPEN_TREE_CLONE = 1
+_MOUNT_SETATTR = 442
+_MOUNT_ATTR_RDONLY = 1
 _AT_FDCWD = -100
+_AT_EMPTY_PATH = 0x1000
 _LIBC = ctypes.CDLL(None, use_errno=True)
 _MFD_CLOEXEC = 1
 _M_ARENA_MAX = -8
@@ -126,6 +129,12 @@ def open_by_handle(mount: int, type: int, handle: bytes, flags: int) -> int:
 def clone_mount(directory: str) -> int:
     """Return a descriptor for a detached clone of a mount.  Using the clone does not keep the real mount busy."""
     return _call("syscall", _OPEN_TREE, _AT_FDCWD, os.fsencode(directory), _OPEN_TREE_CLONE | os.O_CLOEXEC)
+
+
+def make_clone_writable(clone: int) -> None:
+    """Clear the `ro` flag that a result of `clone_mount` has inherited.  A read-only filesystem stays read-only."""
+    attributes = struct.pack("4Q", 0, _MOUNT_ATTR_RDONLY, 0, 0)
+    _call("syscall", _MOUNT_SETATTR, clone, b"", _AT_EMPTY_PATH, attributes, len(attributes))
 
 
 def punch_hole(fd: int, offset: int, length: int) -> None:

@@ -101,6 +101,26 @@ def test_ioctls_follow_each_remount(mounts: tuple[Mount, Mount]) -> None:
     assert os.getxattr(writer.directory / "f", "scoutfs.hide.note") == b"accepted"
 
 
+def test_a_writable_view_of_a_read_only_mount_point_sees_a_truncate(
+    cluster: Cluster, mounts: tuple[Mount, Mount]
+) -> None:
+    """Beside a writer, the node needs the inode lock to lower the size, and takes it through its own mount point."""
+    other, mount = mounts
+    created(other, mount, "f", b"a" * 5000)
+    view = cluster.directory / "view"
+    view.mkdir()
+    cluster.run("mount", "-i", "--bind", str(mount.directory), str(view))
+    try:
+        syscalls.remount(str(view), MountFlag.NONE)
+        with (view / "f").open("r+b") as file:
+            assert os.pread(file.fileno(), 8192, 0) == b"a" * 5000
+            os.truncate(other.directory / "f", 100)
+            assert cluster.run("timeout", "20", "cat", str(view / "f")).stdout == "a" * 100
+        assert os.statvfs(mount.directory).f_flag & os.ST_RDONLY
+    finally:
+        syscalls.detach(str(view), lazy=True)
+
+
 def test_freed_blocks_are_not_returned(mounts: tuple[Mount, Mount]) -> None:
     writer, reader = mounts
     public = os.urandom(BLOCK)
