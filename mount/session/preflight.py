@@ -38,6 +38,7 @@ from scoutfs.mount.options import MountOptions, check_combination
 from scoutfs.quorum.slots import verify_slots
 from scoutfs.storage.claims import Sharing
 from scoutfs.storage.damaged import open_readable
+from scoutfs.storage.device import DeviceError
 from scoutfs.storage.system import SystemIO
 from scoutfs.storage.volume import Volume
 
@@ -118,7 +119,7 @@ def prepare_volume(
         volume = open_readable(source, metadata, report=report, sharing=Sharing.IF_FREE, io=io)
         volume = with_logs_replayed(volume, report)
     else:
-        volume = Volume.open(source, metadata, sharing=Sharing.SHARED, io=io)
+        volume = _open_for_cluster(source, metadata, io)
     try:
         if request.options.finds_slot and not request.options.norecovery:
             request = replace(request, options=request.options.with_slot(find_slot(volume.super.quorum_config, say)))
@@ -148,6 +149,17 @@ def prepare_volume(
     except BaseException:
         volume.close()
         raise
+
+
+def _open_for_cluster(source: str, metadata: str | None, io: SystemIO | None) -> Volume:
+    """Open a volume for writing.  If a device can only be read, the error says how to do that."""
+    try:
+        return Volume.open(source, metadata, sharing=Sharing.SHARED, io=io)
+    except DeviceError as error:
+        if error.errno not in (errno.EROFS, errno.EACCES, errno.EPERM) or not os.access(error.path, os.R_OK):
+            raise
+        remedy = "every node of a cluster needs write access; mount with ro,norecovery to read the volume as it is"
+        raise ScoutfsError(f"{error}: {remedy}", error.errno) from error
 
 
 def check_platform(options: MountOptions, page_size: int, machine: str, say: Callable[[str], None]) -> None:
@@ -276,7 +288,8 @@ def _note_missing_members(volume: Volume, say: Callable[[str], None]) -> None:
     if all(isinstance(block, QuorumBlock) and not block.may_be_running for block in blocks):
         addresses = ", ".join(f"{slot} at {address}" for slot, address in sorted(slots.items()))
         text = "no member of this volume is mounted, so file operations will block until one is"
-        say(f"{text}: to mount as a member, add quorum_slot_nr=N; slots: {addresses}")
+        remedy = "to read a copy, use ro,norecovery; to mount as a member, add quorum_slot_nr=N"
+        say(f"{text}: {remedy}; slots: {addresses}")
 
 
 def _check_log(path: str | None, directory: str) -> None:

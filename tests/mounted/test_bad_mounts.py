@@ -234,6 +234,15 @@ def test_read_only_devices(cluster: Cluster):
         assert "the device is read-only" in done.stderr
 
 
+def test_an_image_on_a_read_only_filesystem(cluster: Cluster):
+    image = cluster.volume(1, loop=False).device
+    cluster.run("mount", "--bind", "-o", "ro", image, image)
+    try:
+        assert "ro,norecovery" in refused(cluster, image, "ro")
+    finally:
+        cluster.run("umount", "-l", image)
+
+
 def test_a_node_is_refused_for_lack_of_space_and_the_others_continue(cluster: Cluster):
     image, slots = str(cluster.image("small.img", 1 << 30)), cluster.slot_addresses(1)
     cluster.run("mkfs.scoutfs", "-A", "-m", "128M", "-Q", f"0,{slots[0]}", image)
