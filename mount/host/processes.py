@@ -1,4 +1,4 @@
-"""Information from /proc about the host's processes: parents, children, names, users, mappings and local file locks.
+"""Information from /proc about the host's processes: parents, children, names, users and mappings.
 
 All functions block.  They return an empty result for a process that has exited or is hidden.
 """

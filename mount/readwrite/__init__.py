@@ -1,1 +1,1 @@
-"""File access on a read-write node, which handles FUSE requests under cluster locks."""
+"""File access on a node of a cluster, which handles FUSE requests under cluster locks."""

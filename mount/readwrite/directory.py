@@ -1,4 +1,4 @@
-"""Directory listings on a read-write node, under cluster locks.
+"""Directory listings on a node of a cluster, under cluster locks.
 
 A READDIRPLUS reply includes the attributes of its entries, which the kernel caches along with the dentries.  They are
 omitted if the kernel already has them, or would not cache them.

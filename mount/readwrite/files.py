@@ -70,7 +70,7 @@ It has no name that could change, and none by which an overlay could revalidate 
 
 
 class ReadWriteFiles(FileLookup):
-    """Handlers of all file requests on a read-write node.  They raise ScoutfsError or OSError.
+    """Handlers of all file requests on a node of a cluster.  They raise ScoutfsError or OSError.
 
     The kernel has already checked permissions, including the permission to change attributes.
 

@@ -1,5 +1,5 @@
 # cython: annotation_typing=False, auto_pickle=False
-"""Handlers of the FUSE requests that read names and attributes on a read-write node, under cluster locks."""
+"""Handlers of the FUSE requests that read names and attributes on a node of a cluster, under cluster locks."""
 
 from __future__ import annotations
 

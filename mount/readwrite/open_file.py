@@ -1,5 +1,5 @@
 # cython: annotation_typing=False, auto_pickle=False
-"""Open regular files on a read-write node: reads and writes under cluster locks."""
+"""Open regular files on a node of a cluster: reads and writes under cluster locks."""
 
 from __future__ import annotations
 

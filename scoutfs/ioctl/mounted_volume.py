@@ -284,7 +284,7 @@ class MountedVolume:
     def waiters(self) -> list[BlockedCall]:
         """Wait up to a second for another system call to block, and return all calls that are waiting for an archiver.
 
-        A node that is polled continuously also lists the calls on read-only nodes and on nodes without an archiver.
+        A node that is polled continuously also lists the calls on nodes without an archiver.
         """
         reply = self._call(abi.LISTEN, serial=self._serial, room=ROOM // abi.ListenEntry.sizeof())
         self._serial = reply.fields["serial"]

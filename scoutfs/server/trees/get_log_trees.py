@@ -210,11 +210,11 @@ def _check_room(volume: ServerVolume, rid: int, clients: int) -> None:
 
     Quorum members and a sole writer are always admitted, so that files can still be deleted from a full volume.
 
-    clients: number of read-write nodes, including the new node
+    clients: number of nodes, including the new node
     """
     has_room = volume.allocator.free_blocks >= volume.targets.needed_to_join(clients)
     if not (has_room or clients == 1 or is_member(volume, rid)):
-        raise NoBlocks(f"too little free metadata for another node in addition to the {clients - 1} read-write nodes")
+        raise NoBlocks(f"too little free metadata for another node in addition to the {clients - 1} nodes")
 
 
 def _is_large(volume: ServerVolume, trees: Any, clients: int) -> bool:
