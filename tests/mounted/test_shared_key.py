@@ -313,8 +313,6 @@ def test_a_key_that_is_not_used_is_reported(cluster: Cluster) -> None:
     assert (member.started.stderr, problems(member)) == ("", "")
     cluster.run("scoutfs", "key", "add", str(path))
     assert f"the keys in {path} have changed" in problems(member)
-    assert cluster.try_mount(volume.device, "remount,ro", member.directory.name).returncode == 0
-    assert f"remount,ro,key_file={path}" in problems(member)
     assert cluster.try_mount(volume.device, f"remount,key_file={path}", member.directory.name).returncode == 0
     assert problems(member) == ""
     path.unlink()

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import HostIdentity, NodeRecord
 from scoutfs.host import linux
-from scoutfs.host.mount_table import MountEntry, cover_of, metadata_path, mount_table, mounted_at, path_option
+from scoutfs.host.mount_table import MountEntry, cover_of, metadata_path, mount_table, path_option
 from scoutfs.host.paths import KERNEL_DIRECTORY, mounts_directory
 from scoutfs.keys.files import has_usual_key, read_key_file
 from scoutfs.keys.ring import KeyRefused
@@ -293,7 +293,6 @@ def _key_problem(path: str, ids: tuple[str, ...], directory: str) -> str:
             return ""
     except KeyRefused as error:
         return f"the next mount will fail: {error}"
-    mounted = mounted_at(directory)
-    mode = "ro," if mounted is not None and mounted.is_read_only else ""
-    command = shlex.join(["mount", "-o", f"remount,{mode}key_file={path}", directory])
-    return f"the keys in {path} have changed: copy it to all hosts, and run on each: {command}"
+    command = shlex.join(["mount", "-o", f"remount,key_file={path}", directory])
+    remedy = "copy it to all hosts, and run this on each, adding ro where the mount is read-only"
+    return f"the keys in {path} have changed: {remedy}: {command}"
