@@ -118,7 +118,8 @@ def test_an_idle_node_on_a_full_volume_notices_new_space(world: World) -> None:
 
 @simulated
 def test_changes_are_committed_in_time_without_a_sync(world: World) -> None:
-    _, host = start_clients(world, 1)
+    """The node is alone, so that only its own timer can cause the commit."""
+    [host] = world.start(1)
     node = Operations(host)
     world.sleep(1.5 * COMMIT_INTERVAL)
     ino = node.make(b"file")
