@@ -16,7 +16,7 @@ from tests.hosts.cluster import GuideSteps, install_blocks
 ROOT = Path(__file__).parents[1]
 README = (ROOT / "README.md").read_text()
 PERFORMANCE = (ROOT / "docs/performance.md").read_text()
-# The specification cites commits of the original.
+# The specification cites commits of the kernel module.
 DOCUMENTS = sorted({*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")} - {*ROOT.glob("docs/spec/*.md")})
 
 
