@@ -10,6 +10,7 @@ being decoded, and is used only in error messages.
   checksum, hashes, keys      basic functions, and the order of keys
   block                       block sizes, types, header and references; sealing and verification; errors
   superblock, quorum, backup  4 KiB blocks
+  generation, mark            our extensions of the superblock and of a quorum block
   btree, alloc, srch, logs    64 KiB blocks and their roots; `btree_check` is for checkers and tests
   inode, dirent, xattr, extent, quota
                               item values; `parts` splits values that are longer than one item

@@ -6,7 +6,7 @@ import ipaddress
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from enum import IntEnum, IntFlag
-from typing import Any, NamedTuple
+from typing import Any
 
 from construct import Array, Bytes, Container, Int8ul, Int16ul, Int32ul, Int64ul, Padding, Struct
 
@@ -23,199 +23,8 @@ from scoutfs.format.block import (
 )
 from scoutfs.format.checksum import Buffer
 from scoutfs.format.fixed import FixedStruct
+from scoutfs.format.mark import Mark, MemberFeature
 from scoutfs.format.timespec import Timespec
-
-
-class AddressFamily(IntEnum):
-    """The address family of a quorum slot.  Any value but IPV4 or IPV6 means that it is unused (spec 01 §3.2)."""
-
-    NONE = 0
-    IPV4 = 1
-    IPV6 = 2
-
-
-InetAddr4 = Struct("family" / Int16ul, "port" / Int16ul, "addr" / Int32ul, "garbage" / Bytes(24))
-"""IPv4 variant of the 32-byte address union (spec 01 §3.2).  It preserves all bytes, so it can also carry IPv6."""
-
-InetAddr6 = Struct(
-    "family" / Int16ul,
-    "port" / Int16ul,
-    "addr" / Bytes(16),
-    "flow_info" / Int32ul,
-    "scope_id" / Int32ul,
-    "pad" / Padding(4),
-)
-"""IPv6 variant of the address union, in network byte order.  Flow and scope are ignored (spec 07 §6)."""
-
-QuorumConfigStruct = FixedStruct("version" / Int64ul, "slots" / Array(QUORUM_MAX_SLOTS, InetAddr4))
-"""The quorum configuration, at offset 112 of the superblock (488 bytes; spec 01 §3.3)."""
-
-QuorumBlockEvent = Struct("write_nr" / Int64ul, "rid" / Int64ul, "term" / Int64ul, "ts" / Timespec)
-
-QuorumBlockStruct = FixedStruct("hdr" / BlockHeader, "write_nr" / Int64ul, "events" / Array(6, QuorumBlockEvent))
-"""First 280 bytes of a quorum block (spec 01 §3.4)."""
-
-MarkStruct = FixedStruct(
-    "magic" / Bytes(8),
-    "rid" / Int64ul,
-    "features" / Int32ul,
-    "state" / Int32ul,
-    "fenced" / Array(QUORUM_MAX_SLOTS, Int64ul),
-)
-"""Our extension record (the mark), at offset 280 of a quorum block (144 bytes; spec 07 §2.3).
-
-The kernel module ignores these bytes, and zeroes them when it writes the block.
-"""
-
-MARK_MAGIC = b"usermark"
-_MARK_OFFSET = QuorumBlockStruct.sizeof()
-
-KEYS_MAX = 2
-"""Maximum number of shared keys that a node can have."""
-
-KeyIdsStruct = FixedStruct("ids" / Array(KEYS_MAX, Int64ul))
-"""IDs of shared keys, following a mark that has `MemberFeature.KEYS` (16 bytes).  0 means no key (spec 07 §7.2)."""
-
-LeasesStruct = FixedStruct(
-    "term" / Int64ul,
-    "length_ms" / Int32ul,
-    "longest_ms" / Int32ul,
-    "answers" / Int64ul,
-    "doubted_term" / Int64ul,
-    "doubted_answers" / Int64ul,
-)
-"""The `LeaseTerms` and `Doubt` records of a mark (40 bytes; spec 07 §2.3).
-
-They follow the key IDs, and are present only if a flag in the mark's `state` field says so.
-A term of 0 means that the corresponding record is absent.
-"""
-
-_LEASES_OFFSET = MarkStruct.sizeof() + KeyIdsStruct.sizeof()
-
-
-class MemberFeature(IntFlag):
-    """Features that a member announces in its mark.  Unknown bits are ignored."""
-
-    NONE = 0
-    HAND_OVER = 1
-    """The member can win an election without the votes of members that have left or been fenced."""
-    CHANGES = 2
-    """The member supports live changes of the slots, and lets a designated successor campaign first."""
-    KEYS = 4
-    """The member has shared keys.  This bit exists only on disk; a decoded mark has `key_ids` instead."""
-
-
-# Layout of the `state` field of a mark.
-_UNLED = 1
-_LEADS = 2
-_HAS_LEASES = 4
-_SUCCESSOR_SHIFT = 8  # The byte at this position holds the successor's slot plus one, or 0 if there is no successor.
-
-
-class LeaseTerms(NamedTuple):
-    """The lease parameters that the leader of `term` publishes in its quorum block.
-
-    By publishing them, the leader promises not to extend any lease while it sees an unanswered `Doubt`.
-
-    length_ms: the longest lease that its server grants
-    longest_ms: the longest lease that may still be valid, including those granted by earlier servers
-    answers: the number of times that the leader has answered doubts
-    """
-
-    term: int
-    length_ms: int
-    longest_ms: int
-    answers: int = 0
-
-
-class Doubt(NamedTuple):
-    """A member's record that it suspects the leader of `term` to be dead.
-
-    The leader answers by raising its own `LeaseTerms.answers` above the `answers` recorded here.
-    """
-
-    term: int
-    answers: int
-
-
-@dataclass(frozen=True, slots=True)
-class Mark:
-    """The extension record that the member `rid` appends to its quorum block (spec 07 §2.3).
-
-    fenced: rids of up to 15 members that were fenced, although their own blocks still show them as running
-    is_unled: True if the member was receiving no heartbeats when it wrote the block
-    leads: True if it was the leader at the time.  A leader rewrites its block whenever it finds a new `is_unled` mark.
-    successor: the slot to which it is handing over the leadership
-    key_ids: IDs of the member's shared keys, newest first
-    leases: the lease terms from its most recent time as leader
-    doubt: its doubt about the current leader
-    """
-
-    rid: int
-    features: MemberFeature = MemberFeature.NONE
-    fenced: frozenset[int] = frozenset()
-    is_unled: bool = False
-    leads: bool = False
-    successor: int | None = None
-    key_ids: tuple[int, ...] = ()
-    leases: LeaseTerms | None = None
-    doubt: Doubt | None = None
-
-    @classmethod
-    def parse(cls, data: bytes) -> Mark | None:
-        """Decode the bytes that follow the events in a verified quorum block.  Return None if there is no mark."""
-        parsed = MarkStruct.parse(data)
-        if parsed.magic != MARK_MAGIC:
-            return None
-        fenced = frozenset(parsed.fenced) - {0}
-        state = parsed.state
-        named = state >> _SUCCESSOR_SHIFT & 0xFF
-        successor = named - 1 if named else None
-        mark = cls(parsed.rid, MemberFeature(parsed.features), fenced, bool(state & _UNLED), bool(state & _LEADS))
-        mark = replace(mark, successor=successor)._with_key_ids(data)
-        return mark._with_leases(data) if state & _HAS_LEASES else mark
-
-    def build(self) -> bytes:
-        """Encode the mark.  Raises FormatError if a field is out of range or there are too many fenced rids."""
-        fenced = sorted(self.fenced) + [0] * (QUORUM_MAX_SLOTS - len(self.fenced))
-        named = 0 if self.successor is None else self.successor + 1
-        has_leases = self.leases is not None or self.doubt is not None
-        state = _UNLED * self.is_unled | _LEADS * self.leads | _HAS_LEASES * has_leases | named << _SUCCESSOR_SHIFT
-        features = self.features | MemberFeature.KEYS if self.key_ids else self.features
-        fields = {"magic": MARK_MAGIC, "rid": self.rid, "features": features, "state": state, "fenced": fenced}
-        data = build(MarkStruct, fields, "mark of a quorum block")
-        if self.key_ids or has_leases:
-            ids = [*self.key_ids, *[0] * (KEYS_MAX - len(self.key_ids))]
-            data += build(KeyIdsStruct, {"ids": ids}, "key IDs of a quorum block")
-        if has_leases:
-            terms = self.leases or LeaseTerms(0, 0, 0)
-            doubt = self.doubt or Doubt(0, 0)
-            fields = {**terms._asdict(), "doubted_term": doubt.term, "doubted_answers": doubt.answers}
-            data += build(LeasesStruct, fields, "leases of a quorum block")
-        return data
-
-    def _with_leases(self, data: bytes) -> Mark:
-        parsed = LeasesStruct.parse(data[_LEASES_OFFSET:])
-        terms = LeaseTerms(parsed.term, parsed.length_ms, parsed.longest_ms, parsed.answers)
-        doubt = Doubt(parsed.doubted_term, parsed.doubted_answers)
-        return replace(self, leases=terms if terms.term else None, doubt=doubt if doubt.term else None)
-
-    def _with_key_ids(self, data: bytes) -> Mark:
-        if MemberFeature.KEYS not in self.features:
-            return self
-        ids = tuple(filter(None, KeyIdsStruct.parse(data[MarkStruct.sizeof() :]).ids))
-        return replace(self, features=self.features ^ MemberFeature.KEYS, key_ids=ids)
-
-
-class Event(IntEnum):
-    """Events recorded in a quorum block (spec 02 §5.3), in disk order."""
-
-    BEGIN = 0
-    TERM = 1
-    ELECT = 2
-    FENCE = 3
-    STOP = 4
-    END = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,44 +57,15 @@ class QuorumConfig:
         return 1 if len(self.slots) < 3 else len(self.slots) // 2 + 1
 
 
-def address_from_struct(parsed: Container[Any]) -> SlotAddress | None:
-    """Convert a parsed `InetAddr4` to a slot address.  Return None if its family is neither IPv4 nor IPv6."""
-    if parsed.family == AddressFamily.IPV6:
-        return SlotAddress(str(ipaddress.IPv6Address(InetAddr6.parse(InetAddr4.build(parsed)).addr)), parsed.port)
-    if parsed.family != AddressFamily.IPV4:
-        return None
-    return SlotAddress(str(ipaddress.IPv4Address(parsed.addr)), parsed.port)
+class Event(IntEnum):
+    """Events recorded in a quorum block (spec 02 §5.3), in disk order."""
 
-
-def address_to_struct(address: SlotAddress | None) -> dict[str, Any]:
-    """Return the fields of an `InetAddr4`; None gives an unused slot.  Raises FormatError for an invalid address."""
-    if address is None:
-        return {"family": AddressFamily.NONE, "port": 0, "addr": 0, "garbage": bytes(24)}
-    try:
-        ip = ipaddress.ip_address(address.address)
-    except ValueError as error:
-        raise FormatError(f"'{address.address}' is not an IP address") from error
-    if not 0 <= address.port <= 65535:
-        raise FormatError(f"port {address.port} is not between 0 and 65535")
-    if ip.version == 6:
-        fields = {"family": AddressFamily.IPV6, "port": address.port, "addr": ip.packed, "flow_info": 0, "scope_id": 0}
-        return dict(InetAddr4.parse(InetAddr6.build(fields)))
-    return {"family": AddressFamily.IPV4, "port": address.port, "addr": int(ip), "garbage": bytes(24)}
-
-
-def config_from_struct(parsed: Container[Any]) -> QuorumConfig:
-    """Convert a parsed `QuorumConfigStruct` to a quorum configuration."""
-    addresses = {nr: address_from_struct(slot) for nr, slot in enumerate(parsed.slots)}
-    slots = {nr: address for nr, address in addresses.items() if address is not None}
-    return QuorumConfig(parsed.version, slots)
-
-
-def config_to_struct(config: QuorumConfig) -> dict[str, Any]:
-    """Convert a quorum configuration to the fields of a `QuorumConfigStruct`."""
-    return {
-        "version": config.version,
-        "slots": [address_to_struct(config.slots.get(nr)) for nr in range(QUORUM_MAX_SLOTS)],
-    }
+    BEGIN = 0
+    TERM = 1
+    ELECT = 2
+    FENCE = 3
+    STOP = 4
+    END = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -392,6 +172,79 @@ class QuorumBlock:
         fields = {"hdr": header, "write_nr": self.write_nr, "events": events}
         mark = b"" if self.mark is None else self.mark.build()
         return seal(build(QuorumBlockStruct, fields, f"quorum block {header['blkno']}") + mark, SMALL_BLOCK_SIZE)
+
+
+QuorumBlockEvent = Struct("write_nr" / Int64ul, "rid" / Int64ul, "term" / Int64ul, "ts" / Timespec)
+
+QuorumBlockStruct = FixedStruct("hdr" / BlockHeader, "write_nr" / Int64ul, "events" / Array(6, QuorumBlockEvent))
+"""First 280 bytes of a quorum block (spec 01 §3.4)."""
+
+_MARK_OFFSET = QuorumBlockStruct.sizeof()
+
+
+class AddressFamily(IntEnum):
+    """The address family of a quorum slot.  Any value but IPV4 or IPV6 means that it is unused (spec 01 §3.2)."""
+
+    NONE = 0
+    IPV4 = 1
+    IPV6 = 2
+
+
+InetAddr4 = Struct("family" / Int16ul, "port" / Int16ul, "addr" / Int32ul, "garbage" / Bytes(24))
+"""IPv4 variant of the 32-byte address union (spec 01 §3.2).  It preserves all bytes, so it can also carry IPv6."""
+
+InetAddr6 = Struct(
+    "family" / Int16ul,
+    "port" / Int16ul,
+    "addr" / Bytes(16),
+    "flow_info" / Int32ul,
+    "scope_id" / Int32ul,
+    "pad" / Padding(4),
+)
+"""IPv6 variant of the address union, in network byte order.  Flow and scope are ignored (spec 07 §6)."""
+
+QuorumConfigStruct = FixedStruct("version" / Int64ul, "slots" / Array(QUORUM_MAX_SLOTS, InetAddr4))
+"""The quorum configuration, at offset 112 of the superblock (488 bytes; spec 01 §3.3)."""
+
+
+def address_from_struct(parsed: Container[Any]) -> SlotAddress | None:
+    """Convert a parsed `InetAddr4` to a slot address.  Return None if its family is neither IPv4 nor IPv6."""
+    if parsed.family == AddressFamily.IPV6:
+        return SlotAddress(str(ipaddress.IPv6Address(InetAddr6.parse(InetAddr4.build(parsed)).addr)), parsed.port)
+    if parsed.family != AddressFamily.IPV4:
+        return None
+    return SlotAddress(str(ipaddress.IPv4Address(parsed.addr)), parsed.port)
+
+
+def address_to_struct(address: SlotAddress | None) -> dict[str, Any]:
+    """Return the fields of an `InetAddr4`; None gives an unused slot.  Raises FormatError for an invalid address."""
+    if address is None:
+        return {"family": AddressFamily.NONE, "port": 0, "addr": 0, "garbage": bytes(24)}
+    try:
+        ip = ipaddress.ip_address(address.address)
+    except ValueError as error:
+        raise FormatError(f"'{address.address}' is not an IP address") from error
+    if not 0 <= address.port <= 65535:
+        raise FormatError(f"port {address.port} is not between 0 and 65535")
+    if ip.version == 6:
+        fields = {"family": AddressFamily.IPV6, "port": address.port, "addr": ip.packed, "flow_info": 0, "scope_id": 0}
+        return dict(InetAddr4.parse(InetAddr6.build(fields)))
+    return {"family": AddressFamily.IPV4, "port": address.port, "addr": int(ip), "garbage": bytes(24)}
+
+
+def config_from_struct(parsed: Container[Any]) -> QuorumConfig:
+    """Convert a parsed `QuorumConfigStruct` to a quorum configuration."""
+    addresses = {nr: address_from_struct(slot) for nr, slot in enumerate(parsed.slots)}
+    slots = {nr: address for nr, address in addresses.items() if address is not None}
+    return QuorumConfig(parsed.version, slots)
+
+
+def config_to_struct(config: QuorumConfig) -> dict[str, Any]:
+    """Convert a quorum configuration to the fields of a `QuorumConfigStruct`."""
+    return {
+        "version": config.version,
+        "slots": [address_to_struct(config.slots.get(nr)) for nr in range(QUORUM_MAX_SLOTS)],
+    }
 
 
 class MountedClientFlag(IntFlag):

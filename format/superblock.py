@@ -22,75 +22,8 @@ from scoutfs.format.block import (
 from scoutfs.format.btree import BtreeRoot
 from scoutfs.format.checksum import Buffer
 from scoutfs.format.fixed import FixedStruct
+from scoutfs.format.generation import Generation
 from scoutfs.format.quorum import QuorumConfig, QuorumConfigStruct, config_from_struct
-
-FORMAT_VERSION_MIN = 1
-FORMAT_VERSION_MAX = 2
-EXCLUDES_MODULE = 1 << 63
-"""Extension bit in the metadata device's `fmt_vers`.  The kernel module sees an unknown version, and will not mount."""
-INTENT_LOG = 1 << 62
-"""Extension bit in the metadata device's `fmt_vers`: nodes write intent logs.  Older software refuses the volume."""
-VERSION_BITS = EXCLUDES_MODULE | INTENT_LOG
-"""The bits of `fmt_vers` that are not part of the format version."""
-
-ROOT_INO = 1
-GENERATION_TAG_BITS = 20
-_NUMBER_BITS = 24
-_NUMBERS = 1 << _NUMBER_BITS
-
-
-@dataclass(frozen=True)
-class Generation:
-    """A generation counter, stored on both devices to detect an outdated copy of either (spec 07 §2.1).
-
-    The counter shows which device is older.  Each increment also records a random tag, which distinguishes copies that
-    diverged but reached the same count.
-
-    id: three packed fields, from most to least significant: the latest tag, the previous tag, and the counter
-    """
-
-    id: int
-
-    def __str__(self) -> str:
-        return f"{self.number} (tag {self.tag:05x})"
-
-    @property
-    def number(self) -> int:
-        """The number of times that the generation has been advanced, modulo 2**24."""
-        return self.id % _NUMBERS
-
-    @property
-    def tag(self) -> int:
-        """The random tag of the process that last advanced the generation."""
-        return self.id >> 64 - GENERATION_TAG_BITS
-
-    def next(self, tag: int) -> Generation:
-        """Return the next generation, as advanced by the process with `tag`."""
-        tags = tag << GENERATION_TAG_BITS | self.tag
-        number = (self.number + 1) % _NUMBERS
-        return Generation(tags << _NUMBER_BITS | number)
-
-    def follows(self, other: Generation) -> bool:
-        """Return True if this generation is the immediate successor of `other`."""
-        return self == other.next(self.tag)
-
-    def lead(self, other: Generation) -> int:
-        """Return how many steps this generation is ahead of `other`, ignoring tags; negative if it is behind."""
-        return (self.number - other.number + _NUMBERS // 2) % _NUMBERS - _NUMBERS // 2
-
-
-class SuperFlag(IntFlag):
-    """Flags of a superblock."""
-
-    IS_META_BDEV = 1
-    RESERVATIONS = 1 << 63
-    """Extension flag: writable nodes are fenced with persistent reservations.  Read from the metadata device."""
-    KERNEL_HOSTS = 1 << 62
-    """Extension flag: some hosts use this volume with the kernel module.  Read from the metadata device."""
-
-
-EXTENSION_FLAGS = int(SuperFlag.RESERVATIONS | SuperFlag.KERNEL_HOSTS)
-
 
 VolumeOptions = FixedStruct(
     "set_bits" / Int64ul,
@@ -123,6 +56,30 @@ SuperBlockStruct = FixedStruct(
     "volopt" / VolumeOptions,
 )
 """First 1488 bytes of the superblock; the rest of the 4096 bytes is zero."""
+
+FORMAT_VERSION_MIN = 1
+FORMAT_VERSION_MAX = 2
+EXCLUDES_MODULE = 1 << 63
+"""Extension bit in the metadata device's `fmt_vers`.  The kernel module sees an unknown version, and will not mount."""
+INTENT_LOG = 1 << 62
+"""Extension bit in the metadata device's `fmt_vers`: nodes write intent logs.  Older software refuses the volume."""
+VERSION_BITS = EXCLUDES_MODULE | INTENT_LOG
+"""The bits of `fmt_vers` that are not part of the format version."""
+
+ROOT_INO = 1
+
+
+class SuperFlag(IntFlag):
+    """Flags of a superblock."""
+
+    IS_META_BDEV = 1
+    RESERVATIONS = 1 << 63
+    """Extension flag: writable nodes are fenced with persistent reservations.  Read from the metadata device."""
+    KERNEL_HOSTS = 1 << 62
+    """Extension flag: some hosts use this volume with the kernel module.  Read from the metadata device."""
+
+
+EXTENSION_FLAGS = int(SuperFlag.RESERVATIONS | SuperFlag.KERNEL_HOSTS)
 
 
 @dataclass(frozen=True, slots=True)

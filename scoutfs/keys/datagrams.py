@@ -7,8 +7,9 @@ import struct
 from enum import Enum
 from typing import NamedTuple
 
+from scoutfs.format.mark import KEYS_MAX
 from scoutfs.format.message import MESSAGE_SIZE
-from scoutfs.format.quorum import KEYS_MAX, Event, QuorumBlock
+from scoutfs.format.quorum import Event, QuorumBlock
 from scoutfs.keys.ring import KeyRing, SharedKey
 
 _NUMBERS = struct.Struct("<5Q")

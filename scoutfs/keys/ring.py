@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 
 from scoutfs.cached import cached_property
 from scoutfs.errors import ScoutfsError
-from scoutfs.format.quorum import KEYS_MAX
+from scoutfs.format.mark import KEYS_MAX
 from scoutfs.host import linux
 
 TEXT_MAX = 16384

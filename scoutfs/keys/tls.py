@@ -8,7 +8,7 @@ import struct
 
 import trio
 
-from scoutfs.format.quorum import KEYS_MAX
+from scoutfs.format.mark import KEYS_MAX
 from scoutfs.keys.current import CurrentKeys
 from scoutfs.keys.ring import SharedKey, ids_text
 

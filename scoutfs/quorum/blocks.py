@@ -7,7 +7,8 @@ import time
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import QUORUM_BLKNO, BlockError
-from scoutfs.format.quorum import Event, Mark, QuorumBlock
+from scoutfs.format.mark import Mark
+from scoutfs.format.quorum import Event, QuorumBlock
 from scoutfs.storage.volume import Volume
 
 _U64_MAX = 2**64 - 1

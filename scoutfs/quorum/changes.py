@@ -11,8 +11,9 @@ from collections.abc import Collection, Mapping
 from typing import NamedTuple, TypeAlias
 
 from scoutfs.advice import confirm_dead_advice
+from scoutfs.format.mark import MemberFeature
 from scoutfs.format.members import MembersAction, MembersOutcome, MembersReply, MembersRequest
-from scoutfs.format.quorum import Event, MemberFeature, QuorumConfig, SlotAddress
+from scoutfs.format.quorum import Event, QuorumConfig, SlotAddress
 from scoutfs.keys.ring import can_talk
 from scoutfs.quorum.leaders import Blocks, named_successor, was_fenced_while_serving
 from scoutfs.quorum.roster import Roster, marked_as_fenced

@@ -48,8 +48,9 @@ import logging
 from collections.abc import Collection, Iterable
 from random import Random
 
+from scoutfs.format.mark import Mark, MemberFeature
 from scoutfs.format.message import Message, MessageType
-from scoutfs.format.quorum import Event, Mark, MemberFeature
+from scoutfs.format.quorum import Event
 from scoutfs.quorum.actions import FOUND_FENCED, STRICT_RULES, Action, Left, Publish, ReadPurpose, Rules, StopServer
 from scoutfs.quorum.campaign import Campaign
 from scoutfs.quorum.leaders import (

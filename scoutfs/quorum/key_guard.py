@@ -6,8 +6,9 @@ import logging
 from dataclasses import replace
 
 from scoutfs.counters import Counters
+from scoutfs.format.mark import Mark
 from scoutfs.format.message import Message, MessageType
-from scoutfs.format.quorum import Mark, QuorumBlock
+from scoutfs.format.quorum import QuorumBlock
 from scoutfs.keys.current import CurrentKeys
 from scoutfs.keys.datagrams import DatagramVerdict, MemberRun, Sealer
 from scoutfs.keys.ring import can_talk

@@ -8,8 +8,9 @@ from __future__ import annotations
 import logging
 
 from scoutfs.fencing.leases import LENGTH, outlasted
+from scoutfs.format.mark import LeaseTerms
 from scoutfs.format.message import MessageType
-from scoutfs.format.quorum import Event, LeaseTerms
+from scoutfs.format.quorum import Event
 from scoutfs.quorum.actions import ContinueServer, Publish, ReadPurpose, StartServer, StopServer, WriteEvent
 from scoutfs.quorum.leaders import Blocks, later_leader
 from scoutfs.quorum.led_server import LedServer, ServerStatus

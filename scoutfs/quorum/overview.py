@@ -10,7 +10,8 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.format.quorum import Event, MemberFeature, QuorumBlock, QuorumConfig, SlotAddress
+from scoutfs.format.mark import MemberFeature
+from scoutfs.format.quorum import Event, QuorumBlock, QuorumConfig, SlotAddress
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.quorum.changes import change_in_progress
 from scoutfs.quorum.leaders import Leader, find_server, greatest_fence, greatest_term, previous_leaders

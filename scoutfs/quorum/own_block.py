@@ -10,7 +10,8 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from scoutfs.format.quorum import Doubt, Event, QuorumBlock
+from scoutfs.format.mark import Doubt
+from scoutfs.format.quorum import Event, QuorumBlock
 from scoutfs.quorum.actions import WriteEvent
 from scoutfs.quorum.leaders import Leader
 from scoutfs.quorum.suspicion import DurableDoubt

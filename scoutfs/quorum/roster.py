@@ -11,7 +11,8 @@ from collections.abc import Collection, Mapping
 from types import MappingProxyType
 from typing import NamedTuple
 
-from scoutfs.format.quorum import Event, MemberFeature, QuorumBlock
+from scoutfs.format.mark import MemberFeature
+from scoutfs.format.quorum import Event, QuorumBlock
 from scoutfs.quorum.candidacy import votes_to_win
 from scoutfs.quorum.leaders import Blocks, fenced_rids
 

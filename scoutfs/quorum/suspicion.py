@@ -12,7 +12,8 @@ import math
 from typing import NamedTuple
 
 from scoutfs.fencing.leases import LENGTH, outlasted
-from scoutfs.format.quorum import Doubt, Event, LeaseTerms, QuorumBlock
+from scoutfs.format.mark import Doubt, LeaseTerms
+from scoutfs.format.quorum import Event, QuorumBlock
 from scoutfs.quorum.leaders import Blocks
 
 LONGEST_MS = round(LENGTH * 1000)

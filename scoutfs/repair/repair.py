@@ -11,8 +11,9 @@ from pathlib import Path
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.backup import WITNESS_BLKNO
 from scoutfs.format.block import SMALL_BLOCK_SIZE
+from scoutfs.format.generation import GENERATION_TAG_BITS
 from scoutfs.format.intent_log import Record
-from scoutfs.format.superblock import GENERATION_TAG_BITS, INTENT_LOG, SuperBlock
+from scoutfs.format.superblock import INTENT_LOG, SuperBlock
 from scoutfs.fsck import quorum
 from scoutfs.fsck.check import Outcome, Progress, check_volume
 from scoutfs.fsck.kinds import Kind

@@ -11,8 +11,9 @@ from typing import Self
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.backup import START_BYTES, sample_of
 from scoutfs.format.block import LARGE_BLOCK_SIZE, QUORUM_BLKNO, SMALL_BLOCK_SIZE, SUPER_BLKNO, BlockError, Magic
+from scoutfs.format.generation import Generation
 from scoutfs.format.quorum import QuorumBlock, QuorumConfig
-from scoutfs.format.superblock import FORMAT_VERSION_MAX, FORMAT_VERSION_MIN, Generation, SuperBlock
+from scoutfs.format.superblock import FORMAT_VERSION_MAX, FORMAT_VERSION_MIN, SuperBlock
 from scoutfs.storage.claims import Sharing
 from scoutfs.storage.device import RESCAN, Device, DeviceError, DeviceTooSmall, VolumeSizes
 from scoutfs.storage.lease import Lease

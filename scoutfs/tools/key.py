@@ -7,7 +7,7 @@ import sys
 from collections.abc import Sequence
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.format.quorum import KEYS_MAX
+from scoutfs.format.mark import KEYS_MAX
 from scoutfs.keys.files import new_key, read_key_file, write_key_file
 from scoutfs.keys.ring import KeyRing
 from scoutfs.tools.json_output import json_id, json_line

@@ -11,7 +11,8 @@ from pathlib import Path
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import QUORUM_MAX_SLOTS
-from scoutfs.format.quorum import MemberFeature, QuorumConfig, SlotAddress
+from scoutfs.format.mark import MemberFeature
+from scoutfs.format.quorum import QuorumConfig, SlotAddress
 from scoutfs.member.orders import TIMEOUT_DEFAULT, Order, Verb, send_order
 from scoutfs.quorum.overview import Overview
 from scoutfs.quorum.slots import check_slots, usable_slots

@@ -7,8 +7,9 @@ from types import SimpleNamespace
 import pytest
 
 from scoutfs.client.connection import client
+from scoutfs.format.mark import MemberFeature
 from scoutfs.format.net import EXTENSIONS, GreetingFlag
-from scoutfs.format.quorum import MemberFeature, SlotAddress
+from scoutfs.format.quorum import SlotAddress
 from scoutfs.member.orders import Order, Verb
 from scoutfs.metadata.free_space import Statfs, read_statfs
 from scoutfs.quorum import election

@@ -7,10 +7,11 @@ from dataclasses import replace
 import pytest
 
 from scoutfs.format.block import FormatError
+from scoutfs.format.mark import Mark, MarkStruct, MemberFeature
 from scoutfs.format.members import MembersAction, MembersOutcome, MembersReply, MembersRequest
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.net import MAX_DATA_LEN
-from scoutfs.format.quorum import Event, Mark, MarkStruct, MemberFeature, QuorumBlock, QuorumConfig, SlotAddress
+from scoutfs.format.quorum import Event, QuorumBlock, QuorumConfig, SlotAddress
 
 
 @pytest.mark.parametrize("address", ["10.0.0.1", "fd00::1"])

@@ -8,14 +8,13 @@ import struct
 import pytest
 
 from scoutfs.format.block import BlockError, FormatError
+from scoutfs.format.mark import Mark, MemberFeature
 from scoutfs.format.quorum import (
     AddressFamily,
     Event,
     EventRecord,
     InetAddr4,
     InetAddr6,
-    Mark,
-    MemberFeature,
     QuorumBlock,
     QuorumConfig,
     QuorumConfigStruct,

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from scoutfs import cli
-from scoutfs.format.quorum import Mark, MemberFeature
+from scoutfs.format.mark import Mark, MemberFeature
 from scoutfs.keys.files import read_key_file, write_key_file
 from scoutfs.keys.ring import KeyRefused, KeyRing, SharedKey
 from scoutfs.mount.options import OptionError, option_string, parse_options

@@ -19,8 +19,9 @@ import trio.testing
 from hypothesis import given
 from hypothesis import strategies as st
 
+from scoutfs.format.mark import Mark
 from scoutfs.format.message import Message, MessageType
-from scoutfs.format.quorum import Event, Mark, QuorumBlock
+from scoutfs.format.quorum import Event, QuorumBlock
 from scoutfs.format.superblock import SuperFlag
 from scoutfs.keys.datagrams import DatagramVerdict, MemberRun, Sealer
 from scoutfs.keys.ring import KeyRing, SharedKey

@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
+from scoutfs.format.mark import Mark, MemberFeature
 from scoutfs.format.members import MembersAction, MembersOutcome, MembersReply, MembersRequest
-from scoutfs.format.quorum import Event, Mark, MemberFeature, QuorumBlock, QuorumConfig, SlotAddress
+from scoutfs.format.quorum import Event, QuorumBlock, QuorumConfig, SlotAddress
 from scoutfs.quorum.changes import Commit, HandOver, Situation, Step, change_in_progress, next_step
 from tests.quorum.machine import FSID, block_with
 

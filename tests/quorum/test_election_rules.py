@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from scoutfs.format.mark import Mark, MemberFeature
 from scoutfs.format.message import MessageType
-from scoutfs.format.quorum import Event, Mark, MemberFeature, QuorumBlock
+from scoutfs.format.quorum import Event, QuorumBlock
 from scoutfs.quorum.actions import STRICT_RULES
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Role

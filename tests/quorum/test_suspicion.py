@@ -6,7 +6,8 @@ import struct
 
 import pytest
 
-from scoutfs.format.quorum import Doubt, Event, LeaseTerms, Mark, QuorumBlock
+from scoutfs.format.mark import Doubt, LeaseTerms, Mark
+from scoutfs.format.quorum import Event, QuorumBlock
 from scoutfs.quorum.suspicion import DoubtCheck, DurableDoubt, due_doubt, earlier_leases_end, lease_length
 
 TERMS = LeaseTerms(5, 2000, 2000)

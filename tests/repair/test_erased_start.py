@@ -12,7 +12,7 @@ import pytest
 from scoutfs import cli
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.walk import walk
-from scoutfs.format.superblock import Generation
+from scoutfs.format.generation import Generation
 from scoutfs.storage import Volume
 from tests import kernel_images
 from tests.budget import budget, only_soak, soak

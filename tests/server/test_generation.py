@@ -9,7 +9,8 @@ import trio
 from trio.testing import MockClock
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.format.superblock import Generation, SuperBlock
+from scoutfs.format.generation import Generation
+from scoutfs.format.superblock import SuperBlock
 from scoutfs.server.generations import STEP_INTERVAL, advance_generation
 from scoutfs.server.trees.group_commit import OpenTransactions, QueuedChange
 from scoutfs.server.trees.volume import ServerVolume

@@ -18,9 +18,10 @@ import trio
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.requests import FenceRequests
+from scoutfs.format.mark import Mark
 from scoutfs.format.message import MessageType
 from scoutfs.format.net import Command, GreetingFlag
-from scoutfs.format.quorum import Event, Mark
+from scoutfs.format.quorum import Event
 from scoutfs.format.superblock import EXCLUDES_MODULE
 from scoutfs.keys.ring import SharedKey
 from scoutfs.metadata.free_space import Statfs

@@ -15,8 +15,9 @@ from functools import cache
 from itertools import product
 from typing import NamedTuple, TypeAlias
 
+from scoutfs.format.mark import Mark, MemberFeature
 from scoutfs.format.members import MembersAction, MembersRequest
-from scoutfs.format.quorum import Event, EventRecord, Mark, MemberFeature, QuorumBlock, QuorumConfig
+from scoutfs.format.quorum import Event, EventRecord, QuorumBlock, QuorumConfig
 from scoutfs.quorum.changes import Commit, Situation, Step, next_step
 from scoutfs.quorum.leaders import greatest_fence, greatest_term, later_leader, previous_leaders, rival
 from scoutfs.simulation.config import STRICT_SERVER_RULES, ServerRules

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from scoutfs.fencing.leases import DRIFT, LENGTH
+from scoutfs.format.mark import Doubt, LeaseTerms
 from scoutfs.format.message import Message, MessageType
-from scoutfs.format.quorum import Doubt, LeaseTerms
 from scoutfs.quorum import leadership, suspicion
 from scoutfs.quorum.campaign import Campaign
 from scoutfs.quorum.own_block import QuorumBlockUpdates

@@ -16,7 +16,8 @@ import trio
 from scoutfs import cli
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import HostIdentity, Registration
-from scoutfs.format.quorum import Event, Mark, MemberFeature
+from scoutfs.format.mark import Mark, MemberFeature
+from scoutfs.format.quorum import Event
 from scoutfs.format.twins import InitiatorUse, build_initiators, initiator_id, initiator_offset, parse_initiators
 from scoutfs.mount.cluster import duplicate_hosts
 from scoutfs.mount.cluster.device_key import register_key

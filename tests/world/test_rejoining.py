@@ -10,7 +10,7 @@ from dataclasses import replace
 import pytest
 
 from scoutfs.client.node_lifecycle import Step
-from scoutfs.format.quorum import Mark
+from scoutfs.format.mark import Mark
 from scoutfs.mount.host.daemonize import ExitCode
 from scoutfs.storage.confirmations import confirm
 from scoutfs.storage.creation import NewVolume

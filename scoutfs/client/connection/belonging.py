@@ -13,9 +13,9 @@ from typing import Any
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import BlockError
+from scoutfs.format.generation import Generation
 from scoutfs.format.keys import Key, Zone
 from scoutfs.format.quorum import Event, QuorumBlock
-from scoutfs.format.superblock import Generation
 from scoutfs.metadata.btree import tree_of
 from scoutfs.storage.device import DeviceError
 from scoutfs.storage.volume import Volume, VolumeError, outdated_text, read_super_block

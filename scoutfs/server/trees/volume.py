@@ -12,7 +12,8 @@ from typing import Any
 from construct import Container, ListContainer
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.format.superblock import GENERATION_TAG_BITS, Generation, SuperBlock
+from scoutfs.format.generation import GENERATION_TAG_BITS, Generation
+from scoutfs.format.superblock import SuperBlock
 from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.btree import Root
 from scoutfs.metadata.btree_writer import BtreeWriter

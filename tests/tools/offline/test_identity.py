@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from scoutfs import cli
-from scoutfs.format.superblock import Generation
+from scoutfs.format.generation import Generation
 from scoutfs.storage import Volume, VolumeError
 from tests.memory import Image
 from tests.tools.recorded import sparse
