@@ -24,7 +24,7 @@ from scoutfs.member.handle import MemberHandle
 from scoutfs.member.orders import Order, Verb
 from scoutfs.mount.cluster.duplicate_hosts import check_slot_is_free
 from scoutfs.mount.cluster.slots import check_no_other_member, check_writable, find_slot, move_only_slot
-from scoutfs.mount.control.tree import RunningOptions
+from scoutfs.mount.control.running_options import RunningOptions
 from scoutfs.mount.options import NOT_A_MEMBER
 from scoutfs.network.connection import connect
 from scoutfs.quorum.agent import bind_socket

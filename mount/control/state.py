@@ -12,7 +12,8 @@ from scoutfs.client.node_lifecycle import Lifecycle
 from scoutfs.counters import Counters
 from scoutfs.keys.current import CurrentKeys
 from scoutfs.mount.control.metrics import NodeMetrics, Requests
-from scoutfs.mount.control.tree import RunningOptions, ShownMember
+from scoutfs.mount.control.running_options import RunningOptions
+from scoutfs.mount.control.tree import ShownMember
 from scoutfs.mount.control.volume_options import LiveVolumeOptions
 from scoutfs.mount.fuse.free_space import SpaceNow
 from scoutfs.mount.host.daemonize import MountLog

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from scoutfs.mount.cluster.membership import WantedRole
-from scoutfs.mount.control.tree import RunningOptions
+from scoutfs.mount.control.running_options import RunningOptions
 from scoutfs.mount.host.daemonize import MountLog
 from scoutfs.mount.session.carried_state import CarriedState
 from scoutfs.mount.session.host import Host

@@ -29,8 +29,8 @@ from scoutfs.mount.cluster.duplicate_hosts import answer_questions
 from scoutfs.mount.cluster.membership import Membership, WantedRole
 from scoutfs.mount.cluster.shared_keys import NodeSharedKeys
 from scoutfs.mount.control.health import ClusterHealth
+from scoutfs.mount.control.running_options import RunningOptions
 from scoutfs.mount.control.state import ShownParticipation
-from scoutfs.mount.control.tree import RunningOptions
 from scoutfs.mount.control.volume_options import LiveVolumeOptions
 from scoutfs.mount.norecovery.offline_client import OfflineClient
 from scoutfs.mount.session.preflight import lacks_fence_daemon

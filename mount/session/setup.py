@@ -31,7 +31,7 @@ from scoutfs.host.workers import Tier, reserve_threads
 from scoutfs.member.handle import MemberHandle, MemberOptions, spawn_member
 from scoutfs.member.process import MonotonicClock
 from scoutfs.mount.cluster.membership import WantedRole
-from scoutfs.mount.control.tree import RunningOptions
+from scoutfs.mount.control.running_options import RunningOptions
 from scoutfs.mount.host import syscalls
 from scoutfs.mount.host.daemonize import ExitCode, LogFile, MountLog, Readiness
 from scoutfs.mount.options import NOT_A_MEMBER

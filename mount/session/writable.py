@@ -18,7 +18,7 @@ from scoutfs.files.data.allocation import Preallocation
 from scoutfs.host.memory import usable_memory
 from scoutfs.log import Log
 from scoutfs.metadata.block_cache import cache_limit
-from scoutfs.mount.control.tree import RunningOptions
+from scoutfs.mount.control.running_options import RunningOptions
 from scoutfs.mount.file_locks.handlers import LockHandlers
 from scoutfs.mount.file_locks.lost import LockedFiles, granted_locks, lockable_files
 from scoutfs.mount.file_locks.releases import Releases

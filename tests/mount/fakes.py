@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from scoutfs.fencing.requests import FenceView
-from scoutfs.mount.control.tree import RunningOptions
+from scoutfs.mount.control.running_options import RunningOptions
 from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.options import parse_options
 from scoutfs.quorum.status import QuorumStatus
