@@ -23,8 +23,8 @@ Listed = list[tuple[bytes, int, Entry]]
 class ControlFile:
     """An open control file."""
 
-    def __init__(self, node: control.File) -> None:
-        self._node = node
+    def __init__(self, file: control.File) -> None:
+        self._file = file
         self._contents: bytes | None = None
 
     async def read(self, offset: int, size: int, *, pages: bool = False, pid: int = 0, uid: int = 0) -> bytes:
@@ -34,12 +34,12 @@ class ControlFile:
         """
         contents = self._contents
         if offset == 0 or contents is None:
-            if self._node.refresh is not None:
-                await self._node.refresh()
-            contents = self._node.read()
+            if self._file.refresh is not None:
+                await self._file.refresh()
+            contents = self._file.read()
             self._contents = contents
         elif offset >= len(contents) and contents.endswith(b"\n"):
-            newer = self._node.read()
+            newer = self._file.read()
             if newer.startswith(contents):
                 contents = newer
                 self._contents = newer
@@ -47,11 +47,11 @@ class ControlFile:
 
     async def write(self, offset: int, data: Buffer, request: Request) -> int:
         """Process the data of one write(2); the offset is ignored."""
-        if self._node.write is None:
+        if self._file.write is None:
             raise OSError(errno.EACCES, os.strerror(errno.EACCES))
         if len(data) > control.WRITE_MAX:
             raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
-        pending = self._node.write(bytes(data))
+        pending = self._file.write(bytes(data))
         if pending is not None:
             await pending
         return len(data)
@@ -69,8 +69,8 @@ class ControlDirectory:
 
     async def readdir(self, start: int, reply: DirectoryReply) -> None:
         """Add the entries from `start` on to the reply, until it is full."""
-        for next_id, (name, ino, entry) in enumerate(self._entries[start:], start + 1):
-            if not reply.add(name, entry, next_id):
+        for next_id, (name, ino, attributes) in enumerate(self._entries[start:], start + 1):
+            if not reply.add(name, attributes, next_id):
                 break
             if name not in (b".", b".."):
                 self._tree.remember(ino)
@@ -107,59 +107,59 @@ class ControlHandlers:
             return file
         if name in (b".", b".."):
             ino = parent if name == b"." else self._tree.parent(parent)
-            entry = self.getattr(ino)
+            attributes = self.getattr(ino)
             self._tree.remember(ino)
-            return entry
-        ino, node = self._tree.lookup(parent, name)
-        return self._entry(ino, node)
+            return attributes
+        ino, entry = self._tree.lookup(parent, name)
+        return self._attributes(ino, entry)
 
     def forget(self, ino: int, count: int) -> None:
         self._tree.forget(ino, count)
 
     def getattr(self, ino: int, request: Request | None = None) -> Entry:
-        return self._entry(ino, self._tree.node(ino))
+        return self._attributes(ino, self._tree.entry(ino))
 
     def setattr(self, ino: int, new: NewAttributes, size: int | None, request: Request) -> Entry:
-        node = self._tree.node(ino)
+        entry = self._tree.entry(ino)
         if (new.mode, new.uid, new.gid) != (None, None, None):
             raise OSError(errno.EPERM, os.strerror(errno.EPERM))
         # Shells truncate a file before writing to it, so accept and ignore that for writable files.
-        if size is not None and (isinstance(node, control.Directory) or node.write is None):
+        if size is not None and (isinstance(entry, control.Directory) or entry.write is None):
             raise OSError(errno.EACCES, os.strerror(errno.EACCES))
         return self.getattr(ino)
 
     def open(self, ino: int, flags: int, request: Request) -> tuple[ControlFile, OpenReply]:
-        node = self._tree.node(ino)
-        if not isinstance(node, control.File):
+        entry = self._tree.entry(ino)
+        if not isinstance(entry, control.File):
             raise OSError(errno.EISDIR, os.strerror(errno.EISDIR))
         # The mode does not stop root from opening a read-only file for writing.
-        if flags & os.O_ACCMODE != os.O_RDONLY and node.write is None:
+        if flags & os.O_ACCMODE != os.O_RDONLY and entry.write is None:
             raise OSError(errno.EACCES, os.strerror(errno.EACCES))
-        return ControlFile(node), OpenReply(direct_io=True, keep_cache=True, noflush=True)
+        return ControlFile(entry), OpenReply(direct_io=True, keep_cache=True, noflush=True)
 
     def opendir(self, ino: int) -> ControlDirectory:
         parent = self._tree.parent(ino)
         entries = [(b".", ino, self.getattr(ino)), (b"..", parent, self.getattr(parent))]
-        entries += [(name, child, self._entry(child, node)) for name, child, node in self._tree.entries(ino)]
+        entries += [(name, child, self._attributes(child, entry)) for name, child, entry in self._tree.entries(ino)]
         return ControlDirectory(self._tree, entries)
 
-    def _entry(self, ino: int, node: control.TreeEntry) -> Entry:
+    def _attributes(self, ino: int, entry: control.TreeEntry) -> Entry:
         """Return the attributes of a control file.  They can change at any time, so the kernel must not cache them."""
-        if isinstance(node, control.Directory):
-            nlink = 2 + sum(isinstance(child, control.Directory) for child in node.entries().values())
+        if isinstance(entry, control.Directory):
+            nlink = 2 + sum(isinstance(child, control.Directory) for child in entry.entries().values())
             size = 0
             # The kernel caches a listing until the mtime changes.
             mtime = time.time_ns()
         else:
             nlink = 1
-            size = _size(node)
+            size = _size(entry)
             mtime = self._changed_at
-        return Entry(0, ino, node.mode, nlink, *self._owner, 0, size, 0, self._changed_at, mtime, self._changed_at)
+        return Entry(0, ino, entry.mode, nlink, *self._owner, 0, size, 0, self._changed_at, mtime, self._changed_at)
 
 
-def _size(node: control.File) -> int:
+def _size(file: control.File) -> int:
     """Return the size of the current contents, or 0 if they are unreadable.  `tail` needs it to seek to the end."""
     try:
-        return len(node.read())
+        return len(file.read())
     except OSError:
         return 0

@@ -152,24 +152,24 @@ class ShownNode(Protocol):
     def control_text(self) -> str: ...
 
 
-def control_directory(mount: ShownNode) -> Directory:
+def control_directory(node: ShownNode) -> Directory:
     """Return the root of the control tree for a node."""
-    files = _identity_files(mount) | _own_files(mount)
-    if mount.options.given.key_file is not None:
-        files["key_ids"] = _text_file(mount.keys_text)
+    files = _identity_files(node) | _own_files(node)
+    if node.options.given.key_file is not None:
+        files["key_ids"] = _text_file(node.keys_text)
     directories: dict[str, TreeEntry] = {
-        "counters": _counters(mount),
-        "srch": _fixed({COMPACT_DELAY.name: _option_file(mount.options, COMPACT_DELAY)}),
-        "volume_options": _fixed({"data_alloc_zone_blocks": _zone_blocks_file(mount)}),
+        "counters": _counters(node),
+        "srch": _fixed({COMPACT_DELAY.name: _option_file(node.options, COMPACT_DELAY)}),
+        "volume_options": _fixed({"data_alloc_zone_blocks": _zone_blocks_file(node)}),
     }
-    options = _mount_options(mount)
+    options = _mount_options(node)
 
     def entries() -> Mapping[str, TreeEntry]:
         found = files | directories
-        if (member := mount.member) is not None:
-            found |= {"quorum": _quorum(mount, member), "fence": _fences(mount, member)}
+        if (member := node.member) is not None:
+            found |= {"quorum": _quorum(node, member), "fence": _fences(node, member)}
         # Like the kernel module, remove the options as the first step of an unmount, so that they can no longer change.
-        return found if mount.leaving else found | {"mount_options": options}
+        return found if node.leaving else found | {"mount_options": options}
 
     return Directory(entries)
 
@@ -188,26 +188,26 @@ class ControlTree:
         self._lookups: dict[int, int] = {}
         self._next = FIRST_INO + 1
 
-    def node(self, ino: int) -> TreeEntry:
+    def entry(self, ino: int) -> TreeEntry:
         """Return the file or directory with the inode number `ino`."""
-        node: TreeEntry = self.root
+        entry: TreeEntry = self.root
         for name in self._path(ino):
-            node = self._entries(node).get(name) or _absent()
-        return node
+            entry = self._entries(entry).get(name) or _absent()
+        return entry
 
     def lookup(self, parent: int, name: bytes) -> tuple[int, TreeEntry]:
         """Return the inode number and entry of `name` in the directory `parent`, and increment its lookup count."""
         text = os.fsdecode(name)
-        node = self._entries(self.node(parent)).get(text) or _absent()
+        entry = self._entries(self.entry(parent)).get(text) or _absent()
         ino = self._number((*self._path(parent), text))
         self.remember(ino)
-        return ino, node
+        return ino, entry
 
     def entries(self, ino: int) -> list[tuple[bytes, int, TreeEntry]]:
         """Return (name, inode number, entry) for everything in the directory `ino`, sorted by name."""
         path = self._path(ino)
-        entries = self._entries(self.node(ino))
-        return [(os.fsencode(name), self._number((*path, name)), node) for name, node in sorted(entries.items())]
+        entries = self._entries(self.entry(ino))
+        return [(os.fsencode(name), self._number((*path, name)), entry) for name, entry in sorted(entries.items())]
 
     def parent(self, ino: int) -> int:
         """Return the number of the directory that contains `ino`; the root contains itself."""
@@ -243,39 +243,39 @@ class ControlTree:
         return ino
 
     @staticmethod
-    def _entries(node: TreeEntry) -> Mapping[str, TreeEntry]:
-        if isinstance(node, File):
+    def _entries(entry: TreeEntry) -> Mapping[str, TreeEntry]:
+        if isinstance(entry, File):
             raise OSError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))
-        return node.entries()
+        return entry.entries()
 
 
-def _identity_files(mount: ShownNode) -> dict[str, TreeEntry]:
+def _identity_files(node: ShownNode) -> dict[str, TreeEntry]:
     return {
-        "data_device_maj_min": _text_file(lambda: "{}:{}\n".format(*mount.device)),
-        "format_version": _text_file(lambda: f"{mount.fmt_vers}\n"),
-        "fsid": _text_file(lambda: f"{mount.fsid:016x}\n"),
-        "rid": _text_file(lambda: f"{mount.rid:016x}\n"),
+        "data_device_maj_min": _text_file(lambda: "{}:{}\n".format(*node.device)),
+        "format_version": _text_file(lambda: f"{node.fmt_vers}\n"),
+        "fsid": _text_file(lambda: f"{node.fsid:016x}\n"),
+        "rid": _text_file(lambda: f"{node.rid:016x}\n"),
     }
 
 
-def _own_files(mount: ShownNode) -> dict[str, TreeEntry]:
+def _own_files(node: ShownNode) -> dict[str, TreeEntry]:
     """Return the files that the kernel module does not have."""
     return {
-        "connection": _text_file(mount.connection_text),
-        "control": _text_file(mount.control_text),
+        "connection": _text_file(node.connection_text),
+        "control": _text_file(node.control_text),
         # Errors, the log and requests are private: they name files, which may be in private directories.
-        "errors": _private_file(mount.errors_text),
-        "locks": _locks_file(mount),
-        "log": _private_file(mount.log_text),
-        "metrics": File(lambda: os.fsencode(mount.metrics_text()), refresh=mount.refresh_metrics),
-        "options": _text_file(lambda: mount.options.text + "\n"),
-        "pids": _text_file(mount.pids_text),
-        "requests": _private_file(mount.requests_text),
-        "waiting": _text_file(mount.waiting_text),
+        "errors": _private_file(node.errors_text),
+        "locks": _locks_file(node),
+        "log": _private_file(node.log_text),
+        "metrics": File(lambda: os.fsencode(node.metrics_text()), refresh=node.refresh_metrics),
+        "options": _text_file(lambda: node.options.text + "\n"),
+        "pids": _text_file(node.pids_text),
+        "requests": _private_file(node.requests_text),
+        "waiting": _text_file(node.waiting_text),
     }
 
 
-def _locks_file(mount: ShownNode) -> File:
+def _locks_file(node: ShownNode) -> File:
     """Return the control file that lists the file locks of all nodes as JSON.
 
     The file contains `null` if this node uses local locks.
@@ -284,41 +284,41 @@ def _locks_file(mount: ShownNode) -> File:
 
     async def refresh() -> None:
         nonlocal listing
-        listing = await mount.list_locks()
+        listing = await node.list_locks()
 
     return File(lambda: f"{json.dumps(listing)}\n".encode(), refresh=refresh, private=True)
 
 
-def _counters(mount: ShownNode) -> Directory:
+def _counters(node: ShownNode) -> Directory:
     def counter(name: str) -> File:
-        return File(lambda: b"%d\n" % mount.counters().get(name, 0), _refuse_write)
+        return File(lambda: b"%d\n" % node.counters().get(name, 0), _refuse_write)
 
     return _fixed({name: counter(name) for name in COUNTER_NAMES})
 
 
-def _mount_options(mount: ShownNode) -> Directory:
+def _mount_options(node: ShownNode) -> Directory:
     files: dict[str, TreeEntry] = {
-        name: _option_file(mount.options, option) for name, option in NUMBERS.items() if option.writable
+        name: _option_file(node.options, option) for name, option in NUMBERS.items() if option.writable
     }
-    files["metadev_path"] = _text_file(lambda: mount.metadata_path)
-    files["quorum_slot_nr"] = _text_file(lambda: f"{mount.options['quorum_slot_nr']}\n")
+    files["metadev_path"] = _text_file(lambda: node.metadata_path)
+    files["quorum_slot_nr"] = _text_file(lambda: f"{node.options['quorum_slot_nr']}\n")
     return _fixed(files)
 
 
-def _quorum(mount: ShownNode, member: ShownMember) -> Directory:
+def _quorum(node: ShownNode, member: ShownMember) -> Directory:
     def status() -> str:
-        return "" if member.status is None else format_status(member.status, mount.now())
+        return "" if member.status is None else format_status(member.status, node.now())
 
     return _fixed(
         {"status": _text_file(status), "is_leader": _text_file(lambda: "1" if member.is_leader else "0")},
     )
 
 
-def _fences(mount: ShownNode, member: ShownMember) -> Directory:
-    return Directory(lambda: {f"{fence.rid:016x}": _fence(mount, member, fence) for fence in member.fences})
+def _fences(node: ShownNode, member: ShownMember) -> Directory:
+    return Directory(lambda: {f"{fence.rid:016x}": _fence(node, member, fence) for fence in member.fences})
 
 
-def _fence(mount: ShownNode, member: ShownMember, fence: Fence) -> Directory:
+def _fence(node: ShownNode, member: ShownMember, fence: Fence) -> Directory:
     def answer(which: Literal["fenced", "error"]) -> Callable[[bytes], None]:
         # Any write counts as the answer, even "0" (spec 02 §6.2).
         return lambda data: member.answer_fence(fence.rid, which)
@@ -327,7 +327,7 @@ def _fence(mount: ShownNode, member: ShownMember, fence: Fence) -> Directory:
     return _fixed(
         {
             **intent_log,
-            "elapsed_secs": _text_file(lambda: str(fence.age(mount.now()))),
+            "elapsed_secs": _text_file(lambda: str(fence.age(node.now()))),
             "fenced": _text_file(lambda: str(int(fence.fenced)), answer("fenced")),
             "error": _text_file(lambda: str(int(fence.error)), answer("error")),
             "inet_addr": _text_file(lambda: fence.address),
@@ -338,8 +338,8 @@ def _fence(mount: ShownNode, member: ShownMember, fence: Fence) -> Directory:
     )
 
 
-def _zone_blocks_file(mount: ShownNode) -> File:
-    options = mount.volume_options
+def _zone_blocks_file(node: ShownNode) -> File:
+    options = node.volume_options
 
     def read() -> bytes:
         return b"" if options.zone_blocks is None else b"%d" % options.zone_blocks
@@ -350,7 +350,7 @@ def _zone_blocks_file(mount: ShownNode) -> File:
             text = data.decode("ascii", "backslashreplace").removesuffix("\n")
             await options.set_zone_blocks(None if data.startswith(b"\n") else _ZONE_BLOCKS.parse(text))
         except ScoutfsError as error:
-            mount.log(logging.ERROR, f"volume_options/{_ZONE_BLOCKS.name} was not changed: {error}")
+            node.log(logging.ERROR, f"volume_options/{_ZONE_BLOCKS.name} was not changed: {error}")
             raise OSError(error.errno or errno.EIO, str(error)) from error
 
     return File(read, write, options.refresh)

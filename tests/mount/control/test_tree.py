@@ -268,7 +268,7 @@ class TestTree:
         _, tree = self.tree()
         for name, ino, node in tree.entries(FIRST_INO):
             assert tree.lookup(FIRST_INO, name)[0] == ino
-            assert type(tree.node(ino)) is type(node)
+            assert type(tree.entry(ino)) is type(node)
 
     def test_parents(self):
         _, tree = self.tree()
@@ -301,7 +301,7 @@ class TestTree:
         mount.member.fences = ()
         for ino in (request, fenced):
             with pytest.raises(OSError) as caught:
-                tree.node(ino)
+                tree.entry(ino)
             assert caught.value.errno == errno.ENOENT
 
     def test_inode_numbers_of_fence_requests_are_freed_by_forget(self):
@@ -312,10 +312,10 @@ class TestTree:
         request, _ = tree.lookup(fence, b"0000000000000007")
         tree.lookup(fence, b"0000000000000007")
         tree.forget(request, 1)
-        assert tree.node(request)
+        assert tree.entry(request)
         tree.forget(request, 1)
         with pytest.raises(OSError):
-            tree.node(request)
+            tree.entry(request)
         tree.forget(fence, 2)
         assert tree.lookup(FIRST_INO, b"fence")[0] == fence
 
