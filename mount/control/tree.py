@@ -1,7 +1,29 @@
-"""Model of the `.scoutfs` directory: the kernel module's sysfs directory, plus our own files (spec 02 §9.1).
+"""The `.scoutfs` directory: the kernel module's sysfs directory, plus our own files (spec 02 §9.1).
 
-It is independent of FUSE.  Contents are generated from memory when a file is read.  Only the volume options may block,
-for a few seconds at most: they are read from the device and changed by the server.
+    fsid, rid, format_version, data_device_maj_min
+                                the identity of the volume and of this node
+    quorum/status, is_leader    the state of the election; only on a quorum member
+    fence/RID/                  a fence request, answered by a write to `fenced` or `error`; only on a quorum member
+    mount_options/NAME          the options that can be written, the quorum slot and the metadata device
+    volume_options/NAME         the options that are stored in the superblock
+    srch/compact_delay_ms       the time between checks for search files to compact
+    counters/NAME               one file for each counter
+
+The kernel module does not have these:
+
+    connection, waiting         the connection to the server, and what the node is waiting for
+    options                     the mount options, with their current values
+    pids, control               the node's processes, and its socket for commands
+    key_ids                     the IDs of the shared keys; only with `key_file`
+    metrics                     the node's statistics, as JSON
+    log, errors, requests       recent messages, errors, and the requests in progress
+    locks                       the file locks of all nodes, as JSON
+
+scoutfs(5) describes the contents.  `control_directory` builds the tree, `ControlTree` gives its entries inode numbers,
+and `handlers` serves them through FUSE.
+
+Contents are generated from memory when a file is read.  Only a `File` with a `refresh` function may block, for a few
+seconds at most, because it asks a device or the server.
 """
 
 from __future__ import annotations
