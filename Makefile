@@ -3,7 +3,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test test-slow test-all mutants search soak lint format lock docs bench install uninstall deb test-deb test-hosts test-preempt test-kernels test-apps test-kubernetes rpm clean
+.PHONY: help setup demo test test-slow test-all mutants search simulate soak lint format lock docs bench install uninstall deb test-deb test-hosts test-preempt test-kernels test-apps test-kubernetes rpm clean
 
 PREFIX ?= /usr/local
 DESTDIR ?=
@@ -63,6 +63,9 @@ mutants: $(ready) ## Remove each safety rule in turn, and check that its test fa
 
 search: $(ready) ## Search simulated clusters for broken guarantees; ARGS="--minutes 10" or ARGS="--seed 17"
 	@$(bin)/python -m tests.world $(ARGS)
+
+simulate: $(ready) ## Simulate elections under random faults; ARGS="--seed 7" prints a timeline, ARGS=--help lists the options
+	@$(bin)/python -m tests.simulation $(ARGS)
 
 soak: $(ready) ## Run the slow tests, and the randomized ones with large budgets (many hours); SCALE=0.02 shortens them, ARGS selects tests
 	@SCOUTFS_SOAK=$(SCALE) $(bin)/pytest -n auto --dist worksteal -o faulthandler_timeout=0 -m "slow or soak or hypothesis" $(ARGS)

@@ -78,12 +78,12 @@ def test_help_imports_no_declarations():
 
 @pytest.fixture
 def command(monkeypatch):
-    """Replace the module of `simulate` by a module whose `main` is the given function."""
+    """Replace the module of `cluster` by a module whose `main` is the given function."""
 
     def replace(run):
-        module = types.ModuleType("scoutfs.tools.simulate")
+        module = types.ModuleType("scoutfs.tools.cluster")
         module.main = run
-        monkeypatch.setitem(sys.modules, "scoutfs.tools.simulate", module)
+        monkeypatch.setitem(sys.modules, "scoutfs.tools.cluster", module)
 
     return replace
 
@@ -91,15 +91,15 @@ def command(monkeypatch):
 def test_status_and_arguments_of_a_command(command):
     seen = []
     command(lambda args: seen.append(args) or 7)
-    assert cli.main(["simulate", "--seed", "3"]) == 7
-    assert seen == [["--seed", "3"]]
+    assert cli.main(["cluster", "up", "/x"]) == 7
+    assert seen == [["up", "/x"]]
 
 
 @pytest.mark.parametrize(
     ("error", "text"),
     [
-        (ScoutfsError("/dev/x: is gone"), "scoutfs: simulate: /dev/x: is gone\n"),
-        (BlockError("block 17", "crc", 1, 2), "scoutfs: simulate: block 17: crc is 0x1, expected 0x2\n"),
+        (ScoutfsError("/dev/x: is gone"), "scoutfs: cluster: /dev/x: is gone\n"),
+        (BlockError("block 17", "crc", 1, 2), "scoutfs: cluster: block 17: crc is 0x1, expected 0x2\n"),
     ],
 )
 def test_an_error_is_one_line(command, capsys, error, text):
@@ -107,7 +107,7 @@ def test_an_error_is_one_line(command, capsys, error, text):
         raise error
 
     command(run)
-    assert cli.main(["simulate"]) == 1
+    assert cli.main(["cluster"]) == 1
     assert capsys.readouterr().err == text
 
 
@@ -116,7 +116,7 @@ def test_an_interrupt_is_quiet(command, capsys):
         raise KeyboardInterrupt
 
     command(run)
-    assert cli.main(["simulate"]) == 130
+    assert cli.main(["cluster"]) == 130
     assert capsys.readouterr().err == ""
 
 

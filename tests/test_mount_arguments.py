@@ -91,7 +91,7 @@ ACT_ON_FILES = {
     *(f"archive {action}" for action in ("ls", "copy", "release", "recall", "verify", "resolve", "pin", "skip")),
     "archive undelete",
 }
-NO_VOLUME = {"cluster", "key", "run", "simulate"}
+NO_VOLUME = {"cluster", "key", "run"}
 
 
 class Parsed(BaseException):

@@ -205,10 +205,7 @@ GROUPS: Mapping[str, tuple[Subcommand, ...]] = MappingProxyType(
             Subcommand("mounted.quota_wipe", "delete all quota rules", may_block=True),
             Subcommand("mounted.quota_restore", "add quota rules from the output of quota-list", may_block=True),
         ),
-        "Experiment": (
-            Subcommand("cluster", "create a disposable cluster on this host and inject faults"),
-            Subcommand("simulate", "run a simulated cluster from a seed and print what happened"),
-        ),
+        "Experiment": (Subcommand("cluster", "create a disposable cluster on this host and inject faults"),),
     }
 )
 """All commands, under the headings of `scoutfs help --all`."""

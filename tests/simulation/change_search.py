@@ -20,8 +20,8 @@ from scoutfs.format.members import MembersAction, MembersRequest
 from scoutfs.format.quorum import Event, EventRecord, QuorumBlock, QuorumConfig
 from scoutfs.quorum.changes import Commit, Situation, Step, next_step
 from scoutfs.quorum.leaders import greatest_fence, greatest_term, later_leader, previous_leaders, rival
-from scoutfs.simulation.config import STRICT_SERVER_RULES, ServerRules
-from scoutfs.simulation.disk import address_of
+from tests.simulation.config import STRICT_SERVER_RULES, ServerRules
+from tests.simulation.disk import address_of
 from tests.simulation.search import Result, path_to, with_item
 
 Decide: TypeAlias = Callable[[Situation, int, MembersRequest], Step]
@@ -124,7 +124,7 @@ def search_changes(
 ) -> Result:
     """Search breadth first; returns the first violation, with a shortest path.
 
-    The invariants are I13, C1, C3, C4, C5 and C7 of `scoutfs.simulation.invariants`, and two more: no live mount is
+    The invariants are I13, C1, C3, C4, C5 and C7 of `tests.simulation.invariants`, and two more: no live mount is
     confirmed as dead (C8), and no leader has one of its own term fenced (C9).
 
     only: ids of the invariants to check, empty for all

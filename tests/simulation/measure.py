@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from scoutfs.quorum.actions import STRICT_RULES, Rules
-from scoutfs.simulation.cluster import SimulatedCluster, links_between
-from scoutfs.simulation.config import ClusterConfig
-from scoutfs.simulation.member import SimulatedMember
+from tests.simulation.cluster import SimulatedCluster, links_between
+from tests.simulation.config import ClusterConfig
+from tests.simulation.member import SimulatedMember
 
 _LIMIT = 300.0
 

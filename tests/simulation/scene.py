@@ -8,12 +8,12 @@ from scoutfs.format.members import MembersReply
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import Event, QuorumBlock
 from scoutfs.quorum.led_server import ServerStatus
-from scoutfs.simulation.changes import TIMEOUT, Command
-from scoutfs.simulation.cluster import SimulatedCluster
-from scoutfs.simulation.config import ClusterConfig
-from scoutfs.simulation.faults import Fault, FaultKind, inject
-from scoutfs.simulation.member import SimulatedMember
-from scoutfs.simulation.timeline import Line
+from tests.simulation.changes import TIMEOUT, Command
+from tests.simulation.cluster import SimulatedCluster
+from tests.simulation.config import ClusterConfig
+from tests.simulation.faults import Fault, FaultKind, inject
+from tests.simulation.member import SimulatedMember
+from tests.simulation.timeline import Line
 
 LONG = 1e6
 """Seconds for a fault that does not end."""

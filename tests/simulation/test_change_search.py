@@ -8,9 +8,9 @@ from scoutfs.format.members import MembersRequest
 from scoutfs.format.quorum import Event, QuorumConfig
 from scoutfs.quorum import changes
 from scoutfs.quorum.changes import Commit, HandOver, Situation, Step, next_step
-from scoutfs.simulation.config import STRICT_SERVER_RULES
 from tests.budget import budget, soak
 from tests.simulation.change_search import ChangeBounds, Decide, search_changes
+from tests.simulation.config import STRICT_SERVER_RULES
 
 SMALL = ChangeBounds(slots=2, elections=2, changes=2, mounts=1)
 

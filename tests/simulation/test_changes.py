@@ -7,11 +7,11 @@ from random import Random
 import pytest
 
 from scoutfs.format.members import MembersOutcome
-from scoutfs.simulation.cluster import links_between
-from scoutfs.simulation.disk import address_of
-from scoutfs.simulation.faults import FaultKind
-from scoutfs.simulation.member import SimulatedMember
 from tests.budget import SEED, budget, soak
+from tests.simulation.cluster import links_between
+from tests.simulation.disk import address_of
+from tests.simulation.faults import FaultKind
+from tests.simulation.member import SimulatedMember
 from tests.simulation.scene import Scene
 
 pytestmark = soak

@@ -8,9 +8,9 @@ import sys
 
 import pytest
 
-from scoutfs.simulation.faults import SCENARIOS
-from scoutfs.simulation.runs import RunResult, run_seed
-from scoutfs.simulation.timeline import Line
+from tests.simulation.faults import SCENARIOS
+from tests.simulation.runs import RunResult, run_seed
+from tests.simulation.timeline import Line
 
 
 def timeline(seed: int, scenario: str) -> tuple[RunResult, list[Line]]:
@@ -35,8 +35,7 @@ def test_recording_the_timeline_changes_nothing() -> None:
 
 
 def test_the_hash_seed_of_the_process_changes_nothing() -> None:
-    program = "import sys; from scoutfs.cli import main; sys.exit(main(sys.argv[1:]))"
-    command = [sys.executable, "-c", program, "simulate", "--seed=7", "--scenario=storm", "--members=5", "--seconds=30"]
+    command = [sys.executable, "-m", "tests.simulation", "--seed=7", "--scenario=storm", "--members=5", "--seconds=30"]
     outputs = {
         subprocess.run(
             [*command, "--heartbeats"],

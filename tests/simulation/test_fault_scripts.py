@@ -10,11 +10,11 @@ from hypothesis import HealthCheck, find, given, settings
 from hypothesis import strategies as st
 
 from scoutfs.quorum.actions import STRICT_RULES, Rules
-from scoutfs.simulation.config import ClusterConfig
-from scoutfs.simulation.faults import CHANGES, Fault, FaultKind
-from scoutfs.simulation.invariants import Violation
-from scoutfs.simulation.runs import SimulationFailure, run_faults
 from tests.budget import SOAK, budget, soak
+from tests.simulation.config import ClusterConfig
+from tests.simulation.faults import CHANGES, Fault, FaultKind
+from tests.simulation.invariants import Violation
+from tests.simulation.runs import SimulationFailure, run_faults
 
 SECONDS = 20.0
 MEMBERS = 3

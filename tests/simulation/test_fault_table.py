@@ -22,12 +22,12 @@ from scoutfs.format.quorum import Event
 from scoutfs.quorum.actions import STRICT_RULES
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Role
-from scoutfs.simulation.cluster import links_between
-from scoutfs.simulation.faults import FaultKind
-from scoutfs.simulation.server import FENCE_WAIT
-from scoutfs.simulation.world import Fencing
 from tests.budget import budget, soak
+from tests.simulation.cluster import links_between
+from tests.simulation.faults import FaultKind
 from tests.simulation.scene import Scene
+from tests.simulation.server import FENCE_WAIT
+from tests.simulation.world import Fencing
 
 pytestmark = [soak, pytest.mark.parametrize("seed", range(budget(2, 8)))]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from scoutfs.simulation.runs import run_seed
+from tests.simulation.runs import run_seed
 
 
 @pytest.mark.parametrize(

@@ -17,10 +17,10 @@ from scoutfs.quorum import leadership, suspicion
 from scoutfs.quorum.campaign import Campaign
 from scoutfs.quorum.own_block import QuorumBlockUpdates
 from scoutfs.quorum.status import Role
-from scoutfs.simulation import leases, server
-from scoutfs.simulation.faults import FaultKind
-from scoutfs.simulation.invariants import Violation
-from scoutfs.simulation.member import SimulatedMember
+from tests.simulation import leases, server
+from tests.simulation.faults import FaultKind
+from tests.simulation.invariants import Violation
+from tests.simulation.member import SimulatedMember
 from tests.simulation.scene import Scene
 
 SEEDS = range(4)

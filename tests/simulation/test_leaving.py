@@ -1,4 +1,4 @@
-"""Members that ask their server before they leave.  The cluster asserts L1 to L3 of `scoutfs.simulation.departures`."""
+"""Members that ask their server before they leave.  The cluster asserts L1 to L3 of `tests.simulation.departures`."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ import pytest
 
 from scoutfs.format.quorum import Event
 from scoutfs.server.clients import Clients
-from scoutfs.simulation.faults import SCENARIOS, FaultKind, inject, random_faults
-from scoutfs.simulation.member import SimulatedMember
 from tests.budget import SEED, budget, soak
+from tests.simulation.faults import SCENARIOS, FaultKind, inject, random_faults
+from tests.simulation.member import SimulatedMember
 from tests.simulation.scene import Scene
 
 

@@ -7,9 +7,9 @@ from random import Random
 
 import pytest
 
-from scoutfs.simulation.cluster import links_between
-from scoutfs.simulation.faults import FaultKind
 from tests.budget import SEED, budget, soak
+from tests.simulation.cluster import links_between
+from tests.simulation.faults import FaultKind
 from tests.simulation.scene import Scene
 
 

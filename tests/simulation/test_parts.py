@@ -7,15 +7,15 @@ from random import Random
 import pytest
 
 from scoutfs.format.message import Message, MessageType
-from scoutfs.simulation.cluster import SimulatedCluster, links_between
-from scoutfs.simulation.config import ClusterConfig
-from scoutfs.simulation.disk import DiskPath
-from scoutfs.simulation.faults import SCENARIOS, Fault, FaultKind, inject, random_faults
-from scoutfs.simulation.invariants import Violation
-from scoutfs.simulation.network import Network
-from scoutfs.simulation.runs import SimulationFailure, configure, run_faults
-from scoutfs.simulation.schedule import Schedule
-from scoutfs.simulation.timeline import Line, format_line
+from tests.simulation.cluster import SimulatedCluster, links_between
+from tests.simulation.config import ClusterConfig
+from tests.simulation.disk import DiskPath
+from tests.simulation.faults import SCENARIOS, Fault, FaultKind, inject, random_faults
+from tests.simulation.invariants import Violation
+from tests.simulation.network import Network
+from tests.simulation.runs import SimulationFailure, configure, run_faults
+from tests.simulation.schedule import Schedule
+from tests.simulation.timeline import Line, format_line
 
 REQUEST = Message(3, MessageType.REQUEST_VOTE, 0)
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from scoutfs.format.members import MembersOutcome
-from scoutfs.simulation.faults import FaultKind
-from scoutfs.simulation.member import SimulatedMember
+from tests.simulation.faults import FaultKind
+from tests.simulation.member import SimulatedMember
 from tests.simulation.scene import Scene
 
 SEEDS = range(5)

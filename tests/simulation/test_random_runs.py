@@ -7,10 +7,10 @@ from itertools import cycle
 import pytest
 
 from scoutfs.quorum.actions import STRICT_RULES, Rules
-from scoutfs.simulation.config import ClusterConfig
-from scoutfs.simulation.faults import SCENARIOS, Fault, FaultKind
-from scoutfs.simulation.runs import RunResult, SimulationFailure, configure, run_faults, run_seed
 from tests.budget import SEED, budget, soak
+from tests.simulation.config import ClusterConfig
+from tests.simulation.faults import SCENARIOS, Fault, FaultKind
+from tests.simulation.runs import RunResult, SimulationFailure, configure, run_faults, run_seed
 
 SECONDS = budget(150.0, 300.0)
 MEMBERS = (3, 2, 5, 1, 4, 7, 3, 2, 5)
@@ -37,10 +37,8 @@ def test_every_invariant_holds_under_random_faults(scenario: str) -> None:
             runs.append(run_seed(seed, scenario=scenario, members=members, seconds=SECONDS))
         except SimulationFailure as failure:
             if not is_known_hole(failure, seed, scenario, members):
-                command = (
-                    f"scoutfs simulate --seed {seed} --scenario {scenario} --members {members} --seconds {SECONDS:g}"
-                )
-                failures.append(f"replay with: {command}\n{failure}")
+                words = f"--seed {seed} --scenario {scenario} --members {members} --seconds {SECONDS:g}"
+                failures.append(f'replay with: make simulate ARGS="{words}"\n{failure}')
     if failures:
         pytest.fail("\n\n".join(failures), pytrace=False)
     assert all(run.elections for run in runs)

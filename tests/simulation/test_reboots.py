@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from scoutfs.simulation.faults import FaultKind
-from scoutfs.simulation.invariants import Violation
-from scoutfs.simulation.world import Fencing
+from tests.simulation.faults import FaultKind
+from tests.simulation.invariants import Violation
 from tests.simulation.scene import Scene
+from tests.simulation.world import Fencing
 
 pytestmark = pytest.mark.parametrize("seed", range(5))
 

@@ -9,12 +9,12 @@ import pytest
 
 from scoutfs.client import node_lifecycle
 from scoutfs.client.node_lifecycle import Step, next_pause
-from scoutfs.simulation import rejoining
-from scoutfs.simulation.faults import FaultKind
-from scoutfs.simulation.invariants import Violation
-from scoutfs.simulation.member import SimulatedMember
-from scoutfs.simulation.rejoining import RejoiningMount
 from tests.budget import SEED, budget, soak
+from tests.simulation import rejoining
+from tests.simulation.faults import FaultKind
+from tests.simulation.invariants import Violation
+from tests.simulation.member import SimulatedMember
+from tests.simulation.rejoining import RejoiningMount
 from tests.simulation.scene import Scene
 
 SEEDS = range(SEED, SEED + budget(1, 10))

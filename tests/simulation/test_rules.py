@@ -16,15 +16,15 @@ from scoutfs.format.quorum import Event
 from scoutfs.quorum.actions import KERNEL_MODULE_RULES, STRICT_RULES, Rules
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Role
-from scoutfs.simulation.cluster import links_between
-from scoutfs.simulation.config import STRICT_SERVER_RULES, ServerRules
-from scoutfs.simulation.disk import address_of
-from scoutfs.simulation.faults import FaultKind
-from scoutfs.simulation.invariants import Violation
-from scoutfs.simulation.member import SimulatedMember
-from scoutfs.simulation.world import Fencing
+from tests.simulation.cluster import links_between
+from tests.simulation.config import STRICT_SERVER_RULES, ServerRules
+from tests.simulation.disk import address_of
+from tests.simulation.faults import FaultKind
+from tests.simulation.invariants import Violation
 from tests.simulation.measure import isolation_return
+from tests.simulation.member import SimulatedMember
 from tests.simulation.scene import LONG, Scene
+from tests.simulation.world import Fencing
 
 Scenario = Callable[..., bool]
 SEEDS = range(12)

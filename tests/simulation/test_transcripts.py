@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from scoutfs.cli import main
-from scoutfs.simulation.cluster import SimulatedCluster
-from scoutfs.simulation.commands import perform
-from scoutfs.simulation.console import CommandError, Console
-from scoutfs.simulation.invariants import Violation
-from scoutfs.simulation.transcript import TranscriptError, difference, parse, replay
+from tests.simulation.__main__ import main
+from tests.simulation.cluster import SimulatedCluster
+from tests.simulation.commands import perform
+from tests.simulation.console import CommandError, Console
+from tests.simulation.invariants import Violation
+from tests.simulation.transcript import TranscriptError, difference, parse, replay
 
 TRANSCRIPTS = sorted((Path(__file__).parent / "transcripts").glob("*.txt"))
 
@@ -209,7 +209,7 @@ def test_the_command_compares_and_rewrites_a_file(
     monkeypatch.delenv("CI", raising=False)
     path = tmp_path / "mount.txt"
     path.write_text(MOUNTED.replace("a001", "a002"))
-    arguments = ["simulate", "--transcript", str(path)]
+    arguments = ["--transcript", str(path)]
     assert main(arguments) == 1
     assert "-    0.000 s slot 0  mounts with rid a002\n+    0.000 s slot 0  mounts with rid a001\n" in (
         capsys.readouterr().out
@@ -227,9 +227,9 @@ def test_the_command_refuses_to_rewrite_in_ci_and_without_a_file(
     path = tmp_path / "mount.txt"
     path.write_text(wrong := MOUNTED.replace("a001", "a002"))
     monkeypatch.setenv("CI", "true")
-    assert main(["simulate", "--transcript", str(path), "--rewrite"]) == 1
+    assert main(["--transcript", str(path), "--rewrite"]) == 1
     assert path.read_text() == wrong
     assert "refused in CI" in capsys.readouterr().err
-    assert main(["simulate", "--rewrite"]) == 1
-    assert main(["simulate", "--transcript", str(tmp_path / "none.txt")]) == 1
+    assert main(["--rewrite"]) == 1
+    assert main(["--transcript", str(tmp_path / "none.txt")]) == 1
     assert capsys.readouterr().err.endswith("none.txt: No such file or directory\n")

@@ -14,11 +14,11 @@ Each group of commands ends with `----`, followed by the expected output up to t
     ----
 
 Replaying a transcript produces the same text with the actual output filled in, so a diff shows which expectations fail.
-Put a new file into tests/simulation/transcripts/, and let `scoutfs simulate --transcript FILE --rewrite` fill in the
-output.  `pytest tests/simulation/test_transcripts.py --rewrite` updates all transcripts.  Check the new output against
-the specification before you commit it: an unread transcript proves nothing.
+Put a new file into tests/simulation/transcripts/, and let `make simulate ARGS="--transcript FILE --rewrite"` fill in
+the output.  `pytest tests/simulation/test_transcripts.py --rewrite` updates all transcripts.  Check the new output
+against the specification before you commit it: an unread transcript proves nothing.
 
-The table at the end of `scoutfs.simulation.commands` has the syntax of all commands.  SLOTS stands for numbers, `all`,
+The table at the end of `tests.simulation.commands` has the syntax of all commands.  SLOTS stands for numbers, `all`,
 `leader` or `followers`.  A fault lasts until `heal`, unless you add a duration such as `for 250ms`.  In the `cluster`
 command, `without=RULE` switches off an election rule (spec 07 §10), `originals=SLOT` makes a member behave like the
 kernel module, and `spares=N` enables the `member` commands.
@@ -30,9 +30,9 @@ import difflib
 from typing import NamedTuple
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.simulation.commands import perform
-from scoutfs.simulation.console import CommandError, Console
-from scoutfs.simulation.invariants import Violation
+from tests.simulation.commands import perform
+from tests.simulation.console import CommandError, Console
+from tests.simulation.invariants import Violation
 
 SEPARATOR = "----"
 

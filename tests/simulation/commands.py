@@ -11,13 +11,13 @@ from scoutfs.format.message import Message, MessageType
 from scoutfs.quorum.actions import STRICT_RULES, Rules
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Role
-from scoutfs.simulation.cluster import SimulatedCluster, links_between
-from scoutfs.simulation.config import STRICT_SERVER_RULES, ClusterConfig
-from scoutfs.simulation.console import CommandError, Console
-from scoutfs.simulation.disk import DiskPath, address_of
-from scoutfs.simulation.invariants import Violation
-from scoutfs.simulation.member import SimulatedMember
-from scoutfs.simulation.world import Fencing
+from tests.simulation.cluster import SimulatedCluster, links_between
+from tests.simulation.config import STRICT_SERVER_RULES, ClusterConfig
+from tests.simulation.console import CommandError, Console
+from tests.simulation.disk import DiskPath, address_of
+from tests.simulation.invariants import Violation
+from tests.simulation.member import SimulatedMember
+from tests.simulation.world import Fencing
 
 _FILLERS = frozenset({"slot", "slots", "and"})
 _DURATION = re.compile(r"(\d+(?:\.\d+)?)(ms|s)")

@@ -1,22 +1,24 @@
-"""`scoutfs simulate`: run a simulated cluster from a seed or a transcript."""
+"""`make simulate`: run a simulated cluster from a seed or a transcript."""
 
 from __future__ import annotations
 
 import argparse
 import errno
 import os
+import signal
+import sys
 import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.simulation.faults import SCENARIOS
-from scoutfs.simulation.invariants import Violation
-from scoutfs.simulation.runs import RunResult, SimulationFailure, run_seed
-from scoutfs.simulation.timeline import Line, format_line
-from scoutfs.simulation.transcript import difference, replay
 from scoutfs.tools.parser import CommandParser
+from tests.simulation.faults import SCENARIOS
+from tests.simulation.invariants import Violation
+from tests.simulation.runs import RunResult, SimulationFailure, run_seed
+from tests.simulation.timeline import Line, format_line
+from tests.simulation.transcript import difference, replay
 
 MEMBERS_MAX = 15
 
@@ -31,7 +33,14 @@ _EXAMPLES = (
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command; return 1 if an invariant was violated or the output differs from the transcript."""
-    args = _parser().parse(argv)
+    try:
+        return _run(_parser().parse(argv))
+    except ScoutfsError as error:
+        print(f"simulate: {error}", file=sys.stderr)
+        return 1
+
+
+def _run(args: argparse.Namespace) -> int:
     if args.transcript is not None:
         return _rewrite_transcript(args.transcript) if args.rewrite else _check_transcript(args.transcript)
     if args.rewrite:
@@ -41,9 +50,9 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _parser() -> CommandParser:
     scenarios = "\n".join(f"  {name:<10} {scenario.text}" for name, scenario in SCENARIOS.items())
-    examples = "\n".join(f"  scoutfs simulate {words}" for words in _EXAMPLES)
+    examples = "\n".join(f'  make simulate ARGS="{words}"' for words in _EXAMPLES)
     parser = CommandParser(
-        "scoutfs simulate",
+        "python -m tests.simulation",
         description="Simulate the elections and the fencing of a cluster in virtual time, with random faults\n"
         "from a seed, and check the invariants of the protocol after each step.  The same seed gives the same run.",
         epilog=(
@@ -173,3 +182,8 @@ def _seconds(text: str) -> float:
     if not 0.0 < number <= _SECONDS_MAX:
         raise argparse.ArgumentTypeError(f"'{text}' is not more than 0 and at most {_SECONDS_MAX}")
     return number
+
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # timelines are often piped into `head`
+    sys.exit(main())

@@ -10,7 +10,7 @@ from scoutfs.format.quorum import SlotAddress
 from scoutfs.network.session import PeerRequest, ServerSession
 from scoutfs.server.clients import Clients
 from scoutfs.server.trees.mounted_clients import RecordedNode
-from scoutfs.simulation.member import SimulatedMember
+from tests.simulation.member import SimulatedMember
 
 RENEWAL_INTERVAL = 1.0
 """Seconds between messages from an idle node, which only renews its lease."""

@@ -11,12 +11,12 @@ from scoutfs.format.quorum import QuorumBlock
 from scoutfs.quorum.leaders import Blocks
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Role
-from scoutfs.simulation.config import ClusterConfig
-from scoutfs.simulation.disk import Disk, DiskPath
-from scoutfs.simulation.invariants import Invariants
-from scoutfs.simulation.member_view import MemberView
-from scoutfs.simulation.network import Network
-from scoutfs.simulation.schedule import Schedule
+from tests.simulation.config import ClusterConfig
+from tests.simulation.disk import Disk, DiskPath
+from tests.simulation.invariants import Invariants
+from tests.simulation.member_view import MemberView
+from tests.simulation.network import Network
+from tests.simulation.schedule import Schedule
 
 FSID = 0x5C0077F5
 

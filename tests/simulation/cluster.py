@@ -9,14 +9,14 @@ from scoutfs.format.members import MembersOutcome, MembersReply
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import Event
 from scoutfs.quorum.actions import KERNEL_MODULE_RULES, Rules
-from scoutfs.simulation.changes import MemberChanges
-from scoutfs.simulation.config import KERNEL_MODULE_SERVER_RULES, ClusterConfig
-from scoutfs.simulation.departures import Departures
-from scoutfs.simulation.disk import DiskPath
-from scoutfs.simulation.invariants import Violation
-from scoutfs.simulation.member import SimulatedMember
-from scoutfs.simulation.rejoining import REJOIN_LIMIT, Rejoins
-from scoutfs.simulation.world import Fencing, Tell, World
+from tests.simulation.changes import MemberChanges
+from tests.simulation.config import KERNEL_MODULE_SERVER_RULES, ClusterConfig
+from tests.simulation.departures import Departures
+from tests.simulation.disk import DiskPath
+from tests.simulation.invariants import Violation
+from tests.simulation.member import SimulatedMember
+from tests.simulation.rejoining import REJOIN_LIMIT, Rejoins
+from tests.simulation.world import Fencing, Tell, World
 
 
 class SimulatedCluster(World[SimulatedMember]):

@@ -8,7 +8,7 @@ from random import Random
 
 from scoutfs.format.message import Message
 from scoutfs.format.quorum import SlotAddress
-from scoutfs.simulation.schedule import Schedule
+from tests.simulation.schedule import Schedule
 
 Deliver = Callable[[int, Message | None], None]
 """Callback `deliver(destination, message)` for each arriving datagram.  The message is None if its checksum is bad."""

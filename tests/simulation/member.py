@@ -28,11 +28,11 @@ from scoutfs.quorum.leaders import Blocks
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.senders import SenderFilter
 from scoutfs.quorum.status import Role
-from scoutfs.simulation.config import ServerRules
-from scoutfs.simulation.disk import SUPER
-from scoutfs.simulation.network import Datagram
-from scoutfs.simulation.server import SimulatedServer
-from scoutfs.simulation.world import World
+from tests.simulation.config import ServerRules
+from tests.simulation.disk import SUPER
+from tests.simulation.network import Datagram
+from tests.simulation.server import SimulatedServer
+from tests.simulation.world import World
 
 SOCKET_QUEUE = 256
 """Maximum number of datagrams queued for a paused agent; later ones are lost."""

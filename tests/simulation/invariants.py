@@ -35,9 +35,9 @@ from scoutfs.quorum.actions import Action, Count, LogLine, Publish, StartServer,
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Role
 from scoutfs.quorum.voter import ABSURD_TERM_STEP
-from scoutfs.simulation.disk import Disk
-from scoutfs.simulation.member_view import MemberView
-from scoutfs.simulation.schedule import Schedule
+from tests.simulation.disk import Disk
+from tests.simulation.member_view import MemberView
+from tests.simulation.schedule import Schedule
 
 _HARMLESS = (Count, Publish, LogLine)
 

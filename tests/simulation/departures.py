@@ -16,10 +16,10 @@ import math
 
 from scoutfs.quorum.roster import Roster
 from scoutfs.server.trees.mounted_clients import RecordedNode
-from scoutfs.simulation.invariants import Violation
-from scoutfs.simulation.member import SimulatedMember
-from scoutfs.simulation.service import SimulatedClientNode, SimulatedService
-from scoutfs.simulation.world import World
+from tests.simulation.invariants import Violation
+from tests.simulation.member import SimulatedMember
+from tests.simulation.service import SimulatedClientNode, SimulatedService
+from tests.simulation.world import World
 
 UNMOUNT_LIMIT = 10.0
 """Seconds within which an unmounting member must have left (invariant L1)."""

@@ -8,12 +8,12 @@ from dataclasses import dataclass
 from random import Random
 
 from scoutfs.quorum.actions import STRICT_RULES, Rules
-from scoutfs.simulation.cluster import SimulatedCluster
-from scoutfs.simulation.config import ClusterConfig
-from scoutfs.simulation.faults import SCENARIOS, Fault, Scenario, inject, random_faults
-from scoutfs.simulation.invariants import Violation
-from scoutfs.simulation.timeline import Line, format_line
-from scoutfs.simulation.world import Tell
+from tests.simulation.cluster import SimulatedCluster
+from tests.simulation.config import ClusterConfig
+from tests.simulation.faults import SCENARIOS, Fault, Scenario, inject, random_faults
+from tests.simulation.invariants import Violation
+from tests.simulation.timeline import Line, format_line
+from tests.simulation.world import Tell
 
 CONTEXT_LINES = 60
 """Number of timeline lines shown with a failure."""

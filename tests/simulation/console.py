@@ -7,10 +7,10 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.simulation.cluster import SimulatedCluster
-from scoutfs.simulation.config import ClusterConfig
-from scoutfs.simulation.invariants import Violation
-from scoutfs.simulation.member import SimulatedMember
+from tests.simulation.cluster import SimulatedCluster
+from tests.simulation.config import ClusterConfig
+from tests.simulation.invariants import Violation
+from tests.simulation.member import SimulatedMember
 
 _SENDS = re.compile(r"((?:\(node \w+\) )?sends \w+ \d+ to )(\d+)")
 

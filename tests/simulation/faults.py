@@ -10,10 +10,10 @@ from types import MappingProxyType
 
 from scoutfs.fencing.leases import DRIFT
 from scoutfs.quorum.led_server import ServerStatus
-from scoutfs.simulation.cluster import SimulatedCluster, links_between
-from scoutfs.simulation.disk import DiskPath, address_of
-from scoutfs.simulation.member import SimulatedMember
-from scoutfs.simulation.world import Fencing
+from tests.simulation.cluster import SimulatedCluster, links_between
+from tests.simulation.disk import DiskPath, address_of
+from tests.simulation.member import SimulatedMember
+from tests.simulation.world import Fencing
 
 
 class FaultKind(StrEnum):

@@ -16,8 +16,8 @@ from scoutfs.format.quorum import QuorumBlock
 from scoutfs.quorum.leaders import Blocks, later_leader
 from scoutfs.quorum.suspicion import DoubtCheck, lease_length
 from scoutfs.server.fencing.authority import CHECKS_PER_LEASE
-from scoutfs.simulation.member_view import MemberView
-from scoutfs.simulation.world import World
+from tests.simulation.member_view import MemberView
+from tests.simulation.world import World
 
 AFTERLIFE = 10.0
 """Maximum seconds for which a server keeps reading the quorum blocks after it has ended."""

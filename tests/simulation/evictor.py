@@ -7,8 +7,8 @@ from functools import partial
 from typing import Any
 
 from scoutfs.server.fencing.eviction import Eviction, Limits, Observation
-from scoutfs.simulation.member_view import MemberView
-from scoutfs.simulation.world import FenceResult, World
+from tests.simulation.member_view import MemberView
+from tests.simulation.world import FenceResult, World
 
 _STEP_INTERVAL = 0.25
 

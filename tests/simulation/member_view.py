@@ -10,11 +10,11 @@ from scoutfs.quorum.actions import Rules
 from scoutfs.quorum.election import Election
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Role
-from scoutfs.simulation.config import ServerRules
+from tests.simulation.config import ServerRules
 
 
 class ServerState(Protocol):
-    """The visible state of a `scoutfs.simulation.server.SimulatedServer`."""
+    """The visible state of a `tests.simulation.server.SimulatedServer`."""
 
     rules: ServerRules
     status: ServerStatus
@@ -24,7 +24,7 @@ class ServerState(Protocol):
 
 
 class MemberView(Protocol):
-    """The visible state and inputs of a `scoutfs.simulation.member.SimulatedMember`, where they are documented."""
+    """The visible state and inputs of a `tests.simulation.member.SimulatedMember`, where they are documented."""
 
     slot: int
     rid: int

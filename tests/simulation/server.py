@@ -20,12 +20,12 @@ from scoutfs.quorum.leaders import (
 )
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.suspicion import DurableDoubt, earlier_leases_end
-from scoutfs.simulation.config import ServerRules
-from scoutfs.simulation.disk import SUPER
-from scoutfs.simulation.evictor import Evictor
-from scoutfs.simulation.leases import SimulatedAuthority
-from scoutfs.simulation.member_view import MemberView
-from scoutfs.simulation.world import FenceResult, World
+from tests.simulation.config import ServerRules
+from tests.simulation.disk import SUPER
+from tests.simulation.evictor import Evictor
+from tests.simulation.leases import SimulatedAuthority
+from tests.simulation.member_view import MemberView
+from tests.simulation.world import FenceResult, World
 
 FENCE_WAIT = 15.0
 """Seconds that a new server waits for its fence requests."""

@@ -15,10 +15,10 @@ from dataclasses import dataclass
 
 from scoutfs.client.node_lifecycle import PAUSE_MAX, VOTE_TIMEOUT, Lifecycle, Step
 from scoutfs.format.quorum import SlotAddress
-from scoutfs.simulation.invariants import Violation
-from scoutfs.simulation.member import SimulatedMember
-from scoutfs.simulation.member_view import MemberView
-from scoutfs.simulation.world import World
+from tests.simulation.invariants import Violation
+from tests.simulation.member import SimulatedMember
+from tests.simulation.member_view import MemberView
+from tests.simulation.world import World
 
 LATE_WRITE = 20.0
 """Maximum seconds that a fenced node's write stays in flight, provided that the disk is working."""

@@ -18,9 +18,9 @@ from scoutfs.format.quorum import QuorumBlock, QuorumConfig
 from scoutfs.quorum.changes import Commit, HandOver, Situation, Slots, next_step, without_moved
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Role
-from scoutfs.simulation.invariants import Violation
-from scoutfs.simulation.member import SimulatedMember
-from scoutfs.simulation.world import World
+from tests.simulation.invariants import Violation
+from tests.simulation.member import SimulatedMember
+from tests.simulation.world import World
 
 TIMEOUT = 40.0
 """Seconds after which a command gives up."""

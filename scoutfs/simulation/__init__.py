@@ -1,1 +1,0 @@
-"""A deterministic, single-threaded simulator for elections and fencing.  A seed determines the whole run."""
