@@ -16,6 +16,7 @@ from scoutfs.api import Description, ScoutfsError
 from scoutfs.archive import access, conflicts, marks, new_inodes
 from scoutfs.archive.access import ACCESS_ACL, Barriers, InodeAccess
 from scoutfs.archive.conflicts import OTHER_CONTENTS
+from scoutfs.archive.descriptors import closing_fd
 from scoutfs.archive.history import CatalogFile, Names, TreeEntry, may_hold_files_of
 from scoutfs.archive.imported_trees import ImportedTrees
 from scoutfs.archive.packs import CopyRecord
@@ -259,7 +260,7 @@ class TreeRestorer:
             level = self._path.pop()
             below = self._fd
             self._fd = self._open_parent(below, self._path[-1].ino)
-            with new_inodes.closing_fd(below):
+            with closing_fd(below):
                 self._finish(below, level, len(self._path))
 
     def _open_parent(self, fd: int, ino: int) -> int:

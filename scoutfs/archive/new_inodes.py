@@ -13,12 +13,12 @@ import errno
 import os
 import stat
 import struct
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 
 from scoutfs.api import TREE_XATTR, AclTag, ScoutfsError
 from scoutfs.archive import marks
 from scoutfs.archive.access import ACCESS_ACL
+from scoutfs.archive.descriptors import closing_fd
 from scoutfs.archive.rows import CatalogRow, to_bytes
 from scoutfs.archive.volume import ArchivedVolume
 
@@ -103,15 +103,6 @@ def apply_attributes(volume: ArchivedVolume, fd: int, row: CatalogRow) -> None:
     volume.set_attributes(os.fstat(fd).st_ino, size_offline=False, crtime=row.crtime, **project)
     if not is_symlink:
         os.chmod(path, stat.S_IMODE(row.mode))
-
-
-@contextmanager
-def closing_fd(fd: int) -> Iterator[int]:
-    """Close a file descriptor when the context exits."""
-    try:
-        yield fd
-    finally:
-        os.close(fd)
 
 
 def _link(volume: ArchivedVolume, fd: int, parent: int, name: bytes) -> None:

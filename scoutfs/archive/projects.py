@@ -22,8 +22,8 @@ from pathlib import Path
 
 from scoutfs.api import TREE_XATTR, Description, MountedVolume, QuotaSource, Rule, ScoutfsError, limited_owner
 from scoutfs.archive import marks
+from scoutfs.archive.descriptors import closing_fd
 from scoutfs.archive.lock_files import begin_lock_group
-from scoutfs.archive.new_inodes import closing_fd
 from scoutfs.archive.quotas import own_rules, tree_project
 from scoutfs.archive.volume import GONE
 
