@@ -10,16 +10,18 @@ from contextlib import suppress
 from pathlib import Path
 
 from scoutfs.api import ScoutfsError
-from scoutfs.archive import audit, catalog, index, marks
-from scoutfs.archive.catalog import CatalogHead, CatalogKeeper
-from scoutfs.archive.lock_files import PACKS, RECORDS, ROOT_INO
-from scoutfs.archive.marks import ArchiveState
-from scoutfs.archive.policy import END_HOLD, Policy
-from scoutfs.archive.reconcile import reconcile
-from scoutfs.archive.rows import DamagedCatalog
-from scoutfs.archive.scanner import FileMarker, Scanner, readable_files
-from scoutfs.archive.targets import MARKER, ObjectExists, Target, TargetError
-from scoutfs.archive.volume import ArchivedVolume, open_target
+from scoutfs.archive.catalog import catalog, index
+from scoutfs.archive.catalog.catalog import CatalogHead, CatalogKeeper
+from scoutfs.archive.catalog.rows import DamagedCatalog
+from scoutfs.archive.files import marks
+from scoutfs.archive.files.lock_files import PACKS, RECORDS, ROOT_INO
+from scoutfs.archive.files.marks import ArchiveState
+from scoutfs.archive.files.policy import END_HOLD, Policy
+from scoutfs.archive.files.scanner import FileMarker, Scanner, readable_files
+from scoutfs.archive.files.volume import ArchivedVolume, open_target
+from scoutfs.archive.jobs import audit
+from scoutfs.archive.jobs.reconcile import reconcile
+from scoutfs.archive.targets.targets import MARKER, ObjectExists, Target, TargetError
 
 
 def init(volume: ArchivedVolume, url: str, settings: Sequence[str], *, force: bool = False) -> None:

@@ -21,21 +21,23 @@ from functools import partial
 from typing import NoReturn
 
 from scoutfs.api import MountedVolume, ScoutfsError
-from scoutfs.archive import catalog, collector, copier, index, marks, quotas, recall, space, status
-from scoutfs.archive.catalog import CatalogHead, CatalogKeeper
-from scoutfs.archive.copier import FILES_MAX
-from scoutfs.archive.decisions import IdleFileTracker, has_waited
-from scoutfs.archive.expiry import round_interval
-from scoutfs.archive.lanes import SizeLanes
-from scoutfs.archive.lock_files import SERVICE
-from scoutfs.archive.marks import WorkQueue
-from scoutfs.archive.policy import DAY
-from scoutfs.archive.probe import TargetProbe
-from scoutfs.archive.reconcile import reconcile
-from scoutfs.archive.scanner import FileMarker, Scanner, readable_files, skipping_damage
-from scoutfs.archive.targets import TargetError
-from scoutfs.archive.volume import MODULE_LEADS, ArchivedVolume, read_fsid, read_policy
-from scoutfs.archive.waiters import RECALLS_MAX, WaiterService
+from scoutfs.archive.catalog import catalog, index
+from scoutfs.archive.catalog.catalog import CatalogHead, CatalogKeeper
+from scoutfs.archive.files import marks, quotas
+from scoutfs.archive.files.decisions import IdleFileTracker, has_waited
+from scoutfs.archive.files.lock_files import SERVICE
+from scoutfs.archive.files.marks import WorkQueue
+from scoutfs.archive.files.policy import DAY
+from scoutfs.archive.files.scanner import FileMarker, Scanner, readable_files, skipping_damage
+from scoutfs.archive.files.volume import MODULE_LEADS, ArchivedVolume, read_fsid, read_policy
+from scoutfs.archive.jobs import collector, copier, recall, space, status
+from scoutfs.archive.jobs.copier import FILES_MAX
+from scoutfs.archive.jobs.expiry import round_interval
+from scoutfs.archive.jobs.lanes import SizeLanes
+from scoutfs.archive.jobs.probe import TargetProbe
+from scoutfs.archive.jobs.reconcile import reconcile
+from scoutfs.archive.jobs.waiters import RECALLS_MAX, WaiterService
+from scoutfs.archive.targets.targets import TargetError
 from scoutfs.host import linux, mount_table
 
 TICK = 1.0

@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 
 from scoutfs.api import Description
-from scoutfs.archive import marks
-from scoutfs.archive.marks import RECORD, REPAIRED, ArchiveState
-from scoutfs.archive.packs import CopyRecord
-from scoutfs.archive.policy import XATTR, Policy
+from scoutfs.archive.files import marks
+from scoutfs.archive.files.marks import RECORD, REPAIRED, ArchiveState
+from scoutfs.archive.files.policy import XATTR, Policy
+from scoutfs.archive.targets.packs import CopyRecord
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.inode import BLOCK_SIZE, SIZE_MAX, Inode
 from scoutfs.files.items import NUMBER_MAX

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from scoutfs.archive import marks
+from scoutfs.archive.files import marks
 from scoutfs.format.acl import ACCESS_NAME
 from scoutfs.format.btree import BlockItem
 from scoutfs.format.hashes import hash64, xattr_name_hash

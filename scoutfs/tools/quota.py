@@ -12,11 +12,12 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from scoutfs.api import MountedVolume, QuotaOp, QuotaSource
-from scoutfs.archive import projects, quotas
-from scoutfs.archive.policy import SIZE, parse_amount
-from scoutfs.archive.scanner import Ancestry
-from scoutfs.archive.status import read_status
-from scoutfs.archive.volume import ArchivedVolume
+from scoutfs.archive.files import quotas
+from scoutfs.archive.files.policy import SIZE, parse_amount
+from scoutfs.archive.files.scanner import Ancestry
+from scoutfs.archive.files.volume import ArchivedVolume
+from scoutfs.archive.jobs import projects
+from scoutfs.archive.jobs.status import read_status
 from scoutfs.errors import ScoutfsError, UsageError
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.tools.archive.mounts import Actions, as_root, mount_point, opened, split_at_mount

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from scoutfs.archive import conflicts
-from scoutfs.archive.policy import Policy
+from scoutfs.archive.files.policy import Policy
+from scoutfs.archive.restore import conflicts
 from tests.archive.memory_target import MemoryStore, MemoryTarget
 
 if TYPE_CHECKING:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Callable, Iterable, Iterator
 
-from scoutfs.archive.targets import NoSuchObject, ObjectExists, StoredObject, Target, TargetError
+from scoutfs.archive.targets.targets import NoSuchObject, ObjectExists, StoredObject, Target, TargetError
 
 
 class MemoryStore:

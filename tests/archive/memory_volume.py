@@ -17,9 +17,9 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from scoutfs.api import Description, IndexedInode, Inode, Rule, ScoutfsError
-from scoutfs.archive.lock_files import FOLDER, LOCKS, ROOT_INO
-from scoutfs.archive.quotas import QuotaLimits
-from scoutfs.archive.volume import ArchivedVolume, upload_number
+from scoutfs.archive.files.lock_files import FOLDER, LOCKS, ROOT_INO
+from scoutfs.archive.files.quotas import QuotaLimits
+from scoutfs.archive.files.volume import ArchivedVolume, upload_number
 from scoutfs.files.data.extents import DataExtent, ExtentFlag
 from scoutfs.files.xattr.indexes import Total
 from tests.archive.memory_host import Killed, MemoryHost, MemoryRoot

@@ -21,13 +21,15 @@ from random import Random
 from typing import Any, NamedTuple
 
 from scoutfs.api import ScoutfsError
-from scoutfs.archive import administration, collector, conflicts, copier, recall, releaser, restore, space
-from scoutfs.archive.catalog import CatalogKeeper
-from scoutfs.archive.decisions import IdleFileTracker
-from scoutfs.archive.lock_files import ROOT_INO
-from scoutfs.archive.marks import WorkQueue
-from scoutfs.archive.reconcile import reconcile
-from scoutfs.archive.scanner import FileMarker, Scanner
+from scoutfs.archive import administration
+from scoutfs.archive.catalog.catalog import CatalogKeeper
+from scoutfs.archive.files.decisions import IdleFileTracker
+from scoutfs.archive.files.lock_files import ROOT_INO
+from scoutfs.archive.files.marks import WorkQueue
+from scoutfs.archive.files.scanner import FileMarker, Scanner
+from scoutfs.archive.jobs import collector, copier, recall, releaser, space
+from scoutfs.archive.jobs.reconcile import reconcile
+from scoutfs.archive.restore import conflicts, restore
 from tests.archive.memory_host import Killed, MemoryHost
 from tests.archive.memory_target import MemoryStore, flipped
 from tests.archive.memory_volume import BLOCK, MemoryInode, MemoryVolume

@@ -7,8 +7,10 @@ import errno
 import pytest
 
 from scoutfs.api import ScoutfsError
-from scoutfs.archive import administration, collector, expiry, rows
-from scoutfs.archive.targets import TargetError
+from scoutfs.archive import administration
+from scoutfs.archive.catalog import rows
+from scoutfs.archive.jobs import collector, expiry
+from scoutfs.archive.targets.targets import TargetError
 from tests.archive.memory_volume import MemoryVolume
 from tests.archive.model import DAY, RECORD, ArchiveModel
 

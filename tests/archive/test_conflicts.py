@@ -6,15 +6,18 @@ import re
 
 import pytest
 
-from scoutfs.archive import administration, collector, conflicts, copier, releaser, rows
-from scoutfs.archive.catalog import CatalogKeeper
-from scoutfs.archive.comparison import DataConflict
-from scoutfs.archive.contents import BadCopy
-from scoutfs.archive.lock_files import ROOT_INO
-from scoutfs.archive.marks import REPAIRED
-from scoutfs.archive.policy import DAY
-from scoutfs.archive.reconcile import reconcile
-from scoutfs.archive.targets import TargetError
+from scoutfs.archive import administration
+from scoutfs.archive.catalog import rows
+from scoutfs.archive.catalog.catalog import CatalogKeeper
+from scoutfs.archive.files.comparison import DataConflict
+from scoutfs.archive.files.contents import BadCopy
+from scoutfs.archive.files.lock_files import ROOT_INO
+from scoutfs.archive.files.marks import REPAIRED
+from scoutfs.archive.files.policy import DAY
+from scoutfs.archive.jobs import collector, copier, releaser
+from scoutfs.archive.jobs.reconcile import reconcile
+from scoutfs.archive.restore import conflicts
+from scoutfs.archive.targets.targets import TargetError
 from tests.archive.memory_volume import MemoryVolume
 from tests.archive.model import ArchiveModel
 

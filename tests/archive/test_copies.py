@@ -5,12 +5,13 @@ from __future__ import annotations
 import pytest
 
 from scoutfs.api import ScoutfsError
-from scoutfs.archive import copier, marks, recall, releaser, space
-from scoutfs.archive.contents import BadCopy, FileChanged, PackReader
-from scoutfs.archive.decisions import IdleFileTracker
-from scoutfs.archive.marks import WorkQueue
-from scoutfs.archive.scanner import SAVE_INTERVAL
-from scoutfs.archive.targets import TargetError, UnreadableObject
+from scoutfs.archive.files import marks
+from scoutfs.archive.files.contents import BadCopy, FileChanged, PackReader
+from scoutfs.archive.files.decisions import IdleFileTracker
+from scoutfs.archive.files.marks import WorkQueue
+from scoutfs.archive.files.scanner import SAVE_INTERVAL
+from scoutfs.archive.jobs import copier, recall, releaser, space
+from scoutfs.archive.targets.targets import TargetError, UnreadableObject
 from tests.archive.model import COPY_AFTER, DAY, ArchiveModel
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 
-from scoutfs.archive.lock_files import ROOT_INO
-from scoutfs.archive.policy import XATTR
+from scoutfs.archive.files.lock_files import ROOT_INO
+from scoutfs.archive.files.policy import XATTR
 from tests.archive.memory_volume import MemoryVolume
 from tests.archive.model import RECORD, ArchiveModel
 

@@ -17,12 +17,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from scoutfs.api import Inode
-from scoutfs.archive import packs, read_ahead, recall
-from scoutfs.archive.contents import BadCopy, PackReader
-from scoutfs.archive.packs import LINE_SIZE, Checksum, CopyRecord, Segment
-from scoutfs.archive.read_ahead import ReadAhead
-from scoutfs.archive.targets import MARKER, ColdObject, DirectoryTarget, NoSuchObject, TargetError
-from scoutfs.archive.windows import SharedWindows
+from scoutfs.archive.files.contents import BadCopy, PackReader
+from scoutfs.archive.jobs import recall
+from scoutfs.archive.targets import packs, read_ahead
+from scoutfs.archive.targets.packs import LINE_SIZE, Checksum, CopyRecord, Segment
+from scoutfs.archive.targets.read_ahead import ReadAhead
+from scoutfs.archive.targets.targets import MARKER, ColdObject, DirectoryTarget, NoSuchObject, TargetError
+from scoutfs.archive.targets.windows import SharedWindows
 
 MIB = 1 << 20
 PACK = "b" * 32

@@ -16,10 +16,10 @@ from typing import Any
 import pytest
 
 from scoutfs.api import ScoutfsError
-from scoutfs.archive import builder, new_inodes, restore
-from scoutfs.archive.builder import EARLIER_VERSION, NO_COPY, OTHER_CONTENTS
-from scoutfs.archive.lock_files import FOLDER
-from scoutfs.archive.targets import DirectoryTarget, TargetError
+from scoutfs.archive.files.lock_files import FOLDER
+from scoutfs.archive.restore import builder, new_inodes, restore
+from scoutfs.archive.restore.builder import EARLIER_VERSION, NO_COPY, OTHER_CONTENTS
+from scoutfs.archive.targets.targets import DirectoryTarget, TargetError
 from tests.archive.written_catalog import (
     START,
     DirectoryVolume,
@@ -270,7 +270,7 @@ def test_a_file_that_is_touched_between_two_runs_keeps_its_links(
 @pytest.fixture
 def without_comparison(monkeypatch: pytest.MonkeyPatch) -> None:
     """Leave out the comparison of existing files with their copies, which is tested on a mount."""
-    monkeypatch.setattr("scoutfs.archive.builder.TreeRestorer._take_over", lambda *arguments: None)
+    monkeypatch.setattr("scoutfs.archive.restore.builder.TreeRestorer._take_over", lambda *arguments: None)
 
 
 @pytest.mark.usefixtures("without_comparison")

@@ -14,10 +14,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from scoutfs.api import Description, IndexedInode, Inode, MountedVolume, ScoutfsError
-from scoutfs.archive import marks, rows
-from scoutfs.archive.packs import CopyRecord
-from scoutfs.archive.policy import Policy
-from scoutfs.archive.scanner import ChangeFeed
+from scoutfs.archive.catalog import rows
+from scoutfs.archive.files import marks
+from scoutfs.archive.files.policy import Policy
+from scoutfs.archive.files.scanner import ChangeFeed
+from scoutfs.archive.targets.packs import CopyRecord
 
 POLICY = Policy("a" * 16, "/target")
 RECORD = CopyRecord(POLICY.archive, "b" * 32, "c" * 64, 512, 100, 1024, 1, size=100, version=5, data_seq=9, mtime=-1)

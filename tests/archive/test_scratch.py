@@ -8,7 +8,7 @@ import resource
 import pytest
 
 from scoutfs.api import ScoutfsError
-from scoutfs.archive.scratch import scratch_database
+from scoutfs.archive.catalog.scratch import scratch_database
 
 
 def fill(pragma: str) -> None:

@@ -11,10 +11,11 @@ from typing import Any
 
 import pytest
 
-from scoutfs.archive import conflicts, index
-from scoutfs.archive.builder import EARLIER_VERSION, NO_ATTRIBUTES, OTHER_CONTENTS, OWNER_ONLY
-from scoutfs.archive.rows import CatalogRow
-from scoutfs.archive.timeline import CatalogNumber
+from scoutfs.archive.catalog import index
+from scoutfs.archive.catalog.rows import CatalogRow
+from scoutfs.archive.catalog.timeline import CatalogNumber
+from scoutfs.archive.restore import conflicts
+from scoutfs.archive.restore.builder import EARLIER_VERSION, NO_ATTRIBUTES, OTHER_CONTENTS, OWNER_ONLY
 from tests.archive.memory_volume import MemoryVolume
 from tests.archive.model import ArchiveModel
 from tests.archive.written_catalog import DirectoryVolume, WrittenCatalog, acl, copied, deleted, directory

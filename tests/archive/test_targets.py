@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from scoutfs.archive import s3, targets
-from scoutfs.archive.targets import MARKER, DirectoryTarget, ObjectExists, TargetError
+from scoutfs.archive.targets import s3, targets
+from scoutfs.archive.targets.targets import MARKER, DirectoryTarget, ObjectExists, TargetError
 from tests.mounted.archive.servers import credentials
 
 ARCHIVE = "a" * 16
@@ -198,7 +198,7 @@ def test_a_response_is_accepted_only_for_the_requested_range(bucket: Bucket):
 
 WITHOUT_BUNDLED_BOTO3 = """
 import site, sys, types
-from scoutfs.archive import volume
+from scoutfs.archive.files import volume
 volume.EXTRAS = "/nonexistent"
 site.getsitepackages = lambda prefixes: ["host"] if prefixes == [sys.base_prefix] else []
 sys.path[:] = ["bundled", *(path for path in sys.path if path and "-packages" not in path)]

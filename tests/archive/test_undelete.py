@@ -9,11 +9,12 @@ from typing import Any
 
 import pytest
 
-from scoutfs.archive import catalog as catalog_module
-from scoutfs.archive import index, restore, search
-from scoutfs.archive.builder import EARLIER_VERSION, EXISTS, FOREIGN_DIRECTORY
-from scoutfs.archive.history import CHANGED_LINK, OTHER_OWNER
-from scoutfs.archive.timeline import CatalogNumber
+from scoutfs.archive.catalog import catalog as catalog_module
+from scoutfs.archive.catalog import index, search
+from scoutfs.archive.catalog.history import CHANGED_LINK, OTHER_OWNER
+from scoutfs.archive.catalog.timeline import CatalogNumber
+from scoutfs.archive.restore import restore
+from scoutfs.archive.restore.builder import EARLIER_VERSION, EXISTS, FOREIGN_DIRECTORY
 from tests.archive.written_catalog import (
     START,
     DirectoryVolume,

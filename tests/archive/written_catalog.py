@@ -15,13 +15,16 @@ from types import SimpleNamespace
 from typing import Any
 
 from scoutfs.api import Description, Inode, Rule, ScoutfsError
-from scoutfs.archive import marks, packs, restore, rows
-from scoutfs.archive.lock_files import FOLDER
-from scoutfs.archive.packs import CopyRecord
-from scoutfs.archive.policy import Policy
-from scoutfs.archive.rows import CatalogHeader, CatalogRow
-from scoutfs.archive.targets import MARKER, DirectoryTarget
-from scoutfs.archive.timeline import Moment
+from scoutfs.archive.catalog import rows
+from scoutfs.archive.catalog.rows import CatalogHeader, CatalogRow
+from scoutfs.archive.catalog.timeline import Moment
+from scoutfs.archive.files import marks
+from scoutfs.archive.files.lock_files import FOLDER
+from scoutfs.archive.files.policy import Policy
+from scoutfs.archive.restore import restore
+from scoutfs.archive.targets import packs
+from scoutfs.archive.targets.packs import CopyRecord
+from scoutfs.archive.targets.targets import MARKER, DirectoryTarget
 from scoutfs.format.inode import InodeFlag
 
 ARCHIVE = "a" * 16

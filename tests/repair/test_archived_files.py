@@ -10,10 +10,10 @@ from typing import NamedTuple
 
 import pytest
 
-from scoutfs.archive import marks
-from scoutfs.archive.marks import RECORD, REPAIRED, ArchiveState
-from scoutfs.archive.packs import CopyRecord
-from scoutfs.archive.policy import XATTR, Policy
+from scoutfs.archive.files import marks
+from scoutfs.archive.files.marks import RECORD, REPAIRED, ArchiveState
+from scoutfs.archive.files.policy import XATTR, Policy
+from scoutfs.archive.targets.packs import CopyRecord
 from scoutfs.client.background import worker
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.files.batch import WriteBatch

@@ -20,8 +20,8 @@ from prometheus_client.openmetrics import exposition
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
 from scoutfs import cli
-from scoutfs.archive.policy import Policy
-from scoutfs.archive.status import ArchiveStatus
+from scoutfs.archive.files.policy import Policy
+from scoutfs.archive.jobs.status import ArchiveStatus
 from scoutfs.format.faults import NodeFault, NodeFaultKind
 from scoutfs.quorum.status import Delay, QuorumStatus, Role
 from scoutfs.tools.metrics.families import Families, families

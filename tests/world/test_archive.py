@@ -14,9 +14,9 @@ from unittest import mock
 import pytest
 
 from scoutfs.api import QuotaSource
-from scoutfs.archive.scanner import FileMarker
-from scoutfs.archive.targets import DirectoryTarget
-from scoutfs.archive.volume import ArchivedVolume
+from scoutfs.archive.files.scanner import FileMarker
+from scoutfs.archive.files.volume import ArchivedVolume
+from scoutfs.archive.targets.targets import DirectoryTarget
 from tests.mount.requests import Failed
 from tests.server.module_server import imitate_module
 from tests.world import libc
@@ -267,7 +267,7 @@ def output_of_failing(world: World, host: Machine, *words: object) -> str:
 @pytest.fixture
 def timeless_reports(monkeypatch: pytest.MonkeyPatch) -> None:
     """Accept a service's report of any age, because its file has a real timestamp."""
-    monkeypatch.setattr("scoutfs.archive.status.LOCAL_SILENT_AFTER", math.inf)
+    monkeypatch.setattr("scoutfs.archive.jobs.status.LOCAL_SILENT_AFTER", math.inf)
 
 
 @pytest.mark.usefixtures("timeless_reports")

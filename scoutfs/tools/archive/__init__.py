@@ -7,10 +7,12 @@ import logging
 import os
 from collections.abc import Sequence
 
-from scoutfs.archive import administration, collector, conflicts, service
-from scoutfs.archive.policy import Policy
-from scoutfs.archive.status import START, hold_text, read_status
-from scoutfs.archive.volume import no_archive
+from scoutfs.archive import administration, service
+from scoutfs.archive.files.policy import Policy
+from scoutfs.archive.files.volume import no_archive
+from scoutfs.archive.jobs import collector
+from scoutfs.archive.jobs.status import START, hold_text, read_status
+from scoutfs.archive.restore import conflicts
 from scoutfs.tools.archive import files, restoring
 from scoutfs.tools.archive.mounts import Actions, as_root, mount_point, opened
 from scoutfs.tools.json_output import json_line

@@ -15,14 +15,17 @@ from itertools import chain, groupby
 from typing import NamedTuple
 
 from scoutfs.api import Description, MountedVolume
-from scoutfs.archive import administration, audit, conflicts, copier, marks, policy, recall, releaser, space
-from scoutfs.archive.catalog import batches
-from scoutfs.archive.lock_files import FOLDER
-from scoutfs.archive.marks import ArchiveState
-from scoutfs.archive.reconcile import reconcile
-from scoutfs.archive.scanner import Ancestry
-from scoutfs.archive.status import hold_text
-from scoutfs.archive.volume import ArchivedVolume, no_archive, read_fsid
+from scoutfs.archive import administration
+from scoutfs.archive.catalog.catalog import batches
+from scoutfs.archive.files import marks, policy
+from scoutfs.archive.files.lock_files import FOLDER
+from scoutfs.archive.files.marks import ArchiveState
+from scoutfs.archive.files.scanner import Ancestry
+from scoutfs.archive.files.volume import ArchivedVolume, no_archive, read_fsid
+from scoutfs.archive.jobs import audit, copier, recall, releaser, space
+from scoutfs.archive.jobs.reconcile import reconcile
+from scoutfs.archive.jobs.status import hold_text
+from scoutfs.archive.restore import conflicts
 from scoutfs.errors import ScoutfsError, UsageError
 from scoutfs.host.quoting import quoting
 from scoutfs.tools.archive.mounts import mount_point, opened

@@ -12,7 +12,7 @@ from functools import cache
 from pathlib import Path
 
 from scoutfs.api import MountedVolume
-from scoutfs.archive.volume import ArchivedVolume, no_archive, read_fsid, read_policy
+from scoutfs.archive.files.volume import ArchivedVolume, no_archive, read_fsid, read_policy
 from scoutfs.errors import ScoutfsError, UsageError
 from scoutfs.host.mount_table import mount_of, mount_table
 from scoutfs.tools.parser import CommandParser, Omitted

@@ -10,11 +10,11 @@ from collections.abc import Callable
 from datetime import datetime
 from functools import partial
 
-from scoutfs.archive import restore
-from scoutfs.archive.builder import Report
-from scoutfs.archive.history import Names
-from scoutfs.archive.timeline import CatalogNumber, Moment
-from scoutfs.archive.volume import ArchivedVolume
+from scoutfs.archive.catalog.history import Names
+from scoutfs.archive.catalog.timeline import CatalogNumber, Moment
+from scoutfs.archive.files.volume import ArchivedVolume
+from scoutfs.archive.restore import restore
+from scoutfs.archive.restore.builder import Report
 from scoutfs.errors import ScoutfsError, UsageError
 from scoutfs.host.quoting import quoting
 from scoutfs.tools.archive import files

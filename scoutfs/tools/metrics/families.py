@@ -18,7 +18,7 @@ from prometheus_client.core import (
     SummaryMetricFamily,
 )
 
-from scoutfs.archive.status import ArchiveStatus
+from scoutfs.archive.jobs.status import ArchiveStatus
 from scoutfs.format.faults import NodeFaultKind
 from scoutfs.tools.json_output import json_id
 from scoutfs.tools.status.faults import reported_fences, reported_stalls

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from scoutfs.archive.status import NAMED_MAX, ArchiveStatus, age_text
+from scoutfs.archive.jobs.status import NAMED_MAX, ArchiveStatus, age_text
 from scoutfs.tools.sizes import size_text
 
 

@@ -7,7 +7,7 @@ import shlex
 import time
 from dataclasses import replace
 
-from scoutfs.archive.status import read_status
+from scoutfs.archive.jobs.status import read_status
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import HostIdentity, live_mounts
 from scoutfs.host.isolated import Isolated, NoAnswer

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 
 from scoutfs.advice import confirm_dead_advice, discard_log_advice
-from scoutfs.archive.status import ArchiveStatus
+from scoutfs.archive.jobs.status import ArchiveStatus
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE
 from scoutfs.format.faults import NodeFaultKind
 from scoutfs.format.quorum import SlotAddress

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 
 from scoutfs.api import Inode, MountedVolume
-from scoutfs.archive.lock_files import RECORDS
-from scoutfs.archive.policy import DAY
-from scoutfs.archive.volume import ArchivedVolume
+from scoutfs.archive.files.lock_files import RECORDS
+from scoutfs.archive.files.policy import DAY
+from scoutfs.archive.files.volume import ArchivedVolume
 from tests.mounted.archive.servers import credentials
 from tests.mounted.cluster import Cluster, Mount, Volume, wait_until
 
@@ -21,9 +21,9 @@ MIB = 1 << 20
 CONSTANTS = {
     "scoutfs.tools.status.gather._ARCHIVE_TIMEOUT": 60,
     "scoutfs.archive.service.TICK": 0.2,
-    "scoutfs.archive.packs.OBJECT_SIZE": 10 * MIB,
-    "scoutfs.archive.copier.PACK_SIZE": 16 * MIB,
-    "scoutfs.archive.expiry.REPACK_GAIN": 0,
+    "scoutfs.archive.targets.packs.OBJECT_SIZE": 10 * MIB,
+    "scoutfs.archive.jobs.copier.PACK_SIZE": 16 * MIB,
+    "scoutfs.archive.jobs.expiry.REPACK_GAIN": 0,
 }
 
 

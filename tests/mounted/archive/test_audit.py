@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 import time
 
-from scoutfs.archive.lock_files import RECORDS
-from scoutfs.archive.policy import DAY
-from scoutfs.archive.volume import ArchivedVolume
+from scoutfs.archive.files.lock_files import RECORDS
+from scoutfs.archive.files.policy import DAY
+from scoutfs.archive.files.volume import ArchivedVolume
 from tests.mounted.archive.site import Site, read
 from tests.mounted.cluster import Cluster, wait_until
 

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 from scoutfs.api import MountedVolume, QuotaSource, ScoutfsError
-from scoutfs.archive import quotas
+from scoutfs.archive.files import quotas
 from scoutfs.format import ioctl as abi
 from tests.mounted.archive.site import Site
 from tests.mounted.cluster import cluster_in

@@ -15,9 +15,10 @@ from pathlib import Path
 import pytest
 
 from scoutfs.api import TREE_XATTR, MountedVolume, QuotaSource, ScoutfsError
-from scoutfs.archive import marks, projects
-from scoutfs.archive.scanner import Scanner
-from scoutfs.archive.volume import ArchivedVolume
+from scoutfs.archive.files import marks
+from scoutfs.archive.files.scanner import Scanner
+from scoutfs.archive.files.volume import ArchivedVolume
+from scoutfs.archive.jobs import projects
 from scoutfs.files.namespace.rename import RenameFlag
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.tools import quota

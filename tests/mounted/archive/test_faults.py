@@ -79,7 +79,7 @@ class Checker:
         self.server = stack.enter_context(contextlib.closing(SeaweedFS(hosts.directory / "s3")))
         slots = [word for slot, address in hosts.volume.slots.items() for word in ("-Q", f"{slot},{address}")]
         hosts.clusters[0].run("mkfs.scoutfs", "-Aff", "-d", size, *slots, *hosts[0].storage.devices)
-        hosts.set_constants(CONSTANTS | {"scoutfs.archive.expiry.GRACE": 0, "scoutfs.archive.service.TICK": 1})
+        hosts.set_constants(CONSTANTS | {"scoutfs.archive.jobs.expiry.GRACE": 0, "scoutfs.archive.service.TICK": 1})
         hosts.start()
         self._serving = [stack.enter_context(contextlib.ExitStack()) for _ in hosts]
         self.proxies, self.services, self.roots = {}, {}, [hosts.mounts[host.nr].directory for host in hosts]

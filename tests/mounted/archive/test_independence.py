@@ -12,9 +12,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from scoutfs.archive import marks, rows
-from scoutfs.archive.scanner import Ancestry
-from scoutfs.archive.volume import ArchivedVolume
+from scoutfs.archive.catalog import rows
+from scoutfs.archive.files import marks
+from scoutfs.archive.files.scanner import Ancestry
+from scoutfs.archive.files.volume import ArchivedVolume
 from tests.mounted.archive.servers import Exchange, Proxy, SeaweedFS
 from tests.mounted.archive.site import MIB, Site, inode_of, read
 from tests.mounted.cluster import Cluster, wait_until
@@ -59,7 +60,7 @@ def scan_basis(site: Site) -> object:
 @pytest.mark.slow
 def test_a_long_upload_delays_no_other_copy_and_survives_collections(cluster: Cluster, proxy: Proxy):
     site = site_on_s3(cluster, proxy, "copy-after=1s", "keep-deleted=0")
-    cluster.constants["scoutfs.archive.expiry.GRACE"] = 0
+    cluster.constants["scoutfs.archive.jobs.expiry.GRACE"] = 0
     site.serve()
     with held(proxy, "PUT", ".tar.0000001") as reached:
         large, data = site.file("large", 21 * MIB)
@@ -133,7 +134,7 @@ def test_pin_reads_only_the_files_that_it_names(cluster: Cluster):
 
 
 def test_large_attributes_do_not_make_large_objects(cluster: Cluster):
-    cluster.constants["scoutfs.archive.rows.BODY_MAX"] = body_max = rows.BODY_MAX // 32
+    cluster.constants["scoutfs.archive.catalog.rows.BODY_MAX"] = body_max = rows.BODY_MAX // 32
     site = Site(cluster).init()
     for number in range(20):
         os.setxattr(site.file(f"tree/{number}", 10)[0], "user.large", os.urandom(60_000))
@@ -144,8 +145,8 @@ def test_large_attributes_do_not_make_large_objects(cluster: Cluster):
 
 
 def test_deep_trees_cost_one_read_of_each_directory(cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("scoutfs.archive.scanner.DIRECTORIES_MAX", 50)
-    monkeypatch.setattr("scoutfs.archive.scanner.DEPTH_MAX", 20)
+    monkeypatch.setattr("scoutfs.archive.files.scanner.DIRECTORIES_MAX", 50)
+    monkeypatch.setattr("scoutfs.archive.files.scanner.DEPTH_MAX", 20)
     site = Site(cluster).init()
     files = [site.file(f"{number % 3}/{'d/' * 40}{number}", 0)[0] for number in range(30)]
     site.archive("skip", site.root / "1")

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from scoutfs.api import MountedVolume
-from scoutfs.archive import marks
+from scoutfs.archive.files import marks
 from tests.mounted.archive.servers import conda_program
 from tests.mounted.archive.site import MIB, Site, inode_of, read, tree_of
 from tests.mounted.cluster import Cluster, wait_until
@@ -113,7 +113,7 @@ def test_adopt_discards_the_index_of_lost_objects(cluster: Cluster):
 def test_the_service_indexes_new_objects(cluster: Cluster):
     site = Site(cluster).init("copy-after=1s")
     site.archive("collect", site.root)
-    cluster.constants["scoutfs.archive.index.OBJECTS_DUE"] = 1
+    cluster.constants["scoutfs.archive.catalog.index.OBJECTS_DUE"] = 1
     site.serve()
     site.file("file", action="copy")
     last = max(site.target.glob("catalog/*")).name[:12]

@@ -162,7 +162,7 @@ def test_a_host_that_cannot_reach_the_target_hands_over_the_background_jobs(
             exchange.refuse(403, "InvalidAccessKeyId")
 
     site = Site(cluster)
-    cluster.constants |= {"scoutfs.archive.probe.PATIENCE": 0, "scoutfs.archive.probe.PAUSE": 2}
+    cluster.constants |= {"scoutfs.archive.jobs.probe.PATIENCE": 0, "scoutfs.archive.jobs.probe.PAUSE": 2}
     site.archive("init", site.root, f"s3://bucket/{tmp_path.name}", "copy-after=1s", "--endpoint-url", proxy.url)
     other = cluster.mount(site.volume)
 

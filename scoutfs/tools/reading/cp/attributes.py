@@ -6,8 +6,8 @@ import os
 import stat
 from contextlib import suppress
 
-from scoutfs.archive import marks
-from scoutfs.archive.access import CAPABILITIES
+from scoutfs.archive.catalog.access import CAPABILITIES
+from scoutfs.archive.files import marks
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.inode import Inode

@@ -16,8 +16,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Self
 
-from scoutfs.archive.descriptors import closing_fd
-from scoutfs.archive.lock_files import FOLDER, ROOT_INO
+from scoutfs.archive.files.descriptors import closing_fd
+from scoutfs.archive.files.lock_files import FOLDER, ROOT_INO
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.errors import OfflineError
 from scoutfs.files.filesystem import READ_SIZE, Filesystem

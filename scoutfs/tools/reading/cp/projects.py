@@ -6,9 +6,9 @@ import os
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 
-from scoutfs.archive.imported_trees import ImportedTrees
-from scoutfs.archive.lock_files import ROOT_INO
-from scoutfs.archive.quotas import tree_project
+from scoutfs.archive.files.lock_files import ROOT_INO
+from scoutfs.archive.files.quotas import tree_project
+from scoutfs.archive.restore.imported_trees import ImportedTrees
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.inode import Inode

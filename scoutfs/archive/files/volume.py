@@ -1,0 +1,264 @@
+"""The archiver's handle on a volume: its policy, its target, and the locks and notes that all hosts share.
+
+A *note* is a small JSON object of the archiver's state, stored in an xattr of the lock file `RECORDS`.
+
+All requests go through one file descriptor of a regular file.  A fence hands the node's locks to others, and also
+invalidates that descriptor permanently.  A stalled archiver therefore cannot change the volume after another host has
+taken over.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import importlib.util
+import json
+import os
+import site
+import struct
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, BinaryIO
+
+from scoutfs.api import Description, MountedVolume, ScoutfsError
+from scoutfs.archive.files import lock_files
+from scoutfs.archive.files.clock import HostClock
+from scoutfs.archive.files.lock_files import FOLDER, PACKS, RECORDS, ROOT_INO, SERVICE
+from scoutfs.archive.files.marks import PREFIX
+from scoutfs.archive.files.policy import XATTR, Policy
+from scoutfs.archive.files.quotas import QuotaLimits, current_limits
+from scoutfs.archive.targets.targets import DirectoryTarget, Target, TargetError
+
+EXTRAS = "/opt/scoutfs-extras"
+"""Directory in which the administrator can install boto3 if the distribution has none for our Python."""
+GONE = errno.ENOENT, errno.ESTALE
+"""Errno values which mean that a file was deleted or changed concurrently."""
+
+_HOLDER = "holder"
+"""Field in every note that identifies the volume and inode it was written to, so that copied notes are ignored."""
+_UPLOAD_NUMBERS = 1 << 62
+_FLOCK = struct.Struct("hhqqi4x")
+"""`struct flock` of Linux: type, whence, start, length and PID."""
+
+MODULE_LEADS = (
+    "the leader runs the kernel module, which has no file locks: mount a quorum slot with mount.scoutfs, whose member"
+    " then takes over; if it does not, unmount the volume on the leader's host"
+)
+"""Reason why the background jobs cannot run, and the remedy."""
+
+
+class ArchivedVolume(MountedVolume):
+    """Volume at the mount point `root`, called `name` in messages.  Raises ScoutfsError and OSError.
+
+    on_wait: called before blocking on a lock
+    """
+
+    def __init__(self, root: str, name: str = "", on_wait: Callable[[], None] = lambda: None) -> None:
+        self.root = Path(root)
+        self.name = name or root
+        self.fsid = read_fsid(root)
+        self.clock = HostClock()
+        self._on_wait = on_wait
+        with MountedVolume(root, self.name) as whole:
+            self._lock_files = lock_files.provide(whole, self.root, self.name, self.fsid)
+            with open(whole.open(self._lock_files[RECORDS]), "rb") as records:
+                super().__init__(f"/proc/self/fd/{records.fileno()}", self.name)
+        self.own_inos = set(self._lock_files.values())
+        self.has_cluster_locks = "local_lock" not in (self.root / ".scoutfs/options").read_text().strip().split(",")
+        self._target: tuple[tuple[str, ...], Target] | None = None
+        self._opening = threading.Lock()
+        self._limits = QuotaLimits()
+        self.stored_policy: Policy | None = None
+        self.refresh()
+
+    def sync(self) -> None:
+        """Commit all changes of this node.
+
+        Like every request, this fails if the node was fenced after the volume was opened.  Writes that were lost in an
+        earlier fence belong to other programs, and are not reported.
+        """
+        self.commit()
+
+    def refresh(self) -> None:
+        """Bring the view of committed inodes up to date, and reload the policy."""
+        self.stored_policy = read_policy(self, self.fsid)
+
+    @property
+    def policy(self) -> Policy:
+        """The policy as of the last `refresh`.  Raises ScoutfsError if the volume has no archive."""
+        if self.stored_policy is None:
+            raise no_archive(self.name)
+        return self.stored_policy
+
+    def limits(self) -> QuotaLimits:
+        """Return the current quota limits.  While they are unchanged, this takes one request for any number of them."""
+        limits = current_limits(self, self._limits)
+        self._limits = limits
+        return limits
+
+    def set_policy(self, policy: Policy) -> None:
+        """Store and commit a policy, stamped with this volume's fsid.  The caller holds `RECORDS`."""
+        self.set_hidden(ROOT_INO, {XATTR: policy._replace(fsid=self.fsid).build()})
+        self.sync()
+        self.refresh()
+
+    @property
+    def target(self) -> Target:
+        """The target that the current policy specifies."""
+        with self._opening:
+            policy = self.policy
+            if self._target is None or self._target[0] != policy.location:
+                self._target = policy.location, open_target(policy)
+            return self._target[1]
+
+    @contextmanager
+    def locked(self, name: str) -> Iterator[None]:
+        """Hold one of `LOCKS` exclusively across all threads and hosts.  Taking it also refreshes the volume."""
+        with self._lock_file(name) as file:
+            try:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                self._on_wait()
+                fcntl.flock(file, fcntl.LOCK_EX)
+            self.refresh()
+            yield
+
+    @contextmanager
+    def uploading(self, pack: str) -> Iterator[None]:
+        """Mark a pack as being uploaded, so that no collector treats it as unreferenced.  This never blocks."""
+        with self._lock_file(PACKS) as file:
+            _range_lock(file, fcntl.F_OFD_SETLK, fcntl.F_RDLCK, upload_number(pack), 1)
+            self.refresh()
+            yield
+
+    def uploads(self) -> set[int]:
+        """Return the `upload_number` of each upload in progress.  One that starts or ends meanwhile may be missed."""
+        found = set[int]()
+        unsearched = [range(_UPLOAD_NUMBERS)]
+        with self._lock_file(PACKS) as file:
+            while unsearched:
+                part = unsearched.pop()
+                kind, start = _range_lock(file, fcntl.F_OFD_GETLK, fcntl.F_WRLCK, part.start, len(part))
+                if kind == fcntl.F_UNLCK:
+                    continue
+                if start not in part:
+                    text = f"another program has locked {self.name}/{FOLDER}/{PACKS}: see scoutfs locks DIR"
+                    raise ScoutfsError(text, errno.EBUSY)
+                found.add(start)
+                unsearched += filter(None, [range(part.start, start), range(start + 1, part.stop)])
+        return found
+
+    @contextmanager
+    def offering(self) -> Iterator[None]:
+        """Tell other hosts that this one can reach the target, and so run the background jobs.  This never blocks."""
+        with self._lock_file(SERVICE) as file:
+            _range_lock(file, fcntl.F_OFD_SETLK, fcntl.F_RDLCK, 0, 1)
+            yield
+
+    def has_offer(self) -> bool:
+        """Return True if any service is `offering`."""
+        with self._lock_file(SERVICE) as file:
+            return _range_lock(file, fcntl.F_OFD_GETLK, fcntl.F_WRLCK, 0, 1)[0] != fcntl.F_UNLCK
+
+    def note(self, name: str) -> dict[str, Any]:
+        """Return the fields of a note, which any host may have written, or {} if it is not set."""
+        return read_note(self.describe(self._lock_files[RECORDS]), self.fsid, name)
+
+    def set_note(self, name: str, **fields: Any) -> None:
+        """Replace a note with `fields`; passing none clears it.  Call `sync` to make the change durable."""
+        ino = self._lock_files[RECORDS]
+        value = json.dumps(fields | {_HOLDER: [self.fsid, ino]})
+        self.set_hidden(ino, {PREFIX + name.encode(): value.encode()})
+
+    @contextmanager
+    def _lock_file(self, name: str) -> Iterator[BinaryIO]:
+        if not self.has_cluster_locks:
+            raise ScoutfsError(f"{self.name} is mounted with local_lock: use another host", errno.ENOLCK)
+        with open(self.open(self._lock_files[name]), "rb", buffering=0) as file:
+            try:
+                yield file
+            except OSError as error:
+                if error.errno == errno.ENOLCK and is_led_by_module(self.root):
+                    raise OSError(errno.ENOLCK, MODULE_LEADS) from error
+                raise
+
+
+def upload_number(pack: str) -> int:
+    """Return the offset of the byte in the lock file `PACKS` that is locked while `pack` is being uploaded."""
+    return int(pack, 16) % _UPLOAD_NUMBERS
+
+
+def _range_lock(file: BinaryIO, command: int, kind: int, start: int, length: int) -> tuple[int, int]:
+    """Run an fcntl(2) byte-range lock command, and return (lock type, start) from the result."""
+    result = fcntl.fcntl(file, command, _FLOCK.pack(kind, os.SEEK_SET, start, length, 0))
+    kind, _, start, _, _ = _FLOCK.unpack(result)
+    return kind, start
+
+
+def no_archive(mount: str) -> ScoutfsError:
+    """Return the error for a volume without a policy."""
+    text = f"{mount} has no archive: set one up with scoutfs archive init DIR TARGET"
+    rescued = "if it was rescued or repaired, and had one, use scoutfs archive restore --merge DIR TARGET"
+    return ScoutfsError(f"{text}; {rescued}", errno.ENODATA)
+
+
+def read_fsid(root: str | Path) -> str:
+    """Return the fsid of the volume at a mount point, as 16 hexadecimal digits."""
+    return Path(root, ".scoutfs/fsid").read_text().strip()
+
+
+def is_led_by_module(root: str | Path) -> bool:
+    """Return True if the node at a mount point is connected to a leader that runs the kernel module."""
+    cluster = json.loads(Path(root, ".scoutfs/metrics").read_bytes()).get("cluster", {})
+    return bool(cluster.get("leader_is_module"))
+
+
+def read_policy(volume: MountedVolume, fsid: str) -> Policy | None:
+    """Return the committed policy, or None if there is none or it was copied from another volume."""
+    volume.changes(1 << 63)  # an empty query, which brings the committed view up to date
+    root = volume.describe(ROOT_INO, committed=True)
+    if root is None or XATTR not in root.xattrs:
+        return None
+    policy = Policy.parse(root.xattrs[XATTR])
+    return policy if policy.belongs_to(fsid) else None
+
+
+def read_note(records: Description | None, fsid: str, name: str) -> dict[str, Any]:
+    """Return a note from the lock file `RECORDS`; empty if there is none, or if it was copied from another file."""
+    if records is None:
+        return {}
+    fields = dict(json.loads(records.xattrs.get(PREFIX + name.encode(), b"{}")))
+    holder = [fsid, records.inode.ino]
+    # Notes written by version 0.2.0 have no holder.
+    return fields if fields.pop(_HOLDER, holder) == holder else {}
+
+
+def open_target(policy: Policy) -> Target:
+    """Create the `Target` object for a policy, without contacting the target.  Raises ScoutfsError."""
+    if policy.target.startswith("/"):
+        return DirectoryTarget(policy.target, policy.archive)
+    if not policy.target.startswith("s3://"):
+        raise ScoutfsError(f"the target '{policy.target}' is neither s3://BUCKET/PREFIX nor an absolute path")
+    if importlib.util.find_spec("boto3") is None:
+        _add_host_libraries()
+    try:
+        from scoutfs.archive.targets.s3 import S3Target
+    except ImportError as error:
+        importlib.invalidate_caches()
+        pip = f"{os.path.realpath(sys.executable)} -m pip install --target {EXTRAS} boto3"
+        text = f"S3 needs boto3 on this host: install the package python3-boto3; if that does not help, run {pip}"
+        raise TargetError(text, errno.ENOPKG) from error
+    return S3Target(policy.target, policy.archive, policy.endpoint_url)
+
+
+def _add_host_libraries() -> None:
+    """Let this process import from `EXTRAS` and from the distribution's packages, but only what it does not bundle."""
+    for directory in (EXTRAS, *site.getsitepackages([sys.base_prefix])):
+        if directory not in sys.path:
+            sys.path.append(directory)
+    # botocore imports pyOpenSSL if the host has it, but does not need it.  The distribution's pyOpenSSL would load our
+    # newer cryptography, and fail with an AttributeError.  None makes the import fail in the way that botocore expects.
+    sys.modules.setdefault("OpenSSL", None)  # type: ignore[arg-type]

@@ -1,0 +1,1 @@
+"""The archiver's jobs, which both the service and the commands run."""

@@ -1,0 +1,210 @@
+"""The audit, which checks that the archive can restore the volume (spec 08 §7).
+
+A survey reads the catalog and compares its references with the target's listing of packs.  The audit then reads the
+copies that appear to be missing, and a share of the rest (the scrub).  Online files with a bad copy are copied again.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator
+from itertools import chain
+from typing import NamedTuple
+
+from scoutfs.api import ScoutfsError
+from scoutfs.archive.catalog import catalog
+from scoutfs.archive.catalog.catalog import CatalogHead, CatalogKeeper
+from scoutfs.archive.catalog.rows import DamagedCatalog
+from scoutfs.archive.files.comparison import DataConflict
+from scoutfs.archive.files.contents import BadCopy
+from scoutfs.archive.files.inode_set import InodeSet
+from scoutfs.archive.files.lock_files import RECORDS
+from scoutfs.archive.files.scanner import Ancestry, ChangeFeed
+from scoutfs.archive.files.volume import GONE, ArchivedVolume
+from scoutfs.archive.jobs import copier, releaser
+from scoutfs.archive.jobs.expiry import PackReferences
+from scoutfs.archive.targets.targets import ColdObject, Target
+from scoutfs.host.quoting import shown
+
+
+class CatalogSurvey(NamedTuple):
+    """Result of reading the catalog.
+
+    references: packs that the catalog refers to
+    suspects: files whose pack objects are missing from the listing or are too short
+    damage: {object number: error} for the catalog objects that are unusable
+    """
+
+    references: PackReferences
+    suspects: InodeSet
+    damage: dict[int, DamagedCatalog]
+
+
+class ScrubProgress(NamedTuple):
+    """Progress of the scrub, which reads all copies over several rounds.  It is stored in the note `scrub`.
+
+    Times are in seconds since 1970; 0 means never.
+
+    after: last pack read in the current pass; empty between passes
+    begun: start time of the current pass
+    has_gaps: True if some copy was unreadable during this pass
+    verified: start time of the last pass that read every copy
+    """
+
+    after: str = ""
+    begun: float = 0.0
+    has_gaps: bool = False
+    verified: float = 0.0
+
+    def advanced(self, after: str, begun: float, has_gaps: bool) -> ScrubProgress:
+        """Return the progress after a round that started at `begun` and read up to the pack `after`.  Pure.
+
+        An empty `after` means that the round completed the pass.
+        """
+        if self.after:
+            begun = self.begun
+            has_gaps = has_gaps or self.has_gaps
+        if after:
+            return ScrubProgress(after, begun, has_gaps, self.verified)
+        return ScrubProgress(verified=self.verified if has_gaps else begun)
+
+
+class CopyChecks(NamedTuple):
+    """Result of verifying the archived copies of a set of files.
+
+    checked, conflicts: number of files checked, and number found to differ from their copies
+    problems: messages about problems that are not recorded in any file's archive state
+    has_gaps: True if some copy or file was unreadable
+    """
+
+    checked: int
+    conflicts: int
+    problems: list[str]
+    has_gaps: bool
+
+
+def stored_packs(target: Target) -> dict[str, int]:
+    """Return {name: size} for all pack objects on the target.  Raises TargetError."""
+    found = {each.name: each.size for each in target.list("packs")}
+    target.check()  # an unmounted share would look empty
+    return found
+
+
+def survey(target: Target, first: int, head: CatalogHead, stored: dict[str, int]) -> CatalogSurvey:
+    """Read the catalog from object `first` to the head, collecting references and damage.  Raises TargetError.
+
+    stored: result of `stored_packs`, which must have been called after the head was written
+    """
+    found = CatalogSurvey(PackReferences(), InodeSet(), {})
+    for number in range(first, head.number + 1):
+        try:
+            for row in catalog.read(target, number)[1]:
+                record = row.copy
+                if row.record and record is None:
+                    raise DamagedCatalog(number, f"inode {row.ino} has a record that this version cannot read")
+                is_present = number >= head.base
+                if is_present:
+                    found.suspects.discard(row.ino)  # only its last row counts
+                if record is None:
+                    continue
+                is_live = is_present and row.is_current
+                found.references.add(record, is_live=is_live)
+                if is_live and any(stored.get(name, -1) < size for name, size in record.min_object_sizes().items()):
+                    found.suspects.add(row.ino)
+        except DamagedCatalog as error:
+            found.references.is_complete = False
+            found.damage[number] = error
+    return found
+
+
+def files_in(target: Target, head: CatalogHead, *groups: Collection[str]) -> list[InodeSet]:
+    """Return a set of inode numbers for each group of packs: the cataloged files that have a copy in those packs."""
+    found = [InodeSet() for _ in groups]
+    if not any(groups):
+        return found
+    for number in range(head.base, head.number + 1):
+        for row in catalog.read(target, number)[1]:
+            record = row.copy
+            for packs, inos in zip(groups, found):
+                if record and record.pack in packs:
+                    inos.add(row.ino)
+    return found
+
+
+def check_copies(volume: ArchivedVolume, inos: Iterable[int]) -> CopyChecks:
+    """Verify the copies of files, and replace the bad copies of online files.  Raises TargetError."""
+    counts = Counter[str]()
+    bad = InodeSet()
+    unreadable = ""
+    for ino, error in releaser.verify(volume, inos):
+        counts["checked"] += 1
+        if isinstance(error, BadCopy):
+            counts["bad"] += 1
+            bad.add(ino)
+        elif isinstance(error, DataConflict):
+            counts["conflicts"] += 1
+        elif error and not isinstance(error, ColdObject) and error.errno not in GONE:
+            counts["unreadable"] += 1
+            if not unreadable:
+                unreadable = f"{volume.name}/{shown(path_of(volume, Ancestry(volume), ino))[-200:]}: {error}"
+    for _ in copier.copy(volume, bad):
+        pass
+    problems = list(_problems(counts, unreadable))
+    return CopyChecks(counts["checked"], counts["conflicts"], problems, has_gaps=bool(counts["unreadable"]))
+
+
+def verify_all(volume: ArchivedVolume, progress: copier.Progress) -> Iterator[copier.Outcome]:
+    """Verify the copy of every regular file that is not an orphan, and yield the outcomes.  Raises TargetError."""
+    feed = ChangeFeed(volume)
+    # An inode can move behind the scan position during the first poll.  That takes a new transaction, which the second
+    # poll picks up.
+    inos = InodeSet(chain.from_iterable(chain(feed.poll(), feed.poll()))) - InodeSet(volume.own_inos)
+    for batch in catalog.batches(inos, releaser.SORTED_MAX):
+        regular = []
+        for ino, found in volume.describe_all(batch):
+            if isinstance(found, ScoutfsError):
+                yield ino, found
+            elif found and found.inode.is_regular and found.inode.nlink:
+                regular.append(ino)
+        yield from releaser.verify(volume, regular, progress)
+    volume.sync()
+
+
+def check_chain(volume: ArchivedVolume) -> list[str]:
+    """Check the catalog objects that a restore needs, and write a new full catalog if any is damaged.
+
+    Return a message for each damaged object.
+    """
+    head = CatalogHead(**volume.note("head"))
+    if not head.base:
+        return []
+    damage = survey(volume.target, head.base, head, {}).damage
+    with volume.locked(RECORDS):
+        base = CatalogHead(**volume.note("head")).base  # a round may have deleted objects meanwhile
+    errors = [error for number, error in damage.items() if number >= base]
+    if errors:
+        CatalogKeeper(volume).write_full()
+    return [f"{error}; a new full catalog has been written" for error in errors]
+
+
+def note_all_verified(volume: ArchivedVolume, begun: float) -> None:
+    """Record that a full verification, started at time `begun`, read every copy.  This restarts the scrub."""
+    with volume.locked(RECORDS):
+        volume.set_note("scrub", **ScrubProgress(verified=begun)._asdict())
+        volume.sync()
+
+
+def _problems(counts: Counter[str], unreadable: str) -> Iterator[str]:
+    if counts["bad"]:
+        text = f"the target has lost or damaged the copies of {counts['bad']} files; online ones are copied again"
+        yield f"{text}: check its storage and its lifecycle rules, then run scoutfs archive collect DIR"
+    if counts["unreadable"]:
+        yield f"{counts['unreadable']} files could not be verified, such as {unreadable}"
+
+
+def path_of(volume: ArchivedVolume, ancestry: Ancestry, ino: int) -> bytes:
+    """Return a file's path relative to the root, or "(inode N)" if the file is damaged or deleted."""
+    ((_, file),) = volume.describe_all([ino])
+    if file is None or isinstance(file, ScoutfsError):
+        return b"(inode %d)" % ino
+    return ancestry.path(file)

@@ -1,0 +1,170 @@
+"""Release of files, and verification of their copies.
+
+Comparing a file with its copy can take hours, so it is done without a lock.  The release itself holds `RECORDS`, and
+checks that the file still has the data version and the record that were compared.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from functools import partial
+
+from scoutfs.api import Description, ScoutfsError
+from scoutfs.archive.catalog import catalog
+from scoutfs.archive.files import decisions, marks
+from scoutfs.archive.files.comparison import DataConflict, compare, mark_finding
+from scoutfs.archive.files.contents import NO_COPY, BadCopy, FileChanged, PackReader
+from scoutfs.archive.files.decisions import CopyPurpose, ReleaseStep
+from scoutfs.archive.files.lock_files import RECORDS
+from scoutfs.archive.files.marks import PIN, ArchiveState
+from scoutfs.archive.files.scanner import FileMarker, readable_files
+from scoutfs.archive.files.volume import ArchivedVolume
+from scoutfs.archive.jobs import copier
+from scoutfs.archive.jobs.copier import Outcome, Progress, no_progress
+from scoutfs.archive.targets import packs
+from scoutfs.archive.targets.packs import BLOCK_SIZE, CopyRecord
+from scoutfs.archive.targets.targets import ColdObject, TargetError, UnreadableObject
+from scoutfs.host.quoting import shell_quoted
+
+TURN = 1.0
+"""Seconds to spend comparing files before releasing that batch and committing the freed blocks."""
+SORTED_MAX = 5000
+
+
+def release(volume: ArchivedVolume, inos: Iterable[int], progress: Progress = no_progress) -> Iterator[Outcome]:
+    """Release the files that match their copies.  A file with a bad copy is queued for copying.  Raises TargetError."""
+    reader = PackReader(volume)
+    for batch in catalog.batches(inos, SORTED_MAX):
+        with volume.locked(RECORDS):
+            tenure = catalog.tenure(volume)
+        rest = in_pack_order(volume, batch)[::-1]
+        while rest:
+            outcomes: dict[int, ScoutfsError | None] = {}
+            compared: list[Description] = []
+            marker = FileMarker(volume)
+            end = volume.clock.uptime() + TURN
+            while rest and volume.clock.uptime() < end:
+                ino = rest.pop()
+                _, error = outcome_of(ino, partial(_check, volume, marker, reader, ino, compared.append))
+                outcomes[ino] = error
+            with volume.locked(RECORDS):
+                catalog.check_tenure(volume, tenure)
+                marker = FileMarker(volume)
+                for file in compared:
+                    ino, error = outcome_of(file.inode.ino, partial(_release, volume, marker, file, progress))
+                    outcomes[ino] = error
+                volume.sync()
+            yield from outcomes.items()
+
+
+def verify(volume: ArchivedVolume, inos: Iterable[int], progress: Progress = no_progress) -> Iterator[Outcome]:
+    """Read the copies of files, and compare them with the online data.  Raises TargetError."""
+    reader = PackReader(volume)
+    for batch in catalog.batches(inos, SORTED_MAX):
+        marker = FileMarker(volume)
+        for ino in in_pack_order(volume, batch):
+            yield outcome_of(ino, partial(_verify, volume, marker, reader, ino, progress))
+
+
+def outcome_of(ino: int, work: Callable[[], object]) -> Outcome:
+    """Run `work` for one file and return its outcome.  A TargetError that affects all files is raised instead."""
+    try:
+        work()
+    except ScoutfsError as error:
+        if isinstance(error, TargetError) and not isinstance(error, ColdObject | UnreadableObject):
+            raise
+        return ino, error
+    return ino, None
+
+
+def in_pack_order(volume: ArchivedVolume, inos: Iterable[int]) -> list[int]:
+    """Sort inode numbers by the position of their copies in the packs, so that they can be read sequentially."""
+    places = dict.fromkeys(inos, ("", 0))
+    for file in readable_files(volume, list(places)):
+        if record := marks.current_record(file, volume.policy):
+            places[file.inode.ino] = record.pack, record.offset
+    return sorted(places, key=places.__getitem__)
+
+
+def _check(
+    volume: ArchivedVolume, marker: FileMarker, reader: PackReader, ino: int, accept: Callable[[Description], None]
+) -> None:
+    """Compare a file with its copy, and pass it to `accept` if they match.  Skip a file with nothing to release."""
+    file = volume.describe(ino, lasting=True)
+    if file is None:
+        raise FileChanged
+    record = _record_for_release(volume, marker, file)
+    if record is None:
+        return
+    try:
+        compare(volume, reader, file, record)
+    except ColdObject:
+        if file.inode.offline_blocks:
+            raise
+        # The copy is in cold storage, and was verified at upload.  Check only that its objects still exist.
+        list(reader.cold_objects(record))
+    accept(file)
+
+
+def _release(volume: ArchivedVolume, marker: FileMarker, compared: Description, progress: Progress) -> None:
+    inode = compared.inode
+    file = volume.describe(inode.ino)
+    if file is None or not decisions.has_same_copy(compared, file):
+        raise FileChanged
+    if _record_for_release(volume, marker, file) is None:
+        return
+    try:
+        volume.release(inode.ino, 0, packs.whole_blocks(inode.size), inode.data_version)
+        progress(file.inode.online_blocks * BLOCK_SIZE)
+    except ScoutfsError as error:
+        if error.errno == errno.ESTALE:  # for example, the release has written back stores to a mapping
+            raise FileChanged from error
+        raise
+    finally:
+        marker.mark(volume.describe(inode.ino) or file, {marks.FAILURE: None} if marks.failure(compared) else {})
+
+
+def _record_for_release(volume: ArchivedVolume, marker: FileMarker, file: Description) -> CopyRecord | None:
+    """Return a file's copy record, or None if it has nothing to release.  Raises ScoutfsError if it is not eligible."""
+    rule = marker.rule(file)
+    step = decisions.release_step(file, volume.policy, rule)
+    if step is ReleaseStep.COMPARE:
+        return marks.current_record(file, volume.policy)
+    marker.mark(file)  # takes it out of the queue
+    if step is ReleaseStep.REFUSE_RULE:
+        holder = shell_quoted(os.fsencode(volume.name) + b"/" + marker.rule_holder(file)).decode()
+        advice = f"to undo that, run scoutfs archive {rule.decode()} --remove {holder}"
+        raise ScoutfsError(f"it is {'pinned' if rule == PIN else 'skipped'}: {advice}", errno.EPERM)
+    if step is ReleaseStep.REFUSE_CONFLICT:
+        raise DataConflict(marks.conflict(file))
+    if step is ReleaseStep.COPY:
+        raise FileChanged
+    return None
+
+
+def _verify(volume: ArchivedVolume, marker: FileMarker, reader: PackReader, ino: int, progress: Progress) -> None:
+    file = volume.describe(ino, lasting=True)
+    if file is None:
+        return
+    record = marks.current_record(file, volume.policy)
+    if record is None:
+        if marker.state(file) is ArchiveState.CONFLICT:
+            raise DataConflict(marks.conflict(file))
+        if file.inode.offline_blocks:
+            with volume.locked(RECORDS):
+                mark_finding(volume, file, BadCopy(NO_COPY))
+            raise BadCopy(NO_COPY)
+        return
+    has_good_list = compare(volume, reader, file, record)
+    progress(record.stored)
+    if marks.failure(file) or marks.conflict(file):
+        with volume.locked(RECORDS):
+            now = volume.describe(ino)
+            if now and decisions.has_same_copy(file, now):
+                marker.mark(now, {marks.FAILURE: None, marks.CONFLICT: None})
+    if not has_good_list:
+        with suppress(TargetError):  # the copy is usable as it is
+            list(copier.copy(volume, [ino], purpose=CopyPurpose.REPACK))

@@ -1,0 +1,169 @@
+"""Handling of programs blocked on a mount: recalls, shared fairly between users, and freeing space for writers."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import threading
+import time
+from collections import Counter
+from typing import Any, NamedTuple, NoReturn
+
+from scoutfs.api import BlockedCall, ScoutfsError
+from scoutfs.archive.files.contents import PackReader
+from scoutfs.archive.files.lock_files import SPACE
+from scoutfs.archive.files.volume import ArchivedVolume
+from scoutfs.archive.jobs import space
+from scoutfs.archive.jobs.recall import recall
+from scoutfs.archive.targets.targets import ColdObject, TargetError
+from scoutfs.archive.targets.windows import SharedWindows
+
+RECALLS_MAX = 6
+"""Maximum number of concurrent recalls per mount."""
+USER_RECALLS_MAX = 4
+"""Maximum number of concurrent recalls for one user."""
+PAUSE_MAX = 5.0
+"""Maximum backoff in seconds while the target is failing."""
+COLD_PAUSE_MAX = 60.0
+"""Maximum backoff in seconds while a copy is being thawed."""
+CACHE_IDLE = 30.0
+"""Idle time in seconds after which cached pack data is dropped."""
+
+_log = logging.getLogger(__name__)
+
+
+class _Delay(NamedTuple):
+    """Backoff after a target error.
+
+    reason: what the program is waiting for, as shown in the status
+    pause, until: length of the backoff in seconds, and its end on the monotonic clock
+    is_fault: False for an expected wait, such as a thaw
+    """
+
+    reason: str
+    pause: float = 0.25
+    until: float = 0.0
+    is_fault: bool = False
+
+
+class WaiterService:
+    """Service for the programs that are blocked on one mount.
+
+    One thread calls `listen` in a loop, while others run `recall_files` and `make_room`.
+    """
+
+    def __init__(self, volume: ArchivedVolume) -> None:
+        self._volume = volume
+        self._changed = threading.Condition()
+        self._readers: dict[int, BlockedCall] = {}
+        """Calls waiting for offline data, by inode number."""
+        self._writers: dict[int, BlockedCall] = {}
+        """Calls waiting for free space, by inode number."""
+        self._running: dict[int, int] = {}
+        """{inode number: uid} for the recalls in progress."""
+        self._delays: dict[int, _Delay] = {}
+        """Backoffs by inode number.  The key 0 stands for all writers."""
+        self._reader = PackReader(volume, SharedWindows())
+        self._busy_at = time.monotonic()
+
+    def listen(self) -> None:
+        """Fetch the current list of blocked calls and wake the worker threads.  Blocks for up to a second."""
+        calls = self._volume.waiters()
+        with self._changed:
+            self._readers = {call.ino: call for call in calls if not call.needs_space}
+            self._writers = {call.ino: call for call in calls if call.needs_space}
+            self._delays = {
+                ino: it for ino, it in self._delays.items() if (ino in self._readers if ino else self._writers)
+            }
+            if self._readers or self._running:
+                self._busy_at = time.monotonic()
+            elif time.monotonic() - self._busy_at > CACHE_IDLE:
+                # This frees memory, and prevents unrelated reads from adding up to ever larger read-ahead windows.
+                self._reader = PackReader(self._volume, SharedWindows())
+            self._changed.notify_all()
+
+    def waiting(self) -> list[dict[str, Any]]:
+        """Return a description of each blocked call and what it is waiting for, for the status command."""
+        with self._changed:
+            found = [(call, self._delays.get(0, _Delay("free space"))) for call in self._writers.values()]
+            for ino, call in self._readers.items():
+                undelayed = _Delay("its recall" if ino in self._running else "its turn")
+                found.append((call, self._delays.get(ino, undelayed)))
+        return [{"ino": call.ino, "uid": call.uid, "for": it.reason, "is_fault": it.is_fault} for call, it in found]
+
+    def recall_files(self) -> NoReturn:
+        """Recall the files that programs are waiting for, one at a time, forever."""
+        while True:
+            with self._changed:
+                while (call := self._next()) is None:
+                    self._changed.wait()
+                self._running[call.ino] = call.uid
+            self._recall(call)
+            with self._changed:
+                del self._running[call.ino]
+
+    def make_room(self) -> NoReturn:
+        """Free space whenever writers are blocked.  If that is impossible, writes to the largest file get ENOSPC."""
+        while True:
+            with self._changed:
+                self._changed.wait_for(lambda: self._writers and self._is_due(0))
+            try:
+                with self._volume.locked(SPACE):
+                    inos = list(self._writers)
+                    has_room = not inos or space.make_room(self._volume, inos)
+            except TargetError as error:
+                self._delay(0, error)
+                continue
+            except (ScoutfsError, OSError) as error:
+                _log.warning("%s: %s", self._volume.name, error)
+                inos = list(self._writers)
+                has_room = False
+            if not has_room:
+                _log.warning(
+                    "%s is full, and no file can be released: see scoutfs archive status DIR", self._volume.name
+                )
+                # Fail only the largest file.  Once it has been released, the others may fit.
+                sizes = {ino: file.inode.size if (file := self._volume.describe(ino)) else 0 for ino in inos}
+                for ino in sorted(inos, key=sizes.__getitem__)[-1:]:
+                    self._volume.fail_waiters(ino, errno.ENOSPC, for_space=True)
+            self._writers = {}
+
+    def _next(self) -> BlockedCall | None:
+        """Return the next call to serve, preferring the user with the fewest running recalls; None if none is due."""
+        shares = Counter(self._running.values())
+        due = (call for ino, call in self._readers.items() if ino not in self._running and self._is_due(ino))
+        allowed = (call for call in due if shares[call.uid] < USER_RECALLS_MAX)
+        return min(allowed, key=lambda call: shares[call.uid], default=None)
+
+    def _is_due(self, ino: int) -> bool:
+        return ino not in self._delays or time.monotonic() >= self._delays[ino].until
+
+    def _recall(self, call: BlockedCall) -> None:
+        volume = self._volume
+        ino = call.ino
+
+        def wanted() -> int | None:
+            waiter = self._readers.get(ino)
+            return waiter.offset if waiter else None
+
+        try:
+            recall(volume, self._reader, ino, wanted)
+        except TargetError as error:
+            self._delay(ino, error)
+            return
+        except (ScoutfsError, OSError) as error:
+            if error.errno != errno.ESTALE:  # ESTALE: the file was truncated during the recall
+                volume.fail_waiters(ino, errno.ENOSPC if error.errno == errno.ENOSPC else errno.EIO)
+                _log.error("%s: inode %d cannot be recalled: %s", volume.name, ino, error)
+                volume.sync()
+        with self._changed:
+            self._readers.pop(ino, None)
+            self._delays.pop(ino, None)
+
+    def _delay(self, ino: int, error: TargetError) -> None:
+        is_cold = isinstance(error, ColdObject)
+        with self._changed:
+            if not is_cold and not any(it.is_fault for it in self._delays.values()):
+                _log.warning("%s: programs are waiting: %s", self._volume.name, error)
+            pause = min(2 * self._delays.get(ino, _Delay("")).pause, COLD_PAUSE_MAX if is_cold else PAUSE_MAX)
+            self._delays[ino] = _Delay(f"the target: {error}", pause, time.monotonic() + pause, not is_cold)

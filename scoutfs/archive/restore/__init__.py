@@ -1,0 +1,1 @@
+"""Creation of files from the catalog: restore, undelete, and the resolution of conflicts."""
