@@ -7,7 +7,7 @@ import os
 import stat
 from pathlib import Path
 
-from scoutfs.storage.logical_units import NoReservations
+from scoutfs.storage.reservations.logical_units import NoReservations
 from scoutfs.storage.system import SystemIO
 from tests.sparse import data_segments
 

@@ -11,13 +11,13 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from scoutfs.fencing.protocols import NVME, SCSI, Vocabulary
-from scoutfs.fencing.reservation_rules import ReservationError, Reserved, UnitState
 from scoutfs.format.checksum import Buffer
 from scoutfs.storage import SystemIO
-from scoutfs.storage.logical_units import LogicalUnit
-from scoutfs.storage.nvme import parse_nvme_state
-from scoutfs.storage.ports import CommandFailed, Failure, Port
+from scoutfs.storage.reservations.logical_units import LogicalUnit
+from scoutfs.storage.reservations.nvme import parse_nvme_state
+from scoutfs.storage.reservations.ports import CommandFailed, Failure, Port
+from scoutfs.storage.reservations.protocols import NVME, SCSI, Vocabulary
+from scoutfs.storage.reservations.reservation_rules import ReservationError, Reserved, UnitState
 
 
 @dataclass(frozen=True)

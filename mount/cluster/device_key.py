@@ -12,13 +12,13 @@ import trio
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import HostIdentity, LocalFencer, live_mounts
-from scoutfs.fencing.reservation_rules import KeyRemoved, ReservationError, Unit
 from scoutfs.host.paths import mounts_directory
 from scoutfs.host.workers import offload
 from scoutfs.log import Log
 from scoutfs.mount.cluster.duplicate_hosts import check_initiators, check_replaced_keys
 from scoutfs.mount.options import MountOptions
-from scoutfs.storage.reservations import NodeKey, distinct, is_image, require_reservations
+from scoutfs.storage.reservations.reservation_rules import KeyRemoved, ReservationError, Unit
+from scoutfs.storage.reservations.reservations import NodeKey, distinct, is_image, require_reservations
 from scoutfs.storage.volume import Volume
 
 CHECK_INTERVAL = 2.0

@@ -20,7 +20,7 @@ from scoutfs.quorum.leaders import fenced_rids
 from scoutfs.quorum.roster import Roster
 from scoutfs.storage import questions
 from scoutfs.storage.confirmations import is_confirmed
-from scoutfs.storage.reservations import NodeKey
+from scoutfs.storage.reservations.reservations import NodeKey
 from scoutfs.storage.volume import Volume
 
 ANSWER_INTERVAL = 1.0

@@ -19,7 +19,7 @@ from scoutfs.mount.cluster.duplicate_hosts import check_slot_is_free
 from scoutfs.mount.options import NOT_A_MEMBER, MountOptions
 from scoutfs.mount.session import rundir
 from scoutfs.mount.session.preflight import Prepared, prepare_volume
-from scoutfs.storage.reservations import FenceRecords
+from scoutfs.storage.reservations.reservations import FenceRecords
 from scoutfs.storage.system import SystemIO
 
 

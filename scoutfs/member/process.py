@@ -47,7 +47,7 @@ from scoutfs.quorum.timeouts import HEARTBEAT_TIMEOUT_DEFAULT_MS
 from scoutfs.server.fencing.earlier_leaders import read_all_blocks
 from scoutfs.server.fencing.eviction import EVICT_TIMEOUT_DEFAULT_MS, Limits
 from scoutfs.storage.confirmations import is_confirmed
-from scoutfs.storage.reservations import NodeKey
+from scoutfs.storage.reservations.reservations import NodeKey
 from scoutfs.storage.volume import Volume
 
 if TYPE_CHECKING:

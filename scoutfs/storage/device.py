@@ -16,12 +16,12 @@ from threading import get_ident
 from typing import Self, TypeVar
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.fencing.reservation_rules import ReservationError, Unit, Visitor
 from scoutfs.format.checksum import Buffer
 from scoutfs.storage.claims import ClaimRefused, Sharing, claim, hold
 from scoutfs.storage.health import Health
 from scoutfs.storage.lease import Lease
-from scoutfs.storage.logical_units import NoReservations
+from scoutfs.storage.reservations.logical_units import NoReservations
+from scoutfs.storage.reservations.reservation_rules import ReservationError, Unit, Visitor
 from scoutfs.storage.system import SystemIO
 
 HUGE_PAGE = 2 << 20

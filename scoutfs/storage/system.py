@@ -12,10 +12,10 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from scoutfs.fencing.reservation_rules import Unit
 from scoutfs.format.checksum import Buffer
 from scoutfs.host import linux
-from scoutfs.storage.logical_units import logical_unit
+from scoutfs.storage.reservations.logical_units import logical_unit
+from scoutfs.storage.reservations.reservation_rules import Unit
 
 _BLKGETSIZE64 = 0x80081272
 _BLKFLSBUF = 0x1261

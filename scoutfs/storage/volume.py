@@ -17,7 +17,7 @@ from scoutfs.format.superblock import FORMAT_VERSION_MAX, FORMAT_VERSION_MIN, Su
 from scoutfs.storage.claims import Sharing
 from scoutfs.storage.device import RESCAN, Device, DeviceError, DeviceTooSmall, VolumeSizes
 from scoutfs.storage.lease import Lease
-from scoutfs.storage.reservations import NodeKey
+from scoutfs.storage.reservations.reservations import NodeKey
 from scoutfs.storage.system import SystemIO
 
 SUPER_OFFSET = SUPER_BLKNO * SMALL_BLOCK_SIZE

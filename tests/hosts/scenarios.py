@@ -128,7 +128,8 @@ def test_fence_while_the_fencing_host_has_a_command_in_flight(cluster: Cluster) 
     persist = f"sg_turs -n 3 {spare} || true; sg_persist -no -d {spare}"
     fencer.run(f"{persist} --register-ignore -S 1; {persist} --clear -K 1; {persist} --register -S 1")
     victim.run(f"{persist} --register -S 2; {persist} --reserve -K 2 -T 7")
-    preempt = f"import os, scoutfs.storage.logical_units as m; m.logical_unit(os.open('{spare}', 0), '').preempt(1, 2)"
+    module = "scoutfs.storage.reservations.logical_units"
+    preempt = f"import os, {module} as m; m.logical_unit(os.open('{spare}', 0), '').preempt(1, 2)"
     reads = "cat /sys/kernel/config/target/core/*/lun2/statistics/scsi_lu/num_cmds"
     before = cluster.target.run(f"dmsetup suspend spare; {reads}")
     with fencer.start(f"sg_raw -t 300 -r 512 -o /dev/null {spare} 28 0 0 0 0 0 0 0 1 0") as read:

@@ -16,8 +16,8 @@ from random import Random
 import pytest
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.fencing.reservation_rules import Reserved
 from scoutfs.storage import Device, Sharing, SystemIO
+from scoutfs.storage.reservations.reservation_rules import Reserved
 from scoutfs.tools.offline import check_fencing
 from tests import reservation_model
 from tests.reservation_model import TARGETS, Disk, Initiator, Traits, describe_linux_target

@@ -11,11 +11,17 @@ from pathlib import Path
 
 import pytest
 
-from scoutfs.fencing.protocols import NVME, SCSI
-from scoutfs.fencing.reservation_rules import NotSupported, ReservationConflict, ReservationError, Reserved, UnitState
-from scoutfs.storage.logical_units import LogicalUnit, NoReservations, unit_in
-from scoutfs.storage.nvme import parse_nvme_state
-from scoutfs.storage.scsi import parse_scsi_state
+from scoutfs.storage.reservations.logical_units import LogicalUnit, NoReservations, unit_in
+from scoutfs.storage.reservations.nvme import parse_nvme_state
+from scoutfs.storage.reservations.protocols import NVME, SCSI
+from scoutfs.storage.reservations.reservation_rules import (
+    NotSupported,
+    ReservationConflict,
+    ReservationError,
+    Reserved,
+    UnitState,
+)
+from scoutfs.storage.reservations.scsi import parse_scsi_state
 from tests.reservation_model import describe_linux_target
 
 ScsiAnswer = tuple[int, int, str]

@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.fencing.reservation_rules import PLACEHOLDER, KeyRemoved, Reserved
 from scoutfs.mount.options import parse_options
 from scoutfs.mount.session import resources
 from scoutfs.mount.session.preflight import MountRequest, prepare_volume
 from scoutfs.storage import SystemIO
+from scoutfs.storage.reservations.reservation_rules import PLACEHOLDER, KeyRemoved, Reserved
 from scoutfs.tools import fsck
 from scoutfs.tools.offline import change_fencing, change_quorum_config
 from tests.reservation_model import Initiator, Traits, describe_linux_target

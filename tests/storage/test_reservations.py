@@ -15,13 +15,13 @@ from pathlib import Path
 import pytest
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.fencing.reservation_rules import PLACEHOLDER, SWEEPING, KeyRemoved, Reserved, Visitor
 from scoutfs.format.fence_records import KEYS_PER_BLOCK, RecordBlock
 from scoutfs.metadata.mounts import of_other_hosts
 from scoutfs.mount.cluster.device_key import check_key, needs_key
 from scoutfs.mount.options import parse_options
 from scoutfs.storage import Device, DeviceError, Sharing, SystemIO, Volume
-from scoutfs.storage.reservations import FenceRecords, NodeKey
+from scoutfs.storage.reservations.reservation_rules import PLACEHOLDER, SWEEPING, KeyRemoved, Reserved, Visitor
+from scoutfs.storage.reservations.reservations import FenceRecords, NodeKey
 from scoutfs.tools.offline import mkfs
 from tests.reservation_model import Initiator, Target
 

@@ -11,7 +11,7 @@ from dataclasses import replace
 import pytest
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.fencing.reservation_rules import (
+from scoutfs.storage.reservations.reservation_rules import (
     PLACEHOLDER,
     KeyRemoved,
     ReservationConflict,

@@ -11,10 +11,10 @@ import pytest
 from scoutfs import cli
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import Registration
-from scoutfs.fencing.reservation_rules import Reserved
 from scoutfs.format.quorum import QuorumConfig, SlotAddress
 from scoutfs.storage import Device, Sharing, read_quorum_block
 from scoutfs.storage.confirmations import confirm, is_confirmed
+from scoutfs.storage.reservations.reservation_rules import Reserved
 from scoutfs.storage.volume import read_super_block
 from tests import kernel_images
 from tests.reservation_model import Disk, Initiator, Target

@@ -24,7 +24,7 @@ from scoutfs.repair.policy import MOUNTS
 from scoutfs.repair.repair import MIXING, Repaired, repair_volume
 from scoutfs.storage import SystemIO, read_super_block
 from scoutfs.storage.identity import DataDeviceOnly
-from scoutfs.storage.reservations import fence_all_nodes
+from scoutfs.storage.reservations.reservations import fence_all_nodes
 from scoutfs.tools.arguments import Option, expand_devices, output_lost, scan
 from scoutfs.tools.fsck.devices import open_devices, reason_not_to_accept, reason_not_to_repair
 from scoutfs.tools.fsck.output import ProgressBar, json_text, repair_lines, text

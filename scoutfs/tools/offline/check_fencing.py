@@ -13,10 +13,10 @@ from enum import IntEnum
 from typing import cast
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.fencing.reservation_rules import ReservationError, Reserved
-from scoutfs.fencing.trial import Trial, TrialUnit, Undecided, is_trial_key
 from scoutfs.storage import Device, Sharing, SystemIO
-from scoutfs.storage.logical_units import NoReservations
+from scoutfs.storage.reservations.logical_units import NoReservations
+from scoutfs.storage.reservations.reservation_rules import ReservationError, Reserved
+from scoutfs.storage.reservations.trial import Trial, TrialUnit, Undecided, is_trial_key
 from scoutfs.tools.json_output import json_line
 from scoutfs.tools.offline.contents import refuse_signatures
 from scoutfs.tools.offline.live_mounts import refuse_mounted

@@ -11,7 +11,6 @@ from collections.abc import Collection
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.leases import LENGTH
-from scoutfs.fencing.reservation_rules import Reserved
 from scoutfs.format.confirmations import spare_slot
 from scoutfs.format.quorum import QuorumConfig
 from scoutfs.format.superblock import SuperBlock
@@ -20,6 +19,7 @@ from scoutfs.metadata.btree import Btree, Root
 from scoutfs.metadata.mounts import node_addresses
 from scoutfs.storage import Device, questions
 from scoutfs.storage.confirmations import confirm, confirmed
+from scoutfs.storage.reservations.reservation_rules import Reserved
 from scoutfs.tools.offline.super_blocks import mark_members_stopped, read_meta_super
 from scoutfs.tools.quorum.volume import read_overview
 

@@ -9,10 +9,16 @@ import sys
 from collections.abc import Mapping, Sequence
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.fencing.reservation_rules import ReservationError, Reserved, Visitor, reserved_otherwise, try_fence
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.storage import Device
-from scoutfs.storage.logical_units import NoReservations
+from scoutfs.storage.reservations.logical_units import NoReservations
+from scoutfs.storage.reservations.reservation_rules import (
+    ReservationError,
+    Reserved,
+    Visitor,
+    reserved_otherwise,
+    try_fence,
+)
 
 RESERVATIONS = "reservations"
 DAEMON = "daemon"

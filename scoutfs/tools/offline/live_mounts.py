@@ -8,7 +8,6 @@ from collections.abc import Sequence
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import LocalFencer
-from scoutfs.fencing.reservation_rules import PLACEHOLDER, ReservationError, Reserved
 from scoutfs.format.block import FormatError
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.metadata.btree import tree_of
@@ -17,6 +16,7 @@ from scoutfs.quorum.leaders import fenced_rids
 from scoutfs.quorum.roster import Roster
 from scoutfs.storage import Device, Volume, read_super_block
 from scoutfs.storage.confirmations import confirmed
+from scoutfs.storage.reservations.reservation_rules import PLACEHOLDER, ReservationError, Reserved
 
 
 def refuse_mounted(devices: Sequence[Device], override: str) -> None:

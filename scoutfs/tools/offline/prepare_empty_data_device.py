@@ -8,12 +8,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from scoutfs.errors import ScoutfsError, UsageError
-from scoutfs.fencing.reservation_rules import Reserved
 from scoutfs.format.block import DATA_START_BLKNO, LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE, build, seal
 from scoutfs.format.superblock import SuperBlock, SuperBlockStruct, SuperFlag
 from scoutfs.storage import Device, SystemIO
 from scoutfs.storage.identity import intact_super_block, metadata_fsid
-from scoutfs.storage.reservations import is_image, require_reservations
+from scoutfs.storage.reservations.reservation_rules import Reserved
+from scoutfs.storage.reservations.reservations import is_image, require_reservations
 from scoutfs.storage.volume import SUPER_OFFSET, unproven_text
 from scoutfs.tools.arguments import Option, scan_names
 from scoutfs.tools.offline.contents import has_super_block, identify_for_writing, refuse_signatures

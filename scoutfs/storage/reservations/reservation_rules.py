@@ -29,7 +29,7 @@ from enum import Enum, IntEnum
 from typing import Protocol
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.fencing.protocols import Vocabulary
+from scoutfs.storage.reservations.protocols import Vocabulary
 
 PLACEHOLDER = int.from_bytes(b"SCFENCED")
 """Key that keeps a device reserved after the last node or tool has left."""

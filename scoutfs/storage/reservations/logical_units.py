@@ -18,12 +18,17 @@ from pathlib import Path
 from typing import TypeVar
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.fencing.protocols import NVME, SCSI, Vocabulary
-from scoutfs.fencing.reservation_rules import NotSupported, ReservationConflict, ReservationError, UnitState
 from scoutfs.format.block import SMALL_BLOCK_SIZE, SUPER_BLKNO
-from scoutfs.storage.nvme import NvmePort
-from scoutfs.storage.ports import CommandFailed, Failure, Port
-from scoutfs.storage.scsi import ScsiPort
+from scoutfs.storage.reservations.nvme import NvmePort
+from scoutfs.storage.reservations.ports import CommandFailed, Failure, Port
+from scoutfs.storage.reservations.protocols import NVME, SCSI, Vocabulary
+from scoutfs.storage.reservations.reservation_rules import (
+    NotSupported,
+    ReservationConflict,
+    ReservationError,
+    UnitState,
+)
+from scoutfs.storage.reservations.scsi import ScsiPort
 
 _UNUSED_OFFSET = (SUPER_BLKNO - 1) * SMALL_BLOCK_SIZE
 

@@ -10,8 +10,8 @@ import errno
 import fcntl
 import struct
 
-from scoutfs.fencing.reservation_rules import Reserved, UnitState
-from scoutfs.storage.ports import ANSWER_SIZE, CHANGE_TIMEOUT_MS, READ_TIMEOUT_MS, CommandFailed, Failure
+from scoutfs.storage.reservations.ports import ANSWER_SIZE, CHANGE_TIMEOUT_MS, READ_TIMEOUT_MS, CommandFailed, Failure
+from scoutfs.storage.reservations.reservation_rules import Reserved, UnitState
 
 _IOCTL_ID = 0x4E40
 _IOCTL_IO_CMD = 0xC0484E43

@@ -13,7 +13,7 @@ from enum import IntEnum
 from typing import Protocol
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.fencing.reservation_rules import (
+from scoutfs.storage.reservations.reservation_rules import (
     NotSupported,
     ReservationConflict,
     ReservationError,

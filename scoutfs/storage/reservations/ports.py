@@ -6,7 +6,7 @@ import errno
 from enum import Enum, auto
 from typing import Protocol
 
-from scoutfs.fencing.reservation_rules import UnitState
+from scoutfs.storage.reservations.reservation_rules import UnitState
 
 ANSWER_SIZE = 8192
 """Size in bytes of the buffer for a device's response."""

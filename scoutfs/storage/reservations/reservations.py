@@ -1,4 +1,4 @@
-"""Persistent reservations on a mounted volume: the I/O shell around `scoutfs.fencing.reservation_rules`."""
+"""Persistent reservations on a mounted volume: the I/O shell around `reservation_rules`."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from functools import partial
 from typing import Any, TypeVar, cast
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.fencing.reservation_rules import KeyRemoved, Recorded, Registrant, Reserved, Unit
 from scoutfs.format.block import SMALL_BLOCK_SIZE, SUPER_BLKNO, BlockError
 from scoutfs.format.fence_records import DEAD_INDEX, EPOCH_INDEX, RECORDS_BLKNO, TOOLS_INDEX, RecordBlock
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.format.twins import InitiatorUse, build_initiators, initiator_id, initiator_offset, parse_initiators
 from scoutfs.host import linux
 from scoutfs.storage.device import Device
-from scoutfs.storage.logical_units import NoReservations
+from scoutfs.storage.reservations.logical_units import NoReservations
+from scoutfs.storage.reservations.reservation_rules import KeyRemoved, Recorded, Registrant, Reserved, Unit
 from scoutfs.storage.system import SystemIO
 
 _WRITER_MARK = (1 << 62) + 2

@@ -7,8 +7,8 @@ import errno
 import fcntl
 import struct
 
-from scoutfs.fencing.reservation_rules import Reserved, UnitState
-from scoutfs.storage.ports import ANSWER_SIZE, CHANGE_TIMEOUT_MS, READ_TIMEOUT_MS, CommandFailed, Failure
+from scoutfs.storage.reservations.ports import ANSWER_SIZE, CHANGE_TIMEOUT_MS, READ_TIMEOUT_MS, CommandFailed, Failure
+from scoutfs.storage.reservations.reservation_rules import Reserved, UnitState
 
 _SG_IO = 0x2285
 _SG_HEADER = struct.Struct("@iiBBHIPPPIIiPBBBBHHiII0P")

@@ -1,0 +1,1 @@
+"""Fencing by SCSI and NVMe persistent reservations (docs/design.md#persistent-reservations)."""
