@@ -25,10 +25,10 @@ from scoutfs.files.errors import DamagedItem
 from scoutfs.files.inode import AnyInode
 from scoutfs.format.acl import parse_acl
 from scoutfs.metadata.blocks import DamagedBlock
+from scoutfs.mount.callers.credentials import known_caller
 from scoutfs.mount.fuse.handlers import Report
 from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.fuse.root import RootDirectory
-from scoutfs.mount.host.credentials import known_caller
 from scoutfs.storage.device import DeviceError
 
 FIRST_TIMEOUT = LENGTH

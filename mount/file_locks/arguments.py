@@ -15,8 +15,8 @@ from typing import NamedTuple
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.file_locks import OFFSET_MAX, Lock
+from scoutfs.mount.callers.threads import system_call
 from scoutfs.mount.fuse.protocol import Request
-from scoutfs.mount.host.threads import system_call
 from scoutfs.mount.ioctl.caller import Callers
 
 _FLOCK = struct.Struct("hhqq")

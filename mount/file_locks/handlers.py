@@ -24,11 +24,11 @@ import trio
 from scoutfs.client.connection.file_locks import FileLocks
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.file_locks import UNLOCKED, Lock, Op, Owner
+from scoutfs.mount.callers.threads import has_ended
 from scoutfs.mount.control.tree import FIRST_INO
 from scoutfs.mount.file_locks.arguments import fcntl_of, moved_to, offset_from_eof
 from scoutfs.mount.file_locks.releases import Releases
 from scoutfs.mount.fuse.protocol import Request
-from scoutfs.mount.host.threads import has_ended
 from scoutfs.mount.ioctl.caller import Callers
 from scoutfs.mount.readwrite.lookup import FileLookup
 

@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 from scoutfs.fencing.registration import Process
 from scoutfs.format.file_locks import Lock
-from scoutfs.mount.host import processes
-from scoutfs.mount.host.threads import in_own_thread, open_inodes
+from scoutfs.mount.callers import processes
+from scoutfs.mount.callers.threads import in_own_thread, open_inodes
 
 NAMED_MAX = 20
 """Maximum number of processes that one message lists."""

@@ -10,9 +10,9 @@ from collections.abc import Callable
 
 import trio
 
+from scoutfs.mount.callers.threads import has_ended
 from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.fuse.protocol import Request
-from scoutfs.mount.host.threads import has_ended
 from scoutfs.mount.readwrite.staging_waiters import DataWaiters
 
 FIRST_PAUSE, LONGEST_PAUSE = 0.0005, 0.05

@@ -19,11 +19,11 @@ import trio
 
 from scoutfs.format.checksum import Buffer
 from scoutfs.host import linux
+from scoutfs.mount.callers.threads import in_own_thread
 from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.host import reply_writer
 from scoutfs.mount.host.programs import reap, spawn
 from scoutfs.mount.host.reply_writer import SLOT_SIZE, SLOTS, reply_in
-from scoutfs.mount.host.threads import in_own_thread
 
 WRITERS_MAX = 64
 """Number of writer processes at which any additional users, except root, start to share a single one."""

@@ -20,7 +20,7 @@ from scoutfs.files.inode import BLOCK_SIZE, SIZE_MAX
 from scoutfs.files.items import NUMBER_MAX
 from scoutfs.format import ioctl as abi
 from scoutfs.format.recalls import WantedBlock
-from scoutfs.mount.host.callers import SHARED_SIZE
+from scoutfs.mount.callers.ioctl_worker import SHARED_SIZE
 from scoutfs.mount.ioctl.call import ROWS_MAX, Call, check_flags
 from scoutfs.mount.readwrite.runner import OperationRunner
 from scoutfs.mount.readwrite.staging_waiters import Waits

@@ -22,9 +22,9 @@ from scoutfs.files.caller import Caller, Capability
 from scoutfs.files.errors import NotPermitted
 from scoutfs.format.checksum import Buffer
 from scoutfs.log import Log
+from scoutfs.mount.callers import ioctl_worker
+from scoutfs.mount.callers.credentials import NO_CAPABILITIES, has_capability, proven_caller
 from scoutfs.mount.fuse.protocol import Request
-from scoutfs.mount.host import callers
-from scoutfs.mount.host.credentials import NO_CAPABILITIES, has_capability, proven_caller
 from scoutfs.mount.ioctl.workers import Worker, Workers
 
 USER_REQUESTS_MAX = 16
@@ -152,9 +152,9 @@ class CallingThread:
 
     async def write(self, address: int, data: bytes) -> None:
         """Write `data` to `address` in the thread's memory."""
-        for at in range(0, len(data), callers.SHARED_SIZE):
+        for at in range(0, len(data), ioctl_worker.SHARED_SIZE):
             async with self._worker() as worker:
-                size = min(callers.SHARED_SIZE, len(data) - at)
+                size = min(ioctl_worker.SHARED_SIZE, len(data) - at)
                 worker.shared[:size] = data[at : at + size]
                 await worker.run("copy", self.tid, address + at, size, True, 0)
 

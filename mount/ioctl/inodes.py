@@ -18,7 +18,7 @@ from scoutfs.format.block import SMALL_BLOCK_SIZE
 from scoutfs.format.keys import Zone
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.locks.ranges import LOCK_GROUP
-from scoutfs.mount.host.callers import SHARED_SIZE
+from scoutfs.mount.callers.ioctl_worker import SHARED_SIZE
 from scoutfs.mount.ioctl.call import ROWS_MAX, Call, entries_in
 
 PARENTS_MAX = 4096

@@ -23,7 +23,7 @@ import trio
 
 from scoutfs.format.checksum import Buffer
 from scoutfs.host import linux
-from scoutfs.mount.host import callers
+from scoutfs.mount.callers import ioctl_worker
 from scoutfs.mount.host.programs import reap, spawn
 from scoutfs.storage.device import ALIGNMENT
 
@@ -38,14 +38,14 @@ ALIGNED_MIN = 1 << 17
 
 
 class Worker:
-    """A worker process that runs `callers.serve`.  Data is copied through the buffer `shared`.  Raises OSError."""
+    """A worker process that runs `ioctl_worker.serve`.  Data is copied through the buffer `shared`.  Raises OSError."""
 
     def __init__(self) -> None:
         self._socket, other = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with other, open(linux.memfd_create("ioctl"), "wb") as memory:
-            memory.truncate(callers.SHARED_SIZE)
-            self.shared = mmap.mmap(memory.fileno(), callers.SHARED_SIZE)
-            self._pid = spawn(callers, other.fileno(), memory.fileno())
+            memory.truncate(ioctl_worker.SHARED_SIZE)
+            self.shared = mmap.mmap(memory.fileno(), ioctl_worker.SHARED_SIZE)
+            self._pid = spawn(ioctl_worker, other.fileno(), memory.fileno())
         self._answered = select.poll()
         self._answered.register(self._socket, select.POLLIN)
         self.is_ready = True
@@ -58,7 +58,7 @@ class Worker:
             self._socket.send(marshal.dumps(job))
             if not self._answered.poll(SHORT_WAIT_MS):
                 await trio.lowlevel.wait_readable(self._socket)
-            answer = self._socket.recv(callers.MESSAGE_MAX)
+            answer = self._socket.recv(ioctl_worker.MESSAGE_MAX)
         except ConnectionError:
             # The worker exited before it read the job.
             answer = b""
@@ -95,7 +95,7 @@ class Worker:
             with suppress(OSError):
                 while True:
                     await trio.lowlevel.wait_readable(self._socket)
-                    if not self._socket.recv(callers.MESSAGE_MAX):
+                    if not self._socket.recv(ioctl_worker.MESSAGE_MAX):
                         break
             when_ended()
             while not reap(self._pid):

@@ -24,8 +24,8 @@ from scoutfs.format.checksum import Buffer
 from scoutfs.format.payloads import LockMode
 from scoutfs.host.scheduling import ThreadProgress, is_blocked
 from scoutfs.locks.ranges import LOCK_GROUP
+from scoutfs.mount.callers.threads import holds_inode_lock
 from scoutfs.mount.fuse.notify import BlockingNotifications
-from scoutfs.mount.host.threads import holds_inode_lock
 from scoutfs.mount.kernel_cache.inode_state import CachedInode, Locked
 from scoutfs.mount.kernel_cache.kernel_size import Action, Need, Probe
 from scoutfs.mount.kernel_cache.pages import PageCacheInvalidator

@@ -43,7 +43,7 @@ from scoutfs.files.store import inode_request
 from scoutfs.format.payloads import LockMode
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.log import Log
-from scoutfs.mount.host.threads import PATIENCE, in_own_thread, is_populating, maps_writably, reads_from, system_call
+from scoutfs.mount.callers.threads import PATIENCE, in_own_thread, is_populating, maps_writably, reads_from, system_call
 from scoutfs.mount.kernel_cache.inode_state import outside
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 

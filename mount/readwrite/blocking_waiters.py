@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from scoutfs.mount.host.threads import Sleep, SystemCall, is_msync
+from scoutfs.mount.callers.threads import Sleep, SystemCall, is_msync
 from scoutfs.mount.readwrite.staging_waiters import Waiter
 
 FROZEN_AFTER = 2.0

@@ -29,10 +29,7 @@ from scoutfs.files.namespace.linking import link, rmdir, unlink
 from scoutfs.files.namespace.rename import Names, RenameFlag, Whiteout
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.log import Log
-from scoutfs.mount.fuse.handlers import OpenedFile, Report
-from scoutfs.mount.fuse.protocol import Entry, OpenReply, Request, attributes_of
-from scoutfs.mount.fuse.root import RootDirectory
-from scoutfs.mount.host.credentials import (
+from scoutfs.mount.callers.credentials import (
     attribute_changer,
     changer,
     chowner,
@@ -42,7 +39,10 @@ from scoutfs.mount.host.credentials import (
     proven_caller,
     writer,
 )
-from scoutfs.mount.host.threads import in_own_thread, is_write, may_write, system_call, truncated_size
+from scoutfs.mount.callers.threads import in_own_thread, is_write, may_write, system_call, truncated_size
+from scoutfs.mount.fuse.handlers import OpenedFile, Report
+from scoutfs.mount.fuse.protocol import Entry, OpenReply, Request, attributes_of
+from scoutfs.mount.fuse.root import RootDirectory
 from scoutfs.mount.kernel_cache.bulk_write_back import WriteBackHandle
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.kernel_cache.kernel_size import Need

@@ -7,8 +7,8 @@ import errno
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.files.items import Items
 from scoutfs.files.namespace.links import Link, links
-from scoutfs.mount.host.processes import lineage
-from scoutfs.mount.host.threads import ignores_sync_errors, system_call
+from scoutfs.mount.callers.processes import lineage
+from scoutfs.mount.callers.threads import ignores_sync_errors, system_call
 from scoutfs.mount.readwrite.lookup import entry_ino, read_lock
 from scoutfs.mount.readwrite.lost_changes import VOLUME, LostChanges
 

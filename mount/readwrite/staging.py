@@ -41,7 +41,7 @@ from scoutfs.format.payloads import LockMode
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.log import Log
-from scoutfs.mount.host.threads import (
+from scoutfs.mount.callers.threads import (
     PATIENCE,
     Calls,
     Sleep,

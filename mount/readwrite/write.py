@@ -20,8 +20,8 @@ from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.files.store import inode_request
 from scoutfs.format.checksum import Buffer
 from scoutfs.locks.ranges import LOCK_GROUP
+from scoutfs.mount.callers.credentials import writer
 from scoutfs.mount.fuse.protocol import Request
-from scoutfs.mount.host.credentials import writer
 from scoutfs.mount.kernel_cache.growth import INTERVAL
 from scoutfs.mount.kernel_cache.kernel_size import Need
 from scoutfs.mount.readwrite.runner import Executor, OperationRunner

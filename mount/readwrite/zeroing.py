@@ -12,8 +12,8 @@ import trio
 
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.data.zeroing import zero
+from scoutfs.mount.callers.credentials import changer
 from scoutfs.mount.fuse.protocol import Request
-from scoutfs.mount.host.credentials import changer
 from scoutfs.mount.readwrite.runner import OperationRunner
 from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waits
 

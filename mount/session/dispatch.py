@@ -19,6 +19,7 @@ from scoutfs.files.caller import Capability
 from scoutfs.files.quota_ledger import Account
 from scoutfs.format.checksum import Buffer
 from scoutfs.log import Log
+from scoutfs.mount.callers.credentials import known_caller
 from scoutfs.mount.control import tree as control
 from scoutfs.mount.control.handlers import ControlFile, ControlHandlers
 from scoutfs.mount.file_locks.handlers import LockHandlers
@@ -29,7 +30,6 @@ from scoutfs.mount.fuse.init_flags import DIRECT_IO_ALLOW_MMAP, HAS_EXPIRE_ONLY,
 from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.fuse.protocol import DirectoryReply, Entry, OpenReply, Request
 from scoutfs.mount.fuse.statfs import ReportedSpace, statvfs_of
-from scoutfs.mount.host.credentials import known_caller
 from scoutfs.mount.host.direct_replies import DirectReplies
 from scoutfs.mount.readwrite.lost_changes import VOLUME, LostChanges
 from scoutfs.mount.session.inflight import InflightRequests

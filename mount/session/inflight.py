@@ -16,9 +16,9 @@ from functools import cache
 import trio
 
 from scoutfs.log import Log
+from scoutfs.mount.callers.signals import is_killed
+from scoutfs.mount.callers.threads import has_ended
 from scoutfs.mount.fuse.protocol import Request
-from scoutfs.mount.host.signals import is_killed
-from scoutfs.mount.host.threads import has_ended
 
 POLL_INTERVAL = 0.05
 """Seconds between two polls of the blocked requests."""

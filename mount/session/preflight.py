@@ -27,13 +27,13 @@ from scoutfs.keys.files import has_usual_key, unused_key_text
 from scoutfs.keys.ring import KeyRing
 from scoutfs.metadata.blocks import DamagedBlock
 from scoutfs.metadata.damaged import Report
+from scoutfs.mount.callers.threads import knows_system_calls
 from scoutfs.mount.cluster.device_key import check_key, needs_key
 from scoutfs.mount.cluster.shared_keys import checked_keys
 from scoutfs.mount.cluster.slots import check_writable, find_slot
 from scoutfs.mount.control.tree import NAME as CONTROL_NAME
 from scoutfs.mount.fuse.root import RootDirectory, read_root
 from scoutfs.mount.host import syscalls
-from scoutfs.mount.host.threads import knows_system_calls
 from scoutfs.mount.options import MountOptions, check_combination
 from scoutfs.quorum.slots import verify_slots
 from scoutfs.storage.claims import Sharing

@@ -20,11 +20,11 @@ from scoutfs.files.inode import SIZE_MAX
 from scoutfs.format.block import FormatError
 from scoutfs.host.workers import Tier, offload
 from scoutfs.log import RepeatFilter
+from scoutfs.mount.callers.threads import all_threads
 from scoutfs.mount.control.control_dentry import ControlDentry
 from scoutfs.mount.control.listener import ControlListener
 from scoutfs.mount.file_locks.lost import LostLocks, holders_text
 from scoutfs.mount.fuse.notify import BlockingNotifications
-from scoutfs.mount.host.threads import all_threads
 from scoutfs.mount.session.access import VolumeAccess
 from scoutfs.mount.session.carried_state import Loss
 from scoutfs.mount.session.context import MountContext

@@ -15,7 +15,7 @@ import pytest
 
 from scoutfs.format import ioctl as abi
 from scoutfs.ioctl.client import MountedPath
-from scoutfs.mount.host.threads import sleeps
+from scoutfs.mount.callers.threads import sleeps
 from tests.budget import SEED, budget, soak
 from tests.mounted.cluster import Cluster, wait_until
 

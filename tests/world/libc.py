@@ -23,8 +23,8 @@ from typing import Any, NamedTuple, Self
 import trio
 
 from scoutfs.host import linux, mount_table
+from scoutfs.mount.callers.ioctl_worker import SHARED_SIZE
 from scoutfs.mount.file_locks import handlers
-from scoutfs.mount.host.callers import SHARED_SIZE
 from scoutfs.mount.ioctl import workers
 from tests.mount.requests import Failed
 from tests.world import stdlib

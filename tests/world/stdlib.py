@@ -31,8 +31,8 @@ import outcome
 import trio
 
 from scoutfs.host.workers import WorkerPool
+from scoutfs.mount.callers import credentials
 from scoutfs.mount.fuse import protocol
-from scoutfs.mount.host import credentials
 from scoutfs.storage import aio, device, lease
 from tests.world.aio import Context
 from tests.world.descriptors import FIRST_FD, Descriptors, Epoll, Poll, error

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from scoutfs.mount.host.threads import Sleep, SystemCall
+from scoutfs.mount.callers.threads import Sleep, SystemCall
 from scoutfs.mount.readwrite.blocking_waiters import HostThreads, StuckThreads, obstacles
 from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waiter, Waits
 

@@ -98,7 +98,7 @@ async def test_create_checks_the_permission_for_the_file_of_another_user(mounted
     mounted.other_mount(set_attributes, inode.ino, NewAttributes(gid=group), ROOT)
     mounted.other_mount(write, inode.ino, 0, b"theirs", ROOT)
     with (
-        mock.patch("scoutfs.mount.host.credentials._status", return_value=(frozenset({88}), Capability(0), ())),
+        mock.patch("scoutfs.mount.callers.credentials._status", return_value=(frozenset({88}), Capability(0), ())),
         mock.patch("scoutfs.mount.readwrite.files.may_override", return_value=False),
     ):
         opening = mounted.operations.create(1, b"file", REGULAR, flags | os.O_CREAT, USER)
@@ -438,7 +438,7 @@ async def test_the_writer_decides_whether_set_id_bits_stay(mounted, flags, opene
 
 
 async def test_frequent_requests_of_users_do_not_read_proc(mounted, monkeypatch):
-    monkeypatch.delattr("scoutfs.mount.host.credentials._status")
+    monkeypatch.delattr("scoutfs.mount.callers.credentials._status")
     ino, handle = await mounted.new(who=USER)
     await mounted.operations.write(handle, 0, b"contents")
     await mounted.operations.open(ino, os.O_WRONLY | os.O_TRUNC, USER)

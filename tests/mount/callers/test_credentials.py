@@ -10,9 +10,9 @@ from contextlib import contextmanager
 import pytest
 
 from scoutfs.files.caller import ALL_CAPABILITIES, ROOT, Capability
+from scoutfs.mount.callers.credentials import creator, known_caller, may_override
+from scoutfs.mount.callers.threads import may_write
 from scoutfs.mount.fuse.protocol import Request
-from scoutfs.mount.host.credentials import creator, known_caller, may_override
-from scoutfs.mount.host.threads import may_write
 
 root_only = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from scoutfs.mount.host.signals import is_killed
+from scoutfs.mount.callers.signals import is_killed
 
 
 @pytest.mark.parametrize("pid", [0, -1, 2**22 + 1])

@@ -8,7 +8,7 @@ import os
 import threading
 from pathlib import Path
 
-from scoutfs.mount.host.threads import maps_writably, reads_from
+from scoutfs.mount.callers.threads import maps_writably, reads_from
 
 
 def test_a_read_into_a_mapping_of_its_own_file_counts_as_a_store(tmp_path: Path) -> None:

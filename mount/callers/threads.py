@@ -20,7 +20,7 @@ import trio
 
 from scoutfs.host.scheduling import read_status
 from scoutfs.host.workers import Tier, offload
-from scoutfs.mount.host.signals import is_killed
+from scoutfs.mount.callers.signals import is_killed
 
 PATIENCE = 1.0
 """Seconds to wait for /proc to show a thread's system call, in cases where that information is optional."""

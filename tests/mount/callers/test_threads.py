@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from scoutfs.mount.host import threads
-from scoutfs.mount.host.threads import Calls, SystemCall
+from scoutfs.mount.callers import threads
+from scoutfs.mount.callers.threads import Calls, SystemCall
 
 
 async def test_an_unreadable_system_call_hides_no_other_thread_and_blocks_only_one_worker(monkeypatch):

@@ -1,0 +1,1 @@
+"""What the node reads in /proc about the programs that call it."""
