@@ -3,16 +3,20 @@
 The option string from mount(8) mixes three kinds of options, which this module separates: ScoutFS options, generic
 options for the kernel, and options that are only recorded in user space.  Parsing is strict, and accesses no devices or
 paths.  Options are displayed in the same order as by the kernel module.
+
+Each ScoutFS option is one row of `OPTIONS`.  The class of the row parses the option, prints it, explains errors and
+checks a remount.  An option that is not a number also has a typed field in `MountOptions`, which gives its default.
 """
 
 from __future__ import annotations
 
 import errno
 import grp
+import os
 import re
 import signal
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 from enum import IntFlag
 from types import MappingProxyType
 from typing import Any
@@ -28,23 +32,90 @@ class OptionError(ScoutfsError):
         super().__init__(text, errno.EINVAL)
 
 
-@dataclass(frozen=True, slots=True)
-class NumberOption:
-    """The definition of a numeric mount option.
+@dataclass(frozen=True)
+class OptionDefinition:
+    """The definition of a ScoutFS option.  Unless a subclass says otherwise, its form is `name=TEXT`.
 
-    low, high: the allowed range, inclusive
-    writable: the option can be changed at run time through `.scoutfs/mount_options/`
+    attribute: the field of `MountOptions` that holds the value, if it is not called `name`
+    needs: a description of the allowed values, for error messages
     shown: the option appears in the option string
+    fixed: a remount with another value is refused
+    currently: how that refusal words the current value
     once: giving the option twice is an error; otherwise the last value wins
+    strict: a malformed item is an error even for a sloppy mount
     """
 
     name: str
+    _: KW_ONLY
+    attribute: str = ""
+    needs: str = ""
+    shown: bool = True
+    fixed: bool = True
+    currently: str = "{}"
+    once: bool = False
+    strict: bool = False
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The names under which the option can be given."""
+        return (self.name,)
+
+    @property
+    def allowed(self) -> str:
+        """A description of the allowed values; empty if the option needs no value."""
+        return self.needs
+
+    def value_in(self, options: MountOptions) -> Any:
+        """Return the value of this option in `options`."""
+        return getattr(options, self.attribute or self.name)
+
+    def parse_item(self, name: str, text: str | None) -> Any:
+        """Return the value of `name=text`, or of `name` alone if `text` is None.
+
+        Return None if the item is malformed, which a sloppy mount ignores.  Raises OptionError for an invalid value.
+        """
+        return self.parse(text) if text else None
+
+    def parse(self, text: str) -> Any:
+        """Convert the text after `=` to a value.  Raises OptionError."""
+        return text
+
+    def format(self, value: Any) -> str:
+        """Convert a value to the text after `=`."""
+        return str(value)
+
+    def format_item(self, value: Any) -> str | None:
+        """Return the item for the option string, or None if this value is left out."""
+        return None if value is None else _item(self.name, self.format(value))
+
+    def change(self, wanted: Any, present: Any) -> tuple[str, str] | None:
+        """Describe the requested and the current value if a remount would change the option; else return None."""
+        if wanted in (None, present):
+            return None
+        current = "not set" if present is None else self.currently.format(self.format(present))
+        return f"{self.name}={self.format(wanted)}", current
+
+    def _invalid(self, text: str) -> OptionError:
+        return OptionError(f"invalid {self.name} value {_quoted(text)}: expected {self.allowed}")
+
+
+@dataclass(frozen=True)
+class NumberOption(OptionDefinition):
+    """A number from `low` to `high`, inclusive.
+
+    writable: the option can be changed at run time through `.scoutfs/mount_options/`
+    """
+
     low: int
     high: int
     default: int
     writable: bool = True
-    shown: bool = True
-    once: bool = False
+
+    def value_in(self, options: MountOptions) -> int:
+        return options.numbers[self.name]
+
+    def parse_item(self, name: str, text: str | None) -> int | None:
+        return None if text is None else self.parse(text)
 
     def parse(self, text: str) -> int:
         """Parse a decimal, hexadecimal (0x) or octal (leading 0) value and check its range.  Raises OptionError."""
@@ -59,12 +130,117 @@ class NumberOption:
             value = int(digits, base)
             if self.low <= value <= self.high:
                 return value
-        raise OptionError(f"invalid {self.name} value {_quoted(text)}: expected {self.allowed}")
+        raise self._invalid(text)
 
     @property
     def allowed(self) -> str:
-        """A description of the allowed range, for error messages."""
         return f"{self.low} or {self.high}" if self.high - self.low == 1 else f"a number from {self.low} to {self.high}"
+
+
+class _Slot(NumberOption):
+    """The number of a quorum slot, `auto` or `none`."""
+
+    def parse(self, text: str) -> int:
+        return NOT_A_MEMBER if text in ("auto", "none") else super().parse(text)
+
+    def format_item(self, value: int) -> str | None:
+        return None if value == NOT_A_MEMBER else super().format_item(value)
+
+
+class _Switch(OptionDefinition):
+    """An option without a value, which is off unless it is given."""
+
+    def parse_item(self, name: str, text: str | None) -> bool | None:
+        return name == self.name if text is None else None
+
+    def format_item(self, value: bool) -> str | None:
+        return self.name if value else None
+
+    def change(self, wanted: bool, present: bool) -> tuple[str, str] | None:
+        return None if present else (self.name, "not set")
+
+
+class _Negatable(_Switch):
+    """A switch that the prefix `no` turns off."""
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        return self.name, f"no{self.name}"
+
+    def format_item(self, value: bool | None) -> str:
+        return self.name if value else f"no{self.name}"
+
+    def change(self, wanted: bool | None, present: bool) -> tuple[str, str] | None:
+        return None if bool(wanted) == present else (self.format_item(wanted), self.format_item(present))
+
+
+@dataclass(frozen=True)
+class _Choice(OptionDefinition):
+    """One of two words.  The value is True for the `usual` one, which the option string leaves out."""
+
+    usual: str
+    other: str
+
+    @property
+    def allowed(self) -> str:
+        return f"{self.usual} or {self.other}"
+
+    def parse_item(self, name: str, text: str | None) -> bool | None:
+        if text is None:
+            return None
+        if text not in (self.usual, self.other):
+            raise self._invalid(text)
+        return text == self.usual
+
+    def format(self, value: bool) -> str:
+        return self.usual if value else self.other
+
+    def format_item(self, value: bool) -> str | None:
+        return None if value else super().format_item(value)
+
+
+class _TimeLimit(OptionDefinition):
+    """A number of seconds, or no limit if the option has no value."""
+
+    def parse_item(self, name: str, text: str | None) -> float:
+        return float("inf" if text is None else NumberOption(name, 1, WAIT_SECONDS_MAX, 1).parse(text))
+
+
+class _Signal(OptionDefinition):
+    """The name or number of a signal, in the syntax of kill(1)."""
+
+    def parse(self, text: str) -> signal.Signals:
+        for each in signal.Signals:
+            if text.upper() in (each.name, self.format(each), str(each.value)):
+                return each
+        raise self._invalid(text)
+
+    def format(self, value: signal.Signals) -> str:
+        return value.name.removeprefix("SIG")
+
+    def change(self, wanted: signal.Signals | None, present: signal.Signals | None) -> tuple[str, str] | None:
+        return None if wanted in (None, present) else (self.name, "not set" if present is None else present.name)
+
+
+class _Group(OptionDefinition):
+    """The name or number of a group.  The value is the group ID."""
+
+    def parse(self, text: str) -> int:
+        if _NUMBER.fullmatch(text):
+            return NumberOption(self.name, 0, 2**32 - 2, 0).parse(text)
+        try:
+            return grp.getgrnam(text).gr_gid
+        except (KeyError, ValueError):
+            raise OptionError(f"invalid {self.name} value {_quoted(text)}: this host has no such group") from None
+
+
+class _MetadataDevice(OptionDefinition):
+    """The path of the metadata device.  A remount may call the same device by another name."""
+
+    def change(self, wanted: str | None, present: str | None) -> tuple[str, str] | None:
+        if wanted is None or (present is not None and os.path.realpath(wanted) == os.path.realpath(present)):
+            return None
+        return f"{self.name}={wanted}", present or "a volume on one device"
 
 
 # As in the kernel, the number of digits is limited, here to several times what a 64-bit value needs.
@@ -72,35 +248,59 @@ _NUMBER = re.compile(r"\+?(0[xX][0-9a-fA-F]{1,40}|0[0-7]{0,60}|[1-9][0-9]{0,60})
 
 MAX_INT = 2**31 - 1
 
+NOT_A_MEMBER = -1
+"""The value of `quorum_slot_nr` for a node that is not a quorum member."""
+
+WAIT_SECONDS_MAX = 31 * 24 * 3600
+
+OPTIONS: tuple[OptionDefinition, ...] = (
+    NumberOption("data_prealloc_blocks", 1, 2**52 - 1, 2048),
+    NumberOption("data_prealloc_contig_only", 0, 1, 1),
+    NumberOption("evict_timeout_ms", 5000, 3_600_000, 30_000, shown=False),
+    NumberOption("ino_alloc_per_lock", 1, 1024, 1024),
+    NumberOption("lock_idle_count", 32, 100_000, 10_000, shown=False),
+    NumberOption("log_merge_wait_timeout_ms", 100, 60_000, 500, shown=False),
+    # Each cached leaf is a memory mapping, and by default Linux allows a process only 65,530 separate ones.
+    NumberOption("metadata_cache_mb", 0, 4096, 0, shown=False),
+    NumberOption("orphan_scan_delay_ms", 100, 60_000, 10_000, once=True),
+    NumberOption("quorum_heartbeat_timeout_ms", 2000, 60_000, HEARTBEAT_TIMEOUT_DEFAULT_MS, shown=False),
+    _Slot("quorum_slot_nr", 0, 14, NOT_A_MEMBER, writable=False, fixed=False, once=True),
+    # The kernel module accepts 3001 and up, but its connections do not work with less than 4000.
+    NumberOption("tcp_keepalive_timeout_ms", 4000, MAX_INT, 24_000, writable=False),
+    _Negatable("acl"),
+    _Negatable("allow_other", shown=False),
+    _Switch("local_lock"),
+    _Switch("user_archive"),
+    _Group("archive_group", needs="the name or number of a group", currently="another group"),
+    _Choice("on_fence", "rejoin", "stay", attribute="rejoins"),
+    _Signal("lost_lock_signal", needs="the name of a signal, such as TERM"),
+    _Choice("fence", "local", "agent", attribute="local_fencing", currently="fence={}"),
+    _MetadataDevice("metadev_path", needs="the path of the metadata device"),
+    # Strict, because the node must not run without its intended key.
+    OptionDefinition(
+        "key_file", needs="the path of a file created by 'scoutfs key new FILE'", fixed=False, strict=True
+    ),
+    # A remount checks this one together with `ro`.
+    _Switch("norecovery", fixed=False),
+    # These say how to start a mount, so a remount ignores them.
+    _Switch("foreground", shown=False, fixed=False),
+    _Switch("nofail", shown=False, fixed=False),
+    _TimeLimit("wait", shown=False, fixed=False),
+    OptionDefinition("log", needs="the path of a file", shown=False, fixed=False),
+)
+"""All ScoutFS options."""
+
+_BY_NAME: Mapping[str, OptionDefinition] = MappingProxyType(
+    {name: option for option in OPTIONS for name in option.names}
+)
+
 NUMBERS: Mapping[str, NumberOption] = MappingProxyType(
-    {
-        option.name: option
-        for option in (
-            NumberOption("data_prealloc_blocks", 1, 2**52 - 1, 2048),
-            NumberOption("data_prealloc_contig_only", 0, 1, 1),
-            NumberOption("evict_timeout_ms", 5000, 3_600_000, 30_000, shown=False),
-            NumberOption("ino_alloc_per_lock", 1, 1024, 1024),
-            NumberOption("lock_idle_count", 32, 100_000, 10_000, shown=False),
-            NumberOption("log_merge_wait_timeout_ms", 100, 60_000, 500, shown=False),
-            # Each cached leaf is a memory mapping, and by default Linux allows a process only 65,530 separate ones.
-            NumberOption("metadata_cache_mb", 0, 4096, 0, shown=False),
-            NumberOption("orphan_scan_delay_ms", 100, 60_000, 10_000, once=True),
-            NumberOption("quorum_heartbeat_timeout_ms", 2000, 60_000, HEARTBEAT_TIMEOUT_DEFAULT_MS, shown=False),
-            NumberOption("quorum_slot_nr", 0, 14, -1, writable=False, once=True),
-            # The kernel module accepts 3001 and up, but its connections do not work with less than 4000.
-            NumberOption("tcp_keepalive_timeout_ms", 4000, MAX_INT, 24_000, writable=False),
-        )
-    }
+    {option.name: option for option in OPTIONS if isinstance(option, NumberOption)}
 )
 """The numeric options by name.  The kernel module has all except `evict_timeout_ms` and `metadata_cache_mb`."""
 
 COMPACT_DELAY = NumberOption("compact_delay_ms", 1000, 60_000, 10_000)
 """Definition of the control file `srch/compact_delay_ms`, which is not a mount option but is parsed like one."""
-
-NOT_A_MEMBER = -1
-"""The value of `quorum_slot_nr` for a node that is not a quorum member."""
-
-WAIT_SECONDS_MAX = 31 * 24 * 3600
 
 
 class MountFlag(IntFlag):
@@ -167,39 +367,6 @@ _RECORDED_WITH_VALUE = ("x-", "X-", "user=", "comment=", "uhelper=", "helper=")
 # The kernel shows these for every FUSE mount, so mount(8) passes them back to us on a remount.
 _SHOWN_BY_KERNEL = frozenset({"user_id", "group_id", "max_read", "blksize"})
 _SECURITY = ("context", "fscontext", "defcontext", "rootcontext")
-
-# ScoutFS options that are not numbers, for error messages
-_OTHER_NAMES = (
-    "acl",
-    "noacl",
-    "metadev_path",
-    "foreground",
-    "wait",
-    "log",
-    "key_file",
-    "fence",
-    "on_fence",
-    "lost_lock_signal",
-    "allow_other",
-    "noallow_other",
-    "nofail",
-    "norecovery",
-    "local_lock",
-    "archive_group",
-    "user_archive",
-)
-
-_NEEDED: Mapping[str, str] = MappingProxyType(
-    {
-        "metadev_path": "the path of the metadata device",
-        "archive_group": "the name or number of a group",
-        "fence": "local or agent",
-        "on_fence": "rejoin or stay",
-        "lost_lock_signal": "the name of a signal, such as TERM",
-        "log": "the path of a file",
-        "key_file": "the path of a file created by 'scoutfs key new FILE'",
-    }
-)
 
 _HINTS: Mapping[str, str] = MappingProxyType(
     {
@@ -283,9 +450,8 @@ def parse_options(text: str, *, sloppy: bool = False) -> MountOptions:
 
     A comma inside double quotes is not a separator.  Empty items are ignored, and so are unknown options if `sloppy`.
     """
-    numbers = {name: option.default for name, option in NUMBERS.items()}
     given: set[str] = set()
-    changes: dict[str, Any] = {}
+    values: dict[str, Any] = {}
     flags = _ALWAYS
     security: list[str] = []
     recorded: list[str] = []
@@ -293,18 +459,19 @@ def parse_options(text: str, *, sloppy: bool = False) -> MountOptions:
     is_remount = "remount" in items
     for item in items:
         name, equals, value = item.partition("=")
-        if name in NUMBERS and equals:
-            option = NUMBERS[name]
+        if option := _BY_NAME.get(name):
             # On a remount, mount(8) appends the new options to the current ones, so duplicates are normal.
-            if option.once and name in given and not is_remount:
+            if option.once and equals and name in given and not is_remount:
                 raise OptionError(f"option {name} is given twice, the second time as {_quoted(value)}: give it once")
-            if name == "quorum_slot_nr":
-                changes["finds_slot"] = value == "auto"
-            means_no_slot = value in ("auto", "none") or (value == "-1" and is_remount)
-            if name == "quorum_slot_nr" and means_no_slot:
-                numbers[name] = NOT_A_MEMBER
-            else:
-                numbers[name] = option.parse(value)
+            if isinstance(option, _Slot) and equals:
+                values["finds_slot"] = value == "auto"
+                if is_remount and value == str(NOT_A_MEMBER):
+                    value = "none"
+            parsed = option.parse_item(name, value if equals else None)
+            if parsed is not None:
+                values[option.attribute or option.name] = parsed
+            elif option.strict or not sloppy:
+                raise _unknown(item)
         elif not equals and item in _FLAGS:
             sets, clears = _FLAGS[item]
             flags = flags & ~clears | sets
@@ -313,21 +480,12 @@ def parse_options(text: str, *, sloppy: bool = False) -> MountOptions:
         elif item in _RECORDED or item.startswith(_RECORDED_WITH_VALUE):
             recorded.append(item)
         elif equals and value and name in _SECURITY:
-            security.append(f'{name}="{value}"' if "," in value else item)
-        elif change := _own_option(name, value if equals else None):
-            changes.update(change)
-        # A malformed key_file is an error even if `sloppy`: the node must not run without its intended key.
-        elif name == "key_file" or not (sloppy or (is_remount and name in _SHOWN_BY_KERNEL)):
+            security.append(_item(name, value))
+        elif not (sloppy or (is_remount and name in _SHOWN_BY_KERNEL)):
             raise _unknown(item)
         given.add(name)
-    return replace(
-        MountOptions(),
-        numbers=MappingProxyType(numbers),
-        flags=flags,
-        security=tuple(security),
-        recorded=tuple(recorded),
-        **changes,
-    )
+    numbers = MappingProxyType({name: values.pop(name, option.default) for name, option in NUMBERS.items()})
+    return MountOptions(numbers=numbers, flags=flags, security=tuple(security), recorded=tuple(recorded), **values)
 
 
 def check_combination(options: MountOptions) -> None:
@@ -351,98 +509,14 @@ def split_options(text: str) -> Iterator[str]:
 _ITEM = re.compile(r'(?:[^,"]|"[^"]*")+')
 
 
-def option_string(options: MountOptions, numbers: Mapping[str, int] | None = None) -> str:
-    """Format the options as a comma-separated string, in the order that the kernel module uses (spec 02 §1.1).
-
-    numbers: current values of the options that were changed at run time
-    """
-    numbers = {**options.numbers, **(numbers or {})}
-    items = {name: f"{name}={numbers[name]}" for name, option in NUMBERS.items() if option.shown}
-    if numbers["quorum_slot_nr"] == NOT_A_MEMBER:
-        del items["quorum_slot_nr"]
-    items["acl" if options.acl else "noacl"] = "acl" if options.acl else "noacl"
-    for name, path in (("metadev_path", options.metadev_path), ("key_file", options.key_file)):
-        if path is not None:
-            items[name] = f'{name}="{path}"' if "," in path else f"{name}={path}"
-    if options.norecovery:
-        items["norecovery"] = "norecovery"
-    if options.local_lock:
-        items["local_lock"] = "local_lock"
-    if options.archive_group is not None:
-        items["archive_group"] = f"archive_group={options.archive_group}"
-    if options.user_archive:
-        items["user_archive"] = "user_archive"
-    if not options.local_fencing:
-        items["fence"] = "fence=agent"
-    if not options.rejoins:
-        items["on_fence"] = "on_fence=stay"
-    if options.lost_lock_signal is not None:
-        items["lost_lock_signal"] = f"lost_lock_signal={options.lost_lock_signal.name.removeprefix('SIG')}"
-    return ",".join(items[name] for name in sorted(items))
+def option_string(options: MountOptions) -> str:
+    """Format the options as a comma-separated string, in the order that the kernel module uses (spec 02 §1.1)."""
+    items = (option.format_item(option.value_in(options)) for option in OPTIONS if option.shown)
+    return ",".join(sorted(item for item in items if item is not None))
 
 
-def _own_option(name: str, value: str | None) -> dict[str, Any] | None:
-    """Parse a non-numeric ScoutFS option.  Return the `MountOptions` fields that it sets, or None if it is unknown."""
-    match name, value:
-        case "acl", None:
-            return {"acl": True}
-        case "noacl", None:
-            return {"acl": False}
-        case "metadev_path", str(path) if path:
-            return {"metadev_path": path}
-        case "foreground", None:
-            return {"foreground": True}
-        case "allow_other", None:
-            return {"allow_other": True}
-        case "noallow_other", None:
-            return {"allow_other": False}
-        case "nofail", None:
-            return {"nofail": True}
-        case "norecovery", None:
-            return {"norecovery": True}
-        case "local_lock", None:
-            return {"local_lock": True}
-        case "archive_group", str(text) if text:
-            return {"archive_group": _group(text)}
-        case "user_archive", None:
-            return {"user_archive": True}
-        case "wait", None:
-            return {"wait": float("inf")}
-        case "wait", str(text):
-            return {"wait": float(NumberOption("wait", 1, WAIT_SECONDS_MAX, 1).parse(text))}
-        case "log", str(path) if path:
-            return {"log": path}
-        case "key_file", str(path) if path:
-            return {"key_file": path}
-        case "fence", "agent" | "local":
-            return {"local_fencing": value == "local"}
-        case "fence", str(text):
-            raise OptionError(f"invalid fence value {_quoted(text)}: expected local or agent")
-        case "on_fence", "rejoin" | "stay":
-            return {"rejoins": value == "rejoin"}
-        case "on_fence", str(text):
-            raise OptionError(f"invalid on_fence value {_quoted(text)}: expected rejoin or stay")
-        case "lost_lock_signal", str(text) if text:
-            return {"lost_lock_signal": _signal(text)}
-    return None
-
-
-def _signal(text: str) -> signal.Signals:
-    """Parse a signal name or number in the syntax of kill(1).  Raises OptionError."""
-    for each in signal.Signals:
-        if text.upper() in (each.name, each.name.removeprefix("SIG"), str(each.value)):
-            return each
-    raise OptionError(f"invalid lost_lock_signal value {_quoted(text)}: expected {_NEEDED['lost_lock_signal']}")
-
-
-def _group(text: str) -> int:
-    """Return the group ID for a group name or number.  Raises OptionError."""
-    if _NUMBER.fullmatch(text):
-        return NumberOption("archive_group", 0, 2**32 - 2, 0).parse(text)
-    try:
-        return grp.getgrnam(text).gr_gid
-    except (KeyError, ValueError):
-        raise OptionError(f"invalid archive_group value {_quoted(text)}: this host has no such group") from None
+def _item(name: str, text: str) -> str:
+    return f'{name}="{text}"' if "," in text else f"{name}={text}"
 
 
 def _unknown(item: str) -> OptionError:
@@ -450,15 +524,16 @@ def _unknown(item: str) -> OptionError:
     start = f"Unknown or malformed option {_quoted(item)}"
     if name in _HINTS:
         return OptionError(f"{start}: {_HINTS[name]}")
-    if name in NUMBERS:
-        return OptionError(f"{start}: {name}= needs {NUMBERS[name].allowed}")
-    if name in (*_NEEDED, *_SECURITY):
-        return OptionError(f"{start}: {name}= needs {_NEEDED.get(name, 'a context')}")
-    if equals and (name in _FLAGS or _own_option(name, None)):
+    option = _BY_NAME.get(name)
+    if option is not None and option.allowed:
+        return OptionError(f"{start}: {name}= needs {option.allowed}")
+    if name in _SECURITY:
+        return OptionError(f"{start}: {name}= needs a context")
+    if equals and (name in _FLAGS or option is not None):
         return OptionError(f"{start}: {name} takes no value")
     import difflib
 
-    names = sorted({*NUMBERS, *_OTHER_NAMES})
+    names = sorted(_BY_NAME)
     if close := difflib.get_close_matches(name, [*names, *_FLAGS], n=1):
         return OptionError(f"{start}: did you mean {close[0]}?")
     return OptionError(f"{start}: valid options are {', '.join(names)}, and the generic options of mount(8)")

@@ -191,8 +191,9 @@ def test_the_manual_describes_every_mount_option() -> None:
     section = page.partition(".Sh MOUNT OPTIONS")[2].partition(".Sh ")[0]
     described = {word for line in section.splitlines() if line.startswith(".It") for word in line.split()}
     assert {"quorum_slot_nr", "metadev_path", "wait", "fence"} <= described
-    for option in options.NUMBERS.values():
-        assert option.name in described
+    for option in options.OPTIONS:
+        # The page names nofail among the generic options.
+        assert set(option.names) <= described | {"nofail"}
     for name, option in options.NUMBERS.items():
         entry = re.search(rf"^\.It Cm {name} .*?(?=^\.It)", section + ".It", re.MULTILINE | re.DOTALL)
         assert entry is not None

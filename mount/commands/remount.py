@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -18,9 +17,11 @@ from scoutfs.host.paths import absolute
 from scoutfs.member.orders import Order, Verb, send_order
 from scoutfs.mount.host import syscalls
 from scoutfs.mount.options import (
-    NUMBERS,
+    OPTIONS,
     MountFlag,
     MountOptions,
+    NumberOption,
+    OptionDefinition,
     OptionError,
     check_combination,
     parse_options,
@@ -41,15 +42,13 @@ def remount(target: str, text: str, options: MountOptions, *, fake: bool = False
     if mounted is None or not mounted.is_scoutfs:
         raise ScoutfsError(f"{directory}: no ScoutFS volume is mounted here")
     running = parse_options(_read(directory, "options"))
+    # Only the kernel shows this option.
+    running = replace(running, allow_other="allow_other" in mounted.options.split(","))
     _check_mode(directory, running, options)
     given = {item.partition("=")[0] for item in split_options(text)}
-    for name in NUMBERS:
-        if name in given and name != "quorum_slot_nr":
-            _check_number(directory, name, running, options.numbers[name], is_read_only=mounted.is_read_only)
-    others_may = "allow_other" in mounted.options.split(",")
-    for wanted, present in _non_numeric_options(given, options, running, others_may=others_may):
-        if wanted != present:
-            raise OptionError(f"{wanted} cannot be changed by a remount (currently {present}): unmount first")
+    for option in OPTIONS:
+        if option.fixed and given.intersection(option.names):
+            _check_unchanged(directory, option, running, options, is_read_only=mounted.is_read_only)
     if running.norecovery and options.is_member:
         check_combination(replace(options, norecovery=True))
     if options.key_file is not None and running.key_file is None and not running.norecovery:
@@ -90,54 +89,23 @@ def _check_mode(directory: str, running: MountOptions, options: MountOptions) ->
         raise OptionError(f"{directory} cannot become writable: unmount it, and mount it without ro and norecovery")
 
 
-def _check_number(directory: str, name: str, running: MountOptions, value: int, *, is_read_only: bool) -> None:
-    option = NUMBERS[name]
-    # Like the kernel module, we omit some options from the option string.  Each of them has a control file instead.
-    present = running.numbers[name] if option.shown else int(_read(directory, f"mount_options/{name}"))
-    if value == present:
-        return
-    # the control files of a read-only mount are read-only too
-    may_write = option.writable and not is_read_only
-    remedy = f"write to {directory}/.scoutfs/mount_options/{name}, or " if may_write else ""
-    raise OptionError(f"{name}={value} cannot be changed by a remount (currently {present}): {remedy}unmount first")
-
-
-def _non_numeric_options(
-    given: set[str], options: MountOptions, running: MountOptions, *, others_may: bool
-) -> Iterator[tuple[str, str]]:
-    """Yield (requested value, current value), both as text, for the non-numeric options of a remount."""
-    if given & {"acl", "noacl"}:
-        yield _switch("acl", on=options.acl), _switch("acl", on=running.acl)
-    if given & {"allow_other", "noallow_other"}:
-        yield _switch("allow_other", on=options.allow_other is True), _switch("allow_other", on=others_may)
-    if "local_lock" in given and not running.local_lock:
-        yield "local_lock", "not set"
-    if "user_archive" in given and not running.user_archive:
-        yield "user_archive", "not set"
-    if options.archive_group not in (None, running.archive_group):
-        yield f"archive_group={options.archive_group}", "not set" if running.archive_group is None else "another group"
-    if "on_fence" in given and options.rejoins != running.rejoins:
-        yield f"on_fence={'rejoin' if options.rejoins else 'stay'}", "rejoin" if running.rejoins else "stay"
-    if options.lost_lock_signal not in (None, running.lost_lock_signal):
-        yield "lost_lock_signal", "not set" if running.lost_lock_signal is None else running.lost_lock_signal.name
-    if "fence" in given:
-        yield _fence(options), _fence(running)
-    if options.metadev_path is not None:
-        wanted = options.metadev_path
-        present = running.metadev_path
-        if present is None:
-            yield f"metadev_path={wanted}", "a volume on one device"
-        # the same device may have another name now
-        elif os.path.realpath(wanted) != os.path.realpath(present):
-            yield f"metadev_path={wanted}", present
-
-
-def _switch(name: str, *, on: bool) -> str:
-    return name if on else f"no{name}"
-
-
-def _fence(options: MountOptions) -> str:
-    return "fence=local" if options.local_fencing else "fence=agent"
+def _check_unchanged(
+    directory: str, option: OptionDefinition, running: MountOptions, options: MountOptions, *, is_read_only: bool
+) -> None:
+    """Raise OptionError if `options` has another value for `option` than the running mount."""
+    present = option.value_in(running)
+    remedy = "unmount first"
+    if isinstance(option, NumberOption):
+        file = f"mount_options/{option.name}"
+        # Like the kernel module, we omit some numbers from the option string.  Each has a control file instead.
+        if not option.shown:
+            present = int(_read(directory, file))
+        # The control files of a read-only mount are read-only too.
+        if option.writable and not is_read_only:
+            remedy = f"write to {directory}/.scoutfs/{file}, or {remedy}"
+    if change := option.change(option.value_in(options), present):
+        wanted, current = change
+        raise OptionError(f"{wanted} cannot be changed by a remount (currently {current}): {remedy}")
 
 
 def _read(directory: str, name: str) -> str:

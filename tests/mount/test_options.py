@@ -261,9 +261,10 @@ def test_option_string_of_a_client():
 
 def test_option_string_of_a_member_without_acl():
     options = parse_options(
-        "noacl,quorum_slot_nr=2,metadev_path=/dev/m,quorum_heartbeat_timeout_ms=2000,lock_idle_count=99"
+        "noacl,quorum_slot_nr=2,metadev_path=/dev/m,quorum_heartbeat_timeout_ms=2000,lock_idle_count=99,"
+        "orphan_scan_delay_ms=777"
     )
-    assert option_string(options, {"orphan_scan_delay_ms": 777}) == (
+    assert option_string(options) == (
         "data_prealloc_blocks=2048,data_prealloc_contig_only=1,ino_alloc_per_lock=1024,metadev_path=/dev/m,noacl,"
         "orphan_scan_delay_ms=777,quorum_slot_nr=2,tcp_keepalive_timeout_ms=24000"
     )
