@@ -16,7 +16,7 @@ The kernel module does not have these:
     pids, control               the node's processes, and its socket for commands
     key_ids                     the IDs of the shared keys; only with `key_file`
     metrics                     the node's statistics, as JSON
-    log, errors, requests       recent messages, errors, and the requests in progress
+    log, errors, requests       recent messages, failed requests, and blocked requests
     locks                       the file locks of all nodes, as JSON
 
 scoutfs(5) describes the contents.  `control_directory` builds the tree, `ControlTree` gives its entries inode numbers,
