@@ -10,13 +10,31 @@ import pytest
 
 from scoutfs.counters import COUNTER_NAMES, Counters
 
+ROOT = Path(__file__).parents[1]
 CAPTURE = Path(__file__).parent / "data/kernel/sysfs/sysfs-mount0-leader.txt"
+
+COUNTING = re.compile(
+    r"""
+      (?: counters\.add | counters\.merge | self\._count | out\.count ) \( [^)]*
+    | (?: events | counted ) \[ "\w+" \] \s \+?=
+    """,
+    re.VERBOSE,
+)
+"""The calls and assignments that count.  The text is searched, because `ast` cannot parse the Cython modules."""
 
 
 def test_the_names_match_a_real_mount() -> None:
     seen = re.findall(r"^== .*/counters/(\w+)$", CAPTURE.read_text(), re.MULTILINE)
     assert len(seen) == 202
-    assert sorted(COUNTER_NAMES) == sorted(seen)
+    assert set(COUNTER_NAMES) <= set(seen)
+
+
+def test_the_listed_counters_are_those_that_the_code_counts() -> None:
+    paths = [path for top in ("scoutfs", "mount") for kind in ("*.py", "*.pyx") for path in (ROOT / top).rglob(kind)]
+    statements = [statement for path in paths for statement in COUNTING.findall(path.read_text())]
+    # A name that is built in an f-string is found with its braces, and so fails the test.
+    counted = {name for statement in statements for name in re.findall(r'"([^"]*)"', statement)}
+    assert sorted(counted) == sorted(COUNTER_NAMES)
 
 
 def test_counters_start_at_zero_and_add() -> None:

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from scoutfs.counters import COUNTER_NAMES
 from scoutfs.host.mount_table import FUSE_TYPES
 from scoutfs.host.waiting import within
 from scoutfs.mount.control.tree import FIRST_INO
@@ -91,7 +92,7 @@ def test_the_whole_control_directory_can_be_walked(cluster: Cluster):
     assert mount.control("fsid").stat().st_size == 17
     last = cluster.run("tail", "-n", "1", str(mount.control("log"))).stdout
     assert last == mount.log().splitlines(keepends=True)[-1]
-    assert sum(name.startswith("counters/") for name in names) == 202
+    assert sum(name.startswith("counters/") for name in names) == len(COUNTER_NAMES)
     assert names["fsid"] == f"{int(names['fsid'], 16):016x}\n"
     assert names["format_version"] == "2\n"
     assert names["mount_options/quorum_slot_nr"] == "0\n"

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from scoutfs.counters import COUNTER_NAMES
 from scoutfs.tools import counters
 from tests.tools.control_directories import LEADER, recreate
 
@@ -17,28 +16,36 @@ def control(tmp_path: Path) -> str:
     return str(recreate(LEADER, tmp_path / "c"))
 
 
-def test_one_counter_per_line(control, capsys):
+@pytest.fixture
+def names(control: str) -> list[str]:
+    """All counters of the kernel module, including those that our nodes do not keep."""
+    found = [path.name for path in Path(control, "counters").iterdir()]
+    assert len(found) == 202
+    return found
+
+
+def test_one_counter_per_line(control, names, capsys):
     assert counters.main([control]) == 0
     lines = capsys.readouterr().out.splitlines()
-    assert sorted(COUNTER_NAMES) == [line.split()[0] for line in lines]
+    assert sorted(names) == [line.split()[0] for line in lines]
     assert len({len(line) for line in lines}) == 1, "the values are aligned"
     assert {name: int(value) for name, value in map(str.split, lines)} == {
-        name: int(Path(control, "counters", name).read_text()) for name in COUNTER_NAMES
+        name: int(Path(control, "counters", name).read_text()) for name in names
     }
 
 
-def test_json(control, capsys):
+def test_json(control, names, capsys):
     assert counters.main(["--json", "--nonzero", control]) == 0
     found = json.loads(capsys.readouterr().out)
-    assert 0 < len(found) < len(COUNTER_NAMES)
+    assert 0 < len(found) < len(names)
     assert all(found.values())
 
 
-def test_a_table_fills_the_terminal(control, capsys, monkeypatch):
+def test_a_table_fills_the_terminal(control, names, capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "160")
     assert counters.main(["-t", control]) == 0
     lines = capsys.readouterr().out.splitlines()
-    assert len(lines) < len(COUNTER_NAMES) / 2
+    assert len(lines) < len(names) / 2
     assert max(map(len, lines)) <= 160
 
 
