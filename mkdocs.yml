@@ -57,6 +57,7 @@ nav:
       - design.md
       - architecture.md
       - CONTRIBUTING.md
+      - benchmarks.md
       - Specification:
           - spec/README.md
           - spec/01-volume.md

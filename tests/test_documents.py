@@ -15,7 +15,7 @@ from tests.hosts.cluster import GuideSteps, install_blocks
 
 ROOT = Path(__file__).parents[1]
 README = (ROOT / "README.md").read_text()
-PERFORMANCE = (ROOT / "docs/performance.md").read_text()
+BENCHMARKS = (ROOT / "docs/benchmarks.md").read_text()
 # The specification cites commits of the kernel module.
 DOCUMENTS = sorted({*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")} - {*ROOT.glob("docs/spec/*.md")})
 
@@ -82,7 +82,7 @@ def test_the_figures_match_the_last_benchmark() -> None:
     generated = runpy.run_path(str(ROOT / "scripts/bench/documents.py"))["generated"]()
     assert [path for path, text in generated.items() if path.read_text() != text] == []
     results = json.loads((ROOT / "docs/bench/results.json").read_text())
-    assert PERFORMANCE.count("**missed**") == sum(not row["ok"] for each in results.values() for row in each["rows"])
+    assert BENCHMARKS.count("**missed**") == sum(not row["ok"] for each in results.values() for row in each["rows"])
 
 
 def test_the_changelog_has_the_version() -> None:

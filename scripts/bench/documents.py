@@ -15,6 +15,7 @@ from typing import Any
 TOP = Path(__file__).parents[2]
 RESULTS, CHART = TOP / "docs/bench/results.json", TOP / "docs/bench/chart.svg"
 SIZE_CHART = TOP / "docs/bench/size.svg"
+_PAGES = [TOP / name for name in ("README.md", "docs/performance.md", "docs/benchmarks.md", "docs/how-to/proxmox.md")]
 
 Row = dict[str, Any]
 Part = dict[str, Any]
@@ -58,8 +59,7 @@ def generated() -> dict[Path, str]:
         parts["size"] = f"![Costs from small to large volumes]({SIZE_CHART.relative_to(TOP / 'docs')})"
     marked = re.compile(r"(<!-- bench:(\w+) -->\n).*?(?=<!-- /bench -->)", re.DOTALL)
     return charts | {
-        path: marked.sub(lambda found: f"{found[1]}\n{parts[found[2]]}\n\n", path.read_text())
-        for path in (TOP / "README.md", TOP / "docs/performance.md", TOP / "docs/how-to/proxmox.md")
+        path: marked.sub(lambda found: f"{found[1]}\n{parts[found[2]]}\n\n", path.read_text()) for path in _PAGES
     }
 
 
