@@ -38,6 +38,7 @@ nav:
       - how-to/monitoring.md
       - how-to/failed-host.md
       - how-to/rescue.md
+      - how-to/archive-recovery.md
       - how-to/kernel-module.md
   - Reference:
       - guarantees.md
