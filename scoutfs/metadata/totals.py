@@ -18,6 +18,7 @@ _TOTL = struct.Struct("<QQ")
 DELTA_SIZE = _TOTL.size
 """Size in bytes of the value of a delta."""
 _MASK = 2**64 - 1
+_SIGN_BIT = 2**63
 
 
 class TreeKind(Enum):
@@ -72,14 +73,21 @@ def _sum(blocks: BlockReader, key: bytes, versions: list[tuple[TreeKind, int, by
         sums[kind] = _added(sums[kind], _TOTL.unpack(value))
         newest[kind] = max(newest[kind], seq)
     result = sums[TreeKind.FS]
-    count = sums[TreeKind.INPUT][1]
     if newest[TreeKind.FS]:
         unmerged = newest[TreeKind.INPUT] > newest[TreeKind.FS]
     else:
-        unmerged = 0 < count < 1 << 63
+        # A merge of inputs that add attributes would have left an item in the main tree.  If they remove attributes,
+        # the item is missing because their merge has brought it to zero.
+        _, count = sums[TreeKind.INPUT]
+        unmerged = _is_positive(count)
     if unmerged:
         result = _added(result, sums[TreeKind.INPUT])
     return _added(result, sums[TreeKind.LOG])
+
+
+def _is_positive(number: int) -> bool:
+    """Return True if a number is above zero when its 64 bits are read as two's complement."""
+    return 0 < number < _SIGN_BIT
 
 
 def _added(one: tuple[int, int], other: tuple[int, int]) -> tuple[int, int]:

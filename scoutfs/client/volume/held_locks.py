@@ -73,30 +73,28 @@ class NoKernel:
     """No-op `KernelSide` for a client that has no FUSE mount, and therefore no kernel caches."""
 
     async def give_up(self, lock: RevokedLock) -> None:
-        """Do nothing: there are no pages or inodes to invalidate."""
+        pass
 
     def has_names(self, start: bytes) -> bool:
-        """Return False: there are no dentries."""
         return False
 
     async def forget_names(self, start: bytes) -> None:
-        """Do nothing: there are no dentries to expire."""
+        pass
 
     def contended(self, start: bytes) -> None:
-        """Ignore the contention."""
+        pass
 
     def items_changed(self, changes: Collection[ItemChange]) -> None:
-        """Ignore the changes."""
+        pass
 
     async def deletion_wanted(self, group: int) -> None:
-        """Do nothing: there are no inodes to drop."""
+        pass
 
     async def files_grown(self, sizes: Mapping[int, int]) -> list[int]:
-        """Return an empty list: no file is open."""
         return []
 
     async def prune_unlinked(self) -> None:
-        """Do nothing: there are no inodes to drop."""
+        pass
 
 
 class HeldLock:

@@ -188,25 +188,31 @@ def _free_data(meta: Device, super_block: SuperBlock) -> Iterator[Extent]:
 def _trim(part: _Part, args: argparse.Namespace, unmounted: _Unmounted, progress: Callable[[Progress], None]) -> None:
     """Discard the free blocks that the options select, and count them."""
     device = part.device
-    size = device.size
-    step = _STEP * -(-size // (_STEP * _STEPS))
     for start, end in _ranges(part, args):
-        for offset in () if args.dry_run else range(start, end, step):
-            unmounted.before_discard()
+        if not args.dry_run:
             try:
-                device.discard(offset, min(step, end - offset))
+                _discard(device, start, end, unmounted, progress)
             except DeviceError as error:
                 if error.errno != errno.EOPNOTSUPP:
                     raise
                 part.is_supported = False
                 return
-            progress(Progress(1, offset, size))
         part.bytes += end - start
         part.ranges += 1
         if args.verbose:
             print(f"{device.path}: {part.role}: {end - start} bytes at {device.start + start}")
     if not args.dry_run:
         device.flush()
+
+
+def _discard(device: Device, start: int, end: int, unmounted: _Unmounted, progress: Callable[[Progress], None]) -> None:
+    """Discard a range of bytes in steps, so that a new mount is noticed in between.  Raises DeviceError."""
+    size = device.size
+    step = _STEP * -(-size // (_STEP * _STEPS))
+    for offset in range(start, end, step):
+        unmounted.before_discard()
+        device.discard(offset, min(step, end - offset))
+        progress(Progress(1, offset, size))
 
 
 def _ranges(part: _Part, args: argparse.Namespace) -> Iterator[tuple[int, int]]:
