@@ -7,6 +7,7 @@ module also avoids `fdinfo`: for an epoll descriptor, reading it can wait for a 
 from __future__ import annotations
 
 import ctypes
+import fcntl
 import os
 import re
 import stat
@@ -65,6 +66,7 @@ _UTIMENSAT = {"x86_64": 280, "aarch64": 88, "riscv64": 88, "loongarch64": 88, "p
 """System call number of utimensat(2), by architecture.  Without a path, it is like those in `_UNDER_INODE_LOCK`."""
 _MSYNC = {"x86_64": 26, "aarch64": 227, "riscv64": 227, "loongarch64": 227, "ppc64le": 144, "s390x": 144}
 """System call number of msync(2), by architecture."""
+_OFD_COMMANDS = fcntl.F_OFD_GETLK, fcntl.F_OFD_SETLK, fcntl.F_OFD_SETLKW
 _LIBC = ctypes.CDLL(None)
 _AT_STATX_DONT_SYNC = 0x4000
 _STATX_INO = 0x100
@@ -119,6 +121,13 @@ class SystemCall(NamedTuple):
     is_elsewhere: bool = False
 
 
+class Fcntl(NamedTuple):
+    """Details of an fcntl(2) call.  `address` points to its struct flock, or is 0 if that cannot be read."""
+
+    is_ofd: bool = False
+    address: int = 0
+
+
 class Calls:
     """A reader of the current system calls of arbitrary threads.  It skips threads whose /proc files block."""
 
@@ -148,6 +157,13 @@ def knows_system_calls(machine: str) -> bool:
     """Return True if this module has all system call numbers for an architecture, named as by `uname -m`."""
     tables = _TRUNCATE, _SENDFILE, _WRITES, _SILENT_SYNCS, _POPULATING, _UNDER_INODE_LOCK, _UTIMENSAT, _MSYNC
     return all(machine in table for table in tables)
+
+
+def has_own_proc() -> bool:
+    """Return True if /proc belongs to the pid namespace of this process."""
+    with suppress(OSError):
+        return os.readlink("/proc/self") == str(os.getpid())
+    return False
 
 
 async def in_own_thread(function: Callable[[], _Result]) -> _Result:
@@ -184,12 +200,12 @@ def _locks_file(tid: int, call: bytes, device: str, ino: int) -> bool:
     The call must name the file by a descriptor.  A path or another descriptor may lead to a stacked filesystem such as
     overlayfs, which locks its own inode, and then checks permissions on the underlying file or copies it up.
     """
-    if not call[:1].isdigit() or not _has_own_proc():
+    if not call[:1].isdigit() or not has_own_proc():
         return False
-    number, descriptor, path, *_, stack_pointer, _ = call.split()
+    number, descriptor, path, *_ = call.split()
     # A 32-bit program numbers its calls differently.  Kernel threads and the workers of io_uring are not in a system
     # call at all, and have no stack pointer.
-    if int(stack_pointer, 16) < 1 << 32:
+    if not _is_64_bit(call):
         return False
     machine = os.uname().machine
     is_futimens = int(number) == _UTIMENSAT.get(machine) and int(path, 16) == 0
@@ -242,6 +258,17 @@ def truncated_size(call: bytes) -> int | None:
     if truncate and len(fields) > 3 and int(fields[0]) in (truncate, truncate + 1):
         return int(fields[2], 16)
     return None
+
+
+def fcntl_arguments(call: bytes) -> Fcntl:
+    """Return the details of `call`, a result of `system_call` for a thread that is in fcntl(2)."""
+    fields = call.split()
+    if len(fields) <= 3:
+        return Fcntl()
+    command, address = int(fields[2], 16), int(fields[3], 16)
+    is_ofd = command & 0xFFFFFFFF in _OFD_COMMANDS
+    # A 32-bit program has a different struct flock.
+    return Fcntl(is_ofd, address if _is_64_bit(call) else 0)
 
 
 def is_write(call: bytes) -> bool:
@@ -331,15 +358,13 @@ def _call(tid: int) -> SystemCall:
         frozenset(file.ino for file in regular),
         frozenset(file.ino for file in regular if file.is_writable),
         any(stat.S_ISDIR(file.mode) for file in files),
-        is_elsewhere and _has_own_proc(),
+        is_elsewhere and has_own_proc(),
     )
 
 
-def _has_own_proc() -> bool:
-    """Return True if /proc belongs to the pid namespace of this process."""
-    with suppress(OSError):
-        return os.readlink("/proc/self") == str(os.getpid())
-    return False
+def _is_64_bit(call: bytes) -> bool:
+    """Return True if a system call comes from a 64-bit program, going by its stack pointer."""
+    return int(call.split()[-2], 16) >= 1 << 32
 
 
 class _File(NamedTuple):

@@ -8,39 +8,22 @@ lock on the range that the kernel computed.
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import struct
-from typing import NamedTuple
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.file_locks import OFFSET_MAX, Lock
-from scoutfs.mount.callers.threads import system_call
+from scoutfs.mount.callers.threads import Fcntl, fcntl_arguments, system_call
 from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.ioctl.caller import Callers
 
 _FLOCK = struct.Struct("hhqq")
 """Layout of the type, whence, start and length fields of a struct flock."""
-_OFD_COMMANDS = fcntl.F_OFD_GETLK, fcntl.F_OFD_SETLK, fcntl.F_OFD_SETLKW
-
-
-class Fcntl(NamedTuple):
-    """Details of an fcntl(2) call.  `address` points to its struct flock, or is 0 if that cannot be read."""
-
-    is_ofd: bool = False
-    address: int = 0
 
 
 async def fcntl_of(request: Request, callers: Callers) -> Fcntl:
     """Return the fcntl(2) call that sent a lock request, or the defaults if /proc does not show it."""
-    fields = (await system_call(request.pid)).split() if callers.has_proc else []
-    if len(fields) <= 3:
-        return Fcntl()
-    command, address, stack = (int(fields[at], 16) for at in (2, 3, -2))
-    # A 32-bit program, recognized by its stack pointer, has a different struct flock.
-    is_64_bit = stack >> 32 != 0
-    is_ofd = command & 0xFFFFFFFF in _OFD_COMMANDS
-    return Fcntl(is_ofd, address if is_64_bit else 0)
+    return fcntl_arguments(await system_call(request.pid)) if callers.has_proc else Fcntl()
 
 
 async def offset_from_eof(call: Fcntl, request: Request, callers: Callers) -> int | None:

@@ -11,7 +11,7 @@ import logging
 import os
 import select
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from weakref import WeakValueDictionary
 
 import trio
@@ -24,6 +24,7 @@ from scoutfs.format.checksum import Buffer
 from scoutfs.log import Log
 from scoutfs.mount.callers import ioctl_worker
 from scoutfs.mount.callers.credentials import NO_CAPABILITIES, has_capability, proven_caller
+from scoutfs.mount.callers.threads import has_own_proc
 from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.ioctl.workers import Worker, Workers
 
@@ -56,10 +57,7 @@ class Callers:
         self._shares = WeakValueDictionary[int, trio.Semaphore]()
         self._is_logged = False
         self.workers = Workers()
-        self.has_proc = False
-        """True if /proc belongs to the PID namespace of the mount process."""
-        with suppress(OSError):
-            self.has_proc = os.readlink("/proc/self") == str(os.getpid())
+        self.has_proc = has_own_proc()
 
     def is_aborted(self) -> bool:
         """Return True if the kernel has closed the FUSE connection."""

@@ -22,8 +22,9 @@ from scoutfs.files.inode_item import InodeItem, read_inode_item
 from scoutfs.files.store import inode_request
 from scoutfs.format.checksum import Buffer
 from scoutfs.format.payloads import LockMode
-from scoutfs.host.scheduling import ThreadProgress, is_blocked
+from scoutfs.host.scheduling import is_blocked
 from scoutfs.locks.ranges import LOCK_GROUP
+from scoutfs.mount.callers.progress import ThreadProgress
 from scoutfs.mount.callers.threads import holds_inode_lock
 from scoutfs.mount.fuse.notify import BlockingNotifications
 from scoutfs.mount.kernel_cache.inode_state import CachedInode, Locked

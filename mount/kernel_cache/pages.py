@@ -29,9 +29,9 @@ from scoutfs.files.inode import BLOCK_SIZE, SIZE_MAX
 from scoutfs.files.items import key_fields
 from scoutfs.files.store import LockRequest, inode_request
 from scoutfs.format.payloads import LockMode
-from scoutfs.host.scheduling import ThreadProgress
 from scoutfs.locks.messages import may_read
 from scoutfs.locks.ranges import LOCK_GROUP
+from scoutfs.mount.callers.progress import ThreadProgress
 from scoutfs.mount.fuse.notify import BlockingNotifications
 from scoutfs.mount.kernel_cache.bulk_write_back import BulkWriteBack
 from scoutfs.mount.kernel_cache.inode_state import CachedInode, Locked, outside

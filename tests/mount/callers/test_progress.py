@@ -9,7 +9,7 @@ from collections.abc import Callable
 import trio
 from trio.testing import MockClock
 
-from scoutfs.host.scheduling import ThreadProgress
+from scoutfs.mount.callers.progress import ThreadProgress
 
 PROGRAM = "input(); print(flush=True)\nwhile True: pass"
 
