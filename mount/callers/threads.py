@@ -21,6 +21,7 @@ import trio
 
 from scoutfs.host.scheduling import read_status
 from scoutfs.host.workers import Tier, offload
+from scoutfs.mount.callers import call_numbers
 from scoutfs.mount.callers.signals import is_killed
 
 PATIENCE = 1.0
@@ -28,44 +29,6 @@ PATIENCE = 1.0
 
 _DESCRIPTOR_ARGUMENTS = (1, 3)
 """Fields of /proc/TID/syscall that may hold the target descriptor: the first argument, or the third for splice(2)."""
-_TRUNCATE = {"x86_64": 76, "aarch64": 45, "riscv64": 45, "loongarch64": 45, "ppc64le": 92, "s390x": 92}
-"""System call number of truncate(2), by architecture.  The next higher number is ftruncate(2)."""
-_SENDFILE = {"x86_64": 40, "aarch64": 71, "riscv64": 71, "loongarch64": 71, "ppc64le": 186, "s390x": 187}
-"""System call number of sendfile(2), by architecture."""
-_WRITES = {
-    "x86_64": (1, 18, 20, 40, 209, 275, 296, 326, 328),
-    **dict.fromkeys(("aarch64", "riscv64", "loongarch64"), (2, 64, 66, 68, 70, 71, 76, 285, 287)),
-    "ppc64le": (4, 146, 180, 186, 230, 283, 321, 379, 381),
-    "s390x": (4, 146, 181, 187, 246, 306, 329, 375, 377),
-}
-"""System call numbers of write(2) and its variants, io_submit(2), sendfile(2), splice(2) and copy_file_range(2)."""
-_SILENT_SYNCS = {
-    "x86_64": (162, 165, 166, 431),
-    **dict.fromkeys(("aarch64", "riscv64", "loongarch64"), (81, 40, 39, 431)),
-    **dict.fromkeys(("ppc64le", "s390x"), (36, 21, 52, 431)),
-}
-"""System call numbers of sync(2), mount(2), umount2(2) and fsconfig(2), which sync a filesystem but ignore errors."""
-_POPULATING = {
-    "x86_64": (9, 25, 149, 151, 325, 216),
-    **dict.fromkeys(("aarch64", "riscv64", "loongarch64"), (222, 216, 228, 230, 284, 234)),
-    "ppc64le": (90, 163, 150, 152, 378, 239),
-    "s390x": (90, 163, 150, 152, 374, 267),
-}
-"""Numbers of the system calls that can prefault pages: mmap, mremap, mlock, mlockall, mlock2 and remap_file_pages."""
-_UNDER_INODE_LOCK = {
-    "x86_64": (8, 190, 199),
-    **dict.fromkeys(("aarch64", "riscv64", "loongarch64"), (62, 7, 16)),
-    "ppc64le": (19, 140, 211, 220),
-    "s390x": (19, 226, 235),
-}
-"""Numbers of the system calls that request the attributes of their descriptor's file only under its inode lock.
-
-lseek(2) needs the size for SEEK_END.  fsetxattr(2) and fremovexattr(2) need the mode.
-"""
-_UTIMENSAT = {"x86_64": 280, "aarch64": 88, "riscv64": 88, "loongarch64": 88, "ppc64le": 304, "s390x": 315}
-"""System call number of utimensat(2), by architecture.  Without a path, it is like those in `_UNDER_INODE_LOCK`."""
-_MSYNC = {"x86_64": 26, "aarch64": 227, "riscv64": 227, "loongarch64": 227, "ppc64le": 144, "s390x": 144}
-"""System call number of msync(2), by architecture."""
 _OFD_COMMANDS = fcntl.F_OFD_GETLK, fcntl.F_OFD_SETLK, fcntl.F_OFD_SETLKW
 _LIBC = ctypes.CDLL(None)
 _AT_STATX_DONT_SYNC = 0x4000
@@ -153,12 +116,6 @@ class Calls:
         return found.copy()
 
 
-def knows_system_calls(machine: str) -> bool:
-    """Return True if this module has all system call numbers for an architecture, named as by `uname -m`."""
-    tables = _TRUNCATE, _SENDFILE, _WRITES, _SILENT_SYNCS, _POPULATING, _UNDER_INODE_LOCK, _UTIMENSAT, _MSYNC
-    return all(machine in table for table in tables)
-
-
 def has_own_proc() -> bool:
     """Return True if /proc belongs to the pid namespace of this process."""
     with suppress(OSError):
@@ -207,9 +164,8 @@ def _locks_file(tid: int, call: bytes, device: str, ino: int) -> bool:
     # call at all, and have no stack pointer.
     if not _is_64_bit(call):
         return False
-    machine = os.uname().machine
-    is_futimens = int(number) == _UTIMENSAT.get(machine) and int(path, 16) == 0
-    if is_futimens or int(number) in _UNDER_INODE_LOCK.get(machine, ()):
+    is_futimens = int(number) == call_numbers.UTIMENSAT and int(path, 16) == 0
+    if is_futimens or int(number) in call_numbers.UNDER_INODE_LOCK:
         with suppress(OSError):
             file = _file(tid, int(descriptor, 16))
             return (f"{file.major}:{file.minor}", file.ino) == (device, ino)
@@ -243,7 +199,7 @@ def reads_from(tid: int, call: bytes, device: str, ino: int) -> bool:
     if not call[:1].isdigit():
         return False
     number, first, second, *_ = call.split()
-    source = second if int(number) == _SENDFILE.get(os.uname().machine) else first
+    source = second if int(number) == call_numbers.SENDFILE else first
     with suppress(OSError):
         file = _file(tid, int(source, 16))
         is_into_itself = any(int(second, 16) in addresses for addresses in _writable_mappings(tid, device, ino))
@@ -254,8 +210,7 @@ def reads_from(tid: int, call: bytes, device: str, ino: int) -> bool:
 def truncated_size(call: bytes) -> int | None:
     """Return the new file size if `call`, a result of `system_call`, is truncate(2) or ftruncate(2); otherwise None."""
     fields = call.split()
-    truncate = _TRUNCATE.get(os.uname().machine)
-    if truncate and len(fields) > 3 and int(fields[0]) in (truncate, truncate + 1):
+    if len(fields) > 3 and int(fields[0]) in call_numbers.TRUNCATES:
         return int(fields[2], 16)
     return None
 
@@ -273,22 +228,22 @@ def fcntl_arguments(call: bytes) -> Fcntl:
 
 def is_write(call: bytes) -> bool:
     """Return True if `call`, a result of `system_call`, is known to write to a file."""
-    return bool(call) and int(call.split()[0]) in _WRITES.get(os.uname().machine, ())
+    return bool(call) and int(call.split()[0]) in call_numbers.WRITES
 
 
 def is_populating(call: bytes) -> bool:
     """Return True if `call`, a result of `system_call`, prefaults pages without writing them, as MAP_POPULATE does."""
-    return bool(call) and int(call.split()[0]) in _POPULATING.get(os.uname().machine, ())
+    return bool(call) and int(call.split()[0]) in call_numbers.POPULATING
 
 
 def is_msync(call: bytes) -> bool:
     """Return True if `call`, a result of `system_call`, is msync(2)."""
-    return call[:1].isdigit() and int(call.split()[0]) == _MSYNC.get(os.uname().machine)
+    return call[:1].isdigit() and int(call.split()[0]) == call_numbers.MSYNC
 
 
 def ignores_sync_errors(call: bytes) -> bool:
     """Return True if `call`, a result of `system_call`, is known to sync a filesystem and discard any error."""
-    return bool(call) and int(call.split()[0]) in _SILENT_SYNCS.get(os.uname().machine, ())
+    return bool(call) and int(call.split()[0]) in call_numbers.SILENT_SYNCS
 
 
 def has_ended(tid: int) -> bool:

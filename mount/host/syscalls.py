@@ -30,7 +30,7 @@ _MNT_FORCE = 1
 _MNT_DETACH = 2
 _UMOUNT_NOFOLLOW = 8
 
-# These system call numbers are the same on all architectures except Alpha.
+# Literals, because this module must load without a compiler.  They hold on all architectures but Alpha and MIPS.
 _SYS_FSOPEN = 430
 _SYS_FSCONFIG = 431
 _SYS_FSMOUNT = 432

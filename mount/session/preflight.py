@@ -27,7 +27,7 @@ from scoutfs.keys.files import has_usual_key, unused_key_text
 from scoutfs.keys.ring import KeyRing
 from scoutfs.metadata.blocks import DamagedBlock
 from scoutfs.metadata.damaged import Report
-from scoutfs.mount.callers.threads import knows_system_calls
+from scoutfs.mount.callers import call_numbers
 from scoutfs.mount.cluster.device_key import check_key, needs_key
 from scoutfs.mount.cluster.shared_keys import checked_keys
 from scoutfs.mount.cluster.slots import check_writable, find_slot
@@ -98,7 +98,7 @@ def prepare(request: MountRequest, say: Callable[[str], None], *, io: SystemIO |
     say: receives messages for the user
     """
     check_combination(request.options)
-    check_platform(request.options, mmap.PAGESIZE, os.uname().machine, say)
+    check_platform(request.options, mmap.PAGESIZE, say)
     directory = check_directory(request.directory, say)
     _check_log(request.options.log, directory)
     return prepare_volume(request, directory, say, io=io)
@@ -162,19 +162,18 @@ def _open_for_cluster(source: str, metadata: str | None, io: SystemIO | None) ->
         raise ScoutfsError(f"{error}: {remedy}", error.errno) from error
 
 
-def check_platform(options: MountOptions, page_size: int, machine: str, say: Callable[[str], None]) -> None:
-    """Raise ScoutfsError (EOPNOTSUPP) for a cluster node with an untested page size; warn of an unknown architecture.
+def check_platform(options: MountOptions, page_size: int, say: Callable[[str], None]) -> None:
+    """Raise ScoutfsError (EOPNOTSUPP) for a cluster node with an untested page size; warn of a 32-bit build.
 
     page_size: in bytes
-    machine: the architecture, as `uname -m` prints it
     """
     if page_size != TESTED_PAGE_SIZE and not options.norecovery:
         text = f"this kernel has pages of {page_size // 1024} KiB, and clusters have been tested only with 4 KiB"
         raise ScoutfsError(f"{text}: boot a kernel with 4 KiB pages, or mount with ro,norecovery", errno.EOPNOTSUPP)
-    if not knows_system_calls(machine):
+    if not call_numbers.ARE_KNOWN:
         say(
-            f"warning: the system calls of {machine} are unknown, so programs that share a file across hosts or wait"
-            " for offline data may block or fail: use an x86_64 host for them; see mount.scoutfs(8)"
+            "warning: a 32-bit node recognizes no system calls, so programs that share a file across hosts or wait"
+            " for offline data may block or fail: use a 64-bit host for them; see mount.scoutfs(8)"
         )
 
 

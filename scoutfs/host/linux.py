@@ -2,7 +2,7 @@
 
 Python lacks some of them only when it is built against an old C library, as on conda-forge.
 
-The functions raise OSError.  The system call numbers are the same on all architectures except Alpha.
+The functions raise OSError.
 """
 
 from __future__ import annotations
@@ -17,12 +17,14 @@ from contextlib import contextmanager, suppress
 SHORTAGES = frozenset({errno.ENOMEM, errno.ENOBUFS, errno.EMFILE, errno.ENFILE})
 """The errnos that indicate a temporary shortage of memory or file descriptors."""
 
-_PIDFD_SEND_SIGNAL = 424
-_PIDFD_OPEN = 434
-_PIDFD_GETFD = 438
-_OPEN_TREE = 428
+# Literals, because this module must load without a compiler.  They hold on all architectures but Alpha and MIPS.
+_SYS_PIDFD_SEND_SIGNAL = 424
+_SYS_PIDFD_OPEN = 434
+_SYS_PIDFD_GETFD = 438
+_SYS_OPEN_TREE = 428
+_SYS_MOUNT_SETATTR = 442
+
 _OPEN_TREE_CLONE = 1
-_MOUNT_SETATTR = 442
 _MOUNT_ATTR_RDONLY = 1
 _AT_FDCWD = -100
 _AT_EMPTY_PATH = 0x1000
@@ -40,17 +42,17 @@ MS_RECURSIVE_SLAVE = 1 << 19 | 1 << 14
 
 def pidfd_open(pid: int) -> int:
     """Return a close-on-exec descriptor that refers to a process; see pidfd_open(2)."""
-    return _call("syscall", _PIDFD_OPEN, pid, 0)
+    return _call("syscall", _SYS_PIDFD_OPEN, pid, 0)
 
 
 def pidfd_send_signal(pidfd: int, number: int) -> None:
     """Send a signal to the process that a pidfd refers to."""
-    _call("syscall", _PIDFD_SEND_SIGNAL, pidfd, number, 0, 0)
+    _call("syscall", _SYS_PIDFD_SEND_SIGNAL, pidfd, number, 0, 0)
 
 
 def pidfd_getfd(pidfd: int, fd: int) -> int:
     """Return a close-on-exec duplicate of another process's descriptor `fd`."""
-    return _call("syscall", _PIDFD_GETFD, pidfd, fd, 0)
+    return _call("syscall", _SYS_PIDFD_GETFD, pidfd, fd, 0)
 
 
 def memfd_create(name: str) -> int:
@@ -128,13 +130,13 @@ def open_by_handle(mount: int, type: int, handle: bytes, flags: int) -> int:
 
 def clone_mount(directory: str) -> int:
     """Return a descriptor for a detached clone of a mount.  Using the clone does not keep the real mount busy."""
-    return _call("syscall", _OPEN_TREE, _AT_FDCWD, os.fsencode(directory), _OPEN_TREE_CLONE | os.O_CLOEXEC)
+    return _call("syscall", _SYS_OPEN_TREE, _AT_FDCWD, os.fsencode(directory), _OPEN_TREE_CLONE | os.O_CLOEXEC)
 
 
 def make_clone_writable(clone: int) -> None:
     """Clear the `ro` flag that a result of `clone_mount` has inherited.  A read-only filesystem stays read-only."""
     attributes = struct.pack("4Q", 0, _MOUNT_ATTR_RDONLY, 0, 0)
-    _call("syscall", _MOUNT_SETATTR, clone, b"", _AT_EMPTY_PATH, attributes, len(attributes))
+    _call("syscall", _SYS_MOUNT_SETATTR, clone, b"", _AT_EMPTY_PATH, attributes, len(attributes))
 
 
 def punch_hole(fd: int, offset: int, length: int) -> None:

@@ -242,12 +242,9 @@ def test_only_ro_mounts_are_allowed_with_an_untested_page_size(images, tmp_path,
     prepare(request(images, tmp_path, "ro,norecovery"), silent).volume.close()
 
 
-@pytest.mark.parametrize(("machine", "warnings"), [("x86_64", 0), ("aarch64", 0), ("armv7l", 1), ("i686", 1)])
-def test_an_architecture_with_unknown_system_calls_gets_a_warning(images, tmp_path, monkeypatch, machine, warnings):
-    names = os.uname_result((*os.uname()[:4], machine))
-    monkeypatch.setattr(os, "uname", lambda: names)
+@pytest.mark.parametrize(("are_known", "warnings"), [(True, 0), (False, 1)])
+def test_an_architecture_with_unknown_system_calls_gets_a_warning(images, tmp_path, monkeypatch, are_known, warnings):
+    monkeypatch.setattr("scoutfs.mount.callers.call_numbers.ARE_KNOWN", are_known)
     said: list[str] = []
     prepare(request(images, tmp_path, "quorum_slot_nr=1"), said.append).volume.close()
-    assert [text.partition(",")[0] for text in said] == [
-        f"warning: the system calls of {machine} are unknown"
-    ] * warnings
+    assert [text.partition(",")[0] for text in said] == ["warning: a 32-bit node recognizes no system calls"] * warnings
