@@ -35,7 +35,7 @@ from scoutfs.mount.kernel_cache.growth import GrowthAnnouncer
 from scoutfs.mount.kernel_cache.inode_state import CachedInode
 from scoutfs.mount.kernel_cache.listings import ReaddirCache
 from scoutfs.mount.kernel_cache.moved_directories import MovedDirectories
-from scoutfs.mount.kernel_cache.pages import PageCacheInvalidator
+from scoutfs.mount.kernel_cache.pages import EndLoans, PageCacheInvalidator
 from scoutfs.mount.kernel_cache.pruning import InodePruning
 
 KEPT = 300.0
@@ -117,7 +117,9 @@ class KernelInodeCache:
     growth: exchanges new file sizes with other nodes
     """
 
-    def __init__(self, client: VolumeClient, notifications: Notifications, device: str = "") -> None:
+    def __init__(
+        self, client: VolumeClient, notifications: Notifications, end_loans: EndLoans, device: str = ""
+    ) -> None:
         self._client = client
         self._notifications = notifications
         self._inodes: dict[int, CachedInode] = {}
@@ -135,7 +137,7 @@ class KernelInodeCache:
         self._blocking_notifications = BlockingNotifications(notifications)
         self._follow_ups = FollowUps(self._blocking_notifications, self._listings)
         self._unused = InodePruning(client, self._inodes, notifications)
-        self.pages = PageCacheInvalidator(client, self.known, self._inodes, self._blocking_notifications)
+        self.pages = PageCacheInvalidator(client, self.known, self._inodes, self._blocking_notifications, end_loans)
         self.sizes = FileSizes(client, self.known, self.pages, self._blocking_notifications, device)
         self.growth = GrowthAnnouncer(client, self._inodes, self.sizes)
         self.watched: set[int] = set()

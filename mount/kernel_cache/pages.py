@@ -52,6 +52,12 @@ _Result = TypeVar("_Result")
 _Pieces = Sequence[tuple[CachedInode, int, int, int]]
 """Byte ranges of files, each as (inode state, inode number, start, length)."""
 
+EndLoans = Callable[[RevokedLock, int], Awaitable[None]]
+"""Function that ends the block loans under a revoked write lock, given its first inode number.
+
+It is called after the pages are invalidated, and before the lock is released.
+"""
+
 
 class _Group:
     """State of the lock of one inode group, and of the requests that are admitted during its revocation.
@@ -100,7 +106,6 @@ class PageCacheInvalidator:
     known: returns the state of an inode, creating it if necessary
     inodes: all inodes that the kernel has cached, by number
     stale_ranges: ranges written by direct I/O; see `invalidate_older_pages`
-    before_release: callback for a revoked write lock, with its first inode number, after its pages are invalidated
     """
 
     def __init__(
@@ -109,11 +114,13 @@ class PageCacheInvalidator:
         known: Callable[[int], CachedInode],
         inodes: Mapping[int, CachedInode],
         notifications: BlockingNotifications,
+        end_loans: EndLoans,
     ) -> None:
         self._client = client
         self._known = known
         self._inodes = inodes
         self._notifications = notifications
+        self._end_loans = end_loans
         self._groups = defaultdict[int, _Group](_Group)
         self._deferred: list[Callable[[], Awaitable[None]]] = []
         self._changed = trio.Event()
@@ -122,7 +129,6 @@ class PageCacheInvalidator:
         """Event that wakes `run` when a step is added to `_deferred`."""
         self.stale_ranges = StaleRanges()
         self.bulk = BulkWriteBack(notifications)
-        self.before_release: Callable[[RevokedLock, int], Awaitable[None]] | None = None
         self.discarding: dict[int, set[trio.Event]] = {}
         """Completion events of the invalidations that `discard` has started, by inode."""
         self.mapped: set[int] = set()
@@ -541,8 +547,8 @@ class PageCacheInvalidator:
         group.is_giving_up = True
         try:
             await self._give_up(lock, group, inodes)
-            if lock.old_mode == LockMode.WRITE and self.before_release is not None:
-                await self.before_release(lock, first)
+            if lock.old_mode == LockMode.WRITE:
+                await self._end_loans(lock, first)
         finally:
             group.is_giving_up = False
             self._wake()

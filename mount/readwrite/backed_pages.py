@@ -157,7 +157,6 @@ class BackedPages:
         The count is the number of consecutive times that the same READ was refused.
         """
         self.returns = 0
-        cache.pages.before_release = self._end_under
 
     async def may_store(self, pid: int, ino: int) -> bool:
         """Return True if the thread `pid`, which is waiting for a page of a file, may be about to store to it."""
@@ -200,6 +199,12 @@ class BackedPages:
         with trio.move_on_after(PATIENCE):
             return await in_own_thread(partial(any, found))
         return True
+
+    async def end_under(self, lock: RevokedLock, first: int) -> None:
+        """End all loans under a revoked lock, after its pages are dropped.  `first` is its first inode number."""
+        run: Callable[..., Awaitable[Any]] = lock.run
+        for ino in [ino for ino in self._files if first <= ino < first + LOCK_GROUP]:
+            await self._free_all(partial(run, self._client.upkeep.run), ino)
 
     def has_loans(self, ino: int | None = None) -> bool:
         """Return True if the file `ino` has blocks on loan, or if any file has when `ino` is None."""
@@ -393,12 +398,6 @@ class BackedPages:
         await self._free(partial(self._upkeep, free, ino))
         if not loans.is_renewed:
             loans.ending = ()
-
-    async def _end_under(self, lock: RevokedLock, first: int) -> None:
-        """End all loans under a revoked lock, after its pages are dropped.  `first` is its first inode number."""
-        run: Callable[..., Awaitable[Any]] = lock.run
-        for ino in [ino for ino in self._files if first <= ino < first + LOCK_GROUP]:
-            await self._free_all(partial(run, self._client.upkeep.run), ino)
 
     async def _free_all(self, run: Callable[..., Awaitable[Any]], ino: int) -> None:
         """End all loans of a file that has no cached pages.  After an error, the file keeps the blocks."""

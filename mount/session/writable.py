@@ -11,7 +11,7 @@ import trio
 from scoutfs.advice import forced_unmount_advice
 from scoutfs.client.background.worker import Background
 from scoutfs.client.connection.client import Client
-from scoutfs.client.volume.held_locks import NoKernel
+from scoutfs.client.volume.held_locks import NoKernel, RevokedLock
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.data.allocation import Preallocation
@@ -80,7 +80,7 @@ class ReadWriteAccess:
         self._file_locks = None if options.given.local_lock else client.share_file_locks()
         self._client = VolumeClient(prepared.volume, client, log)
         self._background = Background(self._client, log)
-        self.cache = KernelInodeCache(self._client, kernel.notifications, kernel.device)
+        self.cache = KernelInodeCache(self._client, kernel.notifications, self._end_loans, kernel.device)
         self.project_account = ProjectSpace(self._client).account
         self.files = ReadWriteFiles(
             self._client,
@@ -223,6 +223,9 @@ class ReadWriteAccess:
                 last = self.failing
                 report_delay(f"{last}; {forced_unmount_advice('the cause cannot be repaired')}")
             await trio.sleep(POLL_INTERVAL)
+
+    async def _end_loans(self, lock: RevokedLock, first: int) -> None:
+        await self.runner.backed.end_under(lock, first)
 
     def _preallocation(self) -> Preallocation:
         options = self._options

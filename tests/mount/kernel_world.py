@@ -78,7 +78,10 @@ class Kernel:
 class World:
     def __init__(self) -> None:
         self.client, self.kernel = MemoryClient(), Kernel()
-        self.cache = KernelInodeCache(self.client, self.kernel)
+        self.cache = KernelInodeCache(self.client, self.kernel, self._end_loans)
+
+    async def _end_loans(self, lock: object, first: int) -> None:
+        """Only request handlers lend blocks, and this world has none."""
 
     def attributes(self, ino: int = INO, *, named: bool = True) -> float:
         return self.cache.attribute_timeout(ino, self.client.generation(ino), named=named)

@@ -63,7 +63,7 @@ async def serve(fuse: int) -> None:
     kind = OlderKernel if "older-kernel" in sys.argv else Notifications
     attached = KernelConnection(sys.argv[1], fuse, mounted_at(sys.argv[1]).device)
     notifications = kind(fuse, attached.drop_unused, attached.probe_size)
-    cache = KernelInodeCache(client, notifications, attached.device)
+    cache = KernelInodeCache(client, notifications, lambda *lock: files.runner.backed.end_under(*lock), attached.device)
     root = RootDirectory(client.world.inode(1))
 
     def log(level: int, text: str) -> None:
@@ -71,10 +71,11 @@ async def serve(fuse: int) -> None:
 
     errors = RequestErrors(log)
     view.errors_text = errors.text
+    files = ReadWriteFiles(client, cache, root, errors.damaged, log, acl=True)
     view.requests_text = lambda: operations.inflight.text(trio.current_time())
     operations = Operations(
         fuse,
-        ReadWriteFiles(client, cache, root, errors.damaged, log, acl=True),
+        files,
         ControlTree(control_directory(view)),
         client.statfs,
         errors,

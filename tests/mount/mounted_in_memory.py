@@ -26,7 +26,9 @@ class Mounted:
     def __init__(self, kernel: Any = None, *, acl: bool = True) -> None:
         self.client, self.view = MemoryClient(), FakeMount()
         self.world = self.client.world
-        self.cache = KernelInodeCache(self.client, kernel or Notifications(None))
+        self.cache = KernelInodeCache(
+            self.client, kernel or Notifications(None), lambda *lock: files.runner.backed.end_under(*lock)
+        )
         root = RootDirectory(self.world.inode(1))
         errors = RequestErrors(self.view.log)
         files = ReadWriteFiles(self.client, self.cache, root, errors.damaged, self.view.log, acl=acl)

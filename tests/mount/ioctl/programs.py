@@ -73,7 +73,8 @@ class Served:
     def __init__(self, options: str = "") -> None:
         self.client, self.caller, self._data = MemoryClient(), ROOT, b""
         self.world, self.server = self.client.world, Server(self.client)
-        self.runner = OperationRunner(self.client, KernelInodeCache(self.client, Notifications(None)), print)
+        cache = KernelInodeCache(self.client, Notifications(None), lambda *lock: self.runner.backed.end_under(*lock))
+        self.runner = OperationRunner(self.client, cache, print)
         data = SimpleNamespace(size=self.client.total_data_blocks * BLOCK)
         volume = SimpleNamespace(fsid=0x0123456789ABCDEF, fmt_vers=2, data=data)
         reader = SimpleNamespace(files=SimpleNamespace(volume=volume))
