@@ -91,6 +91,18 @@ def test_modules_have_no_import_cycles() -> None:
     tuple(graphlib.TopologicalSorter(needs).static_order())
 
 
+ARCHIVE_LAYERS = ("targets", "files", "catalog", "jobs", "restore")
+"""Subfolders of the archiver; each may import only those before it."""
+
+
+def test_imports_follow_the_order_of_the_archivers_subfolders() -> None:
+    assert {path.parent.name for path in ROOT.glob("scoutfs/archive/*/__init__.py")} == set(ARCHIVE_LAYERS)
+    for position, folder in enumerate(ARCHIVE_LAYERS):
+        for path in _python_files(f"scoutfs/archive/{folder}"):
+            used = {name.split(".")[2] for name in _imports(path) if name.startswith("scoutfs.archive.")}
+            assert used <= set(ARCHIVE_LAYERS[: position + 1]), path
+
+
 @pytest.mark.parametrize("suite", ["apps", "hosts", "kubernetes"])
 def test_suites_outside_ci_can_be_imported(suite: str) -> None:
     """They share helpers and parse the guides, so a change elsewhere can break them."""
