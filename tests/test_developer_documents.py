@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import re
 from pathlib import Path
 
@@ -11,6 +12,7 @@ from scoutfs.quorum.actions import Rules
 
 ROOT = Path(__file__).parents[1]
 DOCS = ROOT / "docs"
+PACKAGES = sorted(init for top in ("format", "scoutfs", "mount") for init in (ROOT / top).rglob("__init__.py"))
 
 
 def _cited(pattern: str) -> set[tuple[str, ...]]:
@@ -39,6 +41,17 @@ def test_links_in_the_specification_are_valid() -> None:
     links = re.findall(r"\]\(([\w./-]+\.md)(?:#([\w-]+))?\)", text)
     assert links
     assert [(path, anchor) for path, anchor in links if not _exists(DOCS / "spec" / path, anchor)] == []
+
+
+@pytest.mark.parametrize("init", PACKAGES, ids=lambda init: str(init.parent.relative_to(ROOT)))
+def test_each_large_package_has_a_map_that_names_exactly_its_modules(init: Path) -> None:
+    """A row of a map is indented by four spaces, and begins with names that are separated by commas."""
+    modules = {path.stem for path in init.parent.iterdir() if path.suffix in (".py", ".pyx")} - {"__init__"}
+    folders = {f"{path.parent.name}/" for path in init.parent.glob("*/__init__.py")}
+    _, has_map, rows = (ast.get_docstring(ast.parse(init.read_text())) or "").partition("The modules")
+    if has_map or len(modules) > 10:
+        columns = re.findall(r"^    ([\w/]+(?:, [\w/]+)*)(?:  |$)", rows, re.MULTILINE)
+        assert sorted(name for column in columns for name in column.split(", ")) == sorted(modules | folders)
 
 
 @pytest.mark.parametrize("page", ["architecture.md", "glossary.md"])

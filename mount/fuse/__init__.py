@@ -1,1 +1,14 @@
-"""The FUSE protocol layer: requests, replies, dispatching, notifications and the handler interfaces."""
+"""The FUSE protocol layer: requests, replies, dispatching, notifications and the handler interfaces.
+
+The modules:
+
+    dispatcher           entry point: decodes a request, runs its handler, and writes the reply
+    protocol             requests and replies as the handlers see them
+    handlers             interfaces that the handlers implement
+    init_flags           the features that we choose in FUSE_INIT
+    notify               notifications to the kernel
+    backlog              a fair queue for reads
+    prefetch, buffers    data for sequential readers, and reusable buffers for replies
+    statfs, free_space   the reply to statfs(2), and the cached figures behind it
+    root                 the root directory's attributes, which mount(2) needs
+"""

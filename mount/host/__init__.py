@@ -1,1 +1,13 @@
-"""The mount process's interfaces to the operating system: mount(2), daemonizing, credentials, signals and utab."""
+"""The mount process's interfaces to the operating system.
+
+The modules:
+
+    syscalls                       mounting, unmounting, and the node's calls on its own mount
+    fuseblk, loop_devices          mounts of the type fuseblk, and the devices that they require
+    access_mode                    whether the mount is currently `ro` or `rw`
+    utab                           libmount's record of mount options
+    daemonize                      the move into the background, and the log
+    privileges, malloc             process settings for shortages and for large buffers
+    programs                       helper programs that make blocking calls
+    direct_replies, reply_writer   replies to direct reads, and the helper program that writes them
+"""

@@ -1,1 +1,16 @@
-"""File access on a node of a cluster, which handles FUSE requests under cluster locks."""
+"""File access on a node of a cluster, which handles FUSE requests under cluster locks.
+
+The modules:
+
+    files, lookup                entry point: handlers that modify files, and those that read names and attributes
+    directory, entries           directory listings
+    open_file                    reads and writes of an open file
+    write, zeroing               WRITE and FALLOCATE, and their effects on the kernel's pages
+    runner                       operations that may first have to finish a truncate or wait for data
+    backed_pages                 block loans for mapped pages
+    staging                      waits for offline data
+    staging_waiters              the table of waiting requests
+    blocking_waiters             the choice of the waiters that must give way
+    lost_changes, loss_reports   changes that a fence discarded, and how syncs report them
+    project_space                project quotas as statfs(2) shows them
+"""

@@ -16,4 +16,15 @@ that the block has at that moment.  Second, a copy is discarded only after a use
 step checks the file again.  Copy records are authoritative, and change only under a lock (`lock_files`).  The `service`
 and the commands run the same steps.  This package accesses the volume only through `scoutfs.api`.
 See docs/design.md#archiving for the rationale, and docs/spec/08-archive.md for the formats.
+
+Each subfolder imports only those listed above it.  The modules:
+
+    service          the process that runs the jobs beside a mount
+    administration   creation of an archive, and changes to its settings
+
+    targets/         the storage that holds an archive, and its packs
+    files/           the volume, and the state of each file
+    catalog/         the list of all files, kept on the target
+    jobs/            copy, release, recall, collection and audit
+    restore/         creation of files from the catalog
 """

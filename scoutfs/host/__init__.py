@@ -1,1 +1,17 @@
-"""Host services: paths, mount table, Unix sockets, standard streams, waits, worker threads, external sort, quoting."""
+"""Services of the local host, shared by nodes and commands.
+
+The modules:
+
+    linux                              system calls that Python does not expose
+    threads, workers                   starting threads during a shortage, and running blocking functions in them
+    isolated                           blocking functions in child processes, with a deadline
+    waiting                            interruptible and timed waits
+    scheduling                         the scheduler state of a thread
+    memory, mount_table                this process's memory limit, and this host's mounts
+    paths                              locations of the files that nodes and daemons share
+    addresses                          this host's IP addresses
+    sockets, lines                     Unix sockets, and the messages sent over them
+    standard_streams, background_log   standard streams, and a log that never blocks
+    quoting                            quoting of file names
+    sorter                             external sort
+"""

@@ -1,1 +1,21 @@
-"""The subcommands of `scoutfs`, the standalone tools, and the helpers that they share."""
+"""The subcommands of `scoutfs`, the standalone tools, and the helpers that they share.
+
+The modules:
+
+    commands                       entry point: the table of all commands
+
+    offline/                       commands that create a volume, or change an unmounted one
+    reading/                       commands that read files from the devices
+    mounted/                       commands that send ioctls to a mount
+    indexes/                       commands that query the volume-wide indexes
+    archive/, cluster/, fsck/, metrics/, print/, quorum/, status/
+                                   one command each
+    confirm_dead, counters, key, locks, member, quota, run
+                                   one smaller command each
+    fenced                         the fence daemon
+
+    parser, arguments              the shared parser, and one that imitates the kernel module's tool
+    host_names, quorum_slots       addresses and slots on the command line
+    wrong_paths                    errors for a device given in place of a mount, or the reverse
+    json_output, progress, sizes   JSON, progress bars and byte counts in the output
+"""

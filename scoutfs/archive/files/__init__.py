@@ -1,1 +1,14 @@
-"""The volume as the archiver sees it: its policy, and the state and contents of each file."""
+"""The volume as the archiver sees it: its policy, and the state and contents of each file.
+
+The modules:
+
+    volume                          the handle on a volume and its target
+    policy                          the archive's settings
+    lock_files                      the locks that all hosts share
+    marks                           a file's state, and the xattrs that put it into work queues and totals
+    scanner                         updates of the marks, following the meta_seq index
+    quotas                          limits, as rules over these totals
+    decisions                       when to copy a file, and whether to release it
+    contents, comparison            reading a file or its copy, and comparing the two
+    clock, descriptors, inode_set   small helpers
+"""

@@ -1,1 +1,15 @@
-"""The archiver's jobs, which both the service and the commands run."""
+"""The archiver's jobs, which both the service and the commands run.
+
+The modules:
+
+    copier, releaser, recall   copying a file, releasing it, and bringing it back
+    space                      the choice of files to copy and release
+    waiters                    programs that wait for a recall or for free space
+    lanes                      separate queues for large files
+    collector, expiry          deletion of unreferenced packs, and the decisions behind it
+    audit                      the check that the archive can restore the volume
+    reconcile                  comparison of a repaired volume with its catalog
+    probe                      whether this host can reach the target
+    projects                   assignment of a project ID to a directory tree
+    status                     the state of the archive and the quotas
+"""

@@ -1,4 +1,15 @@
-"""`scoutfs status [DIR|DEV]`: summarize the health of volumes for administrators, scripts and monitoring systems."""
+"""`scoutfs status [DIR|DEV]`: summarize the health of volumes for administrators, scripts and monitoring systems.
+
+The modules:
+
+    mounts, volume          reading the state of this host's nodes, and of the metadata device
+    collector               both sources combined, for this command and others
+    gather                  one report for each volume
+    report                  the assessment: problems and their severity
+    presence, redundancy    members that only look alive, and hosts that the cluster cannot lose
+    archive, faults, keys   the sections on the archive, on stalls and fences, and on shared keys
+    output                  text, JSON, and one line for monitoring systems
+"""
 
 from __future__ import annotations
 
