@@ -50,6 +50,8 @@ class VolumeReader:
     """
 
     def __init__(self, volume: Volume, source: RootsSource, log: Log, *, tolerant: bool = False) -> None:
+        # First, because `Filesystem` reports a lost superblock while it is being constructed.
+        self._log = log
         self.files = Filesystem(
             volume,
             get_roots=self._roots_for_forest,
@@ -60,7 +62,6 @@ class VolumeReader:
         self._transfers = Transfers(volume.data)
         self._fetcher = BlockFetcher(self.files.blocks)
         self._source = source
-        self._log = log
         self._unchanging = source.unchanging
         self._roots: Roots | None = None
         """Most recently fetched roots."""

@@ -292,7 +292,8 @@ class DamagedSnapshot(Snapshot):
     @cached_property
     def _trees(self) -> list[tuple[LogTree | None, Btree]]:
         """All trees in order of priority, followed by trees made of the leaves found below damaged parents."""
-        trees = super()._trees
+        # The inherited property would cache this incomplete list, and keep it if a read below raises NotCached.
+        trees = self._rooted_trees()
         used: set[int] = set()
         holes = [hole for tree, btree in trees for hole in self._lost_parents(btree.root, tree is not None, used)]
         if self.damage.logs_lost:

@@ -156,6 +156,10 @@ class Snapshot(Batches):
     @cached_property
     def _trees(self) -> list[tuple[LogTree | None, Btree]]:
         """(Log tree, B-tree) pairs for all trees, in order of priority.  The main tree has None as its log tree."""
+        return self._rooted_trees()
+
+    def _rooted_trees(self) -> list[tuple[LogTree | None, Btree]]:
+        """Return the main tree and the log trees."""
         logs = ((tree, self._btree(tree.item_root, tree)) for tree in self.log_trees if tree.item_root.ref.blkno)
         return [(None, self._btree(self.roots.fs_root)), *logs]
 
