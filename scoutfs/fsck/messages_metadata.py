@@ -12,8 +12,8 @@ MESSAGES: Mapping[str, FindingText] = MappingProxyType(
         # Superblocks and quorum blocks
         "super-damaged": error(
             "the superblock fails verification: {problem}",
-            "The volume cannot be mounted, and nothing that the superblock refers to can be checked. 'scoutfs cp -r"
-            " [-m META] DEVICE / TARGET' copies the files. If no host has the volume mounted,"
+            "The volume can be mounted only with ro,norecovery, and nothing that the superblock refers to can be"
+            " checked. 'scoutfs cp -r [-m META] DEVICE / TARGET' copies the files. If no host has the volume mounted,"
             " 'fsck.scoutfs -y --offline DEVICES' writes a new superblock.",
         ),
         "super-role": error(

@@ -29,8 +29,8 @@ QUORUM_OFFSET = QUORUM_BLKNO * SMALL_BLOCK_SIZE
 _DAMAGED = "the block is damaged"
 
 _WHAT_TO_DO = (
-    "do not write to it: 'scoutfs cp -r [-m META] DEVICE / TARGET' copies the files, and 'fsck.scoutfs DEVICES' finds"
-    " and repairs damage"
+    "do not write to it: a mount with ro,norecovery shows the files, 'scoutfs cp -r [-m META] DEVICE / TARGET' copies"
+    " them, and 'fsck.scoutfs DEVICES' finds and repairs damage"
 )
 """Advice for a damaged volume.  Never suggest running mkfs, which would destroy data that can still be rescued."""
 

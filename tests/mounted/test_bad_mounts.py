@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from scoutfs.format.block import seal
+from tests import kernel_images
 from tests.mounted.cluster import Cluster, Volume, wait_until
 
 SUPER = 65536
@@ -153,6 +154,26 @@ def test_devices_of_two_volumes(cluster: Cluster, pair: tuple[str, str]):
     others = [str(cluster.image(name, 64 << 30)) for name in ("meta2.img", "data2.img")]
     cluster.run("mkfs.scoutfs", "-Q", "0,127.0.0.1,23450", *others)
     assert "different volumes" in refused(cluster, others[1], f"metadev_path={meta}")
+
+
+@pytest.mark.parametrize("role", ["meta", "data"])
+def test_the_mount_that_is_advised_for_a_lost_superblock_shows_the_files(cluster: Cluster, role: str):
+    images = cluster.directory / "images"
+    images.mkdir()
+    # The kernel module wrote this volume, so its superblock has no backup.
+    meta, data = kernel_images.unpack_volume("mixed-clean", images)
+    volume = Volume(str(data), {}, str(meta))
+    intact = cluster.mount(volume, None, "ro,norecovery")
+    names = {path.name for path in intact.directory.iterdir()}
+    intact.umount()
+    with (meta if role == "meta" else data).open("r+b") as device:
+        device.seek(SUPER)
+        device.write(bytes(4096))
+
+    assert "ro,norecovery" in refused(cluster, volume.device, volume.options(None))
+    damaged = cluster.mount(volume, None, "ro,norecovery")
+    assert names
+    assert {path.name for path in damaged.directory.iterdir()} == names
 
 
 def test_no_volume_at_all(cluster: Cluster):
