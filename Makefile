@@ -3,7 +3,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test test-slow test-all mutants search simulate soak lint format lock docs bench install uninstall deb test-deb test-hosts test-preempt test-kernels test-apps test-kubernetes rpm clean
+.PHONY: help setup demo test test-long test-slow test-all mutants search simulate soak lint format lock docs bench install uninstall deb test-deb test-hosts test-preempt test-kernels test-apps test-kubernetes rpm clean
 
 PREFIX ?= /usr/local
 DESTDIR ?=
@@ -47,16 +47,23 @@ $(ready): $(installed) $(compiled)
 demo: $(if $(wildcard $(installed)),$(ready),$(for_demo)) ## Mount a three-node cluster on this host, crash its leader, and replace it (root)
 	@scripts/demo
 
-test: $(ready) ## Run all but the slow tests (those that mount need root); ARGS="-k quorum" selects tests
-	@$(pytest) -n auto -m "not slow" $(ARGS)
+test: $(ready) ## Run the quick tests (under 4 minutes; the few that mount need root); ARGS="-k quorum" selects among them
+	@$(pytest) -n auto --tier=quick $(ARGS)
+
+test-long: $(ready) ## Run the long tests, among them most real mounts (root) and the simulated clusters
+	@$(pytest) -n auto --tier=long $(ARGS)
 
 # Most slow tests run several nodes in real time. With more workers than processors they would starve each other.
 test-slow: $(ready) ## Run the slow tests, among them most failovers (root, 15 minutes on two processors)
-	@$(pytest) -n $(shell nproc) -m slow $(ARGS)
+	@$(pytest) -n $(shell nproc) --tier=slow $(ARGS)
 
-test-all: ## Run make test, and then make test-slow
-	@$(MAKE) --no-print-directory test
-	@$(MAKE) --no-print-directory test-slow
+# A selection takes a single run, because pytest would fail in a tier that has none of its tests.
+test-all: $(ready) ## Run the quick, the long and the slow tests (root, 45 minutes on two processors); ARGS selects among all of them
+ifeq ($(ARGS),)
+	@$(MAKE) --no-print-directory -j1 test test-long test-slow
+else
+	@$(pytest) -n $(shell nproc) $(ARGS)
+endif
 
 mutants: $(ready) ## Remove each safety rule in turn, and check that its test fails (root for a few); ARGS="fence" selects rules
 	@$(bin)/python -m tests.mutants $(ARGS)

@@ -1,4 +1,4 @@
-"""Budgets of randomised tests: small and fixed for `make test`, large for `make soak`.
+"""Budgets of randomised tests: small and fixed for CI, large for `make soak`.
 
 `SCOUTFS_SOAK=1` selects the large budgets, and other numbers scale them.
 `SCOUTFS_SEED` is the first seed, by default 1.
@@ -25,12 +25,12 @@ soak = pytest.mark.soak
 
 
 def only_soak(test: _Test) -> _Test:
-    """Mark a test that only `make soak` runs: a long variation of one in `make test`."""
+    """Mark a test that only `make soak` runs: a long variation of one in CI."""
     return soak(pytest.mark.only_soak(test))
 
 
 def budget(quick: _Value, long: _Value) -> _Value:
-    """Return `quick` in `make test`, `long` in `make soak`.
+    """Return `quick` in CI, `long` in `make soak`.
 
     The scale applies to what `long` adds to a count or a duration.  Lists of cases are never shortened.
     """
@@ -40,5 +40,5 @@ def budget(quick: _Value, long: _Value) -> _Value:
 
 
 def examples(quick: int) -> int:
-    """Return the number of hypothesis examples, `quick` in `make test`."""
+    """Return the number of hypothesis examples, `quick` in CI."""
     return budget(quick, 100 * quick)

@@ -11,15 +11,17 @@ from hypothesis import settings
 
 from tests import kernel_images
 from tests.budget import SOAK, examples
+from tests.tiers import OneTier, Tier, deselect
 
 # The duration of an example depends on the load of the machine, so there is no deadline.  Only soak runs search for new
-# examples: `make test` must fail because of a change, not by chance.
+# examples: other runs must fail because of a change, not by chance.
 settings.register_profile("tests", deadline=None, max_examples=examples(30), derandomize=not SOAK, database=None)
 settings.load_profile("tests")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add --rewrite."""
+    """Add --tier and --rewrite."""
+    parser.addoption("--tier", choices=[tier.value for tier in Tier], help="run only the tests of this tier")
     parser.addoption("--rewrite", action="store_true", help="rewrite what transcripts expect with what comes out")
 
 
@@ -44,21 +46,23 @@ def pytest_configure(config: pytest.Config) -> None:
     kernel_images.shared_folder(config._tmp_path_factory.getbasetemp())  # type: ignore[attr-defined]
     if config.getoption("--rewrite") and os.environ.get("CI"):
         raise pytest.UsageError("--rewrite is refused in CI: run it locally, and review the difference")
+    if tier := config.getoption("--tier"):
+        config.pluginmanager.register(OneTier(Tier(tier)))
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run the files first that wait for processes.  Soak runs have no time limit; others skip `only_soak`.
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Run the files first that wait for processes.  Soak runs have no time limit; others drop `only_soak`.
 
-    `make test` gives the next file to each worker that is free.  So the run ends with short tests that keep all
+    xdist gives the next file to each worker that is free.  So the run ends with short tests that keep all
     processors busy, and not with one worker that waits for timeouts.
     """
     items.sort(key=lambda item: {"mounted", "member"}.isdisjoint(item.nodeid.split("/")))
     items.sort(key=lambda item: item.get_closest_marker("last") is not None)
-    for item in items:
-        if SOAK:
+    if SOAK:
+        for item in items:
             item.add_marker(pytest.mark.timeout(0), append=False)
-        elif item.get_closest_marker("only_soak"):
-            item.add_marker(pytest.mark.skip(reason="only in make soak"))
+    else:
+        deselect(config, items, lambda item: item.get_closest_marker("only_soak"))
 
 
 def pytest_collection_finish() -> None:

@@ -1,4 +1,4 @@
-"""Faults of real hosts, as in the table of the guide.  `make test-hosts` runs them, and `make test` does not.
+"""Faults of real hosts, as in the table of the guide.  `make test-hosts` runs them, and CI does not.
 
 Every scenario begins and ends with three mounted hosts, on which all files that it has synced are intact.
 The volume is on one LUN with one path, unless the scenario has "two_luns" or "multipath" in its name.

@@ -1,6 +1,6 @@
 """Fencing on Debian's targetcli and tgt as they are installed, and on Linux's NVMe target.
 
-`make test-hosts` runs these scenarios, and `make test` does not.  Each one begins and ends with a device without keys.
+`make test-hosts` runs these scenarios, and CI does not.  Each one begins and ends with a device without keys.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The upgrade from the previous release, host by host.  `make test-hosts` runs it, and `make test` does not."""
+"""The upgrade from the previous release, host by host.  `make test-hosts` runs it, and CI does not."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """The claims of docs/how-to/kubernetes.md, checked on one cluster in which the shipped counter runs all the time.
 
-`make test` does not collect this file; scripts/test-kubernetes runs it.  A failed scenario may leave a fault behind, so
+CI does not collect this file; scripts/test-kubernetes runs it.  A failed scenario may leave a fault behind, so
 the script stops at the first failure.
 """
 

@@ -33,6 +33,7 @@ def patient(make_hosts: Callable[..., Hosts]) -> Hosts:
     return make_hosts("patient", options=[SLOW], fence_daemons=False)
 
 
+@pytest.mark.smoke
 def test_the_leader_is_killed(clusters: Callable[[str], Cluster], scenarios: Scenarios):
     kinds = (("mount", "member"), ("mount",))
     scenarios({"+".join(roles): partial(kill_the_leader, clusters("+".join(roles)), roles) for roles in kinds})

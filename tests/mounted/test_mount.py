@@ -24,6 +24,7 @@ from tests.mounted.cluster import Cluster, Mount, in_mount_namespace, wait_until
 FAST = "quorum_heartbeat_timeout_ms=2000"
 
 
+@pytest.mark.smoke
 def test_three_members_from_one_shell_elect_a_leader(cluster: Cluster):
     volume = cluster.volume()
     first = cluster.mount(volume, 0, FAST)
@@ -82,6 +83,7 @@ def test_a_read_only_mount_refuses_changes(cluster: Cluster):
         assert caught.value.errno == errno.EROFS
 
 
+@pytest.mark.smoke
 def test_the_whole_control_directory_can_be_walked(cluster: Cluster):
     mount = cluster.mount(cluster.volume(1, loop=False), 0, "wait=20")
     names = {}

@@ -250,6 +250,7 @@ def may_read(path: Path, user: int) -> bool:
     return subprocess.run(["cat", path.name], capture_output=True, timeout=20, **how).returncode == 0
 
 
+@pytest.mark.smoke
 @on_each_type
 def test_synced_data_exists_after_the_node_was_killed(cluster: Cluster, volume: Volume):
     mount = cluster.mount(volume, 0, *FAST)
@@ -280,6 +281,7 @@ def test_synced_data_exists_after_the_node_was_killed(cluster: Cluster, volume: 
     mount.umount()
 
 
+@pytest.mark.smoke
 def test_two_nodes_see_each_others_changes_immediately(cluster: Cluster):
     volume = cluster.volume(1, loop=True)
     first = cluster.mount(volume, 0, *FAST)

@@ -66,6 +66,7 @@ def test_killed_follower_is_mounted_again_without_an_election(world: World) -> N
     world.wait_until(lambda: not leader.run(SystemCalls.listdir, ".scoutfs/fence"), "the end of the fence request")
 
 
+@pytest.mark.smoke
 @simulated
 def test_all_nodes_are_killed(world: World) -> None:
     old_leader, *_ = hosts = steps.start(world, 3, 1, can_fence=False)

@@ -20,6 +20,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NoReturn
 
+import pytest
+
 import scoutfs.server.lifecycle  # noqa: F401 - the product imports it late, which would be after `stdlib.install`
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.quorum import SlotAddress
@@ -313,7 +315,7 @@ def simulated(test: Callable[..., None]) -> Callable[..., None]:
 
     signature = inspect.signature(test)
     run.__signature__ = signature.replace(parameters=list(signature.parameters.values())[1:])
-    return soak(run)
+    return soak(pytest.mark.long(run))
 
 
 def seeds() -> range:

@@ -48,6 +48,7 @@ def as_user(*words: object) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("size", [1, 4096, MIB, MIB + 1, 21 * MIB + 5])
 def test_a_recall_changes_nothing_and_logs_nothing(site: Site, other: Path, size: int):
     path, data = site.file(f"plain{size}", size)
