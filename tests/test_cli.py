@@ -140,6 +140,7 @@ PRINTS = (
 )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("words", "text"),
     [

@@ -92,6 +92,7 @@ def accepts(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[[str], 
     return accepts
 
 
+@pytest.mark.long
 def test_messages_suggest_complete_commands(accepts: Callable[[str], bool]) -> None:
     assert not accepts("scoutfs change-kernel-hosts no")
     assert not accepts("fsck.scoutfs --offline")
@@ -117,6 +118,7 @@ def _statements(tree: ast.AST) -> Iterator[str]:
             yield "\n".join(_messages(node))
 
 
+@pytest.mark.long
 def test_destructive_advice_begins_with_its_condition() -> None:
     """A message that names such a command first says when it is safe.  Examples in a help text are no advice."""
     sources = (path for top in ("scoutfs", "mount") for path in (ROOT / top).rglob("*.py"))

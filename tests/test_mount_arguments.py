@@ -144,6 +144,7 @@ def test_every_command_and_action_is_classified_here(capsys: pytest.CaptureFixtu
         assert set(actions) == {line.split()[1] for line in listed if line.split()[0] == command}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("line", NEED_A_MOUNT + MOUNT_OR_DEVICE)
 def test_the_option_and_the_operand_mean_the_same(line: str, parse: Parse) -> None:
     expected = parse(line.format("/no/mnt"))

@@ -16,6 +16,8 @@ import pytest
 from scoutfs.mount.commands.requirements import compiled_modules
 from tests import kernel_images
 
+pytestmark = pytest.mark.long
+
 ROOT = Path(__file__).parents[1]
 
 

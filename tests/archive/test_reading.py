@@ -105,6 +105,7 @@ def verify(reader: PackReader, file: Stored) -> bool:
 # -- damage ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("segments", [None, SPARSE], ids=["whole", "sparse"])
 @pytest.mark.parametrize("is_cut", [False, True], ids=["flipped", "cut"])
 def test_a_damaged_list_is_rebuilt_from_the_data(store: Store, segments, is_cut: bool):
@@ -143,6 +144,7 @@ def test_any_sparse_map_is_parsed_or_refused(data: bytes):
     assert all(0 <= start <= end for start, end in packs.parse_sparse_map(data))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("size", [1000, 3 * MIB, 9 * MIB])
 @pytest.mark.parametrize("working", range(3))
 @pytest.mark.parametrize("kind", [TargetError, ColdObject])
@@ -215,6 +217,7 @@ def test_a_check_detects_damage_that_occurred_after_a_recall(store: Store):
 # -- traffic -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("threads", [1, 6])
 @pytest.mark.parametrize(("count", "size"), [(56, 100_000), (300, 100_000), (1000, 2000)])
 def test_small_files_in_any_order_take_a_tenth_of_the_requests(store: Store, count: int, size: int, threads: int):
@@ -231,6 +234,7 @@ def test_an_isolated_read_downloads_only_its_file(store: Store):
     assert store.downloads == [10_000]
 
 
+@pytest.mark.long
 def test_scattered_reads_do_not_keep_refetching_the_same_windows(store: Store, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(SharedWindows, "CAPACITY", 8 * MIB)
     files, reader = store.pack([102_400] * 300), store.reader(SharedWindows())
@@ -240,6 +244,7 @@ def test_scattered_reads_do_not_keep_refetching_the_same_windows(store: Store, m
     assert sum(store.downloads) <= 3 * 300 * 102_400 + 8 * MIB
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("sizes", "requests"),
     [([100] * 2000, 12), ([100_000] * 300, 15), ([3 * MIB] * 8, 12), ([20 * MIB], 12), ([50_000] * 99 + [9 * MIB], 15)],
@@ -252,12 +257,14 @@ def test_a_check_in_pack_order_downloads_each_byte_once(store: Store, sizes: lis
     assert sum(sizes) <= sum(store.downloads) <= 1.01 * store.path.stat().st_size
 
 
+@pytest.mark.long
 def test_a_check_of_few_files_skips_the_others(store: Store):
     files, reader = store.pack([100_000] * 300), store.reader()
     assert all(verify(reader, file) for file in files[:3] + files[10::10])
     assert sum(store.downloads) <= 1.2 * 32 * 100_000
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("action", [read, verify])
 def test_a_large_file_is_downloaded_with_parallel_requests(store: Store, action):
     def meet(start: int, end: int) -> None:
@@ -269,6 +276,7 @@ def test_a_large_file_is_downloaded_with_parallel_requests(store: Store, action)
     action(store.reader(), file)
 
 
+@pytest.mark.long
 def test_a_recall_seeks_only_to_blocks_that_are_not_already_in_flight(store: Store):
     def extents(ino: int, offset: int) -> Iterator[SimpleNamespace]:
         for start, end in packs.joined((at, at + MIB) for at in range(offset, 24 * MIB, MIB) if at not in staged):

@@ -151,6 +151,7 @@ def test_a_record_of_a_newer_version_leaves_the_restore_incomplete(catalog: Writ
 # -- time --------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("wrong", [1, START + 10**9])
 @pytest.mark.parametrize("number", range(2, 8))
 def test_a_single_wrong_timestamp_does_not_hide_any_version(
@@ -209,6 +210,7 @@ def state(volume: DirectoryVolume) -> dict[str, tuple[Any, ...]]:
     return found
 
 
+@pytest.mark.long
 def test_a_restore_that_is_killed_at_any_call_resumes(catalog: WrittenCatalog, tmp_path: Path):
     shared = acl((1, 7, -1), (2, 7, 9), (4, 5, -1), (0x10, 5, -1), (0x20, 5, -1))
     acls = {"system.posix_acl_access": shared, "system.posix_acl_default": shared}
@@ -329,6 +331,7 @@ def test_files_do_not_follow_a_directory_that_is_moved_during_the_restore(
 # -- size --------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_a_deep_tree_needs_little_memory_and_few_descriptors(catalog: WrittenCatalog, volume: DirectoryVolume):
     depth = 1500
     catalog.full(*(directory(ino, ino - 1, "d" * 255) for ino in range(2, depth + 2)))

@@ -228,6 +228,7 @@ class ArchiveMachine(RuleBasedStateMachine):
         return Interruption(step, meanwhile[event])
 
 
+@pytest.mark.long
 @soak
 @pytest.mark.parametrize("faults", [*((it,) for it in FAULTS), FAULTS], ids=[*FAULTS, "all"])
 def test_no_history_breaks_an_invariant(faults: tuple[str, ...]):

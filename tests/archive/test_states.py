@@ -73,6 +73,7 @@ def mode_of(path: Path) -> int:
 # -- attributes of the file --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @needs_root
 @each_command
 @pytest.mark.parametrize("has_index", [False, True])
@@ -111,6 +112,7 @@ def test_a_chmod_of_an_unchanged_file_is_restored(catalog: WrittenCatalog, volum
     assert (mode_of(volume.root / "d/f"), volume.problems) == (0o644, {})
 
 
+@pytest.mark.long
 @needs_root
 @each_command
 @pytest.mark.parametrize(
@@ -209,6 +211,7 @@ EXPOSURES = {
 }
 
 
+@pytest.mark.long
 @each_command
 @pytest.mark.parametrize("exposure", EXPOSURES)
 def test_contents_that_a_directory_protected_stay_protected(

@@ -126,6 +126,7 @@ def bucket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Bucket]:
         server.shutdown()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "text", ["", "aws_access_key_id=a\naws_secret_access_key=b\n", "[default]\naws_access_key_id=a\n"]
 )
@@ -137,12 +138,14 @@ def test_incomplete_credentials_get_advice_and_are_read_again(bucket: Bucket, tm
     bucket.target.put("name", [b"one"])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("scheme", "advice"), [("", "write it as https://"), ("https://", "with http://")])
 def test_a_wrong_scheme_gets_advice(bucket: Bucket, scheme: str, advice: str):
     with pytest.raises(TargetError, match=advice):
         s3.S3Target("s3://bucket", ARCHIVE, f"{scheme}127.0.0.1:{bucket.server_port}").marker()
 
 
+@pytest.mark.long
 def test_a_self_signed_certificate_is_trusted_once_it_is_configured(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
@@ -215,6 +218,7 @@ def open_s3_without_bundled_boto3(directory: Path) -> str:
     return subprocess.run(command, cwd=directory, stdout=subprocess.PIPE, text=True, timeout=120, check=True).stdout
 
 
+@pytest.mark.long
 def test_boto3_comes_from_the_distribution_but_bundled_libraries_win(tmp_path: Path):
     modules = {
         "host/boto3.py": "import both, contextlib\nwith contextlib.suppress(ImportError): import OpenSSL\nexit()",
@@ -228,6 +232,7 @@ def test_boto3_comes_from_the_distribution_but_bundled_libraries_win(tmp_path: P
     assert open_s3_without_bundled_boto3(tmp_path) == "bundled\n"
 
 
+@pytest.mark.long
 def test_the_advice_for_missing_boto3_names_the_package_and_our_python(tmp_path: Path):
     advice = open_s3_without_bundled_boto3(tmp_path)
     assert "install the package python3-boto3" in advice

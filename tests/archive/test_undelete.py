@@ -66,6 +66,7 @@ def busy_tree(catalog: WrittenCatalog) -> None:
         catalog.append(directory(2, 1, "home"), directory(ino, 2, str(number)), *files)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("path", "count"), [("home/42/2", 1), ("home/42", 3)])
 def test_undeleting_a_file_or_small_tree_reads_few_objects(
     catalog: WrittenCatalog, volume: DirectoryVolume, objects_read: list[int], path: str, count: int
@@ -81,6 +82,7 @@ def test_undeleting_a_file_or_small_tree_reads_few_objects(
     assert (volume.root / "home").stat().st_mode == 0o40755
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("harm", ["delete", "truncate", "zero"])
 def test_a_bad_index_only_costs_time(catalog: WrittenCatalog, volume: DirectoryVolume, harm: str):
     busy_tree(catalog)
@@ -264,6 +266,7 @@ def random_history(catalog: WrittenCatalog, random: Random) -> None:
         catalog.append(*new)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 def test_indexes_do_not_change_results(
     catalog: WrittenCatalog, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int

@@ -24,7 +24,7 @@ from tests.world.system_calls import SystemCalls
 from tests.world.world import World, simulate, simulated
 
 JOINING = 10
-"""Number of steps that `make test` does not skip: they reach beyond the answer to the greeting."""
+"""Number of steps that CI does not skip: they reach beyond the answer to the greeting."""
 REACTION = 0.1
 """Seconds in which a node or a server has done all that it can do about a signal or a closed connection."""
 
@@ -166,6 +166,7 @@ def interrupt(ending: Ending, number: int, world: World) -> bool:
     return was_reached
 
 
+@pytest.mark.long
 @soak
 @pytest.mark.parametrize(
     "ending", budget([Ending.LEAVES_WITH_SERVER], list(Ending)), ids=lambda ending: ending.name.lower()

@@ -50,6 +50,8 @@ from tests.world.operations import Operations
 from tests.world.storage import DATA
 from tests.world.world import World
 
+pytestmark = pytest.mark.long
+
 META_BLOCKS = 1 << 15
 """Size of a volume whose nodes get 255 free metadata blocks, and so have a log in every transaction."""
 TINY = 1 << 11

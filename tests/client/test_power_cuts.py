@@ -42,6 +42,7 @@ def eager(monkeypatch: pytest.MonkeyPatch) -> None:
     work_eagerly(monkeypatch)
 
 
+@pytest.mark.long
 @soak
 @pytest.mark.parametrize(
     ("script", "steps"),

@@ -36,6 +36,8 @@ from tests.world.clients import crash_server, start_clients
 from tests.world.operations import Operations
 from tests.world.world import World, simulate, simulated
 
+pytestmark = pytest.mark.long
+
 OLD, NEW = b"o" * BLOCK_SIZE, b"N" * BLOCK_SIZE
 USER = Caller(1000, 1000, frozenset({1000}), Capability(0))
 KINDS = ["overwrite"] * 6 + ["sync"] * 4 + ["write back"] * 2

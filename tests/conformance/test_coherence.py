@@ -25,6 +25,7 @@ def run(directory: Path, *arguments: str, fault: str = "") -> subprocess.Complet
 
 
 # Within one page cache, Linux does not order direct I/O and concurrent accesses to cached pages.
+@pytest.mark.long
 @pytest.mark.parametrize("arguments", ["--mode sequential", "--mode concurrent --skip *direct*"])
 def test_a_host_filesystem_passes(tmp_path: Path, arguments: str):
     done = run(tmp_path, "--rounds", "100", *arguments.split())
@@ -32,6 +33,7 @@ def test_a_host_filesystem_passes(tmp_path: Path, arguments: str):
     assert "sequential: not reached" not in done.stdout
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("fault", "way", "message"),
     [

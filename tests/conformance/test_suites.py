@@ -84,6 +84,7 @@ def test_user_supplied_programs_get_their_options(place: Place, tmp_path: Path):
     assert f"-d {place.mounted} -p 4 " in (tmp_path / "fsstress").read_text()
 
 
+@pytest.mark.long
 def test_running_a_user_supplied_xfstests(place: Place, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     top, made = tmp_path / "xfstests", []
     monkeypatch.setattr(xfstests, "USERS", ("root",))

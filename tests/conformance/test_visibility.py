@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.conformance.posix import PROJECT
 
 
@@ -14,6 +16,7 @@ def run(*arguments: object) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=PROJECT, capture_output=True, text=True, timeout=100)
 
 
+@pytest.mark.long
 def test_changes_are_visible_on_a_host_filesystem(tmp_path: Path):
     done = run("--seconds", 0.3, tmp_path)
     assert (done.returncode, done.stderr) == (0, "")

@@ -123,6 +123,7 @@ class World:
             self.reclaimed.setdefault(rid, self._now)
 
 
+@pytest.mark.long
 @soak
 def test_no_node_has_a_lease_when_it_is_reclaimed() -> None:
     reclaimed = leased = 0

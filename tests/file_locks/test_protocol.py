@@ -121,6 +121,7 @@ class World:
         assert all(len(modes) == 1 or EXCLUSIVE not in modes for modes in holders.values())
 
 
+@pytest.mark.long
 @soak
 @pytest.mark.parametrize("seed", range(SEED, SEED + budget(4, 2000)))
 def test_locks_are_mutually_exclusive_and_none_is_leaked(seed: int, monkeypatch: pytest.MonkeyPatch):

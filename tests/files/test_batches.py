@@ -14,6 +14,8 @@ from scoutfs.format.keys import InodeIndexType
 from tests import kernel_images
 from tests.files.manifests import walk
 
+pytestmark = pytest.mark.long
+
 VOLUMES = [name for name in kernel_images.VOLUMES if name != "mkfs-v2"]
 
 

@@ -77,6 +77,7 @@ def remove_all(world: World, dir_ino: int = ROOT_INO) -> None:
             world.steps(delete_some, entry.ino)
 
 
+@pytest.mark.long
 @soak
 @pytest.mark.parametrize("name", [RICH, "crash1-D_merge", "multi3-M2_killed"])
 def test_everything_can_be_removed(name: str, opened: Open, rich: Filesystem) -> None:
@@ -131,6 +132,7 @@ class Collector(Held):
             self.table[change.key] = change.value
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["rich-v2-merged", "rich-v1"])
 def test_encoded_items_match_the_kernel_module(name: str, opened: Open) -> None:
     """Items are decoded and encoded again, or created again with the same id or position."""

@@ -20,6 +20,8 @@ from scoutfs.format.keys import FsType, InodeIndexType
 from scoutfs.metadata.snapshot import Snapshot
 from scoutfs.storage.volume import Volume
 
+pytestmark = pytest.mark.long
+
 STATES = {
     "three mounts": ("multi3-M1_busy3", "multi3-M2_killed", "multi3-M3_reclaimed", "multi3-final"),
     "one mount": ("crash1-A_synced", "crash1-B_openunlinked", "crash1-C_dirty", "crash1-D_merge", "crash1-KILL"),

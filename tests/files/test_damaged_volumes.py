@@ -79,6 +79,7 @@ def test_without_the_root_of_the_main_tree_the_leaves_are_found(merged: Devices)
     assert not lost
 
 
+@pytest.mark.long
 def test_without_the_leaf_of_the_root_directory_all_other_inodes_have_a_path(merged: Devices) -> None:
     expected = {entry["ino"]: path for path, entry in manifest(MERGED).items()}
     with merged.without(MERGED_LEAF), merged.open() as files:

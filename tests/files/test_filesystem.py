@@ -192,6 +192,7 @@ def test_a_volume_given_by_its_open_devices(tmp_path: Path) -> None:
         assert files.resolve(b"/").ino == 1
 
 
+@pytest.mark.long
 def test_a_volume_on_one_device(opened: Opened, tmp_path: Path) -> None:
     """mkfs puts data after the metadata on a single device; data offsets are shifted."""
     meta, data = kernel_images.unpack_volume("multi3-final", tmp_path)

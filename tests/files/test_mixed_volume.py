@@ -10,6 +10,8 @@ import json
 from collections.abc import Callable
 from typing import Any
 
+import pytest
+
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.inode import Inode
 from tests import kernel_images
@@ -33,6 +35,7 @@ def described(files: Filesystem, inode: Inode, expected: dict[str, Any]) -> dict
     return found
 
 
+@pytest.mark.long
 def test_every_file_matches_what_all_nodes_saw(opened: Callable[[str], Filesystem]):
     files = opened(kernel_images.MIXED)
     expected = dict(

@@ -15,6 +15,7 @@ MUTATIONS = budget(250, 50_000)
 """Number of damaged blocks for each volume."""
 
 
+@pytest.mark.long
 @soak
 @pytest.mark.parametrize("name", ["rich-v2-merged", "crash1-D_merge", "multi3-M3_reclaimed", "rich-v1"])
 def test_changed_blocks(opened: Callable[[str], Filesystem], name: str) -> None:

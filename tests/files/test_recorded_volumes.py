@@ -24,6 +24,7 @@ CRASHED = [name for name in VOLUMES if name.startswith(("crash1", "multi3-M"))]
 CLEAN = [name for name in VOLUMES if name not in CRASHED]
 
 
+@pytest.mark.long
 @soak
 @pytest.mark.parametrize("name", VOLUMES)
 def test_every_path_matches_the_manifest(opened: Opened, name: str) -> None:
@@ -43,6 +44,7 @@ def test_every_path_matches_the_manifest(opened: Opened, name: str) -> None:
         assert described(files, paths[path], entry) == expected_fields(entry), path
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", VOLUMES)
 def test_directory_listings_match_the_kernel_module(opened: Opened, name: str) -> None:
     files = opened(name)
@@ -60,6 +62,7 @@ def test_directory_listings_match_the_kernel_module(opened: Opened, name: str) -
             assert behind == (listed[after] if after < len(listed) else None)
 
 
+@pytest.mark.long
 @soak
 @pytest.mark.parametrize("name", VOLUMES)
 def test_names_lead_to_inodes_and_inodes_to_names(opened: Opened, name: str) -> None:

@@ -181,6 +181,7 @@ def _actions(rng: random.Random) -> list[tuple[Any, ...]]:
     ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(2))
 def test_transactions_of_a_node(seed: int) -> None:
     images, rng = new_volume(META_BLOCKS), random.Random(seed)

@@ -105,6 +105,7 @@ def test_the_free_extents_of_the_worked_example(blkno: int, keys: tuple[str, str
     assert {bucket: offset for bucket, offset in enumerate(read_buckets(data)) if offset} == buckets
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["v1-15slot", "v2-64G", "v2-zone-8T", "v2-odd-sizes", "v2-smallest"])
 def test_trees_of_other_recorded_volumes(name: str) -> None:
     lengths = set()

@@ -38,6 +38,7 @@ def leaf_of(items: list[Given]) -> bytes:
     return leaf
 
 
+@pytest.mark.long
 @settings(max_examples=examples(75))
 @given(contents)
 def test_leaves_match_another_encoder(content: dict[Key, tuple[bytes, int, int]]) -> None:
@@ -58,6 +59,7 @@ def decoded(decode: Callable[[bytes, str], Leaf | Parent], data: bytes) -> objec
     return block if isinstance(block, Parent) else list(map(list, (block.keys, block.seqs, block.flags, block.values)))
 
 
+@pytest.mark.long
 @settings(max_examples=examples(150))
 @given(contents, st.lists(st.tuples(st.integers(0, 600), byte), max_size=4))
 def test_both_decoders_return_the_same(

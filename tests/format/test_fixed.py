@@ -26,6 +26,7 @@ def test_hot_structures_are_fixed() -> None:
     assert {LAYOUTS["log_trees"][0], LAYOUTS["super_block"][0]} <= set(DECLARED)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("declaration", [FixedStruct(*FIELDS), *DECLARED])
 def test_same_values_and_same_bytes(declaration: Any) -> None:
     plain, rng = Struct(*declaration.subcons), random.Random(1)

@@ -86,6 +86,7 @@ def count_read(cases: Iterator[bytes], read: Callable[[bytes], None], error: typ
     return count
 
 
+@pytest.mark.long
 def test_superblocks() -> None:
     valid = [images.read(name, "meta", 65536, 4096) for name in ("v2-15slot", "v1-1slot", "v2-raw-slot-bytes")]
 
@@ -110,6 +111,7 @@ def quorum_blocks() -> list[bytes]:
     return blocks
 
 
+@pytest.mark.long
 def test_quorum_blocks() -> None:
     def read(data: bytes) -> None:
         block = QuorumBlock.parse(data, fsid=FSID, slot=3)
@@ -130,6 +132,7 @@ def btree_blocks() -> list[bytes]:
     return blocks
 
 
+@pytest.mark.long
 def test_btree_blocks() -> None:
     def read(data: bytes) -> None:
         verify_block("block", data, 65536, Magic.BTREE)
@@ -216,6 +219,7 @@ def test_headers() -> None:
     assert count_read(noise, read, NetHeaderError) < 100
 
 
+@pytest.mark.long
 def test_greetings() -> None:
     rng = random.Random(9)
     valid = Greeting(FSID, 2, 7, 0x1234, 3).build()  # type: ignore[arg-type]

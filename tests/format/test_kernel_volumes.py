@@ -158,6 +158,7 @@ def read_everything(path: Path) -> Contents:
     return contents
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", NAMES)
 def test_every_block_has_one_owner(contents_of: Callable[[str], Contents], name: str) -> None:
     contents = contents_of(name)
@@ -184,6 +185,7 @@ def stored_extents(items: dict[Key, BlockItem]) -> Iterator[Extent]:
                 yield Extent(blkno, key.third)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", NAMES)
 def test_every_item_matches_its_key(contents_of: Callable[[str], Contents], name: str) -> None:
     contents = contents_of(name)
@@ -326,6 +328,7 @@ def mapped(key: Key, item: BlockItem) -> list[int]:
     return [4096 * extent.start, physical, 4096 * extent.length, flags]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["rich-v1", "rich-v2-merged"])
 def test_inodes_match_the_output_of_the_kernel_module(contents_of: Callable[[str], Contents], name: str) -> None:
     contents = contents_of(name)

@@ -212,6 +212,7 @@ def test_field_offsets_match_the_tables(name: str) -> None:
     assert declaration.sizeof() == size
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", LAYOUTS)
 def test_numbers_are_little_endian_and_bytes_are_kept(name: str) -> None:
     declaration, size, table = LAYOUTS[name]

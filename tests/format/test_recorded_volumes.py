@@ -23,6 +23,7 @@ def test_all_recorded_volumes_are_present() -> None:
     assert len(DATA) >= 15
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("name", "role"), DEVICES)
 def test_superblocks(name: str, role: str) -> None:
     data, entry = images.read(name, role, SUPER_OFFSET, 4096), MANIFEST[name]

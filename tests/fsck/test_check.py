@@ -26,6 +26,7 @@ MADE_BY_MKFS = (
 )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", MADE_BY_MKFS)
 def test_a_new_volume_is_clean(name):
     io = MemoryIO({"m": images.load(name, "meta"), "d": images.load(name, "data")})
@@ -168,6 +169,7 @@ def test_a_report_counts_findings_beyond_its_limit():
     assert (report.counts[Kind.ORPHAN], report.errors) == (10, 1)
 
 
+@pytest.mark.long
 def test_memory_use_is_small():
     volume = Corruption("crash1-D_merge")
     volume.check()

@@ -11,6 +11,8 @@ from tests.budget import budget, soak
 from tests.fsck.corruption import LARGE, SMALL, Corruption, blocks_below
 from tests.fsck.damage import DAMAGE
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize("name", [*kernel_images.VOLUMES, SMALL])
 def test_a_kernel_module_volume_is_clean(name):

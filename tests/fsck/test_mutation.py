@@ -17,6 +17,8 @@ from tests.budget import examples
 from tests.fsck.corruption import LARGE, SMALL, SUPER, Corruption
 from tests.memory import MemoryIO
 
+pytestmark = pytest.mark.long
+
 VOLUMES = ("crash1-D_merge", "multi3-M3_reclaimed", SMALL)
 
 

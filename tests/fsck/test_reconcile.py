@@ -57,6 +57,7 @@ def test_weights_wrap():
     assert reconciliation.agrees
 
 
+@pytest.mark.long
 def test_differences_are_found_among_very_many():
     one = [(number, number * 7) for number in range(100_000)]
     assert compare(one, [*one[:500], *one[501:], (1, 2)]) == {(500, 3500): 1, (1, 2): -1}
@@ -80,6 +81,7 @@ def _blocks(extents: Iterable[Extent]) -> list[int]:
     return [block for extent in extents for block in range(extent.start, extent.last + 1)]
 
 
+@pytest.mark.long
 @settings(max_examples=examples(50))
 @given(st.lists(st.tuples(_near_chunks(6), _near_chunks(2)), max_size=8), _near_chunks(6), _near_chunks(6))
 def test_a_bitmap_behaves_like_a_set(extents, first, end):
@@ -114,6 +116,7 @@ def test_a_second_walk_finds_owners_of_shared_metadata():
     assert space.owners == {15: ["a tree", "a list"], 29: ["a tree", "another"]}
 
 
+@pytest.mark.long
 @settings(max_examples=examples(100))
 @given(st.lists(st.tuples(st.integers(64, 130), st.integers(1, 40)), max_size=8))
 def test_ranges_with_no_owner_or_several_owners_are_found(extents):

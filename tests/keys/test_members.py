@@ -129,6 +129,7 @@ async def test_a_stranger_cannot_depose_the_leader(cluster: Cluster, keys: Keys,
         assert sum("failed authentication" in text for _, text in leader.lines) == len(keys)
 
 
+@pytest.mark.long
 @EITHER
 @pytest.mark.parametrize("restart", [False, True], ids=["running", "restarted"])
 async def test_replayed_heartbeats_do_not_keep_a_dead_leader_alive(

@@ -56,6 +56,7 @@ def start(disk: Disk, tmp_path: Path) -> Iterator[Start]:
         yield start_slot
 
 
+@pytest.mark.long
 def test_a_member_leads_notifies_the_mount_process_and_leaves(start: Start, disk: Disk) -> None:
     mount = start()
     facts = mount.wait_for(leader=True, event=3)
@@ -189,6 +190,7 @@ def test_the_mount_process_records_the_end_of_a_member_without_a_supervisor(
     assert mount.leave() == "killed with its supervisor"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("killed", ["member", "supervisor"])
 @pytest.mark.parametrize("loss", ["fenced", "slot taken"])
 def test_a_member_that_has_lost_its_slot_writes_nothing(start: Start, disk: Disk, loss: str, killed: str) -> None:
@@ -263,6 +265,7 @@ def test_a_new_heartbeat_timeout_reaches_the_agent(start: Start) -> None:
     wait_until(lambda: 29 < timeout() < 31)
 
 
+@pytest.mark.long
 def test_answers_of_the_fence_daemon_reach_the_server(start: Start, disk: Disk) -> None:
     config = free_config([0, 1])
     lost = 0xB1B2B3B4B5B6B7B8
@@ -282,6 +285,7 @@ def test_answers_of_the_fence_daemon_reach_the_server(start: Start, disk: Disk) 
     assert terms["FENCE"] == terms["ELECT"] == terms["STOP"]
 
 
+@pytest.mark.long
 @needs_loop_devices
 def test_three_members_on_a_loop_device_elect_fence_fail_over_and_leave(tmp_path: Path) -> None:
     config = free_config()

@@ -318,6 +318,7 @@ steps = st.tuples(
 )
 
 
+@pytest.mark.long
 @settings(max_examples=examples(75))
 @given(st.lists(st.tuples(st.integers(100, 400), st.integers(1, 30)), min_size=1, max_size=8), st.lists(steps))
 def test_every_block_is_free_or_used_exactly_once(extents, operations) -> None:

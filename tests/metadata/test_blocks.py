@@ -94,6 +94,7 @@ def test_a_wrong_level_is_reported_as_corruption() -> None:
         device.reader().btree_block(ref, 1)
 
 
+@pytest.mark.long
 def test_the_cache_is_bounded_in_bytes_of_memory() -> None:
     """Decoded leaves with many small items need more memory than blocks; the limit applies to the real size."""
     device = Blocks()

@@ -28,6 +28,7 @@ def given_items(content: dict[Key, tuple[bytes, int, int]]) -> list[Given]:
     return [Given(key, *content[key]) for key in sorted(content)]
 
 
+@pytest.mark.long
 @settings(max_examples=examples(75))
 @given(contents, st.integers(1, 9), st.integers(2, 5), st.integers(1, 6), ends, ends, keys)
 def test_ranges_in_both_directions(content, leaf, fanout, height, first, last, wanted) -> None:
@@ -127,6 +128,7 @@ def test_keys_without_child() -> None:
         list(Btree(device.reader(), root).items_reversed())
 
 
+@pytest.mark.long
 def test_a_walk_terminates_if_all_blocks_refer_to_one_child() -> None:
     """With 19 levels of parents that have 900 references to one child each, a walk must not take 900^19 steps."""
     device = Blocks()

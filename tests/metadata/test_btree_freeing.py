@@ -25,6 +25,7 @@ def steps(t: Tree, root: Root, budget: int) -> list[bytes]:
     return keys
 
 
+@pytest.mark.long
 def test_the_worked_example() -> None:
     # Spec 04 §17.9: 60000 items, 36 in a leaf; the first four steps, which do not reach the end of a parent.
     t = Tree()

@@ -189,6 +189,7 @@ def test_a_delta_of_the_wrong_size_is_reported_as_corruption() -> None:
     assert t.check().items == [(total, 1, 0, bytes(16))]
 
 
+@pytest.mark.long
 def test_subtrees_of_the_worked_example(monkeypatch: pytest.MonkeyPatch) -> None:
     # Spec 04 §17.9 with smaller blocks: the height grows by the same rule, and subtrees have the range of their parent.
     t = Tree()
@@ -217,6 +218,7 @@ def test_subtrees_of_the_worked_example(monkeypatch: pytest.MonkeyPatch) -> None
         t.tree.set_subtree(key(0), Root(Ref(4, 4), 3))
 
 
+@pytest.mark.long
 def test_heights_of_the_worked_example() -> None:
     # Spec 04 §17.9
     t = Tree()
@@ -380,7 +382,7 @@ class Model(RuleBasedStateMachine):
             assert [item.key for item in self.t.tree.items()] == sorted(self.model)
 
 
-TestModel = Model.TestCase
+TestModel = pytest.mark.long(Model.TestCase)
 TestModel.settings = settings(max_examples=examples(20), stateful_step_count=25)
 
 
@@ -402,6 +404,7 @@ def test_a_tree_is_empty_after_a_repeated_deletion(count: int) -> None:
         assert t.pool.used == set()
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("_small")
 def test_tall_trees_grow_and_shrink() -> None:
     t = Tree()

@@ -114,6 +114,7 @@ changes = st.tuples(
 )
 
 
+@pytest.mark.long
 @settings(max_examples=examples(150))
 @given(st.lists(changes, max_size=25), st.data())
 def test_against_a_model_of_blocks(steps, data) -> None:

@@ -86,6 +86,7 @@ def tree_items(others: dict[Key, Any], totals: dict[Key, Any]) -> list[Given]:
     return sorted(items, key=lambda item: item.key)
 
 
+@pytest.mark.long
 @settings(max_examples=examples(150))
 @given(trees, st.lists(trees, max_size=4), st.integers(0, 3), st.tuples(keys, keys, keys), st.data())
 def test_the_merged_trees_match_the_model(fs_tree, logs, merge_seq, wanted, data) -> None:

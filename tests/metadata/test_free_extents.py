@@ -211,6 +211,7 @@ steps = st.tuples(
 )
 
 
+@pytest.mark.long
 @settings(max_examples=examples(25))
 @given(st.lists(steps, min_size=5, max_size=40), st.integers(0, 1 << 32), st.integers(0, 1 << 32))
 def test_every_block_is_free_or_used_exactly_once(operations, exclusive, vacant) -> None:

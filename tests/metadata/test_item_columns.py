@@ -45,6 +45,7 @@ def size(items: dict[bytes, Item]) -> int:
     return sum(item_bytes(len(value)) for _, _, value in items.values())
 
 
+@pytest.mark.long
 @MODULES
 @pytest.mark.parametrize("applies", [False, True])
 def test_new_items_replace_old_ones_with_the_same_key(module: ModuleType, applies: bool) -> None:

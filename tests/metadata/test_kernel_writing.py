@@ -24,6 +24,7 @@ def contents(c: Cluster) -> list[tuple[bytes, bytes]]:
     return list(Snapshot(c.server.writer.reader, Roots(*roots)).items())
 
 
+@pytest.mark.long
 @soak
 @pytest.mark.parametrize(
     "name",

@@ -238,6 +238,7 @@ async def test_junk_ends_the_connection_at_its_first_header(greeting: bytes) -> 
         await until(lambda: server.counters.snapshot()["net_recv_invalid_message"] == 1)
 
 
+@pytest.mark.long
 async def test_an_endless_stream_of_duplicates_takes_no_memory() -> None:
     """Duplicates of the maximum size are read and dropped."""
     async with listening() as server:

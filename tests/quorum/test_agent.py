@@ -409,6 +409,7 @@ async def test_ten_thousand_damaged_datagrams_do_nothing(
             assert received(sock, disk) == []
 
 
+@pytest.mark.long
 @soak
 async def test_thousands_of_valid_datagrams_keep_the_block_valid_and_the_agent_alive(
     disk: Disk, config: QuorumConfig, autojump_clock: Clock

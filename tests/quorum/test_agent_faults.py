@@ -26,6 +26,8 @@ from tests.budget import budget, soak
 from tests.faults import NthFails
 from tests.quorum.members import Disk, Member, free_config, inline, running, until
 
+pytestmark = pytest.mark.long
+
 Clock = trio.testing.MockClock
 RUNS_MAX = 400
 

@@ -171,6 +171,7 @@ def test_machine_readable_overview() -> None:
 EVENTS = st.lists(st.tuples(st.sampled_from(Event), st.sampled_from([A, B, C, D]), st.integers(0, 9)), max_size=8)
 
 
+@pytest.mark.long
 @settings(deadline=None, max_examples=examples(100))
 @given(st.dictionaries(st.integers(0, 14), st.one_of(EVENTS, st.just("broken")), max_size=5))
 def test_arbitrary_blocks(blocks: dict[int, list[tuple[Event, int, int]] | str]) -> None:

@@ -26,6 +26,8 @@ from tests.memory import MemoryIO
 from tests.repair.aged import STATES, Block, Images, age, blocks_by_kind
 from tests.world.world import simulate
 
+pytestmark = pytest.mark.long
+
 ROOT = 1
 Files = dict[int, dict[str, Any]]
 

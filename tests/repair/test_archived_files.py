@@ -41,6 +41,8 @@ from tests.repair.test_damage import repair
 from tests.world.storage import DATA, META
 from tests.world.world import World, simulate
 
+pytestmark = pytest.mark.long
+
 ARCHIVE = "a" * 16
 SIZE = 2 * BLOCK_SIZE + 100
 """Size of each file.  Its second block is a hole."""

@@ -33,6 +33,8 @@ from tests.world.storage import DATA, META
 from tests.world.system_calls import SystemCalls
 from tests.world.world import World, simulate
 
+pytestmark = pytest.mark.long
+
 MIB = 1 << 20
 JOBS = 12
 CONTENTS = {f"/done/job{number}": random.Random(number).randbytes(100_000) for number in range(JOBS)}

@@ -77,6 +77,7 @@ def files_before(name: str) -> dict[bytes, dict[str, Any]]:
     return files(c.meta, c.data)
 
 
+@pytest.mark.long
 @soak
 @pytest.mark.parametrize("name", list(DAMAGE)[:: budget(8, 1)])
 def test_damage_is_repaired(name):
@@ -111,6 +112,7 @@ def _inodes(found: dict[bytes, dict[str, Any]]) -> dict[int, str]:
     }
 
 
+@pytest.mark.long
 @soak
 @pytest.mark.parametrize("field", ["fs_root", "uuid", *budget([], ["data_alloc", "logs_root", "next_ino"])])
 def test_a_damaged_field_of_the_superblock(field):
@@ -123,6 +125,7 @@ def test_a_damaged_field_of_the_superblock(field):
     assert files(c.meta, c.data) == files_before(c.name)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "names",
     [
@@ -153,6 +156,7 @@ def test_a_superblock_that_is_lost():
     assert repair(c).reason == "the superblock of the metadata device cannot be recovered"
 
 
+@pytest.mark.long
 @soak
 @pytest.mark.parametrize("name", budget(["crash1-D_merge", "fresh-v2"], kernel_images.VOLUMES))
 def test_kernel_module_volumes_are_rebuilt(name):
@@ -186,6 +190,7 @@ def test_a_second_repair_changes_nothing():
     assert images == (c.meta, c.data)
 
 
+@pytest.mark.long
 def test_blocks_with_two_owners_are_copied():
     """Both files read the same data as before, whichever of them was right."""
     c = Corruption(DAMAGE["two_files_share_blocks"].volume)

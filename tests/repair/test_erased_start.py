@@ -18,6 +18,8 @@ from tests import kernel_images
 from tests.budget import budget, only_soak, soak
 from tests.sparse import data_segments
 
+pytestmark = pytest.mark.long
+
 VOLUME = "multi3-final"
 SUPER, MIB = 65536, 1 << 20
 ERASED = {"super block": (SUPER, 4096), "1 MiB": (0, MIB), "64 MiB": (0, 64 * MIB)}

@@ -40,6 +40,8 @@ from tests.world.steps import start, write
 from tests.world.test_intent_log import append, area_of
 from tests.world.world import World, simulate
 
+pytestmark = pytest.mark.long
+
 SYNCED = {"old": b"data", "0": b"abc", "1": b"abc"}
 
 

@@ -19,6 +19,8 @@ from tests.memory import Image, MemoryIO
 from tests.repair.test_damage import repair
 from tests.repair.trees import files
 
+pytestmark = pytest.mark.long
+
 SMALL_BLOCKS_END = 2 * LARGE
 """End of the super block and the quorum blocks, which are written in place."""
 

@@ -13,6 +13,7 @@ from tests.fsck.corruption import LARGE, SUPER
 from tests.memory import Image, MemoryIO
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lost", [("fs_root",), ("meta_alloc",), ("data_alloc",), ("fs_root", "meta_alloc")])
 def test_a_volume_of_one_pebibyte_is_repaired(lost):
     meta = Image(1 << 50)

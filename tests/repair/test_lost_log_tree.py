@@ -16,6 +16,8 @@ from tests.repair.test_aged_volumes import ROOT, Files, Reader, repair
 from tests.world.operations import Operations
 from tests.world.world import World, simulate
 
+pytestmark = pytest.mark.long
+
 DIRECTORIES = {
     "old": "",
     "new": "",

@@ -16,6 +16,8 @@ from tests.fsck.damage.registry import inodes, others
 from tests.repair.test_damage import repair
 from tests.repair.trees import ROOT, files
 
+pytestmark = pytest.mark.long
+
 _UNUSED_POS = 1000
 
 

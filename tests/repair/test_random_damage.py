@@ -17,6 +17,8 @@ from tests.repair.random_damage import damage_block, leaves_of_inodes, used_bloc
 from tests.repair.test_damage import LEFT, files_before, repair
 from tests.repair.trees import assert_right_or_named, files
 
+pytestmark = pytest.mark.long
+
 VOLUMES = ("crash1-D_merge", SMALL, "multi3-M2_killed")
 
 

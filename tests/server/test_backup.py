@@ -77,6 +77,7 @@ def test_places() -> None:
     assert len(list(places(1 << 20))) == 79
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("size", [96 * MIB, 64 << 30], ids=["small", "full-size"])
 def test_the_backup_follows_every_commit(size: int) -> None:
     """Enough commits for several refills of both lists."""
@@ -103,6 +104,7 @@ def test_no_list_gets_blocks_at_the_start() -> None:
     assert list(read_first(allocator.writer, blocks).blknos) == [17, 18, 19, 20]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("ours", [1, 2, 3, 70])
 @pytest.mark.parametrize("index", [0, 1])
 def test_one_commit_of_other_software_ends_the_backup(ours: int, index: int) -> None:
@@ -181,6 +183,7 @@ def test_damage_at_the_start_does_not_reach_the_backup() -> None:
     assert_current(images["meta"])
 
 
+@pytest.mark.long
 async def test_a_crash_at_any_write_leaves_a_whole_backup_with_all_finished_commits(autojump_clock: MockClock) -> None:
     async with Server(new_images()).running() as running:
         one = await running.mounted(1)

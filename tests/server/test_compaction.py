@@ -174,6 +174,7 @@ async def test_a_node_dies_while_it_merges_a_large_file_in_parts(
         assert server.search_files(SrchType.BLOCKS) == [sorted(set().union(*batches))]
 
 
+@pytest.mark.long
 async def test_blocks_of_inputs_are_freed_in_several_steps(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

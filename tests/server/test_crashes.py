@@ -68,6 +68,7 @@ BEFORE: dict[Script, list[Script]] = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("script", BEFORE, ids=lambda script: script.__name__)
 async def test_requests_are_repeated_after_a_server_crash(script: Script, autojump_clock: MockClock) -> None:
     async with Server(copied(_new())).running() as server:

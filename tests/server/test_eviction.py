@@ -144,6 +144,7 @@ class Simulation:
         assert steps_down or now <= max(since, host.awaited_since) + self.limits.evict_timeout + 3
 
 
+@pytest.mark.long
 @soak
 def test_only_sick_nodes_are_fenced_and_all_of_them_in_time() -> None:
     outcomes = Counter[str]()

@@ -133,6 +133,7 @@ async def test_a_large_pool_is_recalled_in_steps(autojump_clock, monkeypatch) ->
         assert max(work.values()) <= 2 * MOVED_EXTENTS
 
 
+@pytest.mark.long
 async def test_a_reclaim_survives_a_crash_between_its_steps(autojump_clock, monkeypatch) -> None:
     async with Server(new_images()).running() as server:
         mount = await fragmented(server, 1000)
@@ -157,6 +158,7 @@ async def test_a_reclaim_survives_a_crash_between_its_steps(autojump_clock, monk
         assert server.damage() == leaked
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_plentiful", [True, False])
 async def test_scattered_metadata_blocks_move_in_steps(is_plentiful: bool, autojump_clock, monkeypatch) -> None:
     """Near the reserve they return immediately, because they would be missed."""

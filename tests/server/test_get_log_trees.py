@@ -30,6 +30,7 @@ def images(meta: int = 2 * GIB, data: int = 4 * GIB) -> dict[str, Image]:
     return copied(_new(meta, data))
 
 
+@pytest.mark.long
 async def test_three_nodes_write_on_a_small_volume(autojump_clock: MockClock) -> None:
     async with Server(images()).running() as server:
         mounts = [await server.mounted(rid) for rid in (1, 2, 3)]
@@ -62,6 +63,7 @@ async def test_space_of_a_transaction_returns_to_the_volume(autojump_clock: Mock
         assert trees.data_avail.total_len > 1 << 16
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fragments", [1200, 8000])
 async def test_fragmented_space_returns_to_the_smallest_volumes(fragments: int, autojump_clock: MockClock) -> None:
     async with Server(images(128 << 20)).running() as server:

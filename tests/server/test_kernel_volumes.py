@@ -47,6 +47,7 @@ def items(server: Server) -> list[tuple[bytes, bytes]]:
     return list(Snapshot(reader, roots).items())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", NAMES)
 async def test_a_new_server_completes_open_work(
     name: str, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch

@@ -233,6 +233,7 @@ async def test_clients_continue_with_the_next_server(member: Member) -> None:
     await again.close()
 
 
+@pytest.mark.long
 def test_nothing_else_is_read_before_previous_leaders_are_fenced(member: Member) -> None:
     member.volume.elected(1, THEM, 3)
     member.volume.under = leased = Mock(wraps=member.volume.under)  # type: ignore[method-assign]

@@ -293,6 +293,7 @@ async def commit_when_asked(server: Server, mount: Mount, delay: float) -> None:
         await mount.transaction()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("delays", "most"), [((0, 3), 2), ((2, 3), 4), ((0, 1.2, 2, 3), 8)])
 async def test_a_merge_starts_although_nodes_are_slower_than_the_wait(
     delays: tuple[float, ...], most: int, eager: None, autojump_clock: MockClock
@@ -313,6 +314,7 @@ async def test_a_merge_starts_although_nodes_are_slower_than_the_wait(
         assert max(mount.trees.nr for mount in mounts) <= most + 1
 
 
+@pytest.mark.long
 async def test_a_fast_node_does_not_wait_longer_for_slow_ones(eager: None, autojump_clock: MockClock) -> None:
     async with Server(images()).running() as server, trio.open_nursery() as nursery:
         fast, *slow = [await server.mounted(rid) for rid in (1, 2, 3)]
@@ -392,6 +394,7 @@ async def test_a_failed_part_is_assigned_to_another_node(eager: None, autojump_c
         assert server.damage() == []
 
 
+@pytest.mark.long
 async def test_a_large_part_is_merged_in_several_steps(
     eager: None, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -410,6 +413,7 @@ def free_blocks(server: Server) -> int:
     return count_free(server.volume.reader, server.volume.stable).free_meta_blocks
 
 
+@pytest.mark.long
 async def test_log_trees_of_a_full_small_volume_can_be_merged(autojump_clock: MockClock) -> None:
     """Otherwise deletions would fail, because transactions need free blocks."""
     rng = random.Random(1)

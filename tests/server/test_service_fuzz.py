@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 
+import pytest
 import trio
 from trio.testing import MockClock, memory_stream_pair
 
@@ -15,6 +16,8 @@ from tests.client.connection.test_client import SLOTS, US, B, mounted
 from tests.network.capture import tcp_streams
 from tests.server.fakes import RecordedLog, record_mount
 from tests.server.world import FREE, FSID, serving
+
+pytestmark = pytest.mark.long
 
 CASES = 1200
 

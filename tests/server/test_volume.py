@@ -201,6 +201,7 @@ def test_the_volume_stays_consistent_while_clients_write() -> None:
     assert damage(c.images) == []
 
 
+@pytest.mark.long
 def test_a_crash_at_any_point_leaves_the_old_or_the_new_volume() -> None:
     c = cluster()
     c.work()
@@ -246,6 +247,7 @@ def _log(c: Cluster, rid: int) -> list[TreeItem]:
     return list(Btree(c.server.writer, Root.of(c.log_trees(rid).item_root)).items())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fails_at", range(1, 12))
 def test_changes_of_a_failed_commit_are_in_the_next_one(fails_at: int) -> None:
     c = cluster()

@@ -42,6 +42,7 @@ def keeping_old_blocks(situation: Situation, rid: int, request: MembersRequest) 
     return step._replace(added=()) if isinstance(step, Commit) else step
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("decide", "invariant"),
     [
@@ -68,12 +69,14 @@ def test_removing_a_server_start_rule_violates_an_invariant(rule: str, bounds: C
     assert search_changes(bounds, rules, only=[invariant]).violation is not None
 
 
+@pytest.mark.long
 def test_giving_a_slot_in_use_to_a_new_host_violates_an_invariant(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(changes, "_still_in_use", lambda situation, slot: None)
     assert search_changes(SMALL, only=["C7"]).violation is not None
     assert search_changes(ChangeBounds(2, 3, 2, 0), only=["C4"]).violation is not None
 
 
+@pytest.mark.long
 def test_a_begin_that_lands_after_its_slot_moved_to_a_new_host_can_hide_a_leader() -> None:
     """The limit of assumption A1: no block shows a mount that is paused before its first write."""
     bounds = ChangeBounds(2, 3, 3, 2, slow_begin=True, at_start=1)

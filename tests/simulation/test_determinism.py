@@ -18,6 +18,7 @@ def timeline(seed: int, scenario: str) -> tuple[RunResult, list[Line]]:
     return run_seed(seed, scenario=scenario, seconds=60.0, tell=lambda *line: lines.append(Line(*line))), lines
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_the_same_seed_gives_the_same_timeline(scenario: str) -> None:
     first = timeline(5, scenario)
@@ -34,6 +35,7 @@ def test_recording_the_timeline_changes_nothing() -> None:
     assert timeline(5, "faulty")[0] == run_seed(5, scenario="faulty", seconds=60.0)
 
 
+@pytest.mark.long
 def test_the_hash_seed_of_the_process_changes_nothing() -> None:
     command = [sys.executable, "-m", "tests.simulation", "--seed=7", "--scenario=storm", "--members=5", "--seconds=30"]
     outputs = {

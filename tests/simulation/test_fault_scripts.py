@@ -64,6 +64,7 @@ def violates(faults: list[Fault], rules: Rules) -> bool:
     return False
 
 
+@pytest.mark.long
 @soak
 @settings(max_examples=budget(75, 20_000), suppress_health_check=[HealthCheck.too_slow])
 @given(SCRIPTS)

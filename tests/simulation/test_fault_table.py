@@ -333,6 +333,7 @@ def test_host_clocks_may_be_offset_and_drift(seed: int) -> None:
     assert_between(scene.until_other_leads(leader, 20.0), FAILOVER)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("heartbeat_timeout", [2.0, 10.0])
 def test_loss_of_30_percent_causes_no_election(seed: int, heartbeat_timeout: float) -> None:
     scene = Scene(seed, heartbeat_timeout=heartbeat_timeout)

@@ -200,6 +200,7 @@ def violates(story: Callable[[Scene], None], members: int, seed: int) -> bool:
     return False
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("mistake", "story", "members"),
     [

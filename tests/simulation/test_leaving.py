@@ -163,6 +163,7 @@ def test_removing_a_rule_exposes_its_fault(
         case()
 
 
+@pytest.mark.long
 @soak
 def test_after_random_faults_all_nodes_write_and_then_leave() -> None:
     for seed in range(SEED, SEED + budget(8, 1000)):

@@ -23,6 +23,7 @@ def test_a_cold_election_takes_at_least_a_timeout_and_two_updates(members: int) 
     assert figures[0] == cold_election(members, 0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("heartbeat_timeout", [2.0, 10.0, 60.0])
 def test_a_failover_takes_the_heartbeat_timeout(heartbeat_timeout: float) -> None:
     figures = [failover(seed, heartbeat_timeout) for seed in SEEDS]

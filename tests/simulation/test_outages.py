@@ -23,6 +23,7 @@ def leave(scene: Scene, *slots: int) -> None:
     scene.until(lambda: not any(slot in scene.members for slot in slots), 1.0)
 
 
+@pytest.mark.long
 @soak
 @pytest.mark.parametrize("kind", [FaultKind.OUTAGE, FaultKind.STORAGE_FAILS, FaultKind.STORAGE_HANGS])
 def test_a_fault_on_all_hosts_clears_without_fencing(kind: FaultKind) -> None:

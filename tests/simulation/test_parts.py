@@ -135,6 +135,7 @@ def test_a_path_to_the_disk_is_slow_stalled_blind_or_flaky() -> None:
 # -- faults ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_random_faults_are_sorted_and_match_the_scenario(scenario: str) -> None:
     faults = random_faults(Random(3), SCENARIOS[scenario], (0, 2, 5), 6000.0)
@@ -145,6 +146,7 @@ def test_random_faults_are_sorted_and_match_the_scenario(scenario: str) -> None:
     assert all(0.0 < fault.at < 6000.0 and fault.seconds > 0.0 and 0.0 <= fault.amount <= 1.0 for fault in faults)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", FaultKind)
 def test_every_kind_of_fault_has_a_text_and_can_be_injected(kind: FaultKind) -> None:
     fault = Fault(5.0, kind, 1, 2, 3.0, 0.5)

@@ -30,6 +30,7 @@ def fences(scene: Scene) -> list[str]:
     return [line.text for line in scene.lines if line.text.startswith("fencing")]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("members", "originals"), [(2, 1), (3, 1), (4, 1), (5, 1), (7, 1)])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_our_first_member_replaces_a_kernel_module_leader_in_one_election(

@@ -25,6 +25,7 @@ def is_known_hole(failure: SimulationFailure, seed: int, scenario: str, members:
     return failure.violation.invariant == "I13" and failure.violation.slot in originals
 
 
+@pytest.mark.long
 @soak
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_every_invariant_holds_under_random_faults(scenario: str) -> None:
@@ -51,6 +52,7 @@ def elections_with_forger(seed: int, rules: Rules = STRICT_RULES) -> int:
     return run_faults(config, faults, seed=seed, seconds=60.0).elections
 
 
+@pytest.mark.long
 def test_programs_at_the_ports_of_unmounted_slots_cause_no_elections() -> None:
     """Only the first election and the unmounts of leaders cause any."""
     assert max(elections_with_forger(seed) for seed in range(8)) <= 9
@@ -61,6 +63,7 @@ def test_programs_at_the_ports_of_unmounted_slots_cause_no_elections() -> None:
             raise
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("seed", "scenario", "members"),
     [
@@ -79,6 +82,7 @@ def test_a_member_mounts_while_a_candidate_repeats_its_write() -> None:
     run_seed(1109, scenario="reboots", members=4, seconds=150.0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("seed", "members"), [(1006, 2), (7147, 5)])
 def test_a_node_writes_its_block_after_the_slot_has_moved_to_another_host(seed: int, members: int) -> None:
     run_seed(seed, scenario="changes", members=members, seconds=100.0)

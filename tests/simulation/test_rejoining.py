@@ -80,6 +80,7 @@ MOUNTED_AGAIN = ("crash", "reboot", "write error")
 """A real mount starts its member again after a failed BEGIN; the simulator makes a new mount for that."""
 
 
+@pytest.mark.long
 @soak
 @pytest.mark.parametrize("fault", SECOND_FAULTS)
 @pytest.mark.parametrize("step", [*STEPS, None], ids=lambda step: step.name if step else "new life")
@@ -102,6 +103,7 @@ def test_the_cluster_gets_its_full_strength_back_after_a_second_fault(step: Step
         assert scene.members[slot] is mount.node or fault in MOUNTED_AGAIN, f"seed {seed}"
 
 
+@pytest.mark.long
 def test_a_member_that_is_fenced_repeatedly_waits_longer_each_time() -> None:
     scene = cluster_of(0)
     slot = scene.followers()[0].slot

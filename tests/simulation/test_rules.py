@@ -64,6 +64,7 @@ def rules_without(name: str) -> dict[str, Any]:
     return {"rules": rules, "server_rules": STRICT_SERVER_RULES._replace(**{name: False})}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rule", [*Rules._fields, *ServerRules._fields])
 def test_each_fault_appears_without_its_rule_and_not_with_it(rule: str) -> None:
     function, least, most = SCENARIOS[rule]

@@ -42,6 +42,7 @@ def test_no_interleaving_gives_two_leaders_in_a_term_or_decreases_a_term(bounds:
     assert result.depth > 20
 
 
+@pytest.mark.long
 def test_a_member_that_votes_again_after_its_restart_elects_a_second_leader() -> None:
     """Hole W1 of spec 02 §13.2."""
     result = search(STRICT_RULES._replace(abstain_in_start_term=False), Bounds(2, 1, 1, 0))

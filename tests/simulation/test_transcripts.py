@@ -28,6 +28,7 @@ run 5ms
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("path", TRANSCRIPTS, ids=lambda path: path.stem)
 def test_transcript(path: Path, request: pytest.FixtureRequest) -> None:
     text = path.read_text()

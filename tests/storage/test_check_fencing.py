@@ -175,6 +175,7 @@ def test_two_hosts_with_one_host_id_fail(storage: Storage, capsys: pytest.Captur
     assert "initiator" not in output
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("target", "status", "said", "not_said"),
     [
@@ -201,6 +202,7 @@ def test_both_hosts_report_missing_target_features_and_leave_no_key(
             assert not_said not in text
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("target", ["nvmet", "targetcli", "tgt"])
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_at_any_command_leaves_no_key(storage: Storage, target: str, number: int) -> None:
@@ -217,6 +219,7 @@ def test_a_signal_at_any_command_leaves_no_key(storage: Storage, target: str, nu
             break
 
 
+@pytest.mark.long
 def test_a_host_joining_at_any_point_of_a_failing_check_reports_the_cause(storage: Storage) -> None:
     storage.target.traits = TARGETS["tgt"]
     statuses = set()

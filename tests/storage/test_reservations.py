@@ -174,6 +174,7 @@ def test_a_path_refused_despite_its_key_registers_again(storage: Storage) -> Non
     assert not mount.key.keep()
 
 
+@pytest.mark.long
 @CAUSES
 def test_a_fence_at_any_point_of_a_registration_holds(storage: Storage, cause: Cause) -> None:
     for number, leader, victim in pairs(storage):
@@ -188,6 +189,7 @@ def test_a_fence_at_any_point_of_a_registration_holds(storage: Storage, cause: C
     assert number > 10
 
 
+@pytest.mark.long
 @CAUSES
 def test_a_registration_that_fails_after_a_fence_lets_no_write_through(storage: Storage, cause: Cause) -> None:
     rids = itertools.count(1)
@@ -246,6 +248,7 @@ def test_only_one_of_two_nodes_fencing_each_other_succeeds(storage: Storage) -> 
             break
 
 
+@pytest.mark.long
 @CAUSES
 @pytest.mark.parametrize("event", ["failure", "loss"])
 def test_a_registration_recovers_from_a_fault_at_any_point(storage: Storage, cause: Cause, event: str) -> None:
@@ -371,6 +374,7 @@ def test_a_fence_spares_only_unfenced_nodes_of_other_hosts(storage: Storage) -> 
     assert of_other_hosts(mounts, 9, "192.0.2.2") == {1, 4}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("notices", [lambda mount: mount.key.keep(), Mount.writes], ids=["check", "write"])
 def test_an_unknown_node_survives_a_fence(storage: Storage, notices: Callable[[Mount], object]) -> None:
     for is_fence_interrupted in (True, False):
@@ -456,6 +460,7 @@ def test_no_key_stays_after_the_fence_of_a_node_whose_host_is_back(storage: Stor
     assert storage.target.registered() == set()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fences_first", [True, False])
 def test_a_fence_persists_when_nodes_leave_concurrently(storage: Storage, fences_first: bool) -> None:
     for number, leader, other in pairs(storage):

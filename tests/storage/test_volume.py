@@ -122,6 +122,7 @@ def test_a_single_device(single):
         volume.meta.read(META_SIZE, 4096)
 
 
+@pytest.mark.long
 @needs_loop_devices
 def test_loop_devices_and_a_single_device_through_two_of_them(tmp_path):
     meta, data = unpack_volume("v2-3slot", tmp_path)
@@ -444,6 +445,7 @@ def changes(last: int) -> Iterator[tuple[random.Random, int, bytes]]:
         yield source, source.randint(0, last), value
 
 
+@pytest.mark.long
 @soak
 def test_fuzzed_superblocks(original):
     for source, offset, value in changes(600):
@@ -468,6 +470,7 @@ def test_fuzzed_quorum_blocks(original):
         assert re.fullmatch(rf"|m: quorum block {17 + slot}: .*", text), (slot, offset, value, reseal)
 
 
+@pytest.mark.long
 @soak
 def test_fuzzed_superblocks_of_a_single_device(single):
     for source, offset, value in changes(600):

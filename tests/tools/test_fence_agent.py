@@ -106,6 +106,7 @@ def test_a_module_host_that_has_rebooted_stays_on(host: Path, remote: Path, rids
     assert "-o StrictHostKeyChecking=yes -o User=fence 10.0.0.5" in arguments
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "doubt", ["same rid", "unreadable rid", "node of ours", "no sysfs", "unreachable", "other command", "silent"]
 )

@@ -372,6 +372,7 @@ def until(condition: Callable[[], object]) -> None:
         time.sleep(0.01)
 
 
+@pytest.mark.long
 def test_the_daemon_handles_requests_until_sigterm(host: Host, tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(str(tmp_path / "notify"))
@@ -391,6 +392,7 @@ def test_the_daemon_handles_requests_until_sigterm(host: Host, tmp_path: Path) -
             assert output.count("fencing rid") == 2
 
 
+@pytest.mark.long
 def test_once_handles_requests_and_exits(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SCOUTFS_FENCED_CONFIG_FILE", str(host.config))
     monkeypatch.setenv("SCOUTFS_RUN_DIR", str(host.run))

@@ -125,6 +125,7 @@ def test_real_devices_written_by_the_kernel_module(tmp_path, capsys):
     assert capsys.readouterr().out.endswith("no damage found (1 inodes, 8 metadata blocks checked)\n")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("option", "name"), [("-a", "file_nlink"), ("-p", "free_total"), ("-y", "listing_of_an_entry")]
 )
@@ -137,6 +138,7 @@ def test_a_repair(option, name, capsys):
     assert fsck.main([option, "/m", "/d"], io=io) == 0
 
 
+@pytest.mark.long
 def test_a_repair_that_needs_a_decision(capsys):
     io = _io("listing_of_an_entry")
     before = io.images["/m"].copy()
@@ -159,6 +161,7 @@ class _Given(Corruption):
         self.meta, self.data = io.images["/m"], io.images["/d"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["orphan_item", "slot_in_use"])
 def test_a_volume_that_may_be_mounted_is_not_repaired(name, capsys):
     io = _io(name)
@@ -171,6 +174,7 @@ def test_a_volume_that_may_be_mounted_is_not_repaired(name, capsys):
     assert fsck.main(["-y", "--offline", "/m", "/d"], io=io) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("damage", "status"), [(None, 0), ("inode_count", 1)])
 def test_offline_repair_leaves_no_node_to_be_fenced(damage, status, capsys):
     volume = Corruption("multi3-M2_killed")
@@ -219,6 +223,7 @@ def test_a_repair_needs_both_devices(damaged, capsys):
     assert "give the data device as well" in capsys.readouterr().out
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("answer", "status"), [("y", 1), ("", 4), ("no", 4)])
 def test_a_question_at_a_terminal(damaged, capsys, monkeypatch, answer, status):
     monkeypatch.setattr("builtins.input", lambda _prompt: answer)
@@ -233,6 +238,7 @@ class _Terminal:
         return True
 
 
+@pytest.mark.long
 def test_the_result_of_a_repair_as_json(capsys):
     assert fsck.main(["-y", "--json", "/m", "/d"], io=_io("file_without_a_name")) == 1
     found = json.loads(capsys.readouterr().out)
@@ -241,6 +247,7 @@ def test_the_result_of_a_repair_as_json(capsys):
     assert len(found["repair"]["lost_found"]) == 1
 
 
+@pytest.mark.long
 def test_a_repair_is_undone(tmp_path, capsys, monkeypatch):
     io = _io("file_nlink")
     before = _Given(io).with_next_write_counter()

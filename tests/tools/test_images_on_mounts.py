@@ -42,12 +42,14 @@ def make_paths_hang(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(f"scoutfs.tools.status.collector.{name}", lambda path: signal.pause())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", ["status", "member list"])
 def test_the_image_itself_is_shown(image: Path, command: str, capsys: pytest.CaptureFixture[str]) -> None:
     cli.main([*command.split(), "--json", str(image)])
     assert json.loads(capsys.readouterr().out)["fsid"] == INNER_FSID
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("name", "orders"), [("", 1), ("directory", 1), ("image", 0), ("misspelled", 0)])
 def test_only_a_directory_selects_the_mount(image: Path, send_order: mock.Mock, name: str, orders: int) -> None:
     (image.parent / "directory").mkdir()

@@ -284,6 +284,7 @@ CHANGES = st.lists(
 )
 
 
+@pytest.mark.long
 @settings(max_examples=examples(100))
 @given(changes=CHANGES)
 def test_changed_blocks(changes: list[tuple[tuple[int, int], int, int, int]]) -> None:
@@ -301,6 +302,7 @@ def test_changed_blocks(changes: list[tuple[tuple[int, int], int, int, int]]) ->
     assert all("\n" not in problem for problem in printed.problems)
 
 
+@pytest.mark.long
 @settings(max_examples=examples(15))
 @given(filled=st.lists(st.tuples(st.sampled_from(BLOCKS[16:]), st.binary(min_size=1, max_size=64)), min_size=5))
 def test_overwritten_blocks(filled: list[tuple[tuple[int, int], bytes]]) -> None:

@@ -60,6 +60,7 @@ def test_large_trees_are_left_out() -> None:
     assert printed.problems == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", kernel_images.VOLUMES)
 def test_volumes_written_by_the_kernel_module(name: str, tmp_path: Path) -> None:
     image = kernel_images.unpack(name, "meta", tmp_path / "m")

@@ -336,6 +336,7 @@ def change_term(mount: Path, old: int, new: int) -> None:
     changed.rename(status)
 
 
+@pytest.mark.long
 def test_live_in_a_terminal(mount: Path, start: type[Terminal]) -> None:
     pytest.importorskip("rich")
     terminal = start(str(mount))
@@ -347,6 +348,7 @@ def test_live_in_a_terminal(mount: Path, start: type[Terminal]) -> None:
     assert "\x1b[?1049l" in terminal.text, "the terminal is given back"
 
 
+@pytest.mark.long
 def test_the_key_q_ends_the_display(mount: Path, start: type[Terminal]) -> None:
     terminal = start("--interval", "3600", str(mount))
     terminal.await_text("c9e76d255f984b63")
@@ -356,6 +358,7 @@ def test_the_key_q_ends_the_display(mount: Path, start: type[Terminal]) -> None:
     assert terminal.echoes
 
 
+@pytest.mark.long
 def test_sigterm_restores_the_terminal(mount: Path, start: type[Terminal]) -> None:
     """timeout(1) sends SIGTERM."""
     pytest.importorskip("rich")
@@ -365,6 +368,7 @@ def test_sigterm_restores_the_terminal(mount: Path, start: type[Terminal]) -> No
     assert "\x1b[?1049l" in terminal.text
 
 
+@pytest.mark.long
 def test_live_in_a_terminal_without_a_cursor(mount: Path, start: type[Terminal]) -> None:
     terminal = start(str(mount), kind="dumb")
     terminal.await_text("c9e76d255f984b63", 2)
@@ -372,6 +376,7 @@ def test_live_in_a_terminal_without_a_cursor(mount: Path, start: type[Terminal])
     assert "\x1b" not in terminal.text
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("option", ["--no-color", "--json"])
 def test_live_in_plain_lines(mount: Path, start: type[Terminal], option: str) -> None:
     terminal = start(option, str(mount))
@@ -382,6 +387,7 @@ def test_live_in_plain_lines(mount: Path, start: type[Terminal], option: str) ->
     assert "\x1b" not in terminal.text
 
 
+@pytest.mark.long
 def test_live_into_a_pipe(mount: Path) -> None:
     command = [sys.executable, "-m", "scoutfs.cli", "quorum", "watch", "--interval", "0.1", str(mount)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:

@@ -147,6 +147,7 @@ def add_dead_mount(host: Path, name: str, source: Path, options: str = "") -> st
     return str(directory)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("known_by", ["registration", "options", "data device"])
 def test_a_dead_mount_is_shown_with_its_volume(status: Status, busy: Path, tmp_path: Path, known_by: str) -> None:
     data = kernel_images.unpack("multi3-M1_busy3", "data", tmp_path / "data")
@@ -182,6 +183,7 @@ def test_dead_mounts_of_devices_that_are_gone(status: Status, tmp_path: Path) ->
     ]
 
 
+@pytest.mark.long
 def test_a_dead_mount_whose_device_hangs(status: Status, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     mount = add_dead_mount(tmp_path, "a", tmp_path / "device")
     for function in ("identify", "read_volume"):

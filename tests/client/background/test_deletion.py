@@ -20,6 +20,7 @@ class Files:
         self.open_inodes: set[int] = set()
 
 
+@pytest.mark.long
 async def test_a_damaged_orphan_does_not_block_the_deletion_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
     deletions = Deletions(Files())  # type: ignore[arg-type]
     gone = []

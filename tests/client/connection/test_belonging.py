@@ -60,6 +60,7 @@ async def test_a_snapshot_of_both_devices_is_refused(autojump_clock: MockClock, 
         await assert_refused(cluster, world, "/dev/meta: the leader writes to another metadata device")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_snapshot", [False, True])
 async def test_a_writer_waits_until_the_leader_can_advance_the_generation(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch, is_snapshot: bool
@@ -89,6 +90,7 @@ async def test_a_new_node_is_not_recorded_while_the_leaders_data_device_hangs(
         assert await world.volume.change(recorded_nodes) == []
 
 
+@pytest.mark.long
 async def test_a_server_on_a_snapshot_gets_no_request(autojump_clock: MockClock) -> None:
     copy = snapshot()
     record_mount(copy.volume, US, member=False)

@@ -161,6 +161,7 @@ async def test_requests_wait_for_a_server_and_can_be_interrupted(autojump_clock:
                 assert world.statfs_reads == 1, "the interrupted one is forgotten"
 
 
+@pytest.mark.long
 async def test_a_long_wait_for_a_server_is_logged_once_and_again_when_it_ends(autojump_clock: MockClock) -> None:
     async with mounted() as cluster:
         await trio.sleep(0.9)
@@ -376,6 +377,7 @@ async def test_a_frozen_server_is_abandoned_even_with_a_pending_lock_request(aut
         assert [answer.command for answer in answers] == [Command.LOCK]
 
 
+@pytest.mark.long
 async def test_quorum_blocks_are_not_read_without_pending_requests(autojump_clock: MockClock) -> None:
     async with mounted() as cluster, cluster.server(1, B, 5):
         await cluster.client.wait_usable()

@@ -23,6 +23,7 @@ from tests.memory import Image, MemoryIO
 from tests.server.fakes import RecordedLog
 
 
+@pytest.mark.long
 async def test_the_lease_lasts_as_long_as_there_is_a_server(autojump_clock: MockClock) -> None:
     async with mounted() as cluster:
         renewals = cluster.client.renewals

@@ -36,6 +36,7 @@ def random_key(chance: random.Random) -> tuple[bytes, bytes]:
     return key_of(zone, group + chance.randrange(12), *fields), key_of(zone, group, 0, 0, 0, 0)
 
 
+@pytest.mark.long
 @soak
 @pytest.mark.parametrize("seed", range(SEED, SEED + budget(2, 200)))
 def test_random_changes_have_the_same_effect(seed: int) -> None:

@@ -48,6 +48,7 @@ def blocks(extents: FreeExtents) -> set[int]:
     return {block for extent in extents.extents() for block in range(extent.start, extent.start + extent.length)}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(5))
 def test_every_block_is_in_one_place(seed: int) -> None:
     rng = random.Random(seed)

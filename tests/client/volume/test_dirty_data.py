@@ -61,6 +61,7 @@ async def read(data: DirtyData, *pieces: Piece) -> bytes:
     return bytes(buffer)
 
 
+@pytest.mark.long
 @given(steps)
 async def test_readers_get_the_latest_data(steps: list[tuple[str, tuple[int, int]]]) -> None:
     disk, _ = device()

@@ -131,6 +131,7 @@ def erased(mount: Mount) -> list[bytes]:
     return list(mount.cache.dirty_items(mount.trees.log).erased.keys)
 
 
+@pytest.mark.long
 @soak
 @pytest.mark.parametrize("seed", range(budget(4, 12)))
 def test_nodes_that_take_turns_agree_with_a_dictionary(seed: int) -> None:
@@ -240,6 +241,7 @@ def test_thousands_of_changes_between_stored_items(seed: int) -> None:
 KEY = fs_key(GROUPS[0] << 10, FsType.XATTR, 1)
 
 
+@pytest.mark.long
 @soak
 @pytest.mark.parametrize("seed", range(budget(4, 10)))
 def test_long_runs_of_deletions_hide_nothing(seed: int) -> None:

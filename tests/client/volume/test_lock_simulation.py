@@ -6,6 +6,8 @@ import pytest
 
 from tests.client.lock_world import World
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize("seed", range(25))
 def test_tasks_get_exclusive_locks(seed: int) -> None:

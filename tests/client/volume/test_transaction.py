@@ -106,6 +106,7 @@ def test_the_bloom_filter_of_another_log_tree_has_no_bits() -> None:
         log.add_bits([b"a"])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(6))
 def test_many_transactions(seed: int) -> None:
     mount = Mount(Server(), renews=seed % 2 == 0)
@@ -176,6 +177,7 @@ def test_a_log_tree_with_a_bloom_filter_has_an_item() -> None:
         assert [(item.key, item.flags) for item in tree.items()] == [(key, flags)]
 
 
+@pytest.mark.long
 def test_deletions_need_no_more_blocks_than_estimated() -> None:
     """Deletions remove items from the log tree, and merge its blocks."""
     rng = random.Random(5)

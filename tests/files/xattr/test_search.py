@@ -100,6 +100,7 @@ def test_entries_of_removed_attributes_cancel_those_of_their_creation() -> None:
     assert search() == [2]
 
 
+@pytest.mark.long
 @soak
 @pytest.mark.parametrize("members_max", [*budget([], [1]), 3, 50, 10**6])
 def test_searching_in_batches_matches_a_full_count(members_max: int) -> None:
@@ -131,6 +132,7 @@ def test_sorted_files_use_binary_search() -> None:
     assert device.reads < 20
 
 
+@pytest.mark.long
 def test_full_blocks() -> None:
     """An entry may start at byte 65398, and the next one is in another block (spec 06 §8.1)."""
     device = Blocks()

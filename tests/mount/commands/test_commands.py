@@ -70,6 +70,7 @@ def test_help_and_version(program, capsys):
         assert "scoutfs 0." in capsys.readouterr().out
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("program", ["mount.scoutfs", "umount.scoutfs", "fsck.scoutfs"])
 def test_a_failure_to_print_the_help_is_reported_in_one_line(program):
     with open("/dev/full", "w") as full:
@@ -84,6 +85,7 @@ def test_a_failure_to_print_the_help_is_reported_in_one_line(program):
     assert done.stderr == f"{program}: standard output: No space left on device\n"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "words", [["mount.scoutfs", "/dev/d", "here"], ["umount.scoutfs", "here"], ["scoutfs", "stat", "here"]]
 )
@@ -157,6 +159,7 @@ def test_unmounting_a_busy_directory_fails(monkeypatch: pytest.MonkeyPatch):
     assert len(tried) > 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("where", ["foreground", ""])
 @pytest.mark.parametrize(
     ("binding", "text"),

@@ -63,6 +63,7 @@ def test_the_child_closes_inherited_pipes_and_locks():
     assert time.monotonic() - start < 15
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("code", [1, 2, 4, 16, 32])
 def test_a_failure_prints_one_line_and_returns_its_code(code):
     done = background(f"readiness.failed(ExitCode({code}), 'the reason')\nreturn {code}")

@@ -97,6 +97,7 @@ async def test_overlong_names_and_missing_inodes(volume):
     await refused(errno.EINVAL, operations.readlink(1, CALLER))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("room", [1, 3, 31, 10_000])
 async def test_a_listing_in_several_replies_matches_the_kernel_module(volume, room):
     operations = make(volume).operations

@@ -264,6 +264,7 @@ async def test_inodes_below_stale_roots_are_not_reported_as_damaged(mounted, mon
     await refused(error.errno, Listing(mounted, 100).all(1))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(12))
 async def test_listings_are_current_after_any_sequence_of_changes(mounted, autojump_clock, seed):
     choose = random.Random(seed)

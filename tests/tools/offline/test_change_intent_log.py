@@ -123,6 +123,7 @@ def test_offline_commands_keep_the_option(command: str, version: int) -> None:
     assert versions() == (version | INTENT_LOG, version)
 
 
+@pytest.mark.long
 def test_the_option_is_shown(capsys: pytest.CaptureFixture[str]) -> None:
     def output(command: str) -> str:
         cli.main(command.split())

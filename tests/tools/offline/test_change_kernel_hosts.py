@@ -103,6 +103,7 @@ def test_mkfs_refuses_kernel_hosts_on_two_loop_devices_over_one(capsys: pytest.C
     assert Path("m").stat().st_blocks == 0
 
 
+@pytest.mark.long
 def test_a_volume_on_one_device_gets_kernel_hosts_through_two_mappings(capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.main(["mkfs", "-q", "-A", *SLOTS, "--metadata-size=80M", "m"]) == 0
     whole = Path("m").read_bytes()
@@ -168,6 +169,7 @@ def test_an_unknown_version_is_refused_with_the_exclusion_too(capsys: pytest.Cap
     assert "format version 3 outside" in capsys.readouterr().err
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("command", "version"),
     [

@@ -141,6 +141,7 @@ def test_every_writing_command_on_every_pairing(devices, command, capsys):
             _store(path, before[path])
 
 
+@pytest.mark.long
 def test_trim_on_every_pairing(devices):
     """The volumes are made intact first: damaged ones are refused anyway."""
     for paths in VOLUMES:
@@ -163,6 +164,7 @@ def test_a_mount_opens_only_the_devices_of_one_volume(devices):
                 Volume.open(data, meta)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("other", ["B.meta", "B.data", "B.one", "A.meta-copy"])
 @pytest.mark.parametrize("damage", [bytes(4096), b"x"], ids=["zeros", "one byte"])
 @pytest.mark.parametrize("first", ["A.meta", "A.data"])

@@ -480,6 +480,7 @@ def test_an_invalid_hook(name, capsys, monkeypatch):
 # Installed commands
 
 
+@pytest.mark.long
 def test_both_commands(directory):
     sparse("v", 160 * GIB)
     program = Path(sys.executable).parent / "mkfs.scoutfs"

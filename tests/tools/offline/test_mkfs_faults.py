@@ -120,6 +120,7 @@ def _covers(images: dict[str, Image], expected: dict[str, Image]) -> bool:
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["EIO", "ENOSPC", "short", "nothing"])
 @pytest.mark.parametrize("case", CASES)
 def test_each_call_fails_in_turn(case, kind, capsys):

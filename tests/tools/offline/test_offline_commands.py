@@ -148,6 +148,7 @@ class Faults(NthFails):
         return []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["EIO", "short"])
 def test_a_version_change_is_finished_by_repeating_it(kind, capsys):
     whole = load("v1-changed-to-v2", "meta"), load("v1-changed-to-v2", "data")

@@ -44,6 +44,8 @@ from tests.memory import PAGE, Image, MemoryIO
 from tests.world.steps import AUTO, unmount, write
 from tests.world.world import PORT, World, simulate
 
+pytestmark = pytest.mark.long
+
 SIZE = 256 << 20
 ADDRESS = "10.0.0.1"
 """Address of the first host of a simulated world."""

@@ -88,6 +88,7 @@ def directory(tmp_path, monkeypatch) -> None:
     monkeypatch.setenv("SCOUTFS_STATE_DIR", str(tmp_path / "state"))
 
 
+@pytest.mark.long
 def test_a_kernel_module_volume_shrinks_and_keeps_its_files(tmp_path, capsys):
     meta, data = kernel_images.unpack_volume("rich-v1", tmp_path)
     before, size = contents(meta, data), stored(meta)
@@ -102,6 +103,7 @@ def test_a_kernel_module_volume_shrinks_and_keeps_its_files(tmp_path, capsys):
     assert cli.main(["fsck", "-n", str(meta), str(data)]) == 0
 
 
+@pytest.mark.long
 def test_a_merge_that_was_in_progress_is_finished_afterwards():
     """The result of a part is not in any tree yet, and the blocks that it has freed are still in use."""
 
@@ -170,6 +172,7 @@ def test_options_select_whole_blocks_of_each_device():
     assert io.ranges == [("one", 500 * MIB, 12 * MIB)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["multi3-M1_busy3", "multi3-M2_killed", "crash1-D_merge"])
 @pytest.mark.parametrize("options", [[], ["-n"]])
 def test_a_mounted_or_crashed_volume_is_refused(name, options, tmp_path):

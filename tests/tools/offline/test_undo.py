@@ -38,6 +38,7 @@ def server_crashed_before_its_first_commit() -> None:
     write("meta", QUORUM + 100, b"elected")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "then", [second_repair_taken_back, second_repair_interrupted, server_crashed_before_its_first_commit]
 )

@@ -150,6 +150,7 @@ class TestDamage:
                 file.write(bytes(65536))
         return Commands(meta, rich.data, capsysbinary)
 
+    @pytest.mark.long
     @pytest.mark.parametrize("command", ["find", "ls", "tree", "xattr"])
     def test_readable_files_are_shown_and_the_block_is_reported(
         self, rich: Commands, damaged: Commands, command: str
@@ -171,6 +172,7 @@ class TestDamage:
             assert len(paths) > 50
             assert set(lines) - shown == paths
 
+    @pytest.mark.long
     def test_cp_copies_the_rest(self, damaged: Commands, target: Path) -> None:
         found = damaged.on_paths("find", ".", "-type", "f", "!", "-offline", "-size", "-1G")
         done = damaged.on_paths("cp", "-r", ".", str(target))
@@ -196,6 +198,7 @@ class TestOutput:
         assert b"new\nline\n" in out
         assert b"new\\nline\n" in rich.on_paths("ls", "-b", "names").out
 
+    @pytest.mark.long
     def test_names_on_a_terminal_are_quoted(self, rich: Commands) -> None:
         main_fd, terminal = pty.openpty()
         command = [sys.executable, "-m", "scoutfs.cli", "ls", "-m", rich.meta, rich.data, "names"]
@@ -218,6 +221,7 @@ class TestOutput:
         assert rich.on_paths("find", ".", "-name", b"*" + bad.rpartition(b"/")[2][-9:], "-print0").out == bad + b"\0"
         assert rich.on_paths("cat", bad).status == 0
 
+    @pytest.mark.long
     def test_find_by_attributes(self, rich: Commands) -> None:
         entries = manifest("rich-v2-merged")
         names = {path: [*entry.get("xattrs", {}), *entry.get("hidden_xattrs", {})] for path, entry in entries.items()}
@@ -423,6 +427,7 @@ def test_large_sorts_use_temporary_files(monkeypatch: pytest.MonkeyPatch) -> Non
     assert list(listing.sorted_rows(rows, "none")) == rows
 
 
+@pytest.mark.long
 def test_memory_does_not_grow_with_the_volume(rich: Commands) -> None:
     """The largest directory has 5000 entries, a hundred times the size of one batch."""
     tracemalloc.start()

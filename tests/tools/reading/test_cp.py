@@ -103,6 +103,7 @@ def copy(rich: Commands, target: Path, *options: str) -> Any:
     return rich.on_paths("cp", "-r", *options, ".", str(target))
 
 
+@pytest.mark.long
 @as_root
 def test_everything_is_copied_except_the_listed_errors(rich: Commands, target: Path, tmp_path: Path) -> None:
     errors = tmp_path / "errors"
@@ -134,6 +135,7 @@ def test_lost_attributes_are_listed_with_their_values(rich: Commands, target: Pa
     assert found == {name: value for name, value in both.items() if name.startswith("scoutfs.")}
 
 
+@pytest.mark.long
 @as_root
 def test_a_second_run_copies_only_missing_and_changed_files(rich: Commands, target: Path) -> None:
     first = copy(rich, target)
@@ -263,6 +265,7 @@ def test_a_full_target_stops_the_copy(rich: Commands, target: Path, monkeypatch:
     assert b"./files/sz7" not in tree(target)
 
 
+@pytest.mark.long
 @as_root
 def test_setuid_is_dropped_for_another_owner(rich: Commands, target: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refused(*arguments: object, **more: object) -> None:

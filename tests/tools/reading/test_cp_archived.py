@@ -47,6 +47,7 @@ def build(world: World) -> dict[str, Image]:
     return world.storage.images
 
 
+@pytest.mark.long
 def test_the_state_of_the_archiver_is_not_copied(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -104,6 +104,7 @@ EXPRESSIONS = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("expression", EXPRESSIONS)
 def test_find_matches_the_system(on_volume: Callable[[str], Commands], copied: Path, expression: str) -> None:
     words = expression.split()
@@ -120,6 +121,7 @@ def test_find_matches_the_system(on_volume: Callable[[str], Commands], copied: P
     assert len(done.out) == len(expected)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "options",
     [
@@ -174,6 +176,7 @@ def _comparable(line: bytes) -> bytes:
     return re.sub(rb"^(d\S+ \S+ \S+ \S+) \S+", rb"\1", line)
 
 
+@pytest.mark.long
 def test_names_are_quoted_like_ls(tmp_path: Path) -> None:
     pieces = [
         b"a",

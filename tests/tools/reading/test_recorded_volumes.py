@@ -18,6 +18,8 @@ from tests.budget import soak
 from tests.files.manifests import OFFLINE, manifest, without_most_alike
 from tests.tools.reading.conftest import Commands
 
+pytestmark = pytest.mark.long
+
 On = Callable[[str], Commands]
 
 VOLUMES = [name for name in kernel_images.VOLUMES if name not in ("mkfs-v2", "rich-v1")]

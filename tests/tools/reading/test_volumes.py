@@ -43,6 +43,7 @@ def test_the_data_device_alone_is_refused(rich: Commands) -> None:
     assert (done.status, done.err) == (1, f"scoutfs: ls: {rich.data}: {text}, one of them with -m\n")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", ["ls", "find", "tree", "stat"])
 def test_the_metadata_device_alone_has_the_names_and_attributes(rich: Commands, command: str) -> None:
     options = {"ls": ["-lR"], "find": ["--json"]}.get(command, [])
@@ -64,6 +65,7 @@ def test_devices_of_two_volumes(rich: Commands, on_volume: Callable[[str], Comma
     assert "the two devices belong to different volumes" in done.err
 
 
+@pytest.mark.long
 def test_a_volume_on_one_device(rich: Commands, tmp_path: Path) -> None:
     """Two devices that follow each other in one file are a volume on one device."""
     single = tmp_path / "single"
