@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from scoutfs.quorum.actions import Rules
+from tests.mutants.in_process import named_rules
 
 ROOT = Path(__file__).parents[1]
 DOCS = ROOT / "docs"
@@ -67,4 +67,4 @@ def test_the_maps_name_existing_source_files(page: str) -> None:
 
 def test_the_specification_has_every_election_rule() -> None:
     section = (DOCS / "spec/07-extensions.md").read_text().partition("## 10. Election rules")[2].partition("\n#")[0]
-    assert re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE) == list(Rules._fields)
+    assert re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE) == list(named_rules())

@@ -1,4 +1,4 @@
-"""The actions that the election state machine asks its caller to perform, and the rules that configure it."""
+"""The actions that the election state machine asks its caller to perform."""
 
 from __future__ import annotations
 
@@ -97,49 +97,3 @@ class Left(NamedTuple):
 Action: TypeAlias = (
     Send | WriteEvent | ReadBlocks | StartServer | ContinueServer | StopServer | LogLine | Count | Publish | Left
 )
-
-
-class Rules(NamedTuple):
-    """Switches for each way in which our election differs from the kernel module's; spec 07 §10 explains them.
-
-    All are compatible on the wire and on disk.  Tests turn one off to demonstrate the fault that it prevents.  With all
-    of them off, the state machine follows spec 02 §4 exactly, except that it keeps receiving messages during a block
-    update.
-    """
-
-    abstain_in_start_term: bool = True
-    keep_vote_after_resigning: bool = True
-    persist_before_sending: bool = True
-    read_before_campaign: bool = True
-    defer_to_heard_leader: bool = True
-    repeat_request_while_isolated: bool = True
-    yield_before_requesting: bool = True
-    decline_while_led: bool = True
-    watch_blocks_while_leading: bool = True
-    stop_server_on_fatal_error: bool = True
-    ignore_rival_heartbeat: bool = True
-    follow_the_winner: bool = True
-    refuse_absurd_terms: bool = True
-    ignore_own_slot: bool = True
-    jitter_heartbeat_timeout: bool = True
-    wait_for_server_when_leaving: bool = True
-    remember_overwritten_leader: bool = True
-    campaign_after_own_death: bool = True
-    back_off_after_failed_server: bool = True
-    resign_if_unreachable: bool = True
-    check_senders: bool = True
-    repeat_failed_writes: bool = True
-    show_life_without_leader: bool = True
-    count_remaining_members: bool = True
-    break_ties_by_disk: bool = True
-    follow_changes: bool = True
-    campaign_before_module: bool = True
-    challenge_module: bool = True
-    doubt_silent_leader: bool = True
-
-
-STRICT_RULES = Rules()
-"""The default rules, with every deviation from the kernel module enabled."""
-
-KERNEL_MODULE_RULES = Rules(*(False for _ in Rules._fields))
-"""The kernel module's behaviour, with every deviation disabled."""

@@ -29,7 +29,6 @@ from scoutfs.keys.datagrams import DATAGRAM_MAX
 from scoutfs.log import Log
 from scoutfs.network.socket_owners import PeerCheck
 from scoutfs.quorum.actions import (
-    STRICT_RULES,
     Action,
     ContinueServer,
     Count,
@@ -37,7 +36,6 @@ from scoutfs.quorum.actions import (
     LogLine,
     Publish,
     ReadBlocks,
-    Rules,
     Send,
     StartServer,
     StopServer,
@@ -156,7 +154,6 @@ class Agent:
         counters: Counters,
         publish: Callable[[QuorumStatus], None],
         random: _random.Random | None = None,
-        rules: Rules = STRICT_RULES,
         run_sync: RunSync = offload,
         dead: Collection[int] = (),
         keys: CurrentKeys | None = None,
@@ -174,10 +171,9 @@ class Agent:
         self._counters = counters
         self._publish_status = publish
         self._random = random or _random.Random()
-        self._rules = rules
         self._run_sync = run_sync
         self._dead = dead
-        self._keys = KeyGuard(keys or CurrentKeys(), slot, rid, log, counters)
+        self._keys = KeyGuard(keys or CurrentKeys(), slot, log, counters)
         self._key_refusal: str | None = None  # the reason for leaving, if we share no key with the leader
         self.watch = MemberWatch()
         """The leader's view of the other members, with times from trio's clock.  Any thread may read it."""
@@ -260,7 +256,6 @@ class Agent:
                 blocks=blocks,
                 now=now,
                 random=self._random,
-                rules=self._rules,
                 dead=self._dead,
             )
             self._senders = SenderFilter(blocks, now)
@@ -362,7 +357,7 @@ class Agent:
                 self._counters.add("quorum_recv_invalid")
             elif not self._keys.admits(message, datagram):
                 continue
-            elif not self._rules.check_senders or self._senders.admits(message, self._now()):
+            elif self._senders.admits(message, self._now()):
                 self._perform(self._election.received(message, self._now()))
 
     def _checked(self, datagram: bytes, source: tuple[str, int]) -> Message | None:

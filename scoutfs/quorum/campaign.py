@@ -39,7 +39,6 @@ class Campaign:
     def __init__(
         self, blocks: Blocks, voter: Voter, leadership: Leadership, block: QuorumBlockUpdates, out: Outbox
     ) -> None:
-        self._rules = voter.rules
         self._voter = voter
         self._leadership = leadership
         self._block = block
@@ -71,12 +70,11 @@ class Campaign:
     @property
     def disk_breaks_tie(self) -> bool:
         """True if our own vote is enough to win, so we must check the quorum blocks for a live leader first."""
-        return self._rules.break_ties_by_disk and (self._voter.votes_needed == 1 or self._takes_over)
+        return self._voter.votes_needed == 1 or self._takes_over
 
     def expect_heartbeat(self, now: float) -> None:
         """Schedule a sign of life on disk, in case no heartbeat arrives within the next `LEASE` seconds."""
-        if self._rules.show_life_without_leader:
-            self.life_due = now + LEASE
+        self.life_due = now + LEASE
 
     def has_leader(self, now: float) -> None:
         """Record that a heartbeat was sent or received, in any term."""
@@ -112,11 +110,9 @@ class Campaign:
         if not self._leadership.server.is_gone or self._block.delays_campaign:
             self._out.count("quorum_candidate_server_stopping")
             voter.wait_for_election(now)
-        elif self._rules.read_before_campaign:
+        else:
             self._read_for = voter.timeout
             self._out.read(ReadPurpose.CAMPAIGN, now)
-        else:
-            self._campaign(voter.term + 1, now)
 
     def blocks_read(self, reading: ReadPurpose, blocks: Blocks, now: float) -> None:
         """Handle freshly read quorum blocks, and continue the campaign step that requested them, if any."""
@@ -140,8 +136,8 @@ class Campaign:
         """
         voter = self._voter
         heard = voter.leader.slot
-        voter.head_start = HEAD_START if self._rules.campaign_before_module and module_members(blocks) else 0.0
-        if not self._rules.challenge_module or voter.role is not Role.FOLLOWER:
+        voter.head_start = HEAD_START if module_members(blocks) else 0.0
+        if voter.role is not Role.FOLLOWER:
             return
         if has_yielded(blocks.get(heard)):
             voter.end_lease()
@@ -153,18 +149,17 @@ class Campaign:
             self._challenged = heard
             self._count_voters(blocks)
             self._leadership.restart_watch(blocks, self._isolated_at + RETURN_TIME, now)
-            self._campaign(max(voter.term, greatest_term(blocks)) + 1, now)
+            self._campaign(max(voter.term, greatest_term(blocks)) + 1)
 
     def term_is_durable(self, now: float) -> None:
         """Continue once the new term is on disk.  A candidate can now send its vote requests."""
         voter = self._voter
         if voter.role is Role.CANDIDATE:
-            if self._rules.yield_before_requesting and self._rival_asked_first():
+            if self._rival_asked_first():
                 voter.become_follower(may_vote=True)
                 voter.wait_for_election(now)
             elif not voter.is_leaving:
-                if self._rules.persist_before_sending:
-                    self._request_votes(now)
+                self._request_votes(now)
                 self.lead_if_elected(now)
         elif voter.role is Role.FOLLOWER:
             # The write may have outlasted the timeout.  Extend it, or we would campaign instead of casting our vote.
@@ -194,15 +189,14 @@ class Campaign:
         block = blocks.get(voter.leader.slot)
         has_stopped = block is not None and 0 < block.event(Event.STOP).term == block.greatest_term
         is_vacant = voter.role is Role.FOLLOWER and find_server(blocks) is None
-        if is_vacant and self._rules.follow_changes and named_successor(blocks) == (voter.term, voter.slot):
+        if is_vacant and named_successor(blocks) == (voter.term, voter.slot):
             voter.wait_until(now)  # skip any back-off: the others wait only briefly for the named successor
         elif is_vacant and has_stopped:
             voter.leader_has_stopped(now)
         elif not self._block.writes:
-            if self._rules.doubt_silent_leader:
-                # Leave out the jitter, so that all followers record their doubts at the same time.
-                until_election = voter.leader.heard_at + voter.timeouts.heartbeat_timeout - voter.head_start - now
-                self._block.begin_doubt(due_doubt(blocks, until_election))
+            # Leave out the jitter, so that all followers record their doubts at the same time.
+            until_election = voter.leader.heard_at + voter.timeouts.heartbeat_timeout - voter.head_start - now
+            self._block.begin_doubt(due_doubt(blocks, until_election))
             voter.record(Event.TERM)
 
     def _watch_unheard_leader(self, blocks: Blocks, now: float) -> None:
@@ -218,14 +212,13 @@ class Campaign:
         voter = self._voter
         self._challenged = NO_SLOT
         is_fresh = now - voter.leader.heard_at < voter.timeouts.heartbeat_timeout - voter.head_start
-        if self._rules.defer_to_heard_leader and is_fresh and is_recorded_leader(blocks, voter.leader.slot, voter.slot):
+        if is_fresh and is_recorded_leader(blocks, voter.leader.slot, voter.slot):
             voter.defer()
             self._out.add(Publish())
             return
         if self._leaves_election_to_another(blocks, now):
             return
-        may_repeat = voter.role is Role.CANDIDATE and self._rules.repeat_request_while_isolated
-        unanswered = may_repeat and not self._heard_since_request
+        unanswered = voter.role is Role.CANDIDATE and not self._heard_since_request
         last = Candidacy(voter.term, self._repeats)
         term, self._repeats = next_candidacy(blocks, voter.slot, last, unanswered=unanswered)
         if self._repeats > 1:
@@ -237,7 +230,7 @@ class Campaign:
             self._request_votes(now)
             self.lead_if_elected(now)
         else:
-            self._campaign(term, now)
+            self._campaign(term)
 
     def _leaves_election_to_another(self, blocks: Blocks, now: float) -> bool:
         """Return True, and restart the timeout, if we should not campaign yet (spec 07).
@@ -245,7 +238,7 @@ class Campaign:
         That is the case while the leader's named successor has priority, or a silent leader may still be alive.
         """
         voter = self._voter
-        named = named_successor(blocks) if self._rules.follow_changes else None
+        named = named_successor(blocks)
         if named is not None and named[1] != voter.slot and named[0] > self._held_back_for:
             self._held_back_for = named[0]
             voter.wait_for_election(now + HAND_OVER_TIME)
@@ -259,16 +252,14 @@ class Campaign:
     def _count_voters(self, blocks: Blocks) -> None:
         """Recompute from the blocks who votes and how many votes we need.  Both can change during a long candidacy."""
         roster = Roster.of(blocks)
-        counts_roster = self._has_joined and self._rules.count_remaining_members
-        needed = roster.votes_needed if counts_roster else self._voter.votes_needed
+        needed = roster.votes_needed if self._has_joined else self._voter.votes_needed
         self._votes_to_win = 1 if self._takes_over else needed
         self._voters = sum(1 << slot for slot, block in blocks.items() if roster.has_member_of(block))
 
-    def _campaign(self, term: int, now: float) -> None:
+    def _campaign(self, term: int) -> None:
+        """Become a candidate.  The vote requests follow in `term_is_durable`."""
         self._voter.become_candidate(term)
         self._heard_since_request = False
-        if not self._rules.persist_before_sending:
-            self._request_votes(now)
 
     def _request_votes(self, now: float) -> None:
         voter = self._voter

@@ -17,8 +17,9 @@
 | the slots change | adopt them, or leave if its slot is gone | likewise, become follower | adopt its server's |
 | leave | stop the server, record END | likewise | stop the server, resign, record STOP and END |
 
-`scoutfs.quorum.actions.Rules` lists the exceptions.  A leader, and any follower that is receiving its heartbeats,
-declines a REQUEST_VOTE for a higher term while the leader's lease is valid.
+There are two exceptions.  A leader, and any follower that is receiving its heartbeats, declines a REQUEST_VOTE for a
+higher term.  And a member does not vote in the term in which it started, since an earlier node in its slot may have
+voted in it.  Spec 07 §10 lists every difference from the kernel module, with the fault that it prevents.
 
 The caller passes in each event with the current time, and performs the returned actions in order.  Two rules apply:
 
@@ -51,7 +52,7 @@ from random import Random
 from scoutfs.format.mark import Mark, MemberFeature
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import Event
-from scoutfs.quorum.actions import FOUND_FENCED, STRICT_RULES, Action, Left, Publish, ReadPurpose, Rules, StopServer
+from scoutfs.quorum.actions import FOUND_FENCED, Action, Left, Publish, ReadPurpose, StopServer
 from scoutfs.quorum.campaign import Campaign
 from scoutfs.quorum.leaders import (
     Blocks,
@@ -97,29 +98,21 @@ class Election:
         blocks: Blocks,
         now: float,
         random: Random,
-        rules: Rules = STRICT_RULES,
         dead: Collection[int] = (),
     ) -> None:
         self.slot = slot
         self.rid = rid
-        self.rules = rules
         self._begun = False  # BEGIN is durable, so the slot is ours
         self._leave_by = _FOREVER  # failed updates are not retried after this time
-        self._waits_for_stop = True  # END must wait for the server's STOP
         self._ending = False  # END is being written
         self.finished = False  # the agent ignores all further input
 
-        self._timeouts = Timeouts(
-            heartbeat_timeout,
-            random,
-            jitter=rules.jitter_heartbeat_timeout,
-            back_off=rules.back_off_after_failed_server,
-        )
+        self._timeouts = Timeouts(heartbeat_timeout, random)
         out = Outbox(slot)
         block = QuorumBlockUpdates()
         self._out = out
         self._block = block
-        self._voter = Voter(slot, present, greatest_term(blocks), now, rules, self._timeouts, block, out)
+        self._voter = Voter(slot, present, greatest_term(blocks), now, self._timeouts, block, out)
         self._leadership = Leadership(rid, blocks, self._voter, block, out)
         self._campaign = Campaign(blocks, self._voter, self._leadership, block, out)
 
@@ -129,14 +122,13 @@ class Election:
         if ended is not None:
             block.update(Event.STOP, ended.term, ended.rid)  # so that no server fences its host
             out.report(logging.INFO, f"leader {ended.rid:016x} of term {ended.term} is dead: recording its STOP")
-        elif rules.remember_overwritten_leader and own is not None:
+        elif own is not None:
             block.inherit(own, rid)
         recorded = find_server(blocks)
         has_crashed = own is not None and own.may_be_running and own.event(Event.BEGIN).rid in dead
         # If our host crashed, the leader's host may have lost power too and still be booting.
         self._awaits_boot = has_crashed and recorded is not None and recorded.rid not in dead
-        own_slot = slot if rules.campaign_after_own_death else None
-        self._expects_leader = expects_leader(blocks, own_slot)  # if so, start with the heartbeat timeout
+        self._expects_leader = expects_leader(blocks, slot)  # if so, start with the heartbeat timeout
 
     # -- state -------------------------------------------------------------------------------------------------------
 
@@ -175,18 +167,18 @@ class Election:
         return _FOREVER if voter.is_holding or voter.is_leaving else min(voter.timeout, self._campaign.life_due)
 
     @property
-    def mark(self) -> Mark | None:
-        """The mark (our extension fields) to write with each update of our block, or None if it would be empty."""
-        features = MemberFeature.HAND_OVER if self.rules.count_remaining_members else MemberFeature.NONE
-        if self.rules.follow_changes:
-            features |= MemberFeature.CHANGES
-        leads = self.role is Role.LEADER and self.rules.break_ties_by_disk
-        is_unled = self._campaign.is_unled
-        fenced = self._leadership.fenced
-        successor = self._leadership.successor
-        terms = self._leadership.lease_terms
-        mark = Mark(self.rid, features, fenced, is_unled, leads, successor, leases=terms, doubt=self._block.doubt)
-        return mark if features or is_unled or leads or terms else None
+    def mark(self) -> Mark:
+        """The mark (our extension fields) to write with each update of our block."""
+        return Mark(
+            self.rid,
+            MemberFeature.HAND_OVER | MemberFeature.CHANGES,
+            fenced=self._leadership.fenced,
+            is_unled=self._campaign.is_unled,
+            leads=self.role is Role.LEADER,
+            successor=self._leadership.successor,
+            leases=self._leadership.lease_terms,
+            doubt=self._block.doubt,
+        )
 
     @property
     def status(self) -> QuorumStatus:
@@ -228,7 +220,7 @@ class Election:
         """Handle a valid message whose source address has been verified."""
         if self.finished or self._ending:
             return []
-        if message.sender == self.slot and self.rules.ignore_own_slot:
+        if message.sender == self.slot:
             self._out.count("quorum_recv_invalid")
             return self._take_actions()
         self._voter.exchanges.received(message, now)
@@ -294,7 +286,7 @@ class Election:
             return []
         write = self._block.writes[0]
         text = f"{error} while recording {write.event.name} of term {write.term}"
-        if final or not self._begun or not self.rules.repeat_failed_writes or now > self._leave_by:
+        if final or not self._begun or now > self._leave_by:
             return self._fail(text)
         if not self._block.has_failed:
             self._out.report(logging.ERROR, f"{text}: retrying; until then this member neither leads nor votes")
@@ -311,7 +303,7 @@ class Election:
         if own is not None and own.event(Event.BEGIN).rid not in (0, self.rid):
             other = own.event(Event.BEGIN).rid
             return self._fail(f"node {other:016x} has taken quorum slot {self.slot}: two nodes are using the same slot")
-        marked = marked_as_fenced(blocks) if self.rules.count_remaining_members else frozenset()
+        marked = marked_as_fenced(blocks)
         if self.rid in marked or (
             reading is ReadPurpose.RETRY and was_fenced_while_serving(blocks, self.slot, self.rid)
         ):
@@ -343,7 +335,7 @@ class Election:
 
     def node_fenced(self, rid: int, now: float) -> list[Action]:
         """Handle our server's fencing of a node.  A fenced member loses its vote, so it is listed in our mark."""
-        if self.finished or self._ending or self.mark is None:
+        if self.finished or self._ending:
             return []
         self._leadership.node_fenced(rid)
         return self._take_actions()
@@ -372,7 +364,7 @@ class Election:
         The leader may be unable to receive messages, but it still polls the blocks.  Call this at least twice per
         POLL_INTERVAL while the server is unreachable.
         """
-        led = self.role is Role.FOLLOWER and now < self._voter.leader.lease_until and self.rules.resign_if_unreachable
+        led = self.role is Role.FOLLOWER and now < self._voter.leader.lease_until
         if led and self._begun and not (self.finished or self._voter.is_leaving or self._ending or self._block.writes):
             self._voter.record(Event.TERM)
         return self._take_actions()
@@ -420,8 +412,6 @@ class Election:
             return []
         self._voter.leave()
         self._leave_by = now + LEAVE_TIMEOUT
-        stops_already = self.server.status is ServerStatus.STOPPING or self.server.has_ended
-        self._waits_for_stop = self.rules.wait_for_server_when_leaving or not stops_already
         self._out.add(Publish())
         return self._finish_input(now)
 
@@ -498,7 +488,7 @@ class Election:
         return self._out.take()
 
     def _end_if_possible(self) -> None:
-        if self.server.elect_is_due or self._voter.is_holding or (self._waits_for_stop and not self.server.is_gone):
+        if self.server.elect_is_due or self._voter.is_holding or not self.server.is_gone:
             return
         self._ending = True
         self._voter.record(Event.END)
@@ -506,9 +496,8 @@ class Election:
     def _fail(self, error: str) -> list[Action]:
         """Stop the agent after a fatal error.  Its server stops too, since heartbeats now cease (remedy W6)."""
         self.finished = True
-        if self.rules.stop_server_on_fatal_error:
-            self._leadership.stop_server()
-            self._voter.fail()
+        self._leadership.stop_server()
+        self._voter.fail()
         remedy = ". This node no longer takes part in quorum; remount it to restore that."
         self._out.report(logging.ERROR, error if error == FOUND_FENCED else error + remedy)
         self._out.add(Publish(), Left(error))

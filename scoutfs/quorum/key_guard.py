@@ -20,10 +20,9 @@ from scoutfs.quorum.preference import module_members
 class KeyGuard:
     """Datagram authentication for the agent in `slot`.  Without keys, marks and datagrams pass through unchanged."""
 
-    def __init__(self, keys: CurrentKeys, slot: int, rid: int, log: Log, counters: Counters) -> None:
+    def __init__(self, keys: CurrentKeys, slot: int, log: Log, counters: Counters) -> None:
         self._keys = keys
         self._slot = slot
-        self._rid = rid
         self._log = log
         self._counters = counters
         self._sealer = Sealer()
@@ -36,9 +35,9 @@ class KeyGuard:
         """IDs of the current keys."""
         return self._keys.ring.ids
 
-    def marked(self, mark: Mark | None) -> Mark | None:
+    def marked(self, mark: Mark) -> Mark:
         """Return the election's mark with our key IDs added."""
-        return replace(mark or Mark(self._rid), key_ids=self.ids) if self.ids else mark
+        return replace(mark, key_ids=self.ids) if self.ids else mark
 
     def learn(self, blocks: Blocks) -> None:
         """Update the `MemberRun` of each member from freshly read blocks.

@@ -81,14 +81,11 @@ def find_server(blocks: Blocks) -> Leader | None:
     return found
 
 
-def expects_leader(blocks: Blocks, own_slot: int | None) -> bool:
+def expects_leader(blocks: Blocks, own_slot: int) -> bool:
     """Return True if a starting agent should wait for heartbeats from a recorded leader (§4.2).
 
-    A leader recorded in `own_slot` is never expected.  If `own_slot` is None, the kernel module's rule applies: any
-    leader without STOP is expected, even if it is in our slot or has been fenced.
+    A leader that has been fenced, or is recorded in our own slot, will send none.
     """
-    if own_slot is None:
-        return any(block is not None and block.leader is not None for block in blocks.values())
     leader = find_server(blocks)
     return leader is not None and leader.slot != own_slot
 

@@ -36,7 +36,6 @@ class Leadership:
 
     def __init__(self, rid: int, blocks: Blocks, voter: Voter, block: QuorumBlockUpdates, out: Outbox) -> None:
         self._rid = rid
-        self._rules = voter.rules
         self._voter = voter
         self._block = block
         self._out = out
@@ -75,13 +74,11 @@ class Leadership:
         self._voter.become_leader(now)
         if by_take_over:
             self.watch = self.watch._replace(given_up=self.watch.roster.rids - {self._rid})
-        if self._rules.watch_blocks_while_leading:
-            self._poll_due = now + POLL_INTERVAL
+        self._poll_due = now + POLL_INTERVAL
         self._unreachable = UnreachableMembers()
-        if self._rules.doubt_silent_leader:
-            self.lease_terms = first_terms(self._voter.term, self._voter.timeouts.heartbeat_timeout)
-            self._earlier_leases_end = _FOREVER
-            self._answer_by = _FOREVER
+        self.lease_terms = first_terms(self._voter.term, self._voter.timeouts.heartbeat_timeout)
+        self._earlier_leases_end = _FOREVER
+        self._answer_by = _FOREVER
         self._out.add(Publish())
         self.server = self.server.elected()
         self._block.elected(self._voter.term)
@@ -92,7 +89,7 @@ class Leadership:
         Return True if a heartbeat was sent.
         """
         voter = self._voter
-        if self._rules.watch_blocks_while_leading and voter.timeouts.is_stuck(self.server.is_waiting, now):
+        if voter.timeouts.is_stuck(self.server.is_waiting, now):
             problem = "the server did not stop" if self.server.is_stopping else "the server did not start"
             self.resign(f"{problem}; a device may be hung. Another member will lead", now)
             return False
@@ -116,7 +113,7 @@ class Leadership:
         voter = self._voter
         if voter.role is not Role.LEADER:
             return
-        is_asked = self._rules.break_ties_by_disk and is_asked_for_life(self.watch.blocks, blocks, voter.slot)
+        is_asked = is_asked_for_life(self.watch.blocks, blocks, voter.slot)
         self.watch = self.watch.polled(blocks, now)
         later = later_leader(blocks, voter.term)
         if later is None:
@@ -233,7 +230,7 @@ class Leadership:
         self.server = self.server.stop_is_recorded()
         if voter.role is Role.LEADER:
             self._out.count("quorum_server_shutdown")
-            voter.step_down(may_vote=not self._rules.keep_vote_after_resigning)
+            voter.step_down()
             voter.wait_until(voter.timeouts.election(now) + (RESIGNATION_BACK_OFF if self._is_unreachable else 0.0))
             self._send_resignation(term)
         if self._block.earlier is not None:
@@ -280,8 +277,7 @@ class Leadership:
 
         Otherwise our heartbeats would keep those members from campaigning while our server fenced them one by one.
         """
-        serves = self.server.status is ServerStatus.UP and not self.server.stop_requested
-        if not serves or not self._rules.resign_if_unreachable:
+        if self.server.status is not ServerStatus.UP or self.server.stop_requested:
             return
         self._unreachable = self._unreachable.polled(blocks, self._voter.others)
         if self._is_unreachable:

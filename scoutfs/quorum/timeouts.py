@@ -53,16 +53,15 @@ _DOUBLINGS_MAX = 8
 class Timeouts:
     """The randomized timeouts of one agent.
 
+    After our server fails, they include a back-off, so that other members campaign first.  It starts at half a second
+    and doubles with each quick failure, up to REPEAT_DELAY_MAX.
+
     heartbeat_timeout: may be changed at any time; takes effect the next time the timer is started
-    back_off: True to delay the next campaign after our server fails.  The delay starts at half a second and doubles
-        with each quick failure, up to REPEAT_DELAY_MAX.
     """
 
-    def __init__(self, heartbeat_timeout: float, random: Random, *, jitter: bool, back_off: bool) -> None:
+    def __init__(self, heartbeat_timeout: float, random: Random) -> None:
         self.heartbeat_timeout = heartbeat_timeout
         self._random = random
-        self._jitter = jitter
-        self._back_off = back_off
         self._failures = 0  # consecutive server failures, which set the back-off
         self._started = 0.0  # time at which our server last started
         self._waiting_since = float("inf")  # time at which `is_stuck` first saw the current wait
@@ -100,7 +99,7 @@ class Timeouts:
 
     def heartbeat(self, now: float) -> float:
         """Return a new heartbeat deadline, with jitter so that followers do not all time out together (W14)."""
-        jitter = self._random.randrange(HEARTBEAT_JITTER_MS) / 1000 if self._jitter else 0.0
+        jitter = self._random.randrange(HEARTBEAT_JITTER_MS) / 1000
         return now + (self.heartbeat_timeout + jitter + self._back_off_delay())
 
     def repeated_election(self, repeats: int, now: float) -> float:
@@ -115,6 +114,6 @@ class Timeouts:
         return (ELECTION_TIMEOUT_MIN_MS + self._random.randrange(ELECTION_TIMEOUT_VAR_MS)) / 1000
 
     def _back_off_delay(self) -> float:
-        if not self._failures or not self._back_off:
+        if not self._failures:
             return 0.0
         return min(0.25 * (1 << min(self._failures, _DOUBLINGS_MAX)), REPEAT_DELAY_MAX)

@@ -11,7 +11,6 @@ from collections.abc import Iterable
 
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import Event
-from scoutfs.quorum.actions import Rules
 from scoutfs.quorum.candidacy import NO_SLOT, Ballot, votes_to_win
 from scoutfs.quorum.liveness import LeaderLease
 from scoutfs.quorum.outbox import Outbox
@@ -38,13 +37,11 @@ class Voter:
         present: Iterable[int],
         term: int,
         now: float,
-        rules: Rules,
         timeouts: Timeouts,
         block: QuorumBlockUpdates,
         out: Outbox,
     ) -> None:
         self.slot = slot
-        self.rules = rules
         self.timeouts = timeouts
         self._block = block
         self._out = out
@@ -100,10 +97,10 @@ class Voter:
         self.timeouts.elected()
         self.exchanges.delays.clear()
 
-    def step_down(self, *, may_vote: bool = False) -> None:
-        """Become a follower after leading."""
+    def step_down(self) -> None:
+        """Become a follower after leading.  We must not vote in this term, or it could get a second leader."""
         self.exchanges.delays.clear()
-        self.become_follower(may_vote=may_vote)
+        self.become_follower()
 
     def leave(self) -> None:
         """Start a clean unmount, after which the member neither campaigns nor serves."""
@@ -187,7 +184,7 @@ class Voter:
         if kind is MessageType.HEARTBEAT:
             self.leader = self.leader.heartbeat_from(message.sender, now)
         elif kind is MessageType.RESIGNATION:
-            if self.rules.defer_to_heard_leader and followed == NO_SLOT:
+            if followed == NO_SLOT:
                 followed = self.leader.slot  # accept it from an older term even if we have not started deferring yet
             self.leader = self.leader.resignation_of(message.sender)
         if message.term < self.term:
@@ -218,12 +215,12 @@ class Voter:
 
     def _declines(self, message: Message, now: float) -> bool:
         """Return True if a message with a higher term should be ignored."""
-        if self.rules.refuse_absurd_terms and message.term > self.term + ABSURD_TERM_STEP:
+        if message.term > self.term + ABSURD_TERM_STEP:
             text = f"refused term {message.term} of slot {message.sender}: ours is {self.term}"
             self._out.report(logging.WARNING, text)
             self._out.count("quorum_recv_invalid")
             return True
-        if message.type is not MessageType.REQUEST_VOTE or not self.rules.decline_while_led:
+        if message.type is not MessageType.REQUEST_VOTE:
             return False
         return self.role is not Role.CANDIDATE and now < self.leader.lease_until
 
@@ -247,19 +244,14 @@ class Voter:
     def _receive_heartbeat(self, now: float) -> bool:
         self._out.count("quorum_recv_heartbeat")
         if self.role is Role.LEADER:
-            if self.rules.ignore_rival_heartbeat:
-                return False
-            self.wait_for_heartbeat(now)
-            return True
-        if self.rules.follow_the_winner:
-            self.end_candidacy()
+            return False  # a rival, as two slots allow; the servers settle that through the quorum blocks
+        self.end_candidacy()
         self.wait_for_heartbeat(now)
         self.leader = self.leader.leased(now)
         return True
 
     def _receive_resignation(self, now: float) -> None:
-        if self.rules.follow_the_winner:
-            self.end_candidacy()
+        self.end_candidacy()
         if self.role is Role.FOLLOWER:
             self._out.count("quorum_recv_resignation")
             self.wait_for_election(now - self.head_start)
@@ -278,7 +270,7 @@ class Voter:
     def _receive_request(self, sender: int) -> None:
         if self.role is not Role.FOLLOWER or self.ballot.given_to != NO_SLOT:
             return
-        if self.rules.abstain_in_start_term and 0 < self.term <= self._start_term:
+        if 0 < self.term <= self._start_term:
             return
         self.ballot = Ballot(given_to=sender)
         self._out.count("quorum_send_vote")

@@ -23,7 +23,7 @@ SECONDS = budget(2.5, 30.0)
 def leader_of(members: list[Mount]) -> Mount | None:
     """Return the leader if all others follow it, perhaps in a greater term.
 
-    A member that requested votes while another one was elected keeps its term: `Rules.defer_to_heard_leader`.
+    A member that requested votes while another one was elected keeps its term: rule `defer_to_heard_leader`.
     """
     leaders = [mount for mount in members if mount.role == "leader"]
     if len(leaders) != 1 or any(mount.role != "follower" for mount in members if mount is not leaders[0]):

@@ -23,6 +23,7 @@ class Mutant:
     old: str
     new: str
     test: str
+    name: str = ""
 
     def __str__(self) -> str:
         return f"{self.topic}: {self.rule}"

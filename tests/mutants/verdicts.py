@@ -19,7 +19,7 @@ CLEANUP_TIMEOUT = 60.0
 """Seconds in which an interrupted run removes its mounts."""
 
 _HANG = "from pytest-timeout"
-_BROKEN_CODE = re.compile(r"\b(Import|ModuleNotFound|Name|UnboundLocal|Syntax|Indentation)Error: ")
+_BROKEN_CODE = re.compile(r"\b(Import|ModuleNotFound|Name|UnboundLocal|Syntax|Indentation)Error: |\bBadEdit: ")
 
 
 class Result(Enum):

@@ -8,14 +8,12 @@ from random import Random
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import Event, QuorumBlock
 from scoutfs.quorum.actions import (
-    STRICT_RULES,
     Action,
     ContinueServer,
     Count,
     Left,
     LogLine,
     ReadBlocks,
-    Rules,
     Send,
     StartServer,
     StopServer,
@@ -23,6 +21,7 @@ from scoutfs.quorum.actions import (
 )
 from scoutfs.quorum.election import Election
 from scoutfs.quorum.led_server import ServerStatus
+from tests.simulation.member_view import AnyElection
 
 FSID = 0x0123456789ABCDEF
 RID = 0xA000000000000001
@@ -48,7 +47,7 @@ class Machine:
         slot: int = 0,
         present: tuple[int, ...] = (0, 1, 2),
         blocks: Mapping[int, QuorumBlock | None] | None = None,
-        rules: Rules = STRICT_RULES,
+        election: type[AnyElection] = Election,
         heartbeat_timeout: float = 10.0,
         rid: int = RID,
         random: Random | None = None,
@@ -65,7 +64,7 @@ class Machine:
         self.slow_reads = False
         self.pending: WriteEvent | None = None
         self.left: str | bool | None = False
-        self.election = Election(
+        self.election = election(
             slot=slot,
             present=present,
             rid=rid,
@@ -73,7 +72,6 @@ class Machine:
             blocks=dict(self.blocks),
             now=0.0,
             random=random or FixedRandom(),
-            rules=rules,
         )
         self.perform(self.election.start(0.0))
 

@@ -15,7 +15,6 @@ from scoutfs.counters import Counters
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import Event, QuorumBlock, QuorumConfig, SlotAddress
 from scoutfs.keys.current import CurrentKeys
-from scoutfs.quorum.actions import STRICT_RULES, Rules
 from scoutfs.quorum.agent import Agent, RunSync, bind_socket
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import QuorumStatus, Role
@@ -123,7 +122,6 @@ class Member:
         *,
         rid: int = 0,
         heartbeat_timeout: float = 10.0,
-        rules: Rules = STRICT_RULES,
         run_sync: RunSync,
         io: SystemIO | None = None,
         wrap: Callable[[socket.socket], socket.socket] = lambda sock: sock,
@@ -150,7 +148,6 @@ class Member:
             counters=self.counters,
             publish=lambda status: self.published.append((trio.current_time(), status)),
             random=random or Random(slot),
-            rules=rules,
             run_sync=run_sync,
             keys=keys,
         )

@@ -17,8 +17,8 @@ import trio.testing
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import Event, QuorumConfig, SlotAddress
-from scoutfs.quorum.actions import KERNEL_MODULE_RULES, STRICT_RULES
 from scoutfs.quorum.agent import bind_socket
+from scoutfs.quorum.election import Election
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.preference import HEAD_START
 from scoutfs.quorum.senders import TRUST
@@ -27,6 +27,7 @@ from tests import deadlines
 from tests.budget import budget, soak
 from tests.faults import BadSectors
 from tests.quorum.members import Disk, Member, datagram, free_config, inline, peer, running, until
+from tests.simulation.module_election import ModuleElection
 
 Clock = trio.testing.MockClock
 
@@ -596,11 +597,12 @@ async def test_failed_heartbeats_are_counted(disk: Disk, config: QuorumConfig, a
             assert counted["quorum_send_heartbeat_dropped"] == 2 * counted["quorum_send_heartbeat"]
 
 
-@pytest.mark.parametrize("rules", [STRICT_RULES, KERNEL_MODULE_RULES])
-async def test_both_sets_of_rules_work_on_a_real_volume(
-    disk: Disk, config: QuorumConfig, autojump_clock: Clock, rules: object
+@pytest.mark.parametrize("election", [Election, ModuleElection])
+async def test_both_elections_work_on_a_real_volume(
+    disk: Disk, config: QuorumConfig, autojump_clock: Clock, monkeypatch: pytest.MonkeyPatch, election: type
 ) -> None:
-    members = [Member(disk, config, slot, rules=rules, run_sync=inline) for slot in range(3)]
+    monkeypatch.setattr("scoutfs.quorum.agent.Election", election)
+    members = [Member(disk, config, slot, run_sync=inline) for slot in range(3)]
     async with running(*members):
         await until(lambda: [m.status.role for m in members if m.published].count(Role.LEADER) == 1, 5)
 

@@ -1,4 +1,7 @@
-"""Rules in which our election is stricter than the original: behaviour with and without each one (spec 07 §10)."""
+"""Rules in which our election is stricter than the kernel module's (spec 07 §10), on a single member.
+
+`tests/simulation/test_rules.py` shows what happens to a cluster without each of them.
+"""
 
 from __future__ import annotations
 
@@ -7,18 +10,13 @@ import pytest
 from scoutfs.format.mark import Mark, MemberFeature
 from scoutfs.format.message import MessageType
 from scoutfs.format.quorum import Event, QuorumBlock
-from scoutfs.quorum.actions import STRICT_RULES
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Role
 from scoutfs.quorum.timeouts import HEARTBEAT_JITTER_MS, STOP_TIMEOUT
+from tests.mutants.in_process import without
 from tests.quorum.machine import OTHER, RID, FixedRandom, Machine, block_with
 
 REQUEST, VOTE, HEARTBEAT, RESIGNATION = MessageType
-
-
-def without(rule: str, **arguments: object) -> Machine:
-    assert rule in STRICT_RULES._fields
-    return Machine(rules=STRICT_RULES._replace(**{rule: False}), **arguments)  # type: ignore[arg-type]
 
 
 def led(member: Machine) -> Machine:
@@ -42,9 +40,6 @@ def test_no_vote_in_the_term_a_member_starts_in() -> None:
     assert votes(member.taken()) == []
     member.receive(REQUEST, 6, 1)
     assert votes(member.taken()) == ["VOTE 6 to 1"]
-    member = without("abstain_in_start_term", blocks=started_in_5)
-    member.receive(REQUEST, 5, 1)
-    assert votes(member.taken()) == ["VOTE 5 to 1"]
 
 
 def test_a_leader_whose_server_ended_does_not_vote_in_its_own_term() -> None:
@@ -52,19 +47,12 @@ def test_a_leader_whose_server_ended_does_not_vote_in_its_own_term() -> None:
     member.server(ServerStatus.DOWN)
     member.receive(REQUEST, 1, 2)
     assert votes(member.taken()) == []
-    member = led(without("keep_vote_after_resigning"))
-    member.server(ServerStatus.DOWN)
-    member.receive(REQUEST, 1, 2)
-    assert votes(member.taken()) == ["VOTE 1 to 2"]
 
 
 def test_a_term_is_on_disk_before_a_message_carries_it() -> None:
     member = Machine()
     member.advance(0.301)
     assert member.taken() == ["BEGIN 0", "TERM 1", "REQUEST_VOTE 1 to 1", "REQUEST_VOTE 1 to 2"]
-    member = without("persist_before_sending")
-    member.advance(0.301)
-    assert member.taken() == ["BEGIN 0", "REQUEST_VOTE 1 to 1", "REQUEST_VOTE 1 to 2", "TERM 1"]
 
 
 def test_no_message_of_a_term_is_sent_while_its_write_is_in_progress() -> None:
@@ -120,22 +108,20 @@ def test_a_heartbeat_during_a_block_read_keeps_the_member_a_follower() -> None:
 
 
 def test_a_returning_member_defers_to_a_leader_whose_heartbeats_it_receives() -> None:
-    for rule, stands in (("", False), ("defer_to_heard_leader", True)):
-        member = without(rule) if rule else Machine()
-        member.advance(0.301)
-        member.blocks[1] = block_with(1, (Event.ELECT, OTHER, 1))
-        member.election._voter.term, term = 4, member.election.term
-        member.taken()
-        for _ in range(30):
-            member.receive(HEARTBEAT, term, 1)
-            member.advance(0.1)
-        requests = [line for line in member.taken() if line.startswith("REQUEST_VOTE")]
-        assert bool(requests) is stands, rule
-        if not stands:
-            assert member.election.role is Role.FOLLOWER
-            member.receive(RESIGNATION, term, 1)
-            member.advance(0.4)
-            assert "TERM 5" in member.taken()
+    member = Machine()
+    member.advance(0.301)
+    member.blocks[1] = block_with(1, (Event.ELECT, OTHER, 1))
+    member.election._voter.term, term = 4, member.election.term
+    member.taken()
+    for _ in range(30):
+        member.receive(HEARTBEAT, term, 1)
+        member.advance(0.1)
+    requests = [line for line in member.taken() if line.startswith("REQUEST_VOTE")]
+    assert requests == []
+    assert member.election.role is Role.FOLLOWER
+    member.receive(RESIGNATION, term, 1)
+    member.advance(0.4)
+    assert "TERM 5" in member.taken()
 
 
 def test_an_isolated_candidate_repeats_its_request_with_growing_delays() -> None:
@@ -152,43 +138,35 @@ def test_an_isolated_candidate_repeats_its_request_with_growing_delays() -> None
     member.blocks[1] = block_with(1, (Event.BEGIN, OTHER, 1))
     member.advance(5.1)
     assert member.election.term == 2, "a member that started in term 1 gives no vote in it"
-    member = without("repeat_request_while_isolated")
-    member.advance(30)
-    assert member.election.term > 80
 
 
 def test_isolated_members_that_see_each_others_terms_on_the_disk_slow_down() -> None:
-    stands = {}
-    for rule in ("", "repeat_request_while_isolated"):
-        member = without(rule) if rule else Machine()
-        for _ in range(600):
-            member.advance(0.05)
-            member.blocks[1] = block_with(1, (Event.TERM, OTHER, member.election.term + 1))
-        stands[rule] = [line for line in member.taken() if line.endswith("to 1")]
-        assert member.election.term == 2 * len(stands[rule]), rule
-    assert 5 <= len(stands[""]) <= 12
-    assert len(stands["repeat_request_while_isolated"]) > 70
+    member = Machine()
+    for _ in range(600):
+        member.advance(0.05)
+        member.blocks[1] = block_with(1, (Event.TERM, OTHER, member.election.term + 1))
+    requests = [line for line in member.taken() if line.endswith("to 1")]
+    assert member.election.term == 2 * len(requests)
+    assert 5 <= len(requests) <= 12
 
 
 def test_a_candidate_votes_for_a_rival_whose_request_came_first() -> None:
-    for rule, expected in (("", ["VOTE 1 to 2"]), ("yield_before_requesting", [])):
-        member = without(rule) if rule else Machine()
-        member.slow_disk = True
-        member.advance(0.301)
-        member.receive(REQUEST, 1, 2)
-        member.write()
-        assert votes(member.taken()) == expected, rule
+    member = Machine()
+    member.slow_disk = True
+    member.advance(0.301)
+    member.receive(REQUEST, 1, 2)
+    member.write()
+    assert votes(member.taken()) == ["VOTE 1 to 2"]
 
 
 def test_a_leader_and_its_follower_decline_vote_requests_of_a_higher_term() -> None:
-    for rule, declines in (("", True), ("decline_while_led", False)):
-        follower = without(rule) if rule else Machine()
-        follower.receive(HEARTBEAT, 1, 1)
-        follower.receive(REQUEST, 9, 2)
-        assert (follower.election.term == 1) is declines, rule
-        leader = led(without(rule) if rule else Machine())
-        leader.receive(REQUEST, 9, 2)
-        assert (leader.election.role is Role.LEADER) is declines, rule
+    follower = Machine()
+    follower.receive(HEARTBEAT, 1, 1)
+    follower.receive(REQUEST, 9, 2)
+    assert follower.election.term == 1
+    leader = led(Machine())
+    leader.receive(REQUEST, 9, 2)
+    assert leader.election.role is Role.LEADER
     leader = led(Machine())
     leader.receive(HEARTBEAT, 9, 2)
     assert leader.election.role is Role.FOLLOWER
@@ -213,9 +191,10 @@ def test_a_leader_that_cannot_read_the_blocks_accepts_vote_requests_and_then_sto
     assert "stop server" in leader.taken()
 
 
+@without("show_life_without_leader")
 def test_a_leader_whose_server_does_not_stop_lets_others_lead() -> None:
     """The server waits for a device that hangs; heartbeats would keep the other members from campaigning."""
-    leader = led(without("show_life_without_leader", heartbeat_timeout=2.0))
+    leader = led(Machine(heartbeat_timeout=2.0))
     leader.advance(7.0)  # until it has recorded the end of earlier leases
     leader.slow_disk = True
     leader.server(ServerStatus.STOPPING)
@@ -247,7 +226,7 @@ def test_a_leader_whose_election_cannot_be_recorded_lets_others_lead() -> None:
 
 def test_a_leader_has_time_to_record_its_election_each_time() -> None:
     """The time spent waiting for the last server does not count."""
-    leader = led(without("count_remaining_members"))
+    leader = led(Machine(blocks={slot: mounted_in(slot) for slot in (1, 2)}))
     leader.server(ServerStatus.STOPPING)
     leader.advance(1.0)
     leader.server(ServerStatus.DOWN)
@@ -260,11 +239,10 @@ def test_a_leader_has_time_to_record_its_election_each_time() -> None:
 
 
 def test_a_leader_stops_when_the_blocks_show_a_later_one() -> None:
-    for rule, stops in (("", True), ("watch_blocks_while_leading", False)):
-        leader = led(without(rule) if rule else Machine())
-        leader.blocks[2] = block_with(2, (Event.ELECT, OTHER, 2))
-        leader.advance(1.2)
-        assert ("stop server" in leader.taken()) is stops, rule
+    leader = led(Machine())
+    leader.blocks[2] = block_with(2, (Event.ELECT, OTHER, 2))
+    leader.advance(1.2)
+    assert "stop server" in leader.taken()
 
 
 def test_a_fatal_error_stops_the_server_first() -> None:
@@ -368,9 +346,6 @@ def test_an_absurd_term_is_refused(term: int) -> None:
     assert member.election.term == 0
     assert member.taken() == ["BEGIN 0"]
     assert member.counters["quorum_recv_invalid"] == 4
-    member = without("refuse_absurd_terms")
-    member.receive(HEARTBEAT, term, 1)
-    assert member.election.term == term
 
 
 def test_a_message_that_names_our_own_slot_is_refused() -> None:
@@ -391,18 +366,17 @@ def test_heartbeat_timeouts_are_jittered() -> None:
 
 
 def test_leaving_while_the_server_stops_waits_and_records_stop() -> None:
-    for rule, recorded in (("", ["STOP 1", "END 3"]), ("wait_for_server_when_leaving", ["END 3"])):
-        member = led(without(rule) if rule else Machine())
-        member.receive(HEARTBEAT, 3, 2)
-        member.server(ServerStatus.STOPPING)
-        member.taken()
-        member.perform(member.election.leave(member.now))
-        member.server(ServerStatus.DOWN)
-        assert member.taken() == recorded, rule
+    member = led(Machine())
+    member.receive(HEARTBEAT, 3, 2)
+    member.server(ServerStatus.STOPPING)
+    member.taken()
+    member.perform(member.election.leave(member.now))
+    member.server(ServerStatus.DOWN)
+    assert member.taken() == ["STOP 1", "END 3"]
 
 
 def test_a_member_backs_off_after_its_server_failed() -> None:
-    member = without("count_remaining_members")
+    member = Machine(blocks={slot: mounted_in(slot) for slot in (1, 2)})
     for delay in (0.8, 1.3, 2.3, 4.3, 5.3, 5.3):
         member.advance(6)
         term = member.election.term
@@ -420,9 +394,6 @@ def test_a_member_backs_off_after_its_server_failed() -> None:
     member.advance(6)
     member.server(ServerStatus.DOWN)
     assert member.election.deadline - member.now == pytest.approx(0.8)
-    member = led(without("back_off_after_failed_server"))
-    member.server(ServerStatus.DOWN)
-    assert member.election.deadline - member.now == pytest.approx(0.3)
 
 
 def test_the_overwritten_leader_of_our_slot_is_remembered_until_it_is_fenced() -> None:
@@ -454,9 +425,6 @@ def test_the_overwritten_leader_of_our_slot_is_remembered_until_it_is_fenced() -
     member.server(ServerStatus.UP)
     member.server(ServerStatus.DOWN)
     assert member.taken()[:3] == ["FENCE 7", "STOP 7"]
-    member = without("remember_overwritten_leader", present=(0,), blocks=died)
-    member.advance(0.31)
-    assert member.started[-1] == (6, False, None)
 
 
 def test_a_member_does_not_wait_for_the_previous_node_in_its_own_slot() -> None:
@@ -469,7 +437,6 @@ def test_a_member_does_not_wait_for_the_previous_node_in_its_own_slot() -> None:
         2: block_with(2, (Event.ELECT, OTHER, 7), (Event.FENCE, OTHER, 7), (Event.STOP, OTHER, 7)),
     }
     assert Machine(blocks=dict(stale)).election.deadline < 0.5
-    assert without("campaign_after_own_death", blocks=stale).election.deadline > 9
 
 
 def test_the_agent_stops_if_its_slot_is_taken() -> None:
@@ -525,8 +492,9 @@ def test_an_agent_that_cannot_read_its_own_block_does_not_begin() -> None:
     assert "this node's block in quorum slot 0" in machine.left
 
 
+@without("show_life_without_leader")
 def test_a_member_that_cannot_reach_the_server_writes_its_block_again() -> None:
-    member = without("show_life_without_leader")
+    member = Machine()
     member.receive(HEARTBEAT, 3, 1)
     member.taken()
     for _ in range(2):

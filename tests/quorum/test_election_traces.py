@@ -1,19 +1,19 @@
-"""Traces of the original from spec 02 §4.7, replayed with its rules."""
+"""Traces of the kernel module from spec 02 §4.7, replayed on our model of it."""
 
 from __future__ import annotations
 
 from scoutfs.format.message import MessageType
 from scoutfs.format.quorum import Event
-from scoutfs.quorum.actions import KERNEL_MODULE_RULES
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Role
 from tests.quorum.machine import OTHER, Machine, block_with
+from tests.simulation.module_election import ModuleElection
 
 REQUEST, VOTE, HEARTBEAT, RESIGNATION = MessageType
 
 
 def original(**arguments: object) -> Machine:
-    return Machine(rules=KERNEL_MODULE_RULES, **arguments)  # type: ignore[arg-type]
+    return Machine(election=ModuleElection, **arguments)  # type: ignore[arg-type]
 
 
 def test_single_slot_on_an_empty_volume_with_a_clean_unmount() -> None:
@@ -22,8 +22,9 @@ def test_single_slot_on_an_empty_volume_with_a_clean_unmount() -> None:
     member.advance(0.301)
     assert member.taken() == ["TERM 1", "ELECT 1", "start server 1"]
     member.server(ServerStatus.UP)
+    assert member.taken() == []
+    member.advance(0.101)
     assert member.taken() == ["FENCE 1"]
-    member.advance(1)
     member.perform(member.election.leave(member.now))
     assert member.taken() == ["stop server"]
     member.server(ServerStatus.STOPPING)
@@ -42,10 +43,10 @@ def test_three_slots_election_server_failure_and_a_vote_for_another() -> None:
     member.receive(VOTE, 1, 1)
     assert member.taken() == ["HEARTBEAT 1 to 1", "HEARTBEAT 1 to 2", "ELECT 1", "start server 1"]
     member.server(ServerStatus.UP)
-    assert member.taken() == ["FENCE 1"]
     member.advance(0.101)
-    assert member.taken() == ["HEARTBEAT 1 to 1", "HEARTBEAT 1 to 2"]
+    assert member.taken() == ["FENCE 1", "HEARTBEAT 1 to 1", "HEARTBEAT 1 to 2"]
     member.server(ServerStatus.DOWN)
+    member.advance(0.101)
     assert member.taken() == ["RESIGNATION 1 to 1", "RESIGNATION 1 to 2", "STOP 1"]
     assert member.election.role is Role.FOLLOWER
     member.receive(REQUEST, 2, 1)
@@ -66,6 +67,7 @@ def leader_of_term_1() -> Machine:
     member.advance(0.301)
     member.receive(VOTE, 1, 1)
     member.server(ServerStatus.UP)
+    member.advance(0.101)
     member.taken()
     return member
 
@@ -73,10 +75,12 @@ def leader_of_term_1() -> Machine:
 def test_deposed_leader_stops_its_server_and_records_stop_of_its_old_term() -> None:
     member = leader_of_term_1()
     member.receive(HEARTBEAT, 3, 2)
-    assert member.taken() == ["stop server", "TERM 3"]
+    assert member.taken() == ["TERM 3", "stop server"]
     assert "no longer leader" in member.reports[-1]
     member.server(ServerStatus.STOPPING)
     member.server(ServerStatus.DOWN)
+    assert member.taken() == []
+    member.receive(HEARTBEAT, 3, 2)
     assert member.taken() == ["STOP 1"]
     member.perform(member.election.leave(member.now))
     assert member.taken() == ["END 3"]
@@ -85,15 +89,14 @@ def test_deposed_leader_stops_its_server_and_records_stop_of_its_old_term() -> N
 def test_deposed_leader_votes_while_its_server_stops_and_campaigns_once_it_is_down() -> None:
     member = leader_of_term_1()
     member.receive(REQUEST, 3, 2)
-    assert member.taken() == ["stop server", "TERM 3", "VOTE 3 to 2"]
+    assert member.taken() == ["TERM 3", "stop server", "VOTE 3 to 2"]
     member.server(ServerStatus.STOPPING)
     member.advance(0.4)
     assert member.taken() == []
     assert member.counters["quorum_candidate_server_stopping"] == 1
     member.server(ServerStatus.DOWN)
-    assert member.taken() == ["STOP 1"]
     member.advance(0.4)
-    assert member.taken() == ["REQUEST_VOTE 4 to 1", "REQUEST_VOTE 4 to 2", "TERM 4"]
+    assert member.taken() == ["REQUEST_VOTE 4 to 1", "REQUEST_VOTE 4 to 2", "TERM 4", "STOP 1"]
 
 
 def test_a_fresh_member_starts_from_the_highest_term_on_disk() -> None:
@@ -122,10 +125,11 @@ def test_two_slots_a_rival_heartbeat_silences_the_leader() -> None:
     member.receive(REQUEST, 1, 1)
     assert member.taken() == []
     member.receive(HEARTBEAT, 1, 1)
+    member.server(ServerStatus.UP)
     member.advance(9.9)
     assert member.taken() == []
     member.advance(0.2)
-    assert member.taken() == ["HEARTBEAT 1 to 1"]
+    assert member.taken() == ["FENCE 1", "HEARTBEAT 1 to 1"]
 
 
 def test_a_member_receives_its_own_messages() -> None:
@@ -133,7 +137,7 @@ def test_a_member_receives_its_own_messages() -> None:
     member.receive(REQUEST, 1, 0)
     assert member.election.status.vote_for == 0
     member.receive(REQUEST, 1, 1)
-    assert [line for line in member.taken() if line.startswith("VOTE")] == ["VOTE 1 to 0"]
+    assert [line for line in member.taken() if line.startswith("VOTE")] == []
     member = original()
     member.advance(0.301)
     member.receive(VOTE, 1, 0)
@@ -167,3 +171,46 @@ def test_role_and_event_table_candidate() -> None:
     member.receive(HEARTBEAT, 1, 2)
     assert member.election.role is Role.CANDIDATE
     assert member.election.deadline == member.now + 10
+
+
+def test_a_delayed_agent_empties_its_socket_before_it_campaigns() -> None:
+    member = original()
+    for kind in (HEARTBEAT, HEARTBEAT, VOTE):
+        member.now += 30
+        member.receive(kind, 1, 1)
+        assert member.election.role is Role.FOLLOWER
+    member.advance(0.001)
+    assert member.election.role is Role.CANDIDATE
+
+
+def test_a_leader_does_nothing_else_while_it_writes() -> None:
+    """Spec 02 §4.1."""
+    member = original()
+    member.advance(0.301)
+    member.slow_disk = True
+    member.receive(VOTE, 1, 1)
+    member.taken()
+    member.advance(30)
+    member.receive(HEARTBEAT, 2, 2)
+    assert member.taken() == []
+    member.write()
+    assert member.taken()[:2] == ["ELECT 1", "start server 1"]
+    assert member.election.term == 2
+
+
+def test_an_unmount_while_the_server_is_stopping_records_no_stop() -> None:
+    """Spec 02 §4.5."""
+    member = leader_of_term_1()
+    member.server(ServerStatus.STOPPING)
+    member.perform(member.election.leave(member.now))
+    assert member.taken() == ["END 1"]
+
+
+def test_a_failed_write_ends_the_agent_but_not_its_server() -> None:
+    """Spec 02 §4.6."""
+    member = leader_of_term_1()
+    member.slow_disk = True
+    member.receive(HEARTBEAT, 3, 2)
+    member.fail_write()
+    member.advance(30)
+    assert (member.taken(), member.left) == ([], "Input/output error")

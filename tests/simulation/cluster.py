@@ -8,7 +8,6 @@ from random import Random
 from scoutfs.format.members import MembersOutcome, MembersReply
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import Event
-from scoutfs.quorum.actions import KERNEL_MODULE_RULES, Rules
 from tests.simulation.changes import MemberChanges
 from tests.simulation.config import KERNEL_MODULE_SERVER_RULES, ClusterConfig
 from tests.simulation.departures import Departures
@@ -38,17 +37,17 @@ class SimulatedCluster(World[SimulatedMember]):
 
     # -- nodes -------------------------------------------------------------------------------------------------------
 
-    def start(self, slot: int, *, random: Random | None = None, rules: Rules | None = None) -> SimulatedMember:
+    def start(self, slot: int, *, random: Random | None = None) -> SimulatedMember:
         """Start a member in `slot`.  If the slot is in use, its node loses the address, violating assumption A1."""
         self._incarnations += 1
         original = slot in self.config.originals
-        if self.config.varies and not original and self.random.random() < 0.15:
-            rules = self.config.rules._replace(doubt_silent_leader=False)
+        is_older = self.config.varies and not original and self.random.random() < 0.15
         member = SimulatedMember(
             self,
             slot,
             (slot + 0xA) << 12 | self._incarnations,
-            rules=rules or (KERNEL_MODULE_RULES if original else self.config.rules),
+            original=original,
+            knows_doubts=not (original or is_older),
             server_rules=KERNEL_MODULE_SERVER_RULES if original else self.config.server_rules,
             heartbeat_timeout=self.config.heartbeat_timeout,
             clock=self._clocks[slot],

@@ -8,9 +8,9 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from scoutfs.format.message import Message, MessageType
-from scoutfs.quorum.actions import STRICT_RULES, Rules
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Role
+from tests.mutants.in_process import named_rules, without
 from tests.simulation.cluster import SimulatedCluster, links_between
 from tests.simulation.config import STRICT_SERVER_RULES, ClusterConfig
 from tests.simulation.console import CommandError, Console
@@ -37,7 +37,8 @@ def perform(console: Console, line: str) -> None:
     if name != "cluster" and not console.has_cluster:
         raise CommandError("the first command must be: cluster")
     try:
-        command.function(console, words)
+        with without(*named_rules().keys() & console.without):
+            command.function(console, words)
     except (ValueError, IndexError, KeyError) as error:
         raise CommandError(f"cannot understand '{line}', usage: {name} {command.usage}") from error
     except Violation as violation:
@@ -84,20 +85,16 @@ def _cluster(console: Console, words: list[str]) -> None:
     if not 1 <= members <= _MEMBERS_MAX:
         raise CommandError(f"{members} members are not between 1 and {_MEMBERS_MAX}")
     originals = [int(slot) for slot in given.pop("originals", "").split(",") if slot]
-    without = tuple(rule for rule in given.pop("without", "").split(",") if rule)
-    rules = STRICT_RULES
+    removed = tuple(rule for rule in given.pop("without", "").split(",") if rule)
     server_rules = STRICT_SERVER_RULES
-    for rule in without:
-        if rule in Rules._fields:
-            rules = rules._replace(**{rule: False})
-        elif rule in server_rules._fields:
+    for rule in removed:
+        if rule in server_rules._fields:
             server_rules = server_rules._replace(**{rule: False})
-        else:
+        elif rule not in named_rules():
             raise CommandError(f"there is no rule '{rule}'")
     config = ClusterConfig(
         members=members,
         heartbeat_timeout=_duration(given.pop("heartbeat_timeout", "10s")),
-        rules=rules,
         server_rules=server_rules,
         originals=frozenset(originals),
         spares=int(given.pop("spares")) if "spares" in given else None,
@@ -105,7 +102,7 @@ def _cluster(console: Console, words: list[str]) -> None:
     seed = int(given.pop("seed"))
     if given:
         raise CommandError(f"a cluster has no '{next(iter(given))}'")
-    console.make(config, seed, without)
+    console.make(config, seed, removed)
 
 
 def _run(console: Console, words: list[str]) -> None:

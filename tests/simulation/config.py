@@ -6,11 +6,13 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from scoutfs.format.block import QUORUM_MAX_SLOTS
-from scoutfs.quorum.actions import STRICT_RULES, Rules
 
 
 class ServerRules(NamedTuple):
-    """The ways in which our server differs from the kernel module's.  With all of them off, the two behave alike."""
+    """The ways in which our server differs from the kernel module's.  With all of them off, the two behave alike.
+
+    They configure only the simulated server.  `tests/mutants/rules.toml` has a row for each rule in the real one.
+    """
 
     yield_to_later_leader: bool = True
     """Stop if a quorum block shows a leader with a higher term.  Checked at startup and after fencing (remedy W2)."""
@@ -34,7 +36,7 @@ KERNEL_MODULE_SERVER_RULES = ServerRules(*(False for _ in ServerRules._fields))
 class ClusterConfig:
     """The parameters of a simulated cluster.  Times are in seconds.
 
-    originals: slots whose nodes follow the kernel module's rules
+    originals: slots whose nodes run the model of the kernel module
     clock_drift: maximum relative error of a host's clock
     forger: a rogue program sends messages from the port of every slot that is not mounted
     evicts: servers fence silent members, as if other nodes were always waiting for their locks
@@ -51,7 +53,6 @@ class ClusterConfig:
     network_delay: tuple[float, float] = (0.00005, 0.0005)
     fence_time: tuple[float, float] = (0.05, 3.0)
     clock_drift: float = 0.0
-    rules: Rules = STRICT_RULES
     server_rules: ServerRules = STRICT_SERVER_RULES
     originals: frozenset[int] = frozenset()
     forger: bool = False

@@ -43,7 +43,7 @@ class Console:
 
     def __init__(self) -> None:
         self._cluster: SimulatedCluster | None = None
-        self._without: tuple[str, ...] = ()
+        self.without: tuple[str, ...] = ()
         self.ended = False
         self._heals = 0
         self._lines: list[_Entry] = []
@@ -57,7 +57,7 @@ class Console:
 
     def violated(self, violation: Violation) -> None:
         """Handle a violated invariant.  Raise it, unless a rule was disabled: then print it and end the transcript."""
-        if not self._without:
+        if not self.without:
             raise violation
         self.ended = True
         self.output(str(violation))
@@ -86,7 +86,7 @@ class Console:
         """Create the cluster.  `without` names the disabled rules.  Raises CommandError if it already exists."""
         if self._cluster is not None:
             raise CommandError("the cluster already exists")
-        self._without = without
+        self.without = without
         self._cluster = SimulatedCluster(config, seed, self._tell)
 
     def slots(self, words: Sequence[str]) -> list[int]:

@@ -76,7 +76,7 @@ class Invariants:
         self._leaders: dict[tuple[int, int], MemberView] = {}
         """The elected member, by (configuration version, term)."""
         self._excused_terms: set[int] = set()
-        """Terms in which the rules in force allow a double vote (I4) or a second leader (I10)."""
+        """Terms in which a double vote (I4) or a second leader (I10) is allowed."""
         self._serving: dict[int, MemberView] = {}
         """The members whose servers have come up and not yet stopped, by rid."""
         self._shared_slots: set[int] = set()
@@ -109,7 +109,7 @@ class Invariants:
     def started(self, member: MemberView) -> None:
         """Record that an agent has started, after its first read of the quorum blocks."""
         self._addresses[member.rid] = member.address
-        if not member.rules.abstain_in_start_term:
+        if member.original:
             self._excused_terms.add(member.term)
 
     def changed(self, member: MemberView) -> None:
@@ -125,7 +125,7 @@ class Invariants:
             known = max(old_term, self._greatest_recorded())
             if term > known + 1:
                 self._fail("I14", member, f"term went from {old_term} to {term}, the greatest known term is {known}")
-            if not member.timer_credit:
+            if not member.timer_credit and not member.original:
                 self._fail("I14", member, f"term went from {old_term} to {term} without an expired timeout")
             member.timer_credit = False
         member.term = term
@@ -133,22 +133,24 @@ class Invariants:
         if election.role is Role.LEADER:
             if old_role is not Role.LEADER or term != old_term:
                 self._elected(member)
-        elif old_role is Role.LEADER and term == old_term and not member.rules.keep_vote_after_resigning:
+        elif old_role is Role.LEADER and term == old_term and member.original:
             self._excused_terms.add(term)
 
-    def before_receiving(self, member: MemberView, message: Message) -> tuple[int, Role, int, int, float]:
+    def before_receiving(self, member: MemberView, message: Message) -> tuple[int, Role, int, int]:
         """Capture an agent's state before it handles a message from a different term, for `after_receiving`."""
         election = member.election
         assert election is not None
         if message.term > election.term:
-            return (election.term, election.role, 0, 0, 0.0)
+            return (election.term, election.role, 0, 0)
         status = election.status
-        return (status.term, status.role, status.vote_for, status.votes, status.timeout)
+        return (status.term, status.role, status.vote_for, status.votes)
 
     def after_receiving(
-        self, member: MemberView, message: Message, before: tuple[int, Role, int, int, float], actions: list[Action]
+        self, member: MemberView, message: Message, before: tuple[int, Role, int, int], actions: list[Action]
     ) -> None:
         """Check how an agent reacted to a message with a higher term (I11) or a lower term (I15)."""
+        if member.original:
+            return  # its loop may be blocked in a write, and any message lets it catch up with its server and its timer
         election = member.election
         assert election is not None
         old_term = before[0]
@@ -158,9 +160,9 @@ class Invariants:
                 return
             declined = election.role is Role.LEADER and election.term == old_term
             if declined:
-                lease = member.rules.decline_while_led and message.type is MessageType.REQUEST_VOTE
-                absurd = member.rules.refuse_absurd_terms and message.term > old_term + ABSURD_TERM_STEP
-                echo = member.rules.ignore_own_slot and message.sender == member.slot
+                lease = message.type is MessageType.REQUEST_VOTE
+                absurd = message.term > old_term + ABSURD_TERM_STEP
+                echo = message.sender == member.slot
                 if lease or absurd or echo:
                     return
                 self._fail("I11", member, f"still leads term {old_term} after a message of term {message.term}")
@@ -168,10 +170,8 @@ class Invariants:
                 self._fail("I11", member, f"its server still runs after a message of term {message.term}")
             return
         status = election.status
-        after = (status.term, status.role, status.vote_for, status.votes, status.timeout)
-        state_changed = after[:4] != before[:4]
-        timeout_changed = after[4] != before[4]
-        if state_changed or (timeout_changed and not member.rules.defer_to_heard_leader):
+        after = (status.term, status.role, status.vote_for, status.votes)
+        if after != before:
             self._fail("I15", member, f"a stale {message.type.name} of term {message.term} changed {before} to {after}")
         if any(not isinstance(action, _HARMLESS) for action in actions) and not election.finished:
             self._fail("I15", member, f"a stale {message.type.name} of term {message.term} made it act: {actions}")
@@ -182,7 +182,7 @@ class Invariants:
             self._fail("I16", member, f"sends {message.type.name} {message.term} after a forced unmount")
         kind = message.type
         term = message.term
-        if term > member.durable_term and (kind is not MessageType.REQUEST_VOTE or member.rules.persist_before_sending):
+        if term > member.durable_term and (kind is not MessageType.REQUEST_VOTE or not member.original):
             self._fail("I3", member, f"sends {kind.name} {term}, its block has term {member.durable_term}")
         if kind is MessageType.VOTE:
             self._voted(member, term, to)
@@ -205,7 +205,7 @@ class Invariants:
             votes = self._granted.get((term, member.slot), 0) | 1 << member.slot
             if votes.bit_count() < config.votes_needed:
                 remaining = self._running.get(member.rid, set()) & self._running_now() - self._fenced
-                if not member.rules.count_remaining_members or 2 * votes.bit_count() <= len(remaining):
+                if member.original or 2 * votes.bit_count() <= len(remaining):
                     self._fail("I9", member, f"leads term {term} with votes {votes:#b} only")
                 self._excused_terms.add(term)
         other = self._leaders.get((config.version, term))
@@ -291,7 +291,7 @@ class Invariants:
 
     def _check_leader_is_kept(self, member: MemberView, old: EventRecord | None, new: EventRecord | None) -> None:
         """Check that a quorum block keeps naming a leader until it has stopped, been fenced or is proven dead (I5)."""
-        if old is None or old.rid == member.rid or not member.rules.remember_overwritten_leader:
+        if old is None or old.rid == member.rid or member.original:
             return
         fenced_below = self._fenced_below(self._disk.blocks)
         fenced = old.rid in member.server.fenced or self._led[old.rid] < fenced_below
@@ -307,11 +307,11 @@ class Invariants:
         block = self._last_blocks.get(member.rid) or self._own_block(member)
         if block.event(Event.END).write_nr <= block.event(Event.BEGIN).write_nr:
             self._fail("I8", member, "left without END")
-        if member.server.status is not ServerStatus.DOWN and member.rules.wait_for_server_when_leaving:
+        if member.server.status is not ServerStatus.DOWN and not member.original:
             self._fail("I8", member, f"left while its server is {member.server.status.name}")
         stopped = block.event(Event.ELECT).term <= block.event(Event.STOP).term
         own = block.event(Event.ELECT).rid == member.rid
-        if own and not stopped and member.rules.wait_for_server_when_leaving:
+        if own and not stopped and not member.original:
             self._fail("I8", member, "left without STOP")
 
     # -- the server --------------------------------------------------------------------------------------------------
@@ -326,7 +326,7 @@ class Invariants:
         term = action.term
         if member.config is not self._disk.config:
             self._outdated.add((member.rid, term))
-        names_it = elect.rid == member.rid or (action.confirm and member.rules.remember_overwritten_leader)
+        names_it = elect.rid == member.rid or action.confirm
         if (elect.term != term or not names_it) and not self._is_shared(member):
             self._fail("I5", member, f"starts the server of term {term}, its block shows ELECT {elect.term}")
 

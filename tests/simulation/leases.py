@@ -78,7 +78,7 @@ class SimulatedAuthority:
                 return
         else:
             self._checked = began
-            if self._doubts.passes(blocks) or not member.rules.doubt_silent_leader:
+            if self._doubts.passes(blocks) or not member.knows_doubts:
                 grants.confirmed(began)
         seconds = grants.grant(_MOUNT, member.now)
         if seconds:

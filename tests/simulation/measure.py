@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from scoutfs.quorum.actions import STRICT_RULES, Rules
 from tests.simulation.cluster import SimulatedCluster, links_between
 from tests.simulation.config import ClusterConfig
 from tests.simulation.member import SimulatedMember
@@ -16,17 +15,17 @@ from tests.simulation.member import SimulatedMember
 _LIMIT = 300.0
 
 
-def cold_election(members: int, seed: int, *, rules: Rules = STRICT_RULES) -> float:
+def cold_election(members: int, seed: int) -> float:
     """Return the seconds from the simultaneous mount of all members of a new volume until one leads."""
-    cluster = SimulatedCluster(ClusterConfig(members=members, rules=rules), seed)
+    cluster = SimulatedCluster(ClusterConfig(members=members), seed)
     cluster.start_all()
     _await_leader(cluster)
     return cluster.now
 
 
-def failover(seed: int, heartbeat_timeout: float = 10.0, *, members: int = 3, rules: Rules = STRICT_RULES) -> float:
+def failover(seed: int, heartbeat_timeout: float = 10.0, *, members: int = 3) -> float:
     """Return the seconds from the silent death of a leader until another member leads."""
-    cluster = SimulatedCluster(ClusterConfig(members=members, heartbeat_timeout=heartbeat_timeout, rules=rules), seed)
+    cluster = SimulatedCluster(ClusterConfig(members=members, heartbeat_timeout=heartbeat_timeout), seed)
     cluster.start_all()
     leader = _await_leader(cluster)
     # a random point between two heartbeats
@@ -37,9 +36,9 @@ def failover(seed: int, heartbeat_timeout: float = 10.0, *, members: int = 3, ru
     return cluster.now - died
 
 
-def resignation(seed: int, *, members: int = 3, rules: Rules = STRICT_RULES) -> float:
+def resignation(seed: int, *, members: int = 3) -> float:
     """Return the seconds from the clean unmount of a leader until another member leads."""
-    cluster = SimulatedCluster(ClusterConfig(members=members, rules=rules), seed)
+    cluster = SimulatedCluster(ClusterConfig(members=members), seed)
     cluster.start_all()
     leader = _await_leader(cluster)
     cluster.run(2.0 + cluster.random.random())
@@ -50,10 +49,10 @@ def resignation(seed: int, *, members: int = 3, rules: Rules = STRICT_RULES) -> 
 
 
 def isolation_return(
-    seed: int, *, isolated: float = 30.0, heartbeat_timeout: float = 10.0, rules: Rules = STRICT_RULES
+    seed: int, *, isolated: float = 30.0, heartbeat_timeout: float = 10.0, originals: frozenset[int] = frozenset()
 ) -> bool:
     """Return True if a follower that was cut off from two others for `isolated` seconds deposes the healthy leader."""
-    cluster = SimulatedCluster(ClusterConfig(heartbeat_timeout=heartbeat_timeout, rules=rules), seed)
+    cluster = SimulatedCluster(ClusterConfig(heartbeat_timeout=heartbeat_timeout, originals=originals), seed)
     cluster.start_all()
     _await_leader(cluster)
     cluster.run(2.0 + cluster.random.random())

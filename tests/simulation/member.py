@@ -16,7 +16,6 @@ from scoutfs.quorum.actions import (
     Left,
     LogLine,
     ReadBlocks,
-    Rules,
     Send,
     StartServer,
     StopServer,
@@ -30,6 +29,8 @@ from scoutfs.quorum.senders import SenderFilter
 from scoutfs.quorum.status import Role
 from tests.simulation.config import ServerRules
 from tests.simulation.disk import SUPER
+from tests.simulation.member_view import AnyElection
+from tests.simulation.module_election import ModuleElection
 from tests.simulation.network import Datagram
 from tests.simulation.server import SimulatedServer
 from tests.simulation.world import World
@@ -47,6 +48,8 @@ _STRANGER = "two nodes are using the same slot"
 class SimulatedMember:
     """One simulated member, from its start until it is unmounted or crashes.
 
+    original: True to run the model of the kernel module instead of our election
+    knows_doubts: False for a version that neither records doubts nor heeds them
     clock: (rate, offset) of the host's monotonic clock, which reads `rate * time + offset`
     alive: True until the process exits.  The agent can stop earlier, in which case `election` is finished.
     config: the latest quorum configuration that the agent knows
@@ -75,6 +78,7 @@ class SimulatedMember:
         "election",
         "has_left",
         "heard_term",
+        "knows_doubts",
         "label",
         "leaving",
         "original",
@@ -82,7 +86,6 @@ class SimulatedMember:
         "rate",
         "rid",
         "role",
-        "rules",
         "server",
         "slot",
         "takes_over",
@@ -97,7 +100,8 @@ class SimulatedMember:
         slot: int,
         rid: int,
         *,
-        rules: Rules,
+        original: bool,
+        knows_doubts: bool,
         server_rules: ServerRules,
         heartbeat_timeout: float,
         clock: tuple[float, float] = (1.0, 0.0),
@@ -109,10 +113,10 @@ class SimulatedMember:
         self.config = cluster.disk.config
         self._addresses = self.config.slots
         self.address = self._addresses[slot]
-        self.rules = rules
-        self.original = not any(rules)
+        self.original = original
+        self.knows_doubts = knows_doubts
         self.label = f"slot {slot}"
-        self.election: Election | None = None
+        self.election: AnyElection | None = None
         self.server = SimulatedServer(self, cluster, server_rules)
         self.alive = True
         self.leaving = False
@@ -246,7 +250,7 @@ class SimulatedMember:
             self._read_senders()
         return is_known
 
-    def _receive(self, message: Message, election: Election) -> None:
+    def _receive(self, message: Message, election: AnyElection) -> None:
         schedule = self.cluster.schedule
         term = election.term
         if message.term == term:
@@ -293,7 +297,8 @@ class SimulatedMember:
 
     def _begin(self, blocks: Blocks) -> None:
         heartbeat_timeout, random = self._parameters
-        election = Election(
+        machine = ModuleElection if self.original else Election
+        election = machine(
             slot=self.slot,
             present=self._addresses,
             rid=self.rid,
@@ -301,11 +306,10 @@ class SimulatedMember:
             blocks=blocks,
             now=self.now,
             random=random,
-            rules=self.rules,
-            dead=() if self.original else self.cluster.proofs[self.slot],
+            dead=self.cluster.proofs[self.slot],
         )
         self.election = election
-        if self.rules.check_senders:
+        if not self.original:
             self._senders = SenderFilter(blocks, self.now)
         self.term = election.term
         self.cluster.invariants.started(self)
@@ -328,7 +332,7 @@ class SimulatedMember:
         if self.election is not None and self.alive:
             self._perform(self.election.node_fenced(rid, self.now))
 
-    def _input(self, take: Callable[[Election], list[Action]]) -> None:
+    def _input(self, take: Callable[[AnyElection], list[Action]]) -> None:
         if self.election is not None and self.alive:
             self._perform(take(self.election))
             self._stepped()
@@ -413,7 +417,7 @@ class SimulatedMember:
             self._perform(election.timer(now))
         self._stepped()
 
-    def _deadline(self, election: Election) -> float:
+    def _deadline(self, election: AnyElection) -> float:
         if self._senders is None or election.role is Role.LEADER:
             return election.deadline
         return self._senders.timer(election.deadline)
@@ -497,7 +501,10 @@ class SimulatedMember:
         assert self.election is not None
         named = action.rid or self.rid
         updated = block.updated(action.event, named, action.term, int(self.now * 1e9))
-        self._pending = replace(updated, mark=self.election.mark)
+        mark = self.election.mark
+        if mark is not None and not self.knows_doubts:
+            mark = replace(mark, leases=None, doubt=None)
+        self._pending = replace(updated, mark=mark)
         is_repeated = action == self._last_write
         self._last_write = action
         cluster.tell(self, "beat" if is_repeated else "write", f"writes {action.event.name} {action.term}")

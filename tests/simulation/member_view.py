@@ -6,11 +6,13 @@ from typing import Protocol
 
 from scoutfs.format.message import Message
 from scoutfs.format.quorum import QuorumConfig, SlotAddress
-from scoutfs.quorum.actions import Rules
 from scoutfs.quorum.election import Election
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Role
 from tests.simulation.config import ServerRules
+from tests.simulation.module_election import ModuleElection
+
+AnyElection = Election | ModuleElection
 
 
 class ServerState(Protocol):
@@ -30,9 +32,9 @@ class MemberView(Protocol):
     rid: int
     address: SlotAddress
     config: QuorumConfig
-    rules: Rules
     original: bool
-    election: Election | None
+    knows_doubts: bool
+    election: AnyElection | None
     alive: bool
     abandoned: bool
     paused_until: float

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from random import Random
 
-from scoutfs.quorum.actions import STRICT_RULES, Rules
 from tests.simulation.cluster import SimulatedCluster
 from tests.simulation.config import ClusterConfig
 from tests.simulation.faults import SCENARIOS, Fault, Scenario, inject, random_faults
@@ -51,7 +50,6 @@ def configure(
     scenario: Scenario,
     *,
     members: int = 3,
-    rules: Rules = STRICT_RULES,
     heartbeat_timeout: float | None = None,
 ) -> ClusterConfig:
     """Return the cluster configuration for a seed, choosing at random whatever the scenario leaves open."""
@@ -67,7 +65,6 @@ def configure(
         leases=scenario.leases,
         rejoins=scenario.rejoins,
         varies=scenario.leases,
-        rules=rules,
         originals=frozenset(random.sample(range(members), min(scenario.originals, members))),
     )
 
@@ -78,7 +75,6 @@ def run_seed(
     scenario: str = "faulty",
     members: int = 3,
     seconds: float = 300.0,
-    rules: Rules = STRICT_RULES,
     tell: Tell | None = None,
 ) -> RunResult:
     """Run one of the `SCENARIOS` with the given seed.  Raises SimulationFailure if an invariant is violated.
@@ -86,7 +82,7 @@ def run_seed(
     tell: callback that receives the whole timeline.  If it is given, a failure raises the bare Violation instead.
     """
     chosen = SCENARIOS[scenario]
-    config = configure(seed, chosen, members=members, rules=rules)
+    config = configure(seed, chosen, members=members)
     faults = random_faults(Random(f"faults {seed}"), chosen, config.possible, seconds)
     origin = f"seed {seed} of scenario {scenario!r}, {members} members, {seconds:g} s"
     return run_faults(config, faults, seed=seed, seconds=seconds, origin=origin, tell=tell)

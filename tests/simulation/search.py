@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import Event, EventRecord, QuorumBlock
-from scoutfs.quorum.actions import STRICT_RULES, Action, ReadBlocks, Rules, Send, StopServer, WriteEvent
+from scoutfs.quorum.actions import Action, ReadBlocks, Send, StopServer, WriteEvent
 from scoutfs.quorum.campaign import Campaign
 from scoutfs.quorum.election import Election
 from scoutfs.quorum.leadership import Leadership
@@ -40,16 +40,16 @@ _PARTS = (Election, Campaign, Leadership, Voter, QuorumBlockUpdates, Outbox)
 """Mutable objects of a machine; it has one of each."""
 _EXCLUDED: Mapping[type, frozenset[str]] = MappingProxyType(
     {
-        Election: frozenset({"rules", "_timeouts"}),
+        Election: frozenset({"_timeouts"}),
         Campaign: frozenset(
-            {"_rules", "life_due", "is_unled", "unheard", "_read_for", "_heard_since_request", "_repeats"}
+            {"life_due", "is_unled", "unheard", "_read_for", "_heard_since_request", "_repeats"}
             | {"_isolated_at", "_voters", "_has_joined", "_start_stop"}
         ),
         Leadership: frozenset(
-            {"_rules", "watch", "_poll_due", "_unreachable", "lease_terms", "_earlier_leases_end", "_answer_by"}
+            {"watch", "_poll_due", "_unreachable", "lease_terms", "_earlier_leases_end", "_answer_by"}
         ),
         QuorumBlockUpdates: frozenset({"doubt", "doubted_at"}),
-        Voter: frozenset({"rules", "timeouts", "others", "votes_needed", "ballot", "timeout", "leader", "exchanges"}),
+        Voter: frozenset({"timeouts", "others", "votes_needed", "ballot", "timeout", "leader", "exchanges"}),
         Outbox: frozenset({"_actions", "read_since"}),
     }
 )
@@ -153,7 +153,6 @@ class _Step(NamedTuple):
 
 
 def search(
-    rules: Rules = STRICT_RULES,
     bounds: Bounds = DEFAULT_BOUNDS,
     *,
     members: int = 3,
@@ -163,12 +162,11 @@ def search(
 
     The path to the violation is a shortest one.  Raises RuntimeError if there are more than `limit` states.
     """
-    return _Search(rules, bounds, members).run(limit)
+    return _Search(bounds, members).run(limit)
 
 
 class _Search:
-    def __init__(self, rules: Rules, bounds: Bounds, members: int) -> None:
-        self._rules = rules
+    def __init__(self, bounds: Bounds, members: int) -> None:
         self._bounds = bounds
         self._slots = tuple(range(members))
         self._machines: list[_Machine] = []
@@ -390,7 +388,6 @@ class _Search:
             blocks=blocks,
             now=0.0,
             random=_Fixed(),
-            rules=self._rules,
         )
 
     def _number_of_machine(self, machine: Election, now: float) -> int:

@@ -110,7 +110,7 @@ class SimulatedServer:
         self._requests = {}
         self._started = self._cluster.now
         self._confirm = action.confirm
-        self._doubt = action.doubt
+        self._doubt = action.doubt if self._member.knows_doubts else None
         self._lost = None
         self._began = self._member.now
         self._elected = self._began

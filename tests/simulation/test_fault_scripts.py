@@ -9,8 +9,8 @@ import pytest
 from hypothesis import HealthCheck, find, given, settings
 from hypothesis import strategies as st
 
-from scoutfs.quorum.actions import STRICT_RULES, Rules
 from tests.budget import SOAK, budget, soak
+from tests.mutants.in_process import without
 from tests.simulation.config import ClusterConfig
 from tests.simulation.faults import CHANGES, Fault, FaultKind
 from tests.simulation.invariants import Violation
@@ -38,24 +38,23 @@ SCRIPTS = st.lists(
 )
 
 
-def program(faults: list[Fault], rules: Rules) -> str:
+def program(faults: list[Fault]) -> str:
     """Return a Python program that replays a script, with a description of each fault."""
-    changed = ", ".join(f"{name}=False" for name in Rules._fields if not getattr(rules, name))
-    lines = [f"config = ClusterConfig(members={MEMBERS}, heartbeat_timeout=2.0, rules=Rules({changed}))", "faults = ["]
+    lines = [f"config = ClusterConfig(members={MEMBERS}, heartbeat_timeout=2.0)", "faults = ["]
     for fault in faults:
         values = [f"{f.name}={getattr(fault, f.name)!r}" for f in fields(Fault) if f.name != "kind"]
         lines.append(f"    Fault(kind=Kind.{fault.kind.name}, {', '.join(values)}),  # {fault}")
     return "\n".join([*lines, "]", f"run_faults(config, faults, seconds={SECONDS:g})"])
 
 
-def run_script(faults: list[Fault], rules: Rules = STRICT_RULES) -> None:
-    config = ClusterConfig(members=MEMBERS, heartbeat_timeout=2.0, rules=rules)
-    run_faults(config, faults, seconds=SECONDS, origin=f"replay with:\n{program(faults, rules)}\n")
+def run_script(faults: list[Fault]) -> None:
+    config = ClusterConfig(members=MEMBERS, heartbeat_timeout=2.0)
+    run_faults(config, faults, seconds=SECONDS, origin=f"replay with:\n{program(faults)}\n")
 
 
-def violates(faults: list[Fault], rules: Rules) -> bool:
+def violates(faults: list[Fault]) -> bool:
     """Return True if a script violates an invariant by two seconds after its last fault; most do at once."""
-    config = ClusterConfig(members=MEMBERS, heartbeat_timeout=2.0, rules=rules)
+    config = ClusterConfig(members=MEMBERS, heartbeat_timeout=2.0)
     seconds = min(SECONDS, max((fault.at + fault.seconds for fault in faults), default=0.0) + 2.0)
     try:
         run_faults(config, faults, seconds=seconds, tell=lambda *_: None)
@@ -72,52 +71,56 @@ def test_every_invariant_holds_under_every_script(faults: list[Fault]) -> None:
     run_script(faults)
 
 
+REMOVED_RULE = "remember_overwritten_leader"
 RANDOM = [
     Fault(at=0.199, kind=FaultKind.DELAY, seconds=1.177, amount=0.02),
     Fault(at=0.571, kind=FaultKind.CRASH_AFTER, slot=0, seconds=1.67, amount=0.34),
-    Fault(at=0.376, kind=FaultKind.CRASH, slot=0, seconds=0.897),
+    Fault(at=2.376, kind=FaultKind.CRASH, slot=2, seconds=0.097),
     Fault(at=0.688, kind=FaultKind.FORCE_UNMOUNT, slot=1, seconds=1.845),
     Fault(at=0.187, kind=FaultKind.SPLIT, slot=1, seconds=0.385),
     Fault(at=0.883, kind=FaultKind.FORCE_UNMOUNT, slot=0, seconds=1.116),
 ]
-"""Script of random faults; only two of them matter."""
+"""Script of random faults; only three of them matter."""
 
 
-def searched(rules: Rules) -> list[Fault]:
+def searched() -> list[Fault]:
     """Search a script that violates an invariant, and shrink it with hypothesis, which may take a minute."""
     return find(
         SCRIPTS,
-        lambda faults: len(faults) > 0 and violates(faults, rules),
+        lambda faults: len(faults) > 0 and violates(faults),
         settings=settings(max_examples=2000, deadline=None, database=None),
         random=Random(1),
     )
 
 
-@soak
-def test_a_script_that_violates_an_invariant_shrinks_and_can_be_replayed() -> None:
-    """A candidate that requested votes before its term was on disk must not vote for a rival."""
-    rules = STRICT_RULES._replace(persist_before_sending=False, check_senders=False)
-    shrunk = searched(rules) if SOAK else RANDOM
-    assert violates(shrunk, rules)
+@without(REMOVED_RULE)
+def shrunk_script() -> list[Fault]:
+    shrunk = searched() if SOAK else RANDOM
+    assert violates(shrunk)
     # hypothesis limits the number of steps, and its start depends on the imported modules
     for fault in list(shrunk):
         rest = [other for other in shrunk if other is not fault]
-        if violates(rest, rules):
+        if violates(rest):
             shrunk = rest
     assert 0 < len(shrunk) <= 3
+    return shrunk
+
+
+@soak
+def test_a_script_that_violates_an_invariant_shrinks_and_can_be_replayed() -> None:
+    shrunk = shrunk_script()
     run_script(shrunk)
-    with pytest.raises(SimulationFailure) as caught:
-        run_script(shrunk, rules)
-    assert caught.value.violation.invariant in ("I3", "I4", "I10")
+    with without(REMOVED_RULE), pytest.raises(SimulationFailure) as caught:
+        run_script(shrunk)
+    assert caught.value.violation.invariant == "I5"
     text = str(caught.value)
     code = text[text.index("config = ") : text.index("; end of the timeline:")]
     names = {
         "ClusterConfig": ClusterConfig,
-        "Rules": Rules,
         "Fault": Fault,
         "Kind": FaultKind,
         "run_faults": run_faults,
     }
-    with pytest.raises(SimulationFailure) as again:
+    with without(REMOVED_RULE), pytest.raises(SimulationFailure) as again:
         exec(code, names)
     assert str(again.value.violation) == str(caught.value.violation)

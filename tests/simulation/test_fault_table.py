@@ -19,10 +19,10 @@ import pytest
 
 from scoutfs.format.message import MessageType
 from scoutfs.format.quorum import Event
-from scoutfs.quorum.actions import STRICT_RULES
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Role
 from tests.budget import budget, soak
+from tests.mutants.in_process import without
 from tests.simulation.cluster import links_between
 from tests.simulation.faults import FaultKind
 from tests.simulation.scene import Scene
@@ -438,8 +438,9 @@ def test_forged_heartbeat_does_not_depose_the_leader(seed: int) -> None:
     assert scene.elections == 1
 
 
+@without("check_senders")
 def test_heartbeat_of_a_higher_term_deposes_the_leader_and_another_follows(seed: int) -> None:
-    scene = Scene(seed, rules=STRICT_RULES._replace(check_senders=False))
+    scene = Scene(seed)
     leader = scene.lead()
     term = leader.term
     scene.forge(MessageType.HEARTBEAT, term + 1, scene.followers()[0].slot)

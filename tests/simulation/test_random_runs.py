@@ -6,8 +6,8 @@ from itertools import cycle
 
 import pytest
 
-from scoutfs.quorum.actions import STRICT_RULES, Rules
 from tests.budget import SEED, budget, soak
+from tests.mutants.in_process import without
 from tests.simulation.config import ClusterConfig
 from tests.simulation.faults import SCENARIOS, Fault, FaultKind
 from tests.simulation.runs import RunResult, SimulationFailure, configure, run_faults, run_seed
@@ -45,9 +45,9 @@ def test_every_invariant_holds_under_random_faults(scenario: str) -> None:
     assert all(run.elections for run in runs)
 
 
-def elections_with_forger(seed: int, rules: Rules = STRICT_RULES) -> int:
+def elections_with_forger(seed: int) -> int:
     """Unmount members in turn while forged messages arrive from the ports of unmounted slots."""
-    config = ClusterConfig(members=3, heartbeat_timeout=2.0, forger=True, rules=rules)
+    config = ClusterConfig(members=3, heartbeat_timeout=2.0, forger=True)
     faults = [Fault(5.0 + 6.0 * turn, FaultKind.UNMOUNT, turn % 3, seconds=4.0) for turn in range(9)]
     return run_faults(config, faults, seed=seed, seconds=60.0).elections
 
@@ -57,7 +57,8 @@ def test_programs_at_the_ports_of_unmounted_slots_cause_no_elections() -> None:
     """Only the first election and the unmounts of leaders cause any."""
     assert max(elections_with_forger(seed) for seed in range(8)) <= 9
     try:
-        assert elections_with_forger(0, STRICT_RULES._replace(check_senders=False)) > 9
+        with without("check_senders"):
+            assert elections_with_forger(0) > 9
     except SimulationFailure as failure:
         if failure.violation.invariant != "I9":  # a forged vote has elected a leader
             raise

@@ -1,7 +1,7 @@
 """Rules of our election in a cluster: without a rule the fault that it prevents appears, with the rule it does not.
 
 Spec 07 §10 explains the rules.  A scenario returns True if the fault appears; a violated
-invariant counts as well.
+invariant counts as well.  If other rules would hide the fault, the scenario runs without them.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ import pytest
 
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import Event
-from scoutfs.quorum.actions import KERNEL_MODULE_RULES, STRICT_RULES, Rules
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Role
+from tests.mutants.in_process import named_rules, without
 from tests.simulation.cluster import links_between
 from tests.simulation.config import STRICT_SERVER_RULES, ServerRules
 from tests.simulation.disk import address_of
@@ -34,9 +34,9 @@ SCENARIOS: dict[str, tuple[Scenario, float, float]] = {}
 """By rule: its scenario, the minimum share of seeds with the fault without the rule, and the maximum with it."""
 
 
-def scenario(rule: str, without: float = EVERY, with_it: float = 0.0) -> Callable[[Scenario], Scenario]:
+def scenario(rule: str, without_it: float = EVERY, with_it: float = 0.0) -> Callable[[Scenario], Scenario]:
     def register(function: Scenario) -> Scenario:
-        SCENARIOS[rule] = (function, without, with_it)
+        SCENARIOS[rule] = (function, without_it, with_it)
         return function
 
     return register
@@ -52,24 +52,25 @@ def share_that_shows(function: Scenario, **rules: Any) -> float:
     return shown / len(SEEDS)
 
 
-UNCHECKED = frozenset({"refuse_absurd_terms", "ignore_own_slot", "yield_to_later_leader"})
-"""Rules whose fault needs messages that `check_senders` refuses, too: their scenarios run without it."""
-
-
-def rules_without(name: str) -> dict[str, Any]:
-    """Return the rules of a ClusterConfig with one of ours switched off."""
-    rules = STRICT_RULES._replace(check_senders=name not in UNCHECKED)
-    if name in Rules._fields:
-        return {"rules": rules._replace(**{name: False})}
-    return {"rules": rules, "server_rules": STRICT_SERVER_RULES._replace(**{name: False})}
+RULES = [*named_rules(), *ServerRules._fields]
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("rule", [*Rules._fields, *ServerRules._fields])
-def test_each_fault_appears_without_its_rule_and_not_with_it(rule: str) -> None:
-    function, least, most = SCENARIOS[rule]
+@pytest.mark.parametrize("rule", RULES)
+def test_a_rule_prevents_its_fault(rule: str) -> None:
+    function, _, most = SCENARIOS[rule]
     assert share_that_shows(function) <= most
-    assert share_that_shows(function, **rules_without(rule)) >= least
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("rule", RULES)
+def test_the_fault_appears_without_its_rule(rule: str) -> None:
+    function, least, _ = SCENARIOS[rule]
+    if rule in ServerRules._fields:
+        assert share_that_shows(function, server_rules=STRICT_SERVER_RULES._replace(**{rule: False})) >= least
+    else:
+        with without(rule):
+            assert share_that_shows(function) >= least
 
 
 # -- two candidates of one term ----------------------------------------------------------------------------------------
@@ -258,9 +259,8 @@ def a_leader_that_leaves_while_its_server_stops_is_fenced(seed: int, **config: A
 
 
 @scenario("read_before_campaign")
+@without("show_life_without_leader")  # the member would campaign at the first STOP, before the later terms
 def an_isolated_member_stands_in_a_term_that_is_over(seed: int, **config: Any) -> bool:
-    # otherwise the member would campaign at the first STOP, before the later terms
-    config["rules"] = config.get("rules", STRICT_RULES)._replace(show_life_without_leader=False)
     scene = Scene(seed, **config)
     scene.lead()
     isolated = scene.followers()[0]
@@ -403,6 +403,7 @@ def the_last_member_cannot_take_over(seed: int, **config: Any) -> bool:
 
 
 @scenario("refuse_absurd_terms")
+@without("check_senders")
 def one_forged_datagram_uses_up_all_terms(seed: int, **config: Any) -> bool:
     scene = Scene(seed, **config)
     leader = scene.lead()
@@ -411,6 +412,7 @@ def one_forged_datagram_uses_up_all_terms(seed: int, **config: Any) -> bool:
 
 
 @scenario("ignore_own_slot")
+@without("check_senders")
 def an_echo_takes_the_vote_of_a_member(seed: int, **config: Any) -> bool:
     scene = Scene(seed, **config)
     scene.start_all()
@@ -445,19 +447,19 @@ def a_leader_whose_server_always_fails_campaigns_three_times_a_second(seed: int,
 
 
 @scenario("yield_to_later_leader", 0.5)
+@without("watch_blocks_while_leading", "check_senders")
 def a_leader_whose_disk_was_slow_serves_beside_a_later_one(seed: int, **config: Any) -> bool:
     """Hole W2; polling the blocks would end the server as well."""
-    config["rules"] = STRICT_RULES._replace(watch_blocks_while_leading=False, check_senders=False)
     scene = Scene(seed, heartbeat_timeout=2.0, **config)
     scene.start_all()
     scene.until(lambda: any(scene.texts(slot, "send") for slot in scene.slots), 5.0)
     slow = next(member for member in scene.members.values() if scene.texts(member.slot, "send"))
-    scene.fault(FaultKind.STALLED_DISK, slow.slot, 12.0)
+    scene.fault(FaultKind.STALLED_DISK, slow.slot, 9.0)
     scene.run(0.05)
     if scene.leaders != [slow]:
         return False
     scene.fault(FaultKind.ISOLATE, slow.slot)
-    scene.run(11.0)
+    scene.run(8.0)
     assert len(scene.servers) == 1
     scene.run(5.0)
     return scene.block(slow).event(Event.FENCE).rid == slow.rid
@@ -487,6 +489,7 @@ def a_mute_leader_is_fenced_although_it_stops(seed: int, **config: Any) -> bool:
 
 
 @scenario("check_version")
+@without("watch_blocks_while_leading", "break_ties_by_disk")
 def a_leader_that_has_missed_a_change_serves_beside_one_in_a_new_slot(seed: int, **config: Any) -> bool:
     """Rule R1: the old leader has stopped, so the blocks that the late one knows name no previous leader."""
     scene, late = leader_that_misses_a_change(seed, **config)
@@ -499,6 +502,7 @@ def a_leader_that_has_missed_a_change_serves_beside_one_in_a_new_slot(seed: int,
 
 
 @scenario("check_version_before_fencing")
+@without("watch_blocks_while_leading", "break_ties_by_disk")
 def a_leader_that_has_missed_a_change_has_the_healthy_one_fenced(seed: int, **config: Any) -> bool:
     scene, late = leader_that_misses_a_change(seed, **config)
     (healthy,) = scene.servers
@@ -513,7 +517,6 @@ def leader_that_misses_a_change(seed: int, **config: Any) -> tuple[Scene, Simula
 
     The follower would notice the change at its first poll, or from a datagram, so it gets neither.
     """
-    config["rules"] = STRICT_RULES._replace(watch_blocks_while_leading=False, break_ties_by_disk=False)
     scene = Scene(seed, members=2, spares=1, heartbeat_timeout=2.0, **config)
     leader = scene.lead(calm=0.3)
     (late,) = scene.followers()
@@ -524,7 +527,7 @@ def leader_that_misses_a_change(seed: int, **config: Any) -> tuple[Scene, Simula
     return scene, late
 
 
-@scenario("campaign_before_module", without=0.75)
+@scenario("campaign_before_module", 0.75)
 def the_original_wins_after_the_loss_of_a_leader(seed: int, **config: Any) -> bool:
     scene = Scene(seed, originals=frozenset({0}), heartbeat_timeout=2.0, **config)
     scene.start_all()
@@ -554,7 +557,7 @@ def the_leases_of_a_dead_leader_outlast_the_election(seed: int, **config: Any) -
 
 
 def test_every_rule_has_a_scenario() -> None:
-    assert sorted(SCENARIOS) == sorted([*Rules._fields, *ServerRules._fields])
+    assert sorted(SCENARIOS) == sorted(RULES)
 
 
 @pytest.mark.parametrize("members", [1, 3])
@@ -588,5 +591,5 @@ def test_a_leader_is_fenced_even_if_the_next_node_in_its_slot_crashes_first(seed
 def test_a_returning_isolated_member_deposes_a_kernel_module_leader_but_never_ours() -> None:
     """W8; spec 02 §13.2 has 60 of 60 for the original."""
     seeds = range(50)
-    assert sum(isolation_return(seed, rules=KERNEL_MODULE_RULES) for seed in seeds) >= 48
+    assert sum(isolation_return(seed, originals=frozenset({0, 1, 2})) for seed in seeds) >= 48
     assert sum(isolation_return(seed) for seed in seeds) == 0

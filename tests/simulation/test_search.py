@@ -6,9 +6,9 @@ import re
 
 import pytest
 
-from scoutfs.quorum.actions import STRICT_RULES
-from scoutfs.quorum.campaign import Campaign
+from scoutfs.quorum.voter import Voter
 from tests.budget import budget, soak
+from tests.mutants.in_process import without
 from tests.simulation.search import Bounds, search
 
 STEP = re.compile(
@@ -45,7 +45,8 @@ def test_no_interleaving_gives_two_leaders_in_a_term_or_decreases_a_term(bounds:
 @pytest.mark.long
 def test_a_member_that_votes_again_after_its_restart_elects_a_second_leader() -> None:
     """Hole W1 of spec 02 §13.2."""
-    result = search(STRICT_RULES._replace(abstain_in_start_term=False), Bounds(2, 1, 1, 0))
+    with without("abstain_in_start_term"):
+        result = search(Bounds(2, 1, 1, 0))
     assert result.violation is not None
     assert re.fullmatch("slot [0-2] and slot [0-2] both lead term 1", result.violation)
     assert_is_readable(result.path, result.violation)
@@ -56,7 +57,8 @@ def test_a_member_that_votes_again_after_its_restart_elects_a_second_leader() ->
 
 def test_a_leader_whose_server_failed_elects_a_second_leader_of_its_term() -> None:
     """The exception of I4."""
-    result = search(STRICT_RULES._replace(keep_vote_after_resigning=False), Bounds(2, 0, 0, 1))
+    with without("keep_vote_after_resigning"):
+        result = search(Bounds(2, 0, 0, 1))
     assert result.violation is not None
     assert_is_readable(result.path, result.violation)
     assert any(re.fullmatch("server of slot [0-2] fails", step) for step in result.path)
@@ -70,8 +72,7 @@ def test_two_slots_need_no_vote_so_both_can_lead_a_term() -> None:
 
 
 def test_a_decreasing_term_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    stand = Campaign._campaign
-    monkeypatch.setattr(Campaign, "_campaign", lambda self, term, now: stand(self, term - 2, now))
+    monkeypatch.setattr(Voter, "become_candidate", lambda self, term: setattr(self, "term", term - 2))
     result = search(bounds=Bounds(1, 0, 0, 0))
     assert result.violation == "term went from 0 to -1"
     assert result.path == ("timer of slot 0 fires: term went from 0 to -1",)

@@ -20,7 +20,7 @@ against the specification before you commit it: an unread transcript proves noth
 
 The table at the end of `tests.simulation.commands` has the syntax of all commands.  SLOTS stands for numbers, `all`,
 `leader` or `followers`.  A fault lasts until `heal`, unless you add a duration such as `for 250ms`.  In the `cluster`
-command, `without=RULE` switches off an election rule (spec 07 §10), `originals=SLOT` makes a member behave like the
+command, `without=RULE` removes an election rule (spec 07 §10), `originals=SLOT` makes a member behave like the
 kernel module, and `spares=N` enables the `member` commands.
 """
 
