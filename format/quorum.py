@@ -54,7 +54,12 @@ class QuorumConfig:
     @property
     def votes_needed(self) -> int:
         """Number of votes needed to win an election, including the candidate's own (spec 02 §2.3)."""
-        return 1 if len(self.slots) < 3 else len(self.slots) // 2 + 1
+        return votes_to_win(len(self.slots))
+
+
+def votes_to_win(slots: int) -> int:
+    """Return the votes that elect a leader among this many slots: a majority, but one of two (spec 02 §2.3)."""
+    return 1 if slots < 3 else slots // 2 + 1
 
 
 class Event(IntEnum):

@@ -57,7 +57,7 @@ class Campaign:
         self._isolated_at = -_FOREVER  # last time that several requests in a row went unanswered
 
         # votes
-        self._votes_to_win = voter.votes_needed  # votes needed from members of the roster in this candidacy
+        self._roster_votes_needed = voter.votes_needed  # votes from members of the roster that win this candidacy
         self._voters = 0  # bit mask of the slots in that roster
         self._has_joined = False  # the cluster has had a leader since we started
         self._start_stop = greatest_stop(blocks)  # a STOP with a higher term also proves that it has had one
@@ -175,7 +175,7 @@ class Campaign:
             self._challenged = NO_SLOT
             self._request_votes(now)
         of_roster = (voter.ballot.received & self._voters).bit_count()
-        is_elected = voter.ballot.total >= voter.votes_needed or of_roster >= self._votes_to_win
+        is_elected = voter.ballot.total >= voter.votes_needed or of_roster >= self._roster_votes_needed
         if voter.role is Role.CANDIDATE and is_elected:
             self._leadership.begin(now, by_take_over=self._takes_over)
             self.has_leader(now)
@@ -253,7 +253,7 @@ class Campaign:
         """Recompute from the blocks who votes and how many votes we need.  Both can change during a long candidacy."""
         roster = Roster.of(blocks)
         needed = roster.votes_needed if self._has_joined else self._voter.votes_needed
-        self._votes_to_win = 1 if self._takes_over else needed
+        self._roster_votes_needed = 1 if self._takes_over else needed
         self._voters = sum(1 << slot for slot, block in blocks.items() if roster.has_member_of(block))
 
     def _campaign(self, term: int) -> None:
@@ -271,7 +271,7 @@ class Campaign:
 
     def _rival_asked_first(self) -> bool:
         """Return True if a rival asked for our vote before we sent our requests.  Yielding avoids a split vote."""
-        return self._votes_to_win > 1 and any(
+        return self._roster_votes_needed > 1 and any(
             message.type is MessageType.REQUEST_VOTE and message.term == self._voter.term
             for message in self._voter.held
         )

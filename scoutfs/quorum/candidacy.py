@@ -23,11 +23,6 @@ from scoutfs.quorum.leaders import Blocks, find_server, greatest_term, may_have_
 NO_SLOT = -1
 
 
-def votes_to_win(members: int) -> int:
-    """Return the votes needed to win, counting the candidate's own.  With one or two members, one is enough."""
-    return 1 if members < 3 else members // 2 + 1
-
-
 class Ballot(NamedTuple):
     """The votes that a member has cast and received in its current term.  Immutable: methods return a new ballot.
 

@@ -12,8 +12,7 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from scoutfs.format.mark import MemberFeature
-from scoutfs.format.quorum import Event, QuorumBlock
-from scoutfs.quorum.candidacy import votes_to_win
+from scoutfs.format.quorum import Event, QuorumBlock, votes_to_win
 from scoutfs.quorum.leaders import Blocks, fenced_rids
 
 QUIET_TIME = 3.0

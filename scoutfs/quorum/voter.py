@@ -10,8 +10,8 @@ from collections import deque
 from collections.abc import Iterable
 
 from scoutfs.format.message import Message, MessageType
-from scoutfs.format.quorum import Event
-from scoutfs.quorum.candidacy import NO_SLOT, Ballot, votes_to_win
+from scoutfs.format.quorum import Event, votes_to_win
+from scoutfs.quorum.candidacy import NO_SLOT, Ballot
 from scoutfs.quorum.liveness import LeaderLease
 from scoutfs.quorum.outbox import Outbox
 from scoutfs.quorum.own_block import QuorumBlockUpdates
