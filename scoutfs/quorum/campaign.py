@@ -258,11 +258,14 @@ class Campaign:
 
     def _campaign(self, term: int) -> None:
         """Become a candidate.  The vote requests follow in `term_is_durable`."""
+        assert self._leadership.server.is_gone, "our next ELECT would overwrite the record of a running server"
         self._voter.become_candidate(term)
         self._heard_since_request = False
 
     def _request_votes(self, now: float) -> None:
         voter = self._voter
+        assert voter.role is Role.CANDIDATE
+        assert not voter.is_holding, "a request must not carry a term that is not durable"
         self._heard_since_request = False
         self._out.count("quorum_send_request")
         asked = voter.others if self._challenged == NO_SLOT else (self._challenged,)

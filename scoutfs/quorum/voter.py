@@ -82,6 +82,8 @@ class Voter:
 
     def become_candidate(self, term: int) -> None:
         """Vote for ourselves in a new term, and hold back all messages until that term is durable."""
+        assert self.role is not Role.LEADER, "a leader must step down first"
+        assert term > self.term, "we may already have voted in any term up to the current one"
         self.role = Role.CANDIDATE
         self.term = term
         self.ballot = Ballot.of_candidate(self.slot)
@@ -90,6 +92,8 @@ class Voter:
 
     def become_leader(self, now: float) -> None:
         """Become leader of the current term, and send the first heartbeat."""
+        assert self.role is Role.CANDIDATE
+        assert not self.is_holding, "a heartbeat must not carry a term that is not durable"
         self.role = Role.LEADER
         self._out.count("quorum_elected")
         self.send_heartbeat(now)
@@ -99,6 +103,7 @@ class Voter:
 
     def step_down(self) -> None:
         """Become a follower after leading.  We must not vote in this term, or it could get a second leader."""
+        assert self.role is Role.LEADER
         self.exchanges.delays.clear()
         self.become_follower()
 
@@ -179,6 +184,7 @@ class Voter:
 
         Returns True if it is a heartbeat whose delay should be measured (step 16).
         """
+        assert not self.is_holding, "a vote must not carry a term that is not durable"
         kind = message.type
         followed = self.leader.deferring_to
         if kind is MessageType.HEARTBEAT:
