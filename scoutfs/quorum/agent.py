@@ -361,7 +361,7 @@ class Agent:
                 self._perform(self._election.received(message, self._now()))
 
     def _checked(self, datagram: bytes, source: tuple[str, int]) -> Message | None:
-        """Parse a datagram.  Return None unless it is for this volume and came from its slot's address (remedy W13)."""
+        """Parse a datagram.  Return None unless it is for this volume and came from its slot's address."""
         try:
             message = Message.parse(datagram, self._volume.fsid)
         except MessageError:

@@ -99,7 +99,7 @@ class Campaign:
             self._voter.campaign_soon(now)
 
     def timer(self, now: float) -> None:
-        """Handle a follower's or candidate's timer: write a sign of life, or start a campaign (§4.3 step 8)."""
+        """Handle a follower's or candidate's timer: write a sign of life, or start a campaign."""
         voter = self._voter
         if now <= voter.timeout:
             self.life_due = now + LIFE_INTERVAL

@@ -89,7 +89,7 @@ class Situation(NamedTuple):
 def next_step(situation: Situation, rid: int, request: MembersRequest) -> Step:
     """Return the next step toward fulfilling a MEMBERS request from node `rid`."""
     own = situation.blocks[situation.slot]
-    # R2: wait until our FENCE is on disk.  After that, removing a slot cannot hide an unfenced earlier leader.
+    # Wait until our FENCE is on disk.  After that, removing a slot cannot hide an unfenced earlier leader.
     if own is None or own.event(Event.FENCE).term != situation.term or situation.is_recovering:
         text = "the server is recovering locks, and will fence failed nodes"
         return _again(f"{text}; 'scoutfs status' on its host shows whether a fence has failed")
@@ -113,7 +113,7 @@ def without_moved(old: Slots, new: Slots) -> Slots:
 
 
 def moves_only_slot(old: Slots, new: Slots) -> bool:
-    """Return True if the change moves the only slot to another valid address, which cannot be done online (R2)."""
+    """Return True if the change moves the only slot to another valid address, which cannot be done online."""
     return len(old) == 1 and old.keys() == new.keys() and old != new and _invalid(old, new) is None
 
 
@@ -151,13 +151,13 @@ def _change(situation: Situation, wanted: QuorumConfig, *, force: bool) -> Step:
     for slot in sorted(wanted.slots.keys() - set(kept)):
         if objection := _still_in_use(situation, slot):
             return objection
-    if situation.slot not in kept:  # R2: the latest FENCE record must stay in a configured slot
+    if situation.slot not in kept:  # the latest FENCE record must stay in a configured slot
         return _hand_over(situation, staying)
     rest = without_moved(config.slots, wanted.slots)
     slots = wanted.slots if rest == config.slots else rest
     removed = (slot for slot in sorted(config.slots) if slot not in slots and not situation.occupant(slot))
     dead = tuple(filter(None, map(situation.last_node, removed)))
-    # R3: the block of an added slot may hold records from old leaders, so it is emptied.
+    # The block of an added slot may hold records from old leaders, so it is emptied.
     added = tuple(sorted(slots.keys() - config.slots.keys()))
     return Commit(QuorumConfig(config.version + 1, slots), added, dead)
 

@@ -407,7 +407,7 @@ class Election:
         return []
 
     def leave(self, now: float) -> list[Action]:
-        """Leave cleanly: stop the server, send RESIGNATION, record STOP and END, return Left (§4.5, remedy W15)."""
+        """Leave cleanly: stop the server, send RESIGNATION, record STOP and END, return Left (§4.5)."""
         if self.finished or self._voter.is_leaving:
             return []
         self._voter.leave()
@@ -416,7 +416,7 @@ class Election:
         return self._finish_input(now)
 
     def abandon(self, now: float) -> list[Action]:
-        """Stop the agent and its server for a forced unmount, without sending or writing anything (I16)."""
+        """Stop the agent and its server for a forced unmount, without sending or writing anything."""
         if self.finished:
             return []
         self.finished = True
@@ -443,7 +443,7 @@ class Election:
             self._campaign.expect_heartbeat(now)
 
     def _receive(self, message: Message, now: float) -> None:
-        """Process one message in our current role (steps 4 to 16 of §4.3)."""
+        """Process one message: update our role, term and vote, and become leader if it completes a majority."""
         voter = self._voter
         term = voter.term
         self._leadership.heard_from(message.sender)
@@ -494,7 +494,7 @@ class Election:
         self._voter.record(Event.END)
 
     def _fail(self, error: str) -> list[Action]:
-        """Stop the agent after a fatal error.  Its server stops too, since heartbeats now cease (remedy W6)."""
+        """Stop the agent after a fatal error.  Its server stops too, since heartbeats now cease."""
         self.finished = True
         self._leadership.stop_server()
         self._voter.fail()

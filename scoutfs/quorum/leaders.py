@@ -177,7 +177,7 @@ def dead_leader(blocks: Blocks, slot: int, dead: Collection[int]) -> Leader | No
 
 
 def later_leader(blocks: Blocks, term: int) -> Leader | None:
-    """Return a leader with a term above `term`, or None.  If there is one, our server must stop (remedy W2).
+    """Return a leader with a term above `term`, or None.  If there is one, our server must stop.
 
     A leader that has stopped still counts if it recorded FENCE, because its server has changed the volume since we read
     it.

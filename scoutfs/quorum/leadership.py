@@ -215,7 +215,7 @@ class Leadership:
             self._out.add(StopServer())
 
     def settle(self, now: float) -> None:
-        """Reconcile the server and our block with our current role (steps 11 to 13 of §4.3)."""
+        """Stop the server if we no longer lead, record FENCE once it is up, and record STOP once it is down."""
         if not self.leads_its_server:
             self.stop_server()
         elif self.server.lacks_fence and not self._block.waits_for(Event.FENCE):

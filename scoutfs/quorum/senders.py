@@ -1,8 +1,8 @@
-"""Verification of datagrams against their sender's quorum block (remedy W13).  Pure.
+"""Verification of datagrams against their sender's quorum block, so that forged ones cannot depose a leader.  Pure.
 
 Without a shared key, datagrams are not authenticated.  An unprivileged process can bind the port of a slot that is not
 in use and send messages in its name.  But only real nodes can write quorum blocks, and a member records a term before
-it sends any message in that term (I3).  So a message is accepted only if the sender's block shows a running member that
+it sends any message in that term.  So a message is accepted only if the sender's block shows a running member that
 has recorded the message's term.
 
 The kernel module records its term shortly after sending REQUEST_VOTE, not before.  So a message without a matching

@@ -98,7 +98,7 @@ class Timeouts:
         return now + (self._draw() + self._back_off_delay())
 
     def heartbeat(self, now: float) -> float:
-        """Return a new heartbeat deadline, with jitter so that followers do not all time out together (W14)."""
+        """Return a new heartbeat deadline, with jitter so that followers do not all time out together."""
         jitter = self._random.randrange(HEARTBEAT_JITTER_MS) / 1000
         return now + (self.heartbeat_timeout + jitter + self._back_off_delay())
 

@@ -163,7 +163,7 @@ class Voter:
         self.leader = self.leader.expired()
 
     def note_heartbeat(self, beat: bool, now: float) -> None:
-        """Record the delay since the previous heartbeat, and log a new maximum (step 16)."""
+        """Record the delay since the previous heartbeat, and log a new maximum (§9.4)."""
         late = self.exchanges.delays.iteration(beat, now)
         if late is not None:
             way = "send" if self.role is Role.LEADER else "recv"
@@ -180,9 +180,9 @@ class Voter:
         return self.held.popleft() if self.held and not self.is_holding else None
 
     def receive(self, message: Message, now: float) -> bool:
-        """Apply a message to our role, term and vote (steps 4 to 15 of §4.3).
+        """Apply a message to our role, term and vote, as in the table of `scoutfs.quorum.election`.
 
-        Returns True if it is a heartbeat whose delay should be measured (step 16).
+        Returns True if it is a heartbeat whose delay should be measured; see `note_heartbeat`.
         """
         assert not self.is_holding, "a vote must not carry a term that is not durable"
         kind = message.type
