@@ -62,7 +62,8 @@ faults.  To follow the steps above, read `campaign`, `voter` and `leadership`.  
     agent                the socket, disk and clock around the state machine
     blocks               reading and writing a quorum block
     senders              filter for datagrams that their sender's block does not back
-    key_guard, key_rules authentication with a shared key
+    key_guard, key_rules
+                         authentication with a shared key
     leader_check         a server's check for a later leader, on which its leases depend
 
     slots, changes       validation of the slots, and changes to them in a running cluster
