@@ -123,8 +123,8 @@ class KernelSize:
         """Thread that sent the latest WRITE."""
         self._write_end = 0
         """Largest end offset of the writes whose system call may not have returned yet, or 0."""
-        self._failed_writer = 0
-        """Thread whose latest O_DIRECT write failed, or 0."""
+        self._failed_writer = -1
+        """Thread whose latest O_DIRECT write failed, or -1.  All threads outside our PID namespace have the ID 0."""
         self._hiding = 0
         """Number of unanswered direct writes that extended the file while its old last page may be cached."""
         self._hidden_from = _NEVER
@@ -358,8 +358,8 @@ class KernelSize:
     def has_failed(self, thread: int) -> bool:
         """Return True if the latest O_DIRECT write was sent by `thread` and failed.  Forget that failure."""
         failed_writer = self._failed_writer
-        self._failed_writer = 0
-        return 0 < thread == failed_writer
+        self._failed_writer = -1
+        return thread == failed_writer
 
     def _ceiling(self) -> int:
         """Return the largest size that the kernel may have, or may still get from a change in flight."""
@@ -514,7 +514,7 @@ class KernelSize:
         if thread != self._writer:
             self._write_ended()
         if not self._writes:
-            self._failed_writer = 0
+            self._failed_writer = -1
         self._writes += 1
         self._writer = thread
         # Rule 17.  A reader takes the padded last page, and the kernel removes that page at the end of a direct write.

@@ -157,11 +157,11 @@ class ReadWriteFiles(FileLookup):
         current system call is checked as well.
         """
         found = self._cache.known(ino)
-        if not (found.changers and pid and found.size_state().may_be(size)):
+        if not (found.changers and found.size_state().may_be(size)):
             return False
         if found.size_state().has_failed(pid):
             return True
-        call = await system_call(pid)
+        call = await system_call(pid) if pid else b""
         if is_write(call):
             return True
         # The call cannot be identified for an io_uring thread or a 32-bit program.  Size 0 may come from O_TRUNC.

@@ -15,15 +15,25 @@ from tests.mount.mounted_in_memory import CALLER, REGULAR, Mounted
 from tests.mount.requests import caller, refused
 
 
-async def test_truncation_after_a_failed_direct_write_keeps_data_appended_by_others():
+@pytest.mark.parametrize("pid", [os.getpid(), 0], ids=["visible", "outside-the-pid-namespace"])
+async def test_truncation_after_a_failed_direct_write_keeps_data_appended_by_others(pid):
     """After such a write the kernel truncates the file to the size that it knows."""
-    mounted, who = Mounted(), caller(pid=os.getpid())
+    mounted, who = Mounted(), caller(pid=pid)
     ino, handle = await mounted.new(flags=os.O_WRONLY | os.O_DIRECT, who=who)
     mounted.other_mount(write, ino, None, b"theirs", ROOT)
     mounted.world.low = True
     await refused(errno.ENOSPC, mounted.operations.write(handle, 0, bytes(4096)))
     await refused(errno.EAGAIN, mounted.operations.setattr(ino, who, size=0))
     assert mounted.world.contents(ino) == b"theirs"
+
+
+async def test_a_caller_outside_the_pid_namespace_can_truncate_to_a_stale_size():
+    mounted, who = Mounted(), caller(pid=0)
+    ino, handle = await mounted.new(flags=os.O_WRONLY | os.O_DIRECT, who=who)
+    await mounted.operations.write(handle, 0, bytes(4096))
+    mounted.other_mount(write, ino, None, b"theirs", ROOT)
+    await mounted.operations.setattr(ino, who, size=4096)
+    assert mounted.world.contents(ino) == bytes(4096)
 
 
 @pytest.mark.parametrize("is_granted_again", [False, True])
