@@ -8,16 +8,19 @@ and END of the member, its TERM, and ELECT, FENCE and STOP of its server.
 Here is one election.  Slot 0 leads term 7 and sends a HEARTBEAT every 100 ms, until its host dies.  Slots 1 and 2 are
 followers.
 
-1. The heartbeat timeout of slot 1 expires, after 10 s by default (`Campaign.timer`).  Random jitter makes it unlikely
-   that slot 2 times out at the same moment.
+1. After a second of silence, both keep rewriting their blocks, to show a leader that cannot reach them that they are
+   alive.  After 10 s by default, the heartbeat timeout of slot 1 expires (`Campaign.timer`).  Random jitter makes it
+   unlikely that slot 2 times out at the same moment.
 2. Slot 1 reads all quorum blocks, and chooses a term above every recorded one: 8 (`Campaign.blocks_read`).
 3. It becomes a candidate, votes for itself, and records TERM 8 (`Voter.become_candidate`).  Until that write is
    durable it is *holding*: it sends nothing, and queues what it receives.
-4. It sends REQUEST_VOTE 8 to the other slots (`Campaign.term_is_durable`).
+4. It sends REQUEST_VOTE 8 to the other slots (`Campaign.term_is_durable`).  Had a rival's request for term 8 arrived
+   during the write, it would have withdrawn instead, and given its vote to the rival.
 5. Slot 2 has had no heartbeat for over a second; otherwise it would decline.  It adopts the term, records TERM 8, holds
    likewise, and then answers with its only VOTE in that term (`Voter.receive`).
 6. Two of three votes are a majority (`Campaign.lead_if_elected`).  Slot 1 starts sending heartbeats and records ELECT 8
-   (`Leadership.begin`).  Without a majority, it would have returned to step 2 after about 300 ms.
+   (`Leadership.begin`).  After a split vote, it would have returned to step 2 about 300 ms later.  A candidate that
+   hears nothing at all is probably isolated, so it keeps its term and repeats the request with a back-off.
 7. Once ELECT is durable, it starts its server (`Leadership.elect_is_durable`).  Clients find the server by this record.
 8. The server reads all blocks.  Slot 0 shows ELECT 7 but no STOP, so its server may still be running.  The new server
    has that node fenced before it touches the filesystem (`scoutfs.server.fencing.earlier_leaders`).
@@ -33,10 +36,16 @@ devices.  So votes only choose who should serve, and with two slots a member eve
 steps 7 and 8.  Every server writes ELECT before it reads the other blocks, so of any two, at least one sees the other.
 It then fences an earlier leader, or gives up before one of the same or a later term (docs/design.md#elections).
 
+Two things here are called a lease.  The `LeaderLease` is the short time after a heartbeat in which members decline vote
+requests (step 5).  The others are the leases that a server grants to nodes, without which they may not use the devices.
+A new server must outwait those of its predecessor.  So that this wait overlaps with the heartbeat timeout, followers
+record a *doubt* late in step 1, which keeps the old server from extending them (docs/design.md#doubts).
+
 The package maintains these invariants:
 
 * A term is durable before any message carries it, and a member's term never decreases.
-* A slot votes at most once in a term.  Votes are not stored, so a member abstains in the term in which it starts.
+* In each term, a slot either requests votes or sends at most one.  Votes are not stored, so a member abstains in the
+  term in which it starts.
 * ELECT is durable before the server starts, and STOP is written only after it is down.
 * A block names its leader until that leader has stopped, been fenced or is proven dead, even if the slot is reused.
 

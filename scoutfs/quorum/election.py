@@ -23,10 +23,11 @@ voted in it.  Spec 07 §10 lists every difference from the kernel module, with t
 
 The caller passes in each event with the current time, and performs the returned actions in order.  Two rules apply:
 
-* Only `Leadership.settle` reconciles the role with the server's status.  It runs at the end of every input.
-* While a TERM update is being written, the machine is *holding*.  No message may be sent in a term until that term is
-  durable, so received messages are queued and timers are stopped.  All other block updates run in the background, so a
-  leader's heartbeats never wait for the disk.
+* Only `Leadership.settle` reconciles the role with the server's status.  It runs at the end of every input that can
+  change who leads, or that status.
+* While a new term is being written, the machine is *holding*.  No message may be sent in a term until that term is
+  durable, so received messages are queued and timers are stopped.  All other block updates run in the background, even
+  those that repeat the current TERM, so a leader's heartbeats never wait for the disk.
 
 The caller must pass in a datagram only if it is valid and came from the address of the slot that it names.  When
 `deadline` passes, the caller must drain the socket before calling `timer`.  Otherwise an agent that was itself delayed

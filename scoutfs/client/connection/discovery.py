@@ -68,7 +68,7 @@ def read_quorum(volume: Volume) -> Quorum:
 def find(quorum: Quorum) -> FoundServer | None:
     """Return the most recent leader whose server may still be running, or None if there is none (spec 02 §5.4).
 
-    Unreadable blocks are ignored (W11).
+    Unreadable blocks are ignored, so that one damaged block does not hide the server.
     """
     leader = find_server(quorum.blocks)
     return None if leader is None else FoundServer(leader, quorum.config.slots[leader.slot])

@@ -1,6 +1,6 @@
 """Fencing of all previous leaders, which is the first thing a new server does (spec 02 §5.5).
 
-This is stricter than the kernel module:
+This is stricter than the kernel module, whose weaknesses spec 02 §13.2 numbers:
 
 * Startup is aborted if a later leader appears in the meantime (W2), or a rival in the same term (spec 07 §5).
 * Startup fails if a fence request fails (W3).
