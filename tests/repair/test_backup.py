@@ -214,7 +214,8 @@ def test_foreign_data_past_the_first_mib_makes_all_files_doubtful(aged, capsys) 
     devices = _store(aged("unmount"))
     _overwrite("data", FILLS["random"] + b"more")
     assert cli.main(["fsck", "-y", "--offline", *devices]) == 4
-    assert _repair(capsys, "--accept-data-device", *devices).keys() == CONTENTS.keys()
+    listed = _repair(capsys, "--accept-data-device", *devices)
+    assert {path for path, reasons in listed.items() if "overwritten" in reasons} == CONTENTS.keys()
 
 
 def test_a_wiped_filesystem_makes_all_files_doubtful(aged, capsys) -> None:
