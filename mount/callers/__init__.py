@@ -16,8 +16,8 @@ marked * also need the right to trace the thread, which for another user's takes
     Has a split append sent its second half?  kernel_cache.pages        yes: another node may append in between
     Has a caller left its system call?        kernel_cache.file_size,   yes, after a fixed time
                                               kernel_cache.pages
-  * Is this truncate only Linux's cleanup     readwrite.files           only if the node itself failed that write, so
-    after a failed direct write?                                        after EFAULT it can cut off remote appends
+  * Is this truncate only Linux's cleanup     readwrite.files           only if the node has failed all of a write;
+    after a failed direct write?                                        otherwise it can cut off remote appends
   * May a reader store to a mapping?          readwrite.backed_pages    yes: on a full volume, reading a hole can fail
   * Is it prefaulting a refused page?         readwrite.backed_pages    no: it is not killed, and keeps retrying
 

@@ -8,6 +8,7 @@ Its callers may be 64-bit programs with other numbers, and its own calls split a
 SENDFILE: int
 UTIMENSAT: int
 MSYNC: int
+IO_URING_ENTER: int
 TRUNCATES: tuple[int, ...]
 """The calls whose second argument is a new file size."""
 WRITES: tuple[int, ...]

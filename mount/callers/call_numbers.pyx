@@ -22,6 +22,9 @@ cdef extern from "<sys/syscall.h>":
     #ifndef __NR_fsconfig
     #define __NR_fsconfig 431
     #endif
+    #ifndef __NR_io_uring_enter
+    #define __NR_io_uring_enter 426
+    #endif
     """
     const bint are_known "ARE_KNOWN"
     const int _llseek "NUMBER(_llseek)"
@@ -31,6 +34,7 @@ cdef extern from "<sys/syscall.h>":
     const int fsetxattr "NUMBER(fsetxattr)"
     const int ftruncate "NUMBER(ftruncate)"
     const int io_submit "NUMBER(io_submit)"
+    const int io_uring_enter "NUMBER(io_uring_enter)"
     const int lseek "NUMBER(lseek)"
     const int mlock "NUMBER(mlock)"
     const int mlock2 "NUMBER(mlock2)"
@@ -56,6 +60,7 @@ ARE_KNOWN = are_known
 SENDFILE = sendfile
 UTIMENSAT = utimensat
 MSYNC = msync
+IO_URING_ENTER = io_uring_enter
 TRUNCATES = truncate, ftruncate
 WRITES = write, pwrite64, writev, pwritev, pwritev2, io_submit, sendfile, splice, copy_file_range
 SILENT_SYNCS = sync, mount, umount2, fsconfig

@@ -231,6 +231,12 @@ def is_write(call: bytes) -> bool:
     return bool(call) and int(call.split()[0]) in call_numbers.WRITES
 
 
+def is_io_uring(call: bytes) -> bool:
+    """Return True if `call`, a result of `system_call`, is io_uring_enter(2), or has no stack pointer like a worker."""
+    fields = call.split()
+    return bool(fields) and (int(fields[0]) == call_numbers.IO_URING_ENTER or int(fields[-2], 16) == 0)
+
+
 def is_populating(call: bytes) -> bool:
     """Return True if `call`, a result of `system_call`, prefaults pages without writing them, as MAP_POPULATE does."""
     return bool(call) and int(call.split()[0]) in call_numbers.POPULATING

@@ -124,7 +124,7 @@ class KernelSize:
         self._write_end = 0
         """Largest end offset of the writes whose system call may not have returned yet, or 0."""
         self._failed_writer = -1
-        """Thread whose latest O_DIRECT write failed, or -1.  All threads outside our PID namespace have the ID 0."""
+        """Thread with a failed O_DIRECT request, or -1.  All threads outside our PID namespace have the ID 0."""
         self._hiding = 0
         """Number of unanswered direct writes that extended the file while its old last page may be cached."""
         self._hidden_from = _NEVER
@@ -356,7 +356,10 @@ class KernelSize:
         return self._low <= size <= self._ceiling()
 
     def has_failed(self, thread: int) -> bool:
-        """Return True if the latest O_DIRECT write was sent by `thread` and failed.  Forget that failure."""
+        """Return True if `thread` was the last to write, and had an O_DIRECT request fail.  Forget that failure.
+
+        Later requests that succeed make no difference, because they may belong to the same system call.
+        """
         failed_writer = self._failed_writer
         self._failed_writer = -1
         return thread == failed_writer
@@ -513,8 +516,8 @@ class KernelSize:
         self.set_ended()
         if thread != self._writer:
             self._write_ended()
-        if not self._writes:
-            self._failed_writer = -1
+            if not self._writes:
+                self._failed_writer = -1
         self._writes += 1
         self._writer = thread
         # Rule 17.  A reader takes the padded last page, and the kernel removes that page at the end of a direct write.
@@ -553,7 +556,7 @@ class KernelSize:
         """Record the reply to a program's WRITE.
 
         has_hidden: `hide` was called for this request
-        has_failed: the request had O_DIRECT, and wrote nothing
+        has_failed: the request had O_DIRECT, and is answered with an error or a short count
         """
         self._writes -= 1
         if has_hidden:

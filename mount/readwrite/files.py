@@ -39,7 +39,14 @@ from scoutfs.mount.callers.credentials import (
     proven_caller,
     writer,
 )
-from scoutfs.mount.callers.threads import in_own_thread, is_write, may_write, system_call, truncated_size
+from scoutfs.mount.callers.threads import (
+    in_own_thread,
+    is_io_uring,
+    is_write,
+    may_write,
+    system_call,
+    truncated_size,
+)
 from scoutfs.mount.fuse.handlers import OpenedFile, Report
 from scoutfs.mount.fuse.protocol import Entry, OpenReply, Request, attributes_of
 from scoutfs.mount.fuse.root import RootDirectory
@@ -134,6 +141,8 @@ class ReadWriteFiles(FileLookup):
             return _as_owner(request, capability, through.run, set_attributes, ino, new, caller)
 
         if size is not None and await self._undoes_failed_write(ino, size, request.pid):
+            # The kernel has not raised its size for the parts of the write that succeeded.
+            self._cache.known(ino).size_state().attributes_answered(size)
             inode = await self.inode(ino)
             self._cache.known(ino).size_state().seen(inode.size)
             if inode.size != size:
@@ -157,15 +166,23 @@ class ReadWriteFiles(FileLookup):
         current system call is checked as well.
         """
         found = self._cache.known(ino)
-        if not (found.changers and found.size_state().may_be(size)):
+        if not found.changers:
             return False
-        if found.size_state().has_failed(pid):
-            return True
+        has_failed = found.size_state().has_failed(pid)
+        # After a write that failed only in part, the kernel's size is below the bounds that we have for it.
+        is_cached_size = found.size_state().may_be(size)
+        if not (has_failed or is_cached_size):
+            return False
         call = await system_call(pid) if pid else b""
         if is_write(call):
             return True
-        # The call cannot be identified for an io_uring thread or a 32-bit program.  Size 0 may come from O_TRUNC.
-        return size > 0 and found.shared > 0 and call != b"" and truncated_size(call) is None
+        if truncated_size(call) is not None:
+            return False
+        # The call cannot be identified for an io_uring thread, a 32-bit program or a hidden caller.
+        if has_failed:
+            return is_cached_size or is_io_uring(call)
+        # Size 0 may come from O_TRUNC.
+        return size > 0 and found.shared > 0 and call != b""
 
     def _has_stored_pages(self, ino: int, new: NewAttributes) -> bool:
         """Return True if mappings may have dirty pages whose write-back would overwrite a new mtime."""

@@ -80,7 +80,7 @@ class Write:
         """
         request = self.request
         length = len(self.data)
-        done = 0
+        is_complete = False
         if not length:
             return 0
         if self.pages:
@@ -107,9 +107,10 @@ class Write:
                 await self.runner.client.fsync(self.ino)
             elif request.flags & os.O_DSYNC:
                 await self.runner.client.sync_data(self.ino)
+            is_complete = done == length
             return done
         finally:
-            has_failed = not done and request.flags & os.O_DIRECT != 0
+            has_failed = not is_complete and request.flags & os.O_DIRECT != 0
             self.size.write_answered(self._has_hidden, has_failed)
             if not self.direct:
                 self.cached.writes_received()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import mmap
 import os
 import re
@@ -18,6 +19,7 @@ from pathlib import Path
 import pytest
 
 from scoutfs.mount.kernel_cache.file_size import PATIENCE
+from tests.conformance.coherence import syscalls
 from tests.mounted.cluster import wait_until
 from tests.mounted.memory import MemoryMount, memory_mount
 
@@ -166,18 +168,56 @@ def test_a_file_whose_size_was_probed_is_deleted(mount: MemoryMount):
     wait_until(lambda: not mount.tell("exists", ino), "its deletion")
 
 
+def fill(mount: MemoryMount) -> None:
+    with open(mount.directory / "filler", "wb", buffering=0) as filler, contextlib.suppress(OSError):
+        while filler.write(bytes(4096)):
+            pass
+
+
 def test_a_failed_direct_write_keeps_data_appended_by_another_node(tmp_path: Path):
     """After the failure the kernel requests a truncate to the size that it knows."""
     with memory_mount(tmp_path / "mnt", 100) as mount:
         path, ino = make(mount, "file", "x" * 4096)
         with open(os.open(path, os.O_RDWR | os.O_DIRECT), "r+b", buffering=0) as file:
             other_mount(mount, ino, "write", ino, 4096, "y" * 4096)
-            with open(mount.directory / "filler", "wb", buffering=0) as filler, contextlib.suppress(OSError):
-                while filler.write(bytes(4096)):
-                    pass
+            fill(mount)
             with mmap.mmap(-1, 4096) as page, pytest.raises(OSError, match="No space"):
                 os.pwrite(file.fileno(), page, 1 << 20)
         assert path.read_text() == "x" * 4096 + "y" * 4096
+
+
+@pytest.mark.real_kernel
+@pytest.mark.parametrize("write", [syscalls.write_by_aio, syscalls.write_by_io_uring], ids=["aio", "io_uring"])
+@pytest.mark.parametrize(("allocated", "length"), [(0, 8192), (4 << 20, (4 << 20) + 4096)], ids=["start", "end"])
+def test_a_partly_failed_direct_write_keeps_data_appended_by_another_node(tmp_path: Path, write, allocated, length):
+    """Only one block at the start or the end has space.  The kernel fails the whole write, and keeps its old size."""
+    if write is syscalls.write_by_io_uring and not syscalls.has_io_uring():
+        pytest.skip("io_uring is disabled")
+    offset = 1 << 20
+    with memory_mount(tmp_path / "mnt", 100) as mount, mmap.mmap(-1, length) as buffer:
+        path, ino = make(mount, "file", "x" * 4096)
+        with open(os.open(path, os.O_RDWR | os.O_DIRECT), "r+b", buffering=0) as file:
+            syscalls.fallocate(file.fileno(), syscalls.KEEP_SIZE, offset + allocated, 4096)
+            other_mount(mount, ino, "write", ino, 4096, "y" * 4096)
+            fill(mount)
+            with pytest.raises(OSError, match=r"No space|Input/output"):
+                write(file.fileno(), ctypes.addressof(ctypes.c_char.from_buffer(buffer)), length, offset)
+            assert path.read_text() == ("x" * 4096 + "y" * 4096).ljust(offset + allocated + 4096, "\0")
+
+
+@pytest.mark.real_kernel
+def test_a_program_can_truncate_a_file_after_its_direct_write_has_failed(tmp_path: Path):
+    """The write goes to a hole, so the kernel has nothing to clean up."""
+    with memory_mount(tmp_path / "mnt", 100) as mount, mmap.mmap(-1, 4096) as page:
+        path, ino = make(mount, "file", "x" * 4096)
+        with open(os.open(path, os.O_RDWR | os.O_DIRECT), "r+b", buffering=0) as file:
+            file.truncate(8192)
+            other_mount(mount, ino, "write", ino, 8192, "y" * 4096)
+            fill(mount)
+            with pytest.raises(OSError, match="No space"):
+                os.pwrite(file.fileno(), page, 4096)
+            file.truncate(8192)
+        assert path.stat().st_size == 8192
 
 
 def test_names_created_and_removed_by_another_node(mount: MemoryMount):
