@@ -8,7 +8,7 @@
 | VOTE of the term | ignore | count; a majority makes it leader | ignore |
 | RESIGNATION of the term | restart a short timeout | become follower, short timeout | ignore |
 | message of a greater term | record the term, then handle it | likewise, become follower | likewise, stop the server |
-| message of an older term | ignore, unless it defers to the sender | ignore | ignore |
+| message of an older term | ignore, unless its sender still leads | ignore | ignore |
 | blocks show a later leader | campaign above its term | likewise | become follower, stop the server |
 | the kernel module leads | request its vote, then those of the others | | |
 | no heartbeat for a second | write the block twice a second, later with a doubt | likewise | |
@@ -17,16 +17,16 @@
 | the slots change | adopt them, or leave if its slot is gone | likewise, become follower | adopt its server's |
 | leave | stop the server, record END | likewise | stop the server, resign, record STOP and END |
 
-There are two exceptions.  A leader, and any follower that is receiving its heartbeats, declines a REQUEST_VOTE for a
-higher term.  And a member does not vote in the term in which it started, since an earlier node in its slot may have
-voted in it.  Spec 07 §10 lists every difference from the kernel module, with the fault that it prevents.
+The table leaves out some refinements.  For example, a follower that is receiving heartbeats, and a leader whose polls
+succeed, declines a REQUEST_VOTE for a higher term.  And a member does not vote in the term in which it started, since
+an earlier node in its slot may have voted in it.  Spec 07 §10 lists them all, each with the fault that it prevents.
 
 The caller passes in each event with the current time, and performs the returned actions in order.  Two rules apply:
 
 * Only `Leadership.settle` reconciles the role with the server's status.  It runs at the end of every input that can
   change who leads, or that status.
 * While a new term is being written, the machine is *holding*.  No message may be sent in a term until that term is
-  durable, so received messages are queued and timers are stopped.  All other block updates run in the background, even
+  durable, so received messages are queued and no campaign starts.  All other block updates run in the background, even
   those that repeat the current TERM, so a leader's heartbeats never wait for the disk.
 
 The caller must pass in a datagram only if it is valid and came from the address of the slot that it names.  When
@@ -281,6 +281,8 @@ class Election:
     def write_failed(self, error: str, now: float, *, final: bool = False) -> list[Action]:
         """Handle a failed WriteEvent by stopping our server and retrying the update until it is durable.
 
+        A failed ELECT is not retried, but followed by STOP.
+
         final: True if retrying cannot help.  The agent then stops (§4.6), as it does on any failure to write BEGIN.
         """
         if self.finished:
@@ -389,7 +391,7 @@ class Election:
         return self._finish_input(now)
 
     def hand_over(self, successor: int, now: float) -> list[Action]:
-        """Stop our server and name the slot that should campaign first.  Does nothing unless the server is up."""
+        """Stop our server and name the slot that should campaign first.  Does nothing unless the server runs."""
         if self.finished or not self._leadership.leads_its_server or self.server.is_waiting:
             return []
         self._leadership.hand_over(successor)
