@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ctypes
 import fcntl
+import mmap
 import os
 import re
 import stat
@@ -231,10 +232,16 @@ def is_write(call: bytes) -> bool:
     return bool(call) and int(call.split()[0]) in call_numbers.WRITES
 
 
-def is_io_uring(call: bytes) -> bool:
-    """Return True if `call`, a result of `system_call`, is io_uring_enter(2), or has no stack pointer like a worker."""
-    fields = call.split()
-    return bool(fields) and (int(fields[0]) == call_numbers.IO_URING_ENTER or int(fields[-2], 16) == 0)
+def may_submit_io(call: bytes) -> bool:
+    """Return True if `call`, a result of `system_call`, looks like io_uring or like io_submit(2) of any ABI.
+
+    A worker of io_uring has no stack pointer.  The first argument of io_submit(2) is the address of a page.
+    """
+    if not call[:1].isdigit():
+        return False
+    number, first, *_, stack, _ = (int(field, 0) for field in call.split())
+    is_aio = first > 0 and first % mmap.PAGESIZE == 0
+    return number == call_numbers.IO_URING_ENTER or stack == 0 or is_aio
 
 
 def is_populating(call: bytes) -> bool:

@@ -10,7 +10,7 @@ cdef class KernelSize:
     cdef readonly long long size, setter
     cdef readonly bint is_unreachable, has_access, has_shrunk, is_lock_busy
     cdef long long _low, _high, _promised, _hidden_from, _write_end, _set_size, _set_cut, _growing
-    cdef long long _writer, _failed_writer, _drops, _drops_awaited, _growth_kept, _owed, _shrunk_from
+    cdef long long _writer, _failed_writer, _failed_low, _drops, _drops_awaited, _growth_kept, _owed, _shrunk_from
     cdef int _doomed, _hiding, _cached_writers, _writes
     cdef bint _has_lock, _is_inode_locked, _is_changing, _may_drop_pages
     cdef tuple _probes

@@ -125,6 +125,8 @@ class KernelSize:
         """Largest end offset of the writes whose system call may not have returned yet, or 0."""
         self._failed_writer = -1
         """Thread with a failed O_DIRECT request, or -1.  All threads outside our PID namespace have the ID 0."""
+        self._failed_low = 0
+        """Smallest size that the kernel may have if it discards the successful parts of that write."""
         self._hiding = 0
         """Number of unanswered direct writes that extended the file while its old last page may be cached."""
         self._hidden_from = _NEVER
@@ -355,14 +357,14 @@ class KernelSize:
         """Return True if the kernel's cached file size could be `size`, now or after the changes in flight."""
         return self._low <= size <= self._ceiling()
 
-    def has_failed(self, thread: int) -> bool:
-        """Return True if `thread` was the last to write, and had an O_DIRECT request fail.  Forget that failure.
+    def has_failed(self, thread: int, size: int) -> bool:
+        """Return True if a failed O_DIRECT write of `thread` may have left the kernel at `size`.  Forget that failure.
 
-        Later requests that succeed make no difference, because they may belong to the same system call.
+        Later writes of that thread make no difference, because they may belong to the same system call.
         """
         failed_writer = self._failed_writer
         self._failed_writer = -1
-        return thread == failed_writer
+        return thread == failed_writer and self._failed_low <= size <= self._ceiling()
 
     def _ceiling(self) -> int:
         """Return the largest size that the kernel may have, or may still get from a change in flight."""
@@ -566,6 +568,7 @@ class KernelSize:
             self._hidden_from = _NEVER
         if has_failed:
             self._failed_writer = self._writer
+            self._failed_low = self._low
         if self.has_shrunk and not self._writes and not self._shrunk_from and not self.is_probe_clearing():
             self.has_shrunk = False
 
@@ -673,6 +676,7 @@ class KernelSize:
         """Lower the bounds for a reply that may set the kernel's size to `size`."""
         self._low = min(self._low, size)
         self._promised = min(self._promised, size)
+        self._failed_low = min(self._failed_low, size)
         # Rule 21.  The kernel may apply this size after the STORE that is in flight.
         self._growth_kept = min(self._growth_kept, size)
         # Rule 25.  A SETATTR clears from the smaller of its own size and the size that it finds, which may be this one.

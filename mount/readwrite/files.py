@@ -41,8 +41,8 @@ from scoutfs.mount.callers.credentials import (
 )
 from scoutfs.mount.callers.threads import (
     in_own_thread,
-    is_io_uring,
     is_write,
+    may_submit_io,
     may_write,
     system_call,
     truncated_size,
@@ -146,6 +146,8 @@ class ReadWriteFiles(FileLookup):
             inode = await self.inode(ino)
             self._cache.known(ino).size_state().seen(inode.size)
             if inode.size != size:
+                # Correct the kernel's size, so that a program which did ask for this truncate succeeds if it retries.
+                await self._cache.sizes.prepare(ino, Need.SET)
                 raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
         elif size is not None:
             and_then = None if new == NO_ATTRIBUTES else change
@@ -168,7 +170,7 @@ class ReadWriteFiles(FileLookup):
         found = self._cache.known(ino)
         if not found.changers:
             return False
-        has_failed = found.size_state().has_failed(pid)
+        has_failed = found.size_state().has_failed(pid, size)
         # After a write that failed only in part, the kernel's size is below the bounds that we have for it.
         is_cached_size = found.size_state().may_be(size)
         if not (has_failed or is_cached_size):
@@ -180,7 +182,7 @@ class ReadWriteFiles(FileLookup):
             return False
         # The call cannot be identified for an io_uring thread, a 32-bit program or a hidden caller.
         if has_failed:
-            return is_cached_size or is_io_uring(call)
+            return is_cached_size or may_submit_io(call)
         # Size 0 may come from O_TRUNC.
         return size > 0 and found.shared > 0 and call != b""
 

@@ -27,6 +27,31 @@ async def test_truncation_after_a_failed_direct_write_keeps_data_appended_by_oth
     assert mounted.world.contents(ino) == b"theirs"
 
 
+WORKER = b"426 0x3 0x1 0x1 0x1 0x0 0x0 0x0 0x0"
+AIO_32 = b"248 0xf7f3a000 0x1 0xffd01230 0x0 0x0 0x0 0xffd01200 0xf7f41549"
+FTRUNCATE_32 = b"194 0x3 0x1000 0x0 0x0 0x0 0x0 0xffd01200 0xf7f41549"
+
+
+@pytest.mark.parametrize(
+    ("call", "size", "is_refused"),
+    [(WORKER, 4096, True), (WORKER, 100, False), (AIO_32, 4096, True), (FTRUNCATE_32, 4096, False)],
+    ids=["io_uring", "io_uring-below-the-cached-size", "32-bit-aio", "32-bit-ftruncate"],
+)
+async def test_truncation_by_an_unknown_call_after_a_partly_failed_write(monkeypatch, call, size, is_refused):
+    monkeypatch.setattr("scoutfs.mount.callers.threads._read", lambda *_: call)
+    mounted, who = Mounted(Kernel()), caller(pid=os.getpid())
+    ino, handle = await mounted.new(flags=os.O_WRONLY | os.O_DIRECT, who=who)
+    await mounted.operations.setattr(ino, who, size=4096)
+    await mounted.operations.write(handle, 4096, bytes(4096))
+    mounted.world.low = True
+    await refused(errno.ENOSPC, mounted.operations.write(handle, 1 << 30, bytes(4096)))
+    mounted.world.low = False
+    if is_refused:
+        await refused(errno.EAGAIN, mounted.operations.setattr(ino, who, size=size))
+    await mounted.operations.setattr(ino, who, size=size)
+    assert len(mounted.world.contents(ino)) == size
+
+
 async def test_a_caller_outside_the_pid_namespace_can_truncate_to_a_stale_size():
     mounted, who = Mounted(), caller(pid=0)
     ino, handle = await mounted.new(flags=os.O_WRONLY | os.O_DIRECT, who=who)
