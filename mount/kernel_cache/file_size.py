@@ -224,7 +224,7 @@ class FileSizes:
         The caller must send the reply without passing a checkpoint.
 
         Raises OSError: EINTR if the kernel is blocked on these pages and no reply is safe; EAGAIN if the kernel's size
-        is too large and no path to the mount exists for a probe.
+        is too large and no path to the mount exists for a probe; EIO if the node is leaving, and would lose a store.
         """
         found = self._known(ino)
         wait = _Wait(ino, found)
@@ -252,6 +252,8 @@ class FileSizes:
                     self._pages.will_cache(ino)
                     found.pages().add(start, end)
                     data = await read(held, accepts)
+                    if found.writers and self._pages.are_mappings_ended:
+                        raise OSError(errno.EIO, os.strerror(errno.EIO))
                     if data is not None:
                         if Action.DROP_PAGES in action:
                             size.count_pending_drop(1)

@@ -121,6 +121,8 @@ class PageCacheInvalidator:
         self._inodes = inodes
         self._notifications = notifications
         self._end_loans = end_loans
+        self.are_mappings_ended = False
+        """True from the start of the last write-back, after which a store to a mapping could no longer be saved."""
         self._groups = defaultdict[int, _Group](_Group)
         self._deferred: list[Callable[[], Awaitable[None]]] = []
         self._changed = trio.Event()
@@ -343,10 +345,13 @@ class PageCacheInvalidator:
         return not (self.is_mappable(ino) and any(self._known(ino).pages().may_have(*each) for each in skipped))
 
     async def drop_mappable(self) -> list[int]:
-        """Write back and invalidate the pages of all files that may have a writable mapping.
+        """Write back and invalidate the pages of all files that may have a writable mapping, before the node leaves.
+
+        Such files get no new pages from now on.
 
         Returns the files that may still have dirty pages, because their write-back is waiting for offline data.
         """
+        self.are_mappings_ended = True
         inos = [ino for ino, found in self._inodes.items() if found.writers]
         return [ino for ino in inos if not await self.write_back(ino, (0, SIZE_MAX))]
 

@@ -6,6 +6,7 @@ import itertools
 import os
 
 import pytest
+import trio
 
 from scoutfs.server import clients
 from tests.world import steps
@@ -61,6 +62,31 @@ def test_client_outlasts_the_last_member(world: World) -> None:
     assert steps.count_in_logs(f"fenced rid {rid}: it is confirmed", leader)
     steps.unmount(world, leader)
     steps.assert_all_have_left(world)
+
+
+@simulated
+def test_a_store_to_a_mapping_during_a_lazy_unmount_either_fails_or_is_kept(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The steps between the last write-back and the last commit are slow, as during a recovery (search seed 121)."""
+    monkeypatch.setattr("scoutfs.mount.readwrite.backed_pages.BackedPages.leave", lambda _: trio.sleep(1))
+    [leader] = start_without_timeouts(world, 1)
+    leader.run(SystemCalls.write_file, "file", b"\0")
+    stored: list[int] = []
+
+    def store_until_sigbus(calls: SystemCalls) -> None:
+        file = calls.open("file", os.O_RDWR)
+        for value in range(1, 256):
+            if not calls.access_mapping(file, 0, value):
+                return
+            stored.append(value)
+            world.sleep(0.1)
+
+    leader.start(store_until_sigbus)
+    world.wait_until(lambda: stored, "the first store")
+    steps.unmount(world, leader, timeout=LIMIT)
+    steps.mount_all(leader)
+    assert steps.read(leader, "file") == bytes(stored[-1:])
 
 
 @simulated
