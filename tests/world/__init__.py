@@ -17,6 +17,7 @@
 `operations` changes files below FUSE, through `inside`.  `clients` has steps for clients of a read-only leader.
 
 `search` runs random programs, faults and commands, and `model` judges them by docs/guarantees.md.
+`delays` judges how long their calls wait.
 `archive_search` adds the archiver and a quota.  `daemon_search` fences without reservations, also under a leader like
 the kernel module.  `search_kinds` assigns these to the seeds.
 """

@@ -13,7 +13,7 @@ import sys
 import time
 from collections import Counter
 
-from tests.world.search_kinds import has_intent_log, search
+from tests.world.search_kinds import has_intent_log, has_lasting_fault, search
 from tests.world.world import HISTORY_LINES, simulate
 
 
@@ -22,7 +22,12 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1, help="the first seed (default: 1)")
     parser.add_argument("--minutes", type=float, default=0.0, help="go on with further seeds for this long")
     parser.add_argument("--lines", type=int, default=HISTORY_LINES, help="number of lines of a history to show")
-    parser.add_argument("--intent-log", action="store_true", help="run only the seeds whose volumes have intent logs")
+    parser.add_argument(
+        "--intent-log", action=argparse.BooleanOptionalAction, help="run only the seeds with, or without, intent logs"
+    )
+    parser.add_argument(
+        "--lasting", action=argparse.BooleanOptionalAction, help="the same for faults that last forever"
+    )
     parser.add_argument("-x", "--exit-first", action="store_true", help="stop at the first seed that fails")
     arguments = parser.parse_args()
     if os.environ.get("PYTHONHASHSEED") != "0":
@@ -33,7 +38,9 @@ def main() -> int:
     failed = []
     seconds = 0.0
     for seed in itertools.count(arguments.seed):
-        if arguments.intent_log and not has_intent_log(seed):
+        if arguments.intent_log not in (None, has_intent_log(seed)):
+            continue
+        if arguments.lasting not in (None, has_lasting_fault(seed)):
             continue
         run = simulate(search, seed)
         injected.update(run.value or {})

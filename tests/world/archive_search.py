@@ -24,8 +24,8 @@ DURATION = 30.0
 class ArchiveSearch(Search):
     """Run in which the programs' reads and writes need recalls, which the `Model` judges like any others."""
 
-    def __init__(self, world: World) -> None:
-        super().__init__(world)
+    def __init__(self, world: World, *, has_lasting_fault: bool = False) -> None:
+        super().__init__(world, has_lasting_fault=has_lasting_fault)
         self._written = Counter[NodeHistory]()
         """Bytes of `USER` that each node has let through."""
         writable = [host for host in self.hosts if host is not self._read_only_host]
@@ -34,11 +34,17 @@ class ArchiveSearch(Search):
         run_command(first, "quota", "set", first.mount_point, "--user", USER, LIMIT)
         first.run(self._create_quota_files)
         # The other hosts need their recalls to be relayed.
-        for host in self.random.sample(writable, self.random.randint(1, 2)):
-            ArchiveService(host)
+        self._services = [ArchiveService(host) for host in self.random.sample(writable, self.random.randint(1, 2))]
+
+    def are_delays_bounded(self) -> bool:
+        """Return False also while no service can recall files."""
+        hosts = {service.host for service in self._services} - self.sick_hosts()
+        can_recall = any(host.can_answer and host.node.fails_since > self.world.now for host in hosts)
+        return can_recall and super().are_delays_bounded()
 
     def fault_kill_service(self, host: Machine) -> None:
         host.kill(SERVICE)
+        self.delays.failed(host)
 
     def admin_release(self, host: Machine) -> None:
         self._start_archive_command(host, "release")

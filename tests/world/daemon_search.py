@@ -44,8 +44,8 @@ class DaemonSearch(Search):
 
     uses_reservations = False
 
-    def __init__(self, world: World) -> None:
-        super().__init__(world)
+    def __init__(self, world: World, *, has_lasting_fault: bool = False) -> None:
+        super().__init__(world, has_lasting_fault=has_lasting_fault)
         self._power_off_rate = self.random.choice((0.0, 0.0, 0.5))
         self._fences: dict[Machine, Fence] = {}
 
@@ -109,6 +109,10 @@ class ModuleSearch(DaemonSearch):
     def __init__(self, world: World) -> None:
         imitate_module()
         super().__init__(world)
+
+    def are_delays_bounded(self) -> bool:
+        """Return False, because the kernel module evicts no node that is connected."""
+        return False
 
     def events(self) -> list[Callable[[Machine], None]]:
         faults = [event for event in super().events() if event.__name__.startswith("fault_")]

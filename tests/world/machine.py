@@ -7,7 +7,7 @@ import json
 import math
 import signal
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from syslog import LOG_ERR
 from typing import Any, Generic, TypeVar
@@ -24,7 +24,7 @@ from tests.world.host import DEVICE, SimulatedHost
 from tests.world.inside import PATIENCE, Inside, InsideServer
 from tests.world.linux import Mount
 from tests.world.scheduler import Process, Thread, WaitQueue
-from tests.world.storage import DATA, META, Adapter
+from tests.world.storage import DATA, HANGS, META, Adapter
 from tests.world.system_calls import SystemCalls
 
 _TCP_IP_HEADERS = 52
@@ -103,6 +103,7 @@ class MountCommand:
         self.host = SimulatedHost(machine)
         self.is_read_only = request.options.read_only
         self.is_ready = False
+        self.is_leaving = False
         self.refusal = ""
         self.exit_status = 0
         self._machine = machine
@@ -263,6 +264,7 @@ class Machine:
     def start_unmount(self, *, force: bool = False) -> None:
         """Ask the mount process to leave; with `force`, as by Ctrl-C twice."""
         self.note("forced unmount" if force else "unmount")
+        self.command.is_leaving = True
         if self.node is not None:
             self.node.needs_new_mount = False
             self.node.fails_since = min(self.node.fails_since, self.scheduler.now)
@@ -337,7 +339,14 @@ class Machine:
     def has_fault(self) -> bool:
         """True while it is paused, or cut off from the network or the storage."""
         is_cut = self.address not in self.world.network.cards_up
-        return is_cut or self._is_paused or self.adapter.is_hung or self.adapter.is_failing
+        return is_cut or self._is_paused or self.adapter.is_hung or self.adapter.is_failing or bool(self.adapter.sick)
+
+    @property
+    def has_network_fault(self) -> bool:
+        """True while some packets from or to it are lost."""
+        network = self.world.network
+        is_cut = self.address not in network.cards_up or any(self.address in link for link in network.broken)
+        return is_cut or self.address in network.size_limits or network.loss_rate > 0
 
     def cut(self) -> None:
         """Disconnect its network."""
@@ -377,6 +386,14 @@ class Machine:
         self.adapter.write_error = number
         self.storage_failed_until = math.inf
 
+    def break_device(self, path: str, kinds: Sequence[str], number: int = HANGS) -> None:
+        """Make some kinds of commands for one device hang, or fail with an errno.  See `Adapter.sick`."""
+        effect = "hangs" if number == HANGS else f"fails with {errno.errorcode[number]}"
+        self.note(f"each {' and '.join(kinds)} of {path} {effect}")
+        self.adapter.sick |= {(path, kind): number for kind in kinds}
+        if number != HANGS:
+            self.storage_failed_until = math.inf
+
     def kill(self, name: str = "mount.scoutfs") -> None:
         """Send SIGKILL to the mount process, to `scoutfs-member` or to `scoutfs-restart`."""
         self.note(f"kill {name}")
@@ -407,6 +424,7 @@ class Machine:
         self.note("heal")
         self.adapter.is_hung = False
         self.adapter.is_failing = False
+        self.adapter.sick.clear()
         self.adapter.write_error = 0
         self.world.network.size_limits.pop(self.address, None)
         self.storage_failed_until = min(self.storage_failed_until, self.scheduler.now)

@@ -10,7 +10,7 @@ may have lost it.
 | `df` and `.scoutfs` without a leader | `search.Search.ask_for_state` |
 | Mounts below the volume | `linux.Mount.set_dentry` |
 | File locks | `Model.lock_granted` and `Model.changed_under_lock` |
-| Waits are not errors | `Model.call_failed`; the deadlines in `search.Search.finish` |
+| Waits are not errors | `Model.call_failed`; `delays`; the deadlines in `search.Search.finish` |
 | No split brain | `storage`; fsck at the end; `search.Search.admin_repair` |
 | No I/O after a fence | `storage`; `Model.write` and `Model.judge_lease` |
 | Files that were open at a fence (docs/design.md#rejoining) | `Model.used_file` |
@@ -102,6 +102,7 @@ class Model:
         self.reads = 0
         self._world = world
         self.lock_holders: list[LockHolder] = []
+        self._lock_granted_at = -math.inf
         self._failures: list[tuple[NodeHistory, float, str]] = []
 
     # -- visibility and durability -------------------------------------------------------------------------------------
@@ -162,6 +163,7 @@ class Model:
     def lock_granted(self, node: NodeHistory) -> LockHolder:
         """Judge the grant of the exclusive lock."""
         holder = LockHolder(node)
+        self._lock_granted_at = self._world.now
         if node.may_have_lost_changes:
             # The program learns only now of a grant from before the fence.
             return holder
@@ -176,6 +178,16 @@ class Model:
     def lock_released(self, holder: LockHolder) -> None:
         """Record that a program is about to give up the lock."""
         self.lock_holders = [other for other in self.lock_holders if other is not holder]
+
+    def may_lock_be_taken(self) -> bool:
+        """Return True if a wait for the lock may be a wait for a program, rather than for the cluster.
+
+        A program whose storage is sick keeps its lock, also while its `close` hangs.
+        """
+        nodes = [holder.node for holder in self.lock_holders if not holder.node.machine.has_fault]
+        nodes += [host.node for host in self._world.hosts if host.node is not None and host.adapter.has_fault]
+        is_passed_on = self._world.now < self._lock_granted_at + 1.0
+        return is_passed_on or any(not node.may_have_lost_changes for node in nodes)
 
     def changed_under_lock(self, holder: LockHolder, started: float) -> None:
         """Judge a synced change, begun at a time, by a program that believes that it holds the lock."""

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from tests.mount.file_inode import PAGE
 from tests.mount.requests import Failed
+from tests.world.delays import TimedCalls
 from tests.world.machine import Machine, NodeHistory
 from tests.world.model import Model, Write
 from tests.world.system_calls import File, SystemCalls
@@ -27,6 +28,7 @@ LOGS = ("a/log", "b/log")
 NAMES = ("name", "a/name", "b/name")
 """Names that programs replace and remove."""
 LOCK = "a/lock"
+SHARED_LOCK = "b/lock"
 
 REJOIN_TIME = 15.0
 """Seconds for which an idle program waits at most for a rejoin after the fault of its host has ended."""
@@ -39,7 +41,7 @@ def create_files(calls: SystemCalls) -> None:
     """Create everything that the programs expect."""
     for directory in DIRECTORIES:
         calls.mkdir(directory)
-    for path in (*SPARSE_FILES, *LOGS, LOCK):
+    for path in (*SPARSE_FILES, *LOGS, LOCK, SHARED_LOCK):
         with calls.opened(path, os.O_WRONLY | os.O_CREAT) as file:
             calls.truncate(file, SPARSE_SIZE if path in SPARSE_FILES else 0)
     calls.syncfs()
@@ -59,7 +61,7 @@ class Program:
     serials: source of numbers that are unique in the world
     """
 
-    def __init__(self, calls: SystemCalls, host: Machine, model: Model, serials: itertools.count) -> None:
+    def __init__(self, calls: TimedCalls, host: Machine, model: Model, serials: itertools.count) -> None:
         self._calls = calls
         self._host = host
         self._model = model
@@ -86,12 +88,23 @@ class Program:
                 actions.append(self.work_under_lock)
         # Each program has its own mix, so that rare combinations occur.
         weights = [self._random.random() ** 2 for _ in actions]
-        while goes_on() and self._calls.mount.is_attached and not self._calls.mount.connection.has_ended:
+        while goes_on() and self._has_mount:
             self.attempt(self._random.choices(actions, weights)[0])
             self._world.sleep(self._random.expovariate(1 / pause))
             if self._unsynced and self._sometimes_outlast_fault():
                 self.attempt(self.sync_later)
         self._close_kept_file()
+
+    def keep_lock(self, goes_on: Callable[[], bool]) -> None:
+        """Hold a shared lock as a server does, also through a fence, until `goes_on` is false or the mount ends."""
+
+        def hold_shared_lock() -> None:
+            with self._opened(SHARED_LOCK, os.O_RDONLY) as file:
+                self._calls.lock(file, fcntl.F_RDLCK, is_flock=self._random.random() < 0.5)
+                while goes_on() and self._has_mount:
+                    self._world.sleep(0.5)
+
+        self.attempt(hold_shared_lock)
 
     def read_everything(self) -> None:
         """Read all registers; no call may fail."""
@@ -281,7 +294,7 @@ class Program:
         """Take the lock, idle, and then change a file that is opened by name, as SQLite does with its journal."""
         is_flock = self._world.scheduler.seed % 2 == 0
         with self._opened(LOCK, os.O_RDWR) as file:
-            self._calls.lock(file, is_flock=is_flock)
+            self._calls.lock(file, is_flock=is_flock, is_excused=self._model.may_lock_be_taken)
             holder = self._model.lock_granted(self._node)
             try:
                 self._world.sleep(self._random.choice((0.01, 0.1, 1.0, 15.0)) * self._random.random())
@@ -318,6 +331,10 @@ class Program:
         self._unsynced = [entry for entry in self._unsynced if not entry[1].is_durable]
 
     # -- helpers -------------------------------------------------------------------------------------------------------
+
+    @property
+    def _has_mount(self) -> bool:
+        return self._calls.mount.is_attached and not self._calls.mount.connection.has_ended
 
     def _current_node(self) -> NodeHistory:
         """Return the latest node of the program's mount."""

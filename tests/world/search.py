@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import itertools
 import math
 import os
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 
 from scoutfs.client.connection.discovery import has_left
 from scoutfs.fencing.leases import LENGTH
@@ -18,10 +20,11 @@ from scoutfs.metadata.btree import tree_of
 from scoutfs.metadata.mounts import node_addresses
 from tests.mount.requests import Failed
 from tests.world.commands import start_repair
+from tests.world.delays import Delays, TimedCalls
 from tests.world.machine import Job, Machine, NodeHistory
 from tests.world.model import Model
 from tests.world.programs import Program, create_files
-from tests.world.storage import DATA, META
+from tests.world.storage import DATA, HANGS, META
 from tests.world.system_calls import SystemCalls
 from tests.world.world import PORT, World
 
@@ -32,18 +35,24 @@ STATE_TIMEOUT = 10.0
 FENCE_TIME = 20.0
 """Seconds after which a node without a network has been fenced, if the others have a majority."""
 LONGEST_FAULT = 40.0
-"""Seconds for which a fault lasts at most."""
+"""Seconds for which a fault lasts at most, unless it lasts forever."""
 PROGRAMS = 2
-"""Number of programs on each mount."""
+"""Number of programs on each mount that is not idle."""
+DEFAULT_EVICT_TIMEOUT = 30
+"""Seconds, as in mount.scoutfs(8)."""
 
 
 class Search:
-    """One run.  The seed of the world decides the cluster, the load, and which faults are frequent."""
+    """One run.  The seed of the world decides the cluster, the load, and which faults are frequent.
+
+    has_lasting_fault: after a few other faults, one host gets a fault that ends only when the others have proved
+        that they do not wait for its end
+    """
 
     uses_reservations = True
     has_file_locks = True
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, *, has_lasting_fault: bool = False) -> None:
         self.world = world
         self.random = world.scheduler.random
         self.model = Model(world)
@@ -54,6 +63,10 @@ class Search:
         self._heal_at: dict[Machine, float] = {}
         self._heals_after_fence: dict[Machine, NodeHistory] = {}
         """By host, the node whose fence ends the host's fault early."""
+        self._has_lasting_fault = has_lasting_fault
+        self._incurable: set[Machine] = set()
+        """Hosts whose faults do not end."""
+        self._orders: list[Job] = []
         self._repaired_at = -math.inf
         """Latest time at which a repair was running."""
         self._has_programs: set[object] = set()
@@ -67,9 +80,15 @@ class Search:
         """Fraction of the events that are aimed at the leader, rather than at any host."""
         world.scheduler.stall_rate = self.random.choice((0.0, 0.001, 0.02))
         world.storage.latency *= self.random.choice((1, 1, 10))
-        world.options += f",evict_timeout_ms={self.random.choice((9000, 15000))}"
-        members = self.random.choice((1, 2, 2, 3, 3, 3))
-        clients = self.random.randint(1 if members == 1 else 0, 1)
+        evict_timeout = self.random.choice((9, 15))
+        world.options += f",evict_timeout_ms={evict_timeout * 1000}"
+        if has_lasting_fault and world.scheduler.seed % 4 == 0:
+            # The documents state their times for the default options.
+            world.options = ""
+            evict_timeout = DEFAULT_EVICT_TIMEOUT
+        self.delays = Delays(world, evict_timeout)
+        members = self.random.choice((2, 3, 3, 3) if has_lasting_fault else (1, 2, 2, 3, 3, 3))
+        clients = int(members == 1 or self.random.random() < (0.8 if has_lasting_fault else 0.5))
         self.hosts = world.start(members, clients, can_fence=self.uses_reservations)
         for host in self.hosts:
             host.adapter.aio_refusal_rate = self.random.choice((0.0, 0.0, 0.1, 1.0))
@@ -79,9 +98,24 @@ class Search:
         """Host on which the administrator makes mistakes."""
         if self._read_only_host is not None:
             self.hosts.append(self._read_only_host)
+        self._idle_hosts: list[Machine] = []
+        """Hosts without programs, whose calls would reveal a sick device."""
+        self._keeps_locks = self.has_file_locks and self.random.random() < (0.5 if has_lasting_fault else 0.1)
+        if has_lasting_fault:
+            self._pause = self.random.choice((0.5, 2.0))
+            self._idle_hosts = self.hosts[: self.random.choice((0, 1, 1, len(self.hosts) - 1))]
 
     def run(self, duration: float = DURATION) -> Counter[str]:
         """Inject faults, then end them, and check the result; return the numbers of faults and commands by kind."""
+        if self._has_lasting_fault:
+            self._inject_events(self.random.choice((0.0, 3.0, 10.0)))
+            self._inject_lasting_fault()
+        else:
+            self._inject_events(duration)
+        self.finish()
+        return self.injected
+
+    def _inject_events(self, duration: float) -> None:
         events = self._choose_events()
         weights = [self.random.random() ** 3 for _ in events]
         # Most other faults end without a fence, which leaves rejoining untested.
@@ -97,16 +131,62 @@ class Search:
                 [event] = self.random.choices(events, weights)
                 host = self._choose_host()
                 if host.is_on and len(self._heal_at) < overlap:
-                    self.injected[event.__name__] += 1
                     if event.__name__.startswith("fault_") and self.random.random() < self._slow_rate:
                         self._delay_command(host, "write")
                         self.world.sleep(2.0 * self.random.random())
-                    event(host)
-                    self.ask_for_state(self.random.choice(self.hosts))
+                    self._inject(event, host)
                 next_event = self.world.now + self.random.expovariate(1 / interval)
             self.world.sleep(min(0.5, max(0.0, next_event - self.world.now)))
-        self.finish()
-        return self.injected
+
+    def _inject_lasting_fault(self) -> None:
+        """Break one host for good, let others leave and join, and wait until each of their calls has returned."""
+        self._tend_while(lambda: bool(self._heal_at))
+        self._tend_for(self.random.uniform(1.0, 8.0))
+        self._leader_rate = 0.5
+        host = self._choose_host()
+        faults = [self.fault_cut, self.fault_pause, self.fault_freeze, self.fault_power_off, self.fault_large_packets]
+        faults += [self.fault_storage_hangs, self.fault_storage_fails]
+        host.note("the next fault lasts forever")
+        self._incurable.add(host)
+        self._inject(self.random.choice(faults) if self.random.random() < 0.3 else self.fault_one_device, host)
+        for _ in range(self.random.randint(0, 2)):
+            self._tend_for(self.random.uniform(0.0, 5.0))
+            dispensable = [each for each in self.hosts if self.delays.has_majority_without({host, each})]
+            if others := [each for each in dispensable if each is not host]:
+                self._inject(self.admin_unmount, self.random.choice(others))
+        for _ in range(2):
+            self._tend_for(5.0)
+            self._await_current_calls()
+
+    def _await_current_calls(self) -> None:
+        """Wait until each call in progress has returned, or has an excuse."""
+        waits = list(self.delays.waits)
+        self._tend_for(1.0)
+        self._tend_while(lambda: any(wait in self.delays.waits and wait.counts for wait in waits))
+
+    def _inject(self, event: Callable[[Machine], None], host: Machine) -> None:
+        self.injected[event.__name__] += 1
+        event(host)
+        self.ask_for_state(self.random.choice(self.hosts))
+
+    def _tend_for(self, seconds: float) -> None:
+        end = self.world.now + seconds
+        self._tend_while(lambda: self.world.now < end)
+
+    def _tend_while(self, condition: Callable[[], bool]) -> None:
+        def is_over() -> bool:
+            self.tend_hosts()
+            return not condition()
+
+        self.world.wait_until(is_over, "the next phase of the search", interval=0.5)
+
+    def sick_hosts(self) -> set[Machine]:
+        """Return the hosts to which no bound applies, and which do not count towards a majority."""
+        return {host for host in self.hosts if host.has_fault or host.has_network_fault or host.adapter.has_fault}
+
+    def are_delays_bounded(self) -> bool:
+        """Return False while the administrator interferes with the cluster."""
+        return all(job.has_ended for job in self._orders) and not self._spare_host.has_process("scoutfs fsck")
 
     def events(self) -> list[Callable[[Machine], None]]:
         """Return the faults and commands that the run may use."""
@@ -115,10 +195,13 @@ class Search:
     def tend_hosts(self) -> None:
         """End the faults that are due, mount again where a mount has ended, and start programs on new mounts."""
         self.model.judge_failures()
+        self.delays.judge(self.sick_hosts(), is_promised=self.are_delays_bounded())
         if self._spare_host.has_process("scoutfs fsck"):
             self._repaired_at = self.world.now
         for host in self.hosts:
             self._watch_fenced_node(host)
+            if host in self._incurable:
+                continue
             if host in self._heals_after_fence and self._heals_after_fence[host].may_have_lost_changes:
                 del self._heals_after_fence[host]
                 self._heal_at[host] = min(self._heal_at[host], self.world.now + 6.0 * self.random.random())
@@ -132,14 +215,16 @@ class Search:
                 continue
             if not host.has_mount:
                 host.start_mount("ro" if host is self._read_only_host else "quorum_slot_nr=auto")
+                self._jobs.append(Job(host.new_process("mount"), partial(self._await_mount, host)))
             elif host.can_answer and self._is_running and host.command not in self._has_programs:
                 self._has_programs.add(host.command)
-                self._start(host, SystemCalls.mount_on, "b")
-                self._jobs += [host.start(self._program, host) for _ in range(PROGRAMS)]
+                self._start_programs(host)
             elif host.can_answer and not host.has_process("scoutfs-restart") and host.node.fails_since > self.world.now:
                 host.kill()  # its log asks for a new mount
+                self.delays.failed(host)
             elif host.can_answer and host.node.needs_new_mount:
                 host.start_unmount(force=True)
+                self.delays.failed(host)
         for line in self.world.take_new_lines():
             assert "internal error" not in line, line
 
@@ -153,7 +238,7 @@ class Search:
             is_excused = host.resumed_at > started or host.node is None or host.node.fails_since < self.world.now
             assert is_excused or self.world.now - started < STATE_TIMEOUT, f"df has blocked on {host}"
 
-        if host.can_answer and not host.adapter.is_hung:
+        if host.can_answer and not host.adapter.is_hung and HANGS not in host.adapter.sick.values():
             self._start(host, df)
 
     def finish(self) -> None:
@@ -161,6 +246,7 @@ class Search:
         world = self.world
         world.note("all faults end")
         self._is_running = False
+        self._incurable.clear()
         self._heal_at = dict.fromkeys(self._heal_at, 0.0)
         for host in self.hosts:
             host.adapter.clear_delays()
@@ -175,7 +261,7 @@ class Search:
         world.sleep(2.0)
         world.wait_until(has_healed, "the cluster to stay healthy")
         for host in self.hosts:
-            host.run(lambda calls, host=host: Program(calls, host, self.model, self._serials).read_everything())
+            host.run(lambda calls, host=host: self._program(calls, host).read_everything())
             assert "damage" not in host.control("errors"), f"{host}: {host.control('errors')}"
         for host in self.hosts:
             host.start_unmount()
@@ -226,9 +312,28 @@ class Search:
             return host.is_usable
         return False
 
-    def _program(self, calls: SystemCalls, host: Machine) -> None:
-        program = Program(calls, host, self.model, self._serials)
-        program.run(lambda: self._is_running, self._pause, locks=self.has_file_locks)
+    def _await_mount(self, host: Machine) -> None:
+        """Judge the time until a host has a mount, however many attempts that takes."""
+        with self.delays.waiting(host, "mount"):
+            while not host.command.is_ready:
+                self.world.sleep(0.5)
+
+    def _start_programs(self, host: Machine) -> None:
+        def work(calls: SystemCalls) -> None:
+            self._program(calls, host).run(lambda: self._is_running, self._pause, locks=self.has_file_locks)
+
+        def keep_lock(calls: SystemCalls) -> None:
+            self._program(calls, host).keep_lock(lambda: self._is_running)
+
+        self._start(host, lambda calls: TimedCalls(calls, host, self.delays).mount_on("b"))
+        if self._keeps_locks:
+            self._start(host, keep_lock)
+        if host not in self._idle_hosts:
+            for _ in range(PROGRAMS):
+                self._start(host, work)
+
+    def _program(self, calls: SystemCalls, host: Machine) -> Program:
+        return Program(TimedCalls(calls, host, self.delays), host, self.model, self._serials)
 
     def _start(self, host: Machine, program: Callable[..., object], *arguments: object) -> None:
         """Start a program that has to end some time, but may fail."""
@@ -272,6 +377,10 @@ class Search:
         self.world.network.loss_rate = 0.5
         self._lasts(host)
 
+    def fault_large_packets(self, host: Machine) -> None:
+        host.drop_large_packets()
+        self._lasts(host)
+
     def fault_pause(self, host: Machine) -> None:
         host.pause()
         self._lasts(host)
@@ -282,17 +391,20 @@ class Search:
 
     def fault_power_off(self, host: Machine) -> None:
         host.power_off()
+        self.delays.failed(host)
         self._lasts(host)
 
     def fault_blackout(self, host: Machine) -> None:
         for each in self.hosts:
             each.power_off()
+            self.delays.failed(each)
             self._heal_at[each] = self.world.now + 5.0 * self.random.random()
         self.world.note("the storage loses its cache")
         self.world.storage.lose_cache()
 
     def fault_kill(self, host: Machine) -> None:
         host.kill(self.random.choice(("mount.scoutfs", "scoutfs-member", "scoutfs-member", "scoutfs-restart")))
+        self.delays.failed(host)
 
     def fault_storage_hangs(self, host: Machine) -> None:
         host.hang_storage()
@@ -300,6 +412,11 @@ class Search:
 
     def fault_storage_fails(self, host: Machine) -> None:
         host.fail_storage()
+        self._lasts(host)
+
+    def fault_one_device(self, host: Machine) -> None:
+        kinds = self.random.choice((["read"], ["write"], ["read", "write", "reservation"]))
+        host.break_device(self.random.choice((META, DATA)), kinds, self.random.choice((HANGS, errno.EIO)))
         self._lasts(host)
 
     def fault_slow_command(self, host: Machine) -> None:
@@ -321,7 +438,10 @@ class Search:
 
     def admin_unmount(self, host: Machine) -> None:
         if host.can_answer:
-            host.start_unmount(force=self.random.random() < 0.3)
+            is_forced = self.random.random() < 0.3
+            host.start_unmount(force=is_forced)
+            if is_forced:
+                self.delays.failed(host)
 
     def admin_change_members(self, host: Machine) -> None:
         """Give a host a slot, or take its slot away."""
@@ -379,6 +499,7 @@ class Search:
 
         if host.can_answer:
             self._start(host, give_order)
+            self._orders.append(self._jobs[-1])
 
     def _ioctl(self, host: Machine, name: str, number: int, argument: bytes) -> None:
         def call(calls: SystemCalls) -> None:

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable, Sequence
+from functools import partial
 from posixpath import basename
+from types import SimpleNamespace
 from typing import Any, TypeVar
 
 import outcome
@@ -24,6 +26,8 @@ from tests.world.scheduler import Scheduler, WaitQueue
 META, DATA = "/dev/meta", "/dev/data"
 LATENCY = 300e-6
 """Usual maximum of the seconds that a command takes in each direction."""
+HANGS = 0
+"""Value in `Adapter.sick` for commands that neither fail nor reach the storage."""
 
 _Result = TypeVar("_Result")
 
@@ -118,6 +122,13 @@ class Adapter(MemoryIO):
         """True while commands neither fail nor reach the storage."""
         self.is_failing = False
         """True while commands fail with EIO."""
+        self.sick: dict[tuple[str, str], int] = {}
+        """By path and kind of command, the errno with which such commands fail, or `HANGS`.
+
+        The kinds are "read", "write", which includes flushes and discards, and "reservation".
+        """
+        self._slow_until = 0.0
+        """Time at which the last command that `delay_next` has delayed arrives."""
         self.write_error = 0
         """Errno with which writes, flushes and discards fail; 0 while they work."""
         self.failing: set[tuple[str, str]] = set()
@@ -147,6 +158,12 @@ class Adapter(MemoryIO):
         """True until the commands for all calls of `delay_next` have been sent."""
         return bool(self._delays)
 
+    @property
+    def has_fault(self) -> bool:
+        """True while some commands hang, fail or are slow."""
+        is_slow = self._scheduler.now < self._slow_until
+        return is_slow or self.is_hung or self.is_failing or bool(self.sick or self.write_error or self.failing)
+
     def clear_delays(self) -> None:
         self._delays.clear()
 
@@ -167,12 +184,12 @@ class Adapter(MemoryIO):
         """Discard the commands that are on their way, as a new login after a reboot does."""
         self._resets += 1
 
-    def before(self) -> None:
-        """Spend the time of a reservation command, which `reservation_model` then executes."""
-        self._command(lambda: None)
-
     def logical_unit(self, fd: int, path: str) -> Any:
-        return reservation_model.ModelUnit(self, self._opened[fd], path)
+        device = self._opened[fd]
+        # `reservation_model` executes each command after `before` has spent its time.
+        before = partial(self._command, lambda: None, route=(device, "reservation"))
+        host = SimpleNamespace(target=self.target, paths=self.paths, before=before)
+        return reservation_model.ModelUnit(host, device, path)
 
     def stat(self, fd: int) -> Any:
         status = super().stat(fd)
@@ -192,7 +209,7 @@ class Adapter(MemoryIO):
         if (path, "read") in self.failing:
             self._send_failing(ended)
         else:
-            self._send(execute, self._delay("read", path), lambda result: ended(_errno(result)))
+            self._send(execute, self._delay("read", path), lambda result: ended(_errno(result)), (path, "read"))
 
     def start_write(self, fd: int, buffer: Any, offset: int, durable: bool, ended: Callable[[int], None]) -> None:
         """Send a write like `start_read`.  The buffer is read only when the command arrives, as with DMA."""
@@ -213,13 +230,14 @@ class Adapter(MemoryIO):
             self._destroy(path, [*self._unflushed.pop(path, []), (offset, len(buffer))])
             self._send_failing(ended)
         else:
-            self._send(self._if_admitted(path, execute), self._delay("write", path), completed)
+            self._send(self._if_admitted(path, execute), self._delay("write", path), completed, (path, "write"))
 
     def pread(self, fd: int, buffer: memoryview, offset: int) -> int:
-        image = self.images[self._opened[fd]]
+        path = self._opened[fd]
+        image = self.images[path]
         size = len(buffer)
-        self._fail_if_wanted(self._opened[fd], "read")
-        data = self._command(lambda: image.read(offset, size), self._delay("read", self._opened[fd]))
+        self._fail_if_wanted(path, "read")
+        data = self._command(lambda: image.read(offset, size), self._delay("read", path), (path, "read"))
         buffer[: len(data)] = data
         return len(data)
 
@@ -266,7 +284,7 @@ class Adapter(MemoryIO):
 
     def _change(self, path: str, execute: Callable[[], object], delay: float = 0.0) -> None:
         """Run a command that a reservation can refuse."""
-        self._command(self._if_admitted(path, execute), delay)
+        self._command(self._if_admitted(path, execute), delay, (path, "write"))
 
     def _if_admitted(self, path: str, execute: Callable[[], object]) -> Callable[[], None]:
         """Return a command that calls `execute` unless the device refuses this host's writes."""
@@ -285,7 +303,9 @@ class Adapter(MemoryIO):
 
         return execute_if_admitted
 
-    def _command(self, execute: Callable[[], _Result], delay: float = 0.0) -> _Result:
+    def _command(
+        self, execute: Callable[[], _Result], delay: float = 0.0, route: tuple[str, str] | None = None
+    ) -> _Result:
         """Send a command, and return its result."""
         results: list[Any] = []
         completed = WaitQueue(self._scheduler)
@@ -294,22 +314,33 @@ class Adapter(MemoryIO):
             results.append(result)
             completed.wake_all()
 
-        self._send(execute, delay, ended)
+        self._send(execute, delay, ended, route)
         completed.wait_for(lambda: results, state=b"D")
         return results[0].unwrap()
 
-    def _send(self, execute: Callable[[], object], delay: float, ended: Callable[[outcome.Outcome], None]) -> None:
-        """Send a command; `ended` later gets its result.  It takes effect even if its process dies meanwhile."""
+    def _send(
+        self,
+        execute: Callable[[], object],
+        delay: float,
+        ended: Callable[[outcome.Outcome], None],
+        route: tuple[str, str] | None = None,
+    ) -> None:
+        """Send a command; `ended` later gets its result.  It takes effect even if its process dies meanwhile.
+
+        route: its key in `sick`
+        """
         scheduler = self._scheduler
         process = scheduler.current.process
         resets = self._resets
 
         def arrive() -> None:
-            if self.is_hung and self._resets == resets:
+            if (self.is_hung or self.sick.get(route) == HANGS) and self._resets == resets:
                 scheduler.after(scheduler.random.uniform(0.05, 0.5), arrive)
                 return
             if self.is_failing or self._resets != resets:
                 result = outcome.Error(error(errno.EIO))
+            elif route in self.sick:
+                result = outcome.Error(error(self.sick[route]))
             else:
                 try:
                     result = outcome.Value(execute())
@@ -322,6 +353,8 @@ class Adapter(MemoryIO):
             process.io_in_flight -= 1
             process.finish_exit()
 
+        if delay:
+            self._slow_until = max(self._slow_until, scheduler.now + delay)
         process.io_in_flight += 1
         scheduler.after(delay + self._transit_time(), arrive)
 
