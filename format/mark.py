@@ -51,6 +51,8 @@ _LEASES_OFFSET = MarkStruct.sizeof() + KeyIdsStruct.sizeof()
 _UNLED = 1
 _LEADS = 2
 _HAS_LEASES = 4
+_WANTS_RELIEF = 8
+_OFFERS_RELIEF = 16
 _SUCCESSOR_SHIFT = 8  # The byte at this position holds the successor's slot plus one, or 0 if there is no successor.
 
 
@@ -103,6 +105,8 @@ class Mark:
     key_ids: IDs of the member's shared keys, newest first
     leases: the lease terms from its most recent time as leader
     doubt: its doubt about the current leader
+    wants_relief: True if it leads, and one of its devices hangs or fails
+    offers_relief: True if the leader wants relief, and this member's devices have since passed a test
     """
 
     rid: int
@@ -114,6 +118,8 @@ class Mark:
     key_ids: tuple[int, ...] = ()
     leases: LeaseTerms | None = None
     doubt: Doubt | None = None
+    wants_relief: bool = False
+    offers_relief: bool = False
 
     @classmethod
     def parse(cls, data: bytes) -> Mark | None:
@@ -126,6 +132,7 @@ class Mark:
         named = state >> _SUCCESSOR_SHIFT & 0xFF
         successor = named - 1 if named else None
         mark = cls(parsed.rid, MemberFeature(parsed.features), fenced, bool(state & _UNLED), bool(state & _LEADS))
+        mark = replace(mark, wants_relief=bool(state & _WANTS_RELIEF), offers_relief=bool(state & _OFFERS_RELIEF))
         mark = replace(mark, successor=successor)._with_key_ids(data)
         return mark._with_leases(data) if state & _HAS_LEASES else mark
 
@@ -135,6 +142,7 @@ class Mark:
         named = 0 if self.successor is None else self.successor + 1
         has_leases = self.leases is not None or self.doubt is not None
         state = _UNLED * self.is_unled | _LEADS * self.leads | _HAS_LEASES * has_leases | named << _SUCCESSOR_SHIFT
+        state |= _WANTS_RELIEF * self.wants_relief | _OFFERS_RELIEF * self.offers_relief
         features = self.features | MemberFeature.KEYS if self.key_ids else self.features
         fields = {"magic": MARK_MAGIC, "rid": self.rid, "features": features, "state": state, "fenced": fenced}
         data = build(MarkStruct, fields, "mark of a quorum block")

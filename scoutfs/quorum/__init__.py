@@ -66,6 +66,7 @@ faults.  To follow the steps above, read `campaign`, `voter` and `leadership`.  
     roster               the members that have neither left nor been fenced, of which a majority is enough
     tiebreak             signs of life on disk, for a member that could elect itself
     suspicion            doubts, which let a silent leader's leases expire during the heartbeat timeout
+    relief               how a leader with faulty storage finds a member whose storage works
     preference           how our members take the lead from the kernel module
 
     agent                the socket, disk and clock around the state machine

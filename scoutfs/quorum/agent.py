@@ -26,7 +26,7 @@ from scoutfs.host.addresses import socket_for
 from scoutfs.host.workers import offload
 from scoutfs.keys.current import CurrentKeys
 from scoutfs.keys.datagrams import DATAGRAM_MAX
-from scoutfs.log import Log
+from scoutfs.log import Log, RepeatFilter
 from scoutfs.network.socket_owners import PeerCheck
 from scoutfs.quorum.actions import (
     Action,
@@ -48,6 +48,7 @@ from scoutfs.quorum.key_guard import KeyGuard
 from scoutfs.quorum.key_rules import has_foreign_leader, leader_refusal
 from scoutfs.quorum.leaders import Blocks
 from scoutfs.quorum.led_server import ServerStatus
+from scoutfs.quorum.relief import StorageTests, leader_wants_relief
 from scoutfs.quorum.roster import MemberWatch
 from scoutfs.quorum.senders import SenderFilter
 from scoutfs.quorum.status import QuorumStatus, Role
@@ -193,6 +194,8 @@ class Agent:
         self._peers = PeerCheck(volume.metadata_path)
         self._wrong_sources: set[int] = set()  # slots for which a bogus message has already been logged
         self._unreadable: dict[int, str] = {}  # by slot, the error from the last read, or "" if it succeeded
+        self._tests = StorageTests()
+        self._repeats = RepeatFilter(log)
 
     # -- requests of other tasks and threads --------------------------------------------------------------------------
 
@@ -289,8 +292,8 @@ class Agent:
         if self._left is None and self._now() >= self._senders.deadline:
             self._senders.begin_read(self._now())
             self._nursery.start_soon(self._check_senders)
-        if self._left is None and (blocked := self._volume.meta.health.blocked_for):
-            self._perform(self._election.storage_blocked(blocked, now))
+        if self._left is None and self._election.role is Role.LEADER:
+            self._watch_storage(now)
         if self._left is None and now > self._timer:
             self._perform(self._election.timer(now))
         if self._status_changed and now >= self._publish_time:
@@ -334,6 +337,36 @@ class Agent:
         self._inputs.append(input)
         if self._wait_scope is not None:
             self._wait_scope.cancel()
+
+    # -- the health of the storage -----------------------------------------------------------------------------------
+
+    def _watch_storage(self, now: float) -> None:
+        """Report faults to the election.  The server uses the same open devices, so this covers all of its I/O."""
+        volume = self._volume
+        if self._tests.is_in_doubt(self._io_errors):
+            self._start_test(now, for_leader=False)
+        self._perform(self._election.storage_blocked(volume.meta.health.blocked_for, now))
+        self._perform(self._election.storage_faulty(max(volume.blocked_for, self._tests.failing_for(now)), now))
+
+    @property
+    def _io_errors(self) -> int:
+        return self._volume.meta.health.errors + self._volume.data.health.errors
+
+    def _start_test(self, now: float, *, for_leader: bool) -> None:
+        if not self._is_abandoned and self._tests.begin(self._io_errors, now):
+            self._nursery.start_soon(self._test_storage, for_leader)
+
+    async def _test_storage(self, for_leader: bool) -> None:
+        try:
+            await self._run_sync(self._volume.probe_writes)
+        except ScoutfsError as error:
+            self._tests.end(works=False)
+            self._repeats.once("test", logging.WARNING, f"this host's storage is failing: {error}")
+        else:
+            self._tests.end(works=True)
+            self._repeats.clear("test")
+            if for_leader:
+                self._feed(self._election.offer_relief)
 
     # -- receiving ---------------------------------------------------------------------------------------------------
 
@@ -465,6 +498,8 @@ class Agent:
         """
         checked = self._senders.end_read(blocks, now)
         self._perform(self._election.senders_read(blocks, now))
+        if self._election.role is Role.FOLLOWER and leader_wants_relief(blocks):
+            self._start_test(now, for_leader=True)
         for message in checked.admitted:
             self._perform(self._election.received(message, now))
         self._senders.timer_waited(self._election.deadline, now)

@@ -13,6 +13,7 @@
 | the kernel module leads | request its vote, then those of the others | | |
 | no heartbeat for a second | write the block twice a second, later with a doubt | likewise | |
 | block update fails | retry it until it is durable | likewise | stop the server, resign, retry it |
+| the leader's storage is faulty | test ours, offer relief | | ask for relief, resign after an offer |
 | server is down | record STOP | record STOP | resign, record STOP |
 | the slots change | adopt them, or leave if its slot is gone | likewise, become follower | adopt its server's |
 | leave | stop the server, record END | likewise | stop the server, resign, record STOP and END |
@@ -68,6 +69,7 @@ from scoutfs.quorum.leadership import Leadership
 from scoutfs.quorum.led_server import LedServer, ServerStatus
 from scoutfs.quorum.outbox import Outbox
 from scoutfs.quorum.own_block import QuorumBlockUpdates
+from scoutfs.quorum.relief import leader_wants_relief
 from scoutfs.quorum.roster import MemberWatch, marked_as_fenced
 from scoutfs.quorum.status import QuorumStatus, Role
 from scoutfs.quorum.timeouts import BOOT_TIMEOUTS, LEAVE_TIMEOUT, RETRY_INTERVAL, Timeouts
@@ -107,6 +109,7 @@ class Election:
         self._leave_by = _FOREVER  # failed updates are not retried after this time
         self._ending = False  # END is being written
         self.finished = False  # the agent ignores all further input
+        self._offers_relief = False  # our storage has passed a test since the leader asked for relief
 
         self._timeouts = Timeouts(heartbeat_timeout, random)
         out = Outbox(slot)
@@ -179,6 +182,8 @@ class Election:
             successor=self._leadership.successor,
             leases=self._leadership.lease_terms,
             doubt=self._block.doubt,
+            wants_relief=self.role is Role.LEADER and self._leadership.relief.is_wanted,
+            offers_relief=self._offers_relief and self._could_succeed,
         )
 
     @property
@@ -326,6 +331,7 @@ class Election:
         """Handle the blocks that were read for `SenderFilter`.  Call this before passing in the waiting messages."""
         if self.finished or self._ending or not self._begun:
             return []
+        self._offers_relief &= leader_wants_relief(blocks)
         self._campaign.prefer_ours(blocks, now)
         return self._take_actions()
 
@@ -354,12 +360,29 @@ class Election:
         return self._take_actions()
 
     def storage_blocked(self, seconds: float, now: float) -> list[Action]:
-        """Resign if metadata I/O has been hung for too long (`seconds`), even if our polls still succeed."""
+        """Resign if metadata I/O has been hung for too long (`seconds`), even if our polls still succeed.
+
+        Without that device we cannot rely on a request for relief.
+        """
         if self.finished or self.role is not Role.LEADER or seconds <= self._timeouts.storage:
             return []
         text = "the metadata device is not responding: shutting down the server, another member will lead"
         self._leadership.resign(text, now)
         return self._finish_input(now)
+
+    def storage_faulty(self, seconds: float, now: float) -> list[Action]:
+        """Handle the time for which either device has hung or failed, or 0.  Call this regularly while leading."""
+        if self.finished or self._ending or self.role is not Role.LEADER:
+            return []
+        self._leadership.storage_faulty(seconds, now)
+        return self._finish_input(now)
+
+    def offer_relief(self, now: float) -> list[Action]:
+        """Tell a leader that wants relief that our storage has passed a test, provided that we could succeed it."""
+        if self._could_succeed and not self._block.has_failed:
+            self._offers_relief = True
+            self._voter.record(Event.TERM)
+        return self._take_actions()
 
     def report_unreachable_server(self, now: float) -> list[Action]:
         """Signal to the leader, by rewriting our block, that our node cannot connect to its server.
@@ -435,6 +458,11 @@ class Election:
         return self._fail(error)
 
     # -- steps -------------------------------------------------------------------------------------------------------
+
+    @property
+    def _could_succeed(self) -> bool:
+        takes_part = self._begun and not (self.finished or self._voter.is_leaving)
+        return takes_part and self.role is Role.FOLLOWER and self.server.is_gone
 
     def _start_first_timeout(self, now: float) -> None:
         if not self._expects_leader:

@@ -17,6 +17,7 @@ from scoutfs.quorum.led_server import LedServer, ServerStatus
 from scoutfs.quorum.liveness import UnreachableMembers
 from scoutfs.quorum.outbox import Outbox
 from scoutfs.quorum.own_block import QuorumBlockUpdates
+from scoutfs.quorum.relief import NOTICE, Relief
 from scoutfs.quorum.roster import MemberWatch, marked_as_fenced, running_rids
 from scoutfs.quorum.status import Role
 from scoutfs.quorum.suspicion import doubters, first_terms
@@ -45,6 +46,7 @@ class Leadership:
         self._poll_due = _FOREVER  # time of the next poll for a later leader
         self._unreachable = UnreachableMembers()  # members that cannot connect to our server
         self._hand_over: tuple[int, int] | None = None  # (the term that we led, our successor's slot)
+        self.relief = Relief()  # our search for a successor, while our storage is faulty
         self.lease_terms: LeaseTerms | None = None  # lease terms from our last leadership, for our mark
         self._earlier_leases_end = _FOREVER  # time by which all earlier servers' leases have expired
         self._answer_by = _FOREVER  # deadline for answering doubts, no matter how many members doubt us
@@ -76,6 +78,7 @@ class Leadership:
             self.watch = self.watch._replace(given_up=self.watch.roster.rids - {self._rid})
         self._poll_due = now + POLL_INTERVAL
         self._unreachable = UnreachableMembers()
+        self.relief = Relief()
         self.lease_terms = first_terms(self._voter.term, self._voter.timeouts.heartbeat_timeout)
         self._earlier_leases_end = _FOREVER
         self._answer_by = _FOREVER
@@ -114,6 +117,7 @@ class Leadership:
         if voter.role is not Role.LEADER:
             return
         is_asked = is_asked_for_life(self.watch.blocks, blocks, voter.slot)
+        self.relief = self.relief.polled(self.watch.blocks, blocks)
         self.watch = self.watch.polled(blocks, now)
         later = later_leader(blocks, voter.term)
         if later is None:
@@ -126,6 +130,19 @@ class Leadership:
         text = f"slot {later.slot} recorded a leader of term {later.term}, ours is {voter.term}: no longer leader, "
         self._step_down(logging.WARNING, f"{text}shutting down the server", now)
         voter.record(Event.TERM)  # this makes the successor wait for our STOP; see `time_to_stop`
+
+    def storage_faulty(self, seconds: float, now: float) -> None:
+        """Ask for relief, accept it or withdraw the request, given that our I/O has hung or failed for `seconds`."""
+        voter = self._voter
+        is_wanted = seconds > voter.timeouts.storage - NOTICE
+        successor = self.relief.offered_by
+        if is_wanted != self.relief.is_wanted:
+            self.relief = Relief(is_wanted)
+            voter.record(Event.TERM)
+        elif successor is not None and seconds > voter.timeouts.storage:
+            self.hand_over(successor)
+            text = f"this host's storage has hung or failed for {seconds:.0f} s, but works for slot {successor}"
+            self.resign(f"{text}: shutting down the server; check this host's paths to the devices", now)
 
     def resign(self, text: str, now: float) -> None:
         """Step down without waiting for our server, which may be hung.
@@ -201,7 +218,7 @@ class Leadership:
     def server_changed(self, status: ServerStatus, now: float) -> None:
         """Handle a change in our server's status."""
         if status is ServerStatus.DOWN:
-            self._voter.timeouts.server_ended(now, failed=not self.server.stop_requested)
+            self._voter.timeouts.server_ended(now, failed=self.relief.is_wanted or not self.server.stop_requested)
         self.server = self.server.became(status)
         if status is ServerStatus.FENCED:
             self._block.earlier_is_fenced()

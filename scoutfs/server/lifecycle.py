@@ -48,6 +48,7 @@ from scoutfs.quorum.leaders import (
     time_to_stop,
 )
 from scoutfs.quorum.led_server import ServerStatus
+from scoutfs.quorum.relief import TEST_INTERVAL
 from scoutfs.quorum.roster import MemberWatch
 from scoutfs.quorum.status import Exchange
 from scoutfs.quorum.suspicion import DoubtCheck, DurableDoubt, earlier_leases_end, lease_length
@@ -260,6 +261,8 @@ class ServerRun:
         """
         self._lost: int | None = None
         """Rid of the previous leader, if its heartbeats timed out and its host is unreachable."""
+        self._outage = 0.0
+        """Seconds for which our own storage did not work at startup; infinity while it is in doubt."""
         self._address = server.config.slots[own.slot]
         self._slots = Slots(server.config)
         self._service: Service | None = None
@@ -360,6 +363,8 @@ class ServerRun:
             await trio.sleep(_HELD_INTERVAL)
         initial_blocks = await self._step("fence previous leaders", self._read_blocks())
         nursery.start_soon(self._check_predecessor, initial_blocks)
+        is_fenced = trio.Event()
+        nursery.start_soon(self._measure_outage, is_fenced)
         blocks = await self._step(
             "fence previous leaders",
             fence_previous_leaders(
@@ -374,6 +379,7 @@ class ServerRun:
                 stop_timeout=self._stop_timeout,
             ),
         )
+        is_fenced.set()
         try:
             listening.append(listen(self._address))
         except OSError as error:
@@ -399,6 +405,9 @@ class ServerRun:
             # Like every commit, it is awaited even if the server is told to stop.  A leader that has recorded its stop
             # is not fenced, so a late write would land among those of the next leader.
             await self._step("advance the generation", run_in_thread(step_now, transactions))
+        elif len(recorded) > 1:
+            # The previous server may have failed to make the step that a joining node is waiting for.
+            transactions.current.owe_step()
         self._volume = GroupCommit(transactions)
         of_module = [slot for slot, block in blocks.items() if block.is_of_module and slot != own.slot]
         if of_module and not server.keys.ring.keys:  # a stray node must not lock out the nodes that have the key
@@ -494,6 +503,21 @@ class ServerRun:
                     return
         self._lost = leader.rid
 
+    async def _measure_outage(self, is_fenced: trio.Event) -> None:
+        """Test our storage until it works, unless the previous leaders stop or are fenced promptly.
+
+        A leader that cannot stop because a device hangs for all hosts must not be fenced for that.
+        """
+        await trio.sleep(TEST_INTERVAL)
+        began = trio.current_time()
+        self._outage = math.inf
+        while not is_fenced.is_set():
+            with contextlib.suppress(ScoutfsError):
+                await offload(self._server.volume.probe_writes)
+                break
+            await trio.sleep(TEST_INTERVAL)
+        self._outage = trio.current_time() - began
+
     async def _step(self, name: str, step: Awaitable[_Result]) -> _Result:
         try:
             return await step
@@ -529,7 +553,7 @@ class ServerRun:
         if not can_talk(server.keys.ring.ids, blocks[leader.slot].key_ids):
             return math.inf  # we share no key with it, so its silence proves nothing
         if time_to_stop(blocks, leader) and has_stepped_down(leader, server.last_received):
-            return server.limits.evict_timeout  # it is alive; only its storage is failing
+            return self._outage + server.limits.evict_timeout  # it is alive; only its storage is failing
         return 0.0 if leader.rid == self._lost else time_to_stop(blocks, leader)
 
     async def _host_answers(self, address: str) -> bool:

@@ -430,6 +430,7 @@ class _OpenFile:
                 # The lease expired during the read, so the blocks may have been reused for another file.  Read again.
                 continue
             if count <= 0:
+                self.health.errors += 1
                 reason = _REMOVED if self._is_removed() else f"it ended after {done} bytes"
                 raise DeviceError(self.path, f"reading {length} bytes at {offset}: {reason}", errno.EIO)
             done += count
@@ -484,6 +485,7 @@ class _OpenFile:
                 raise DeviceError(self.path, lease.ended, errno.EIO)
             return system_call()
         except OSError as error:
+            self.health.errors += 1
             if error.errno == errno.EBADE and lease is not None:
                 lease.on_conflict(f"{self.path} reports a reservation conflict")
             raise

@@ -1,4 +1,4 @@
-"""Health of an open device: hung system calls and failed flushes."""
+"""Health of an open device: hung and failed system calls."""
 
 from __future__ import annotations
 
@@ -10,10 +10,12 @@ class Health:
     """State of the I/O on one open device.  Thread-safe.
 
     pending: monotonic start time of each system call or asynchronous transfer in flight, by thread or transfer ID
+    errors: number of failed system calls in this process
     """
 
     def __init__(self) -> None:
         self.pending: dict[int, float] = {}
+        self.errors = 0
         # The counter is in shared memory because the server, a forked child, flushes on behalf of its node.
         self._failures = memoryview(mmap.mmap(-1, 8)).cast("Q")
 

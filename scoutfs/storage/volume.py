@@ -220,6 +220,11 @@ class Volume(VolumeSizes):
         """Write a quorum block; it is on stable storage when this returns.  Raises DeviceError."""
         self.meta.write(QUORUM_OFFSET + block.slot * SMALL_BLOCK_SIZE, block.build(), durable=True)
 
+    @property
+    def blocked_for(self) -> float:
+        """Age in seconds of the oldest I/O that this process has in flight on either device, or 0."""
+        return max(self.meta.health.blocked_for, self.data.health.blocked_for)
+
     def probe_writes(self) -> None:
         """Check that both devices can be read, written and flushed.  Raises DeviceError.
 

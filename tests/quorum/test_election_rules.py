@@ -268,6 +268,22 @@ def test_a_leader_whose_device_hangs_resigns_without_waiting_for_its_server() ->
     assert leader.taken() == ["RESIGNATION 1 to 1", "RESIGNATION 1 to 2", "stop server"]
 
 
+def test_a_leader_withdraws_its_request_for_relief_when_the_fault_ends() -> None:
+    leader = led(Machine())
+    for seconds, is_wanted in ((3.9, False), (4.1, True), (100.0, True), (0.0, False)):
+        leader.perform(leader.election.storage_faulty(seconds, leader.now))
+        assert leader.election.mark.wants_relief == is_wanted
+    assert "stop server" not in leader.taken()
+
+
+def test_a_member_that_led_with_faulty_storage_campaigns_after_the_others() -> None:
+    leader = led(Machine())
+    leader.perform(leader.election.storage_faulty(5.0, leader.now))
+    leader.perform(leader.election.hand_over(1, leader.now))
+    leader.perform(leader.election.server_changed(ServerStatus.DOWN, leader.now))
+    assert leader.election.deadline >= leader.now + 0.75
+
+
 def test_no_vote_is_sent_before_the_failed_update_of_its_term_is_repeated() -> None:
     member = Machine()
     member.taken()

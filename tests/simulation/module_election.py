@@ -285,5 +285,5 @@ class ModuleElection:
         """Ignore an input that only our extensions produce."""
         return []
 
-    blocks_read = senders_read = node_fenced = keys_changed = storage_blocked = _ignore
+    blocks_read = senders_read = node_fenced = keys_changed = storage_blocked = storage_faulty = offer_relief = _ignore
     report_unreachable_server = reconfigured = hand_over = take_over = _ignore

@@ -223,8 +223,7 @@ class Client:
     @property
     def stall(self) -> Stall:
         """Stall report for this node: how long its I/O has been hanging, and how long it has been failing."""
-        blocked_for = max(self._volume.meta.health.blocked_for, self._volume.data.health.blocked_for)
-        return Stall(blocked_for, self.failing_for())
+        return Stall(self._volume.blocked_for, self.failing_for())
 
     @property
     def unreached_since(self) -> float | None:

@@ -1,0 +1,110 @@
+"""One device hangs or fails, for the leader alone or for all hosts (spec 07 §10.4)."""
+
+from __future__ import annotations
+
+import errno
+
+import pytest
+
+from tests.world import steps
+from tests.world.storage import DATA, HANGS, META
+from tests.world.system_calls import SystemCalls
+from tests.world.world import World, simulated
+
+OPTIONS = f"{steps.FAST},evict_timeout_ms=9000"
+BOUND = 9.0 + 17.0
+"""Longest pause that docs/how-to/failed-host.md states, for this evict timeout."""
+EACH_EFFECT = pytest.mark.parametrize("effect", [HANGS, errno.EIO], ids=["hangs", "fails"])
+
+
+@EACH_EFFECT
+@pytest.mark.parametrize("kind", [pytest.param("read", marks=pytest.mark.only_soak), "write"])
+@pytest.mark.parametrize("device", [DATA, pytest.param(META, marks=pytest.mark.only_soak)], ids=["data", "meta"])
+@simulated
+def test_an_unmount_blocks_nobody_for_long(world: World, device: str, kind: str, effect: int) -> None:
+    leader, *followers, client = steps.start(world, 3, 1, OPTIONS)
+    leader.break_device(device, [kind], effect)
+    client.start_unmount()
+    world.sleep(1.0)
+    steps.write(followers[0], "file", timeout=BOUND)
+    steps.await_agreement(world, *followers, timeout=BOUND)
+    world.wait_until(lambda: not client.has_mount, "the unmount", BOUND)
+    assert steps.fenced(world) in ([], [leader])
+    # The old leader's hung write arrives only after its successor has made further steps.
+    client.mount()
+    world.heal()
+    steps.await_agreement(world, leader, *followers)
+    assert steps.read(leader, "file") == b"data"
+    steps.unmount(world, *world.hosts)
+    world.check()
+
+
+@EACH_EFFECT
+@pytest.mark.parametrize("members", [2, pytest.param(3, marks=pytest.mark.only_soak)])
+@simulated
+def test_a_node_can_join(world: World, members: int, effect: int) -> None:
+    leader, *_ = steps.start(world, members, 0, OPTIONS)
+    leader.break_device(DATA, ["write"], effect)
+    newcomer = world.add_host()
+    newcomer.start_mount("wait=120")
+    world.wait_until(lambda: newcomer.is_usable, "the mount", BOUND)
+    steps.write(newcomer, "file")
+    assert steps.fenced(world) == []
+
+
+@EACH_EFFECT
+@simulated
+def test_a_member_that_cannot_join_relieves_the_leader(world: World, effect: int) -> None:
+    leader, other = steps.start(world, 2, 0, OPTIONS)
+    steps.unmount(world, other)
+    leader.break_device(DATA, ["write"], effect)
+    other.start_mount(f"wait=120,{steps.AUTO}")
+    world.wait_until(lambda: other.is_usable, "the mount", BOUND)
+    steps.write(other, "file")
+
+
+@simulated
+def test_the_only_healthy_member_succeeds_the_leader(world: World) -> None:
+    *sick, healthy = steps.start(world, 4, 0, OPTIONS)
+    term = steps.term(healthy)
+    for host in sick:
+        host.break_device(DATA, ["write"], errno.EIO)
+    steps.write(healthy, "file")
+    world.wait_until(lambda: healthy.is_leader, "the relief", BOUND)
+    assert steps.term(healthy) == term + 1
+    assert steps.count_in_logs(f"handing over leadership to slot {healthy.nr}", *sick) == 1
+
+
+@EACH_EFFECT
+@pytest.mark.parametrize("members", [1, 2, pytest.param(3, marks=pytest.mark.only_soak)])
+@simulated
+def test_the_leader_stays_if_the_device_is_sick_for_all(world: World, members: int, effect: int) -> None:
+    leader, *_, client = hosts = steps.start(world, members, 1, OPTIONS)
+    steps.write(leader, "file")
+    term = steps.term(leader)
+    for host in hosts:
+        host.break_device(DATA, ["write"], effect)
+    client.start_unmount()
+    world.sleep(15.0)
+    assert steps.read(leader, "file") == b"data"
+    assert steps.term(leader) == term
+    world.heal()
+    for host in hosts[:-1]:
+        steps.write(host, "file")
+    assert steps.fenced(world) == []
+
+
+@simulated
+def test_nobody_is_fenced_if_a_leader_cannot_stop_because_the_device_hangs_for_all(world: World) -> None:
+    leader, follower, other, client = hosts = steps.start(world, 3, 1, OPTIONS)
+    follower.run(SystemCalls.mkdir, "unsynced")
+    for host in hosts:
+        host.break_device(DATA, ["write"])
+    client.start_unmount()
+    world.sleep(1.0)
+    waiter = other.start(SystemCalls.exists, "unsynced")
+    world.sleep(45.0)
+    world.heal()
+    assert waiter.result()
+    steps.await_agreement(world, leader, follower, other)
+    assert not steps.count_in_logs("fencing ", *hosts)
