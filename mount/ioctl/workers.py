@@ -136,3 +136,8 @@ class Workers:
             when_free()
         else:
             worker.kill(when_free)
+
+    def kill_idle(self) -> None:
+        """Kill the idle workers, once the node gets no more requests."""
+        while self._idle:
+            self._idle.pop().kill()

@@ -20,5 +20,6 @@ The modules:
     startup, leaving            how a node becomes usable, and how it leaves
     expiry                      invalidation of the kernel's caches while it has no lease
     rejoining                   how a fenced node makes way for its successor
+    frontend                    how file access passes to that successor
     retirement, carried_state   the inodes that it retires, and the state that it passes on
 """

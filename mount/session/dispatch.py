@@ -7,7 +7,6 @@ import logging
 import os
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass, field
 from functools import partial
 from mmap import PAGESIZE
 from typing import Any, NoReturn
@@ -112,20 +111,6 @@ class UnansweredRequests:
         return self.inflight.pending() + self.direct.pending()
 
 
-@dataclass(slots=True)
-class InheritedRequests:
-    """State of the FUSE connection that earlier nodes of the mount have left behind."""
-
-    is_initialized: bool = False
-    """True if an earlier node has answered FUSE_INIT."""
-    last_handle: int = 0
-    """Highest file handle that earlier nodes have given out.  Requests with such a handle fail."""
-    retired: Counter[int] = field(default_factory=Counter)
-    """Lookup counts of retired inodes, until Linux forgets them."""
-    lost_changes: LostChanges = field(default_factory=LostChanges)
-    """Changes that fences have discarded."""
-
-
 async def _no_project(ino: int) -> None:
     return None
 
@@ -155,7 +140,7 @@ class Operations:
     ioctls: handlers of ioctl(2) by request number
     mapped: see `Dispatcher.mapped`
     retiring: see `Retirement.entry`
-    inherited: None for the first node of a mount
+    lost_changes: changes that fences have discarded
     """
 
     def __init__(
@@ -180,17 +165,17 @@ class Operations:
         ioctls: Mapping[int, Ioctl] | None = None,
         mapped: object = False,
         retiring: Callable[[Request], Entry | None] = lambda request: None,
-        inherited: InheritedRequests | None = None,
+        lost_changes: LostChanges | None = None,
     ) -> None:
         unanswered = unanswered or UnansweredRequests(fuse, InflightRequests(log))
-        inherited = inherited or InheritedRequests()
         self.files = files
         self.errors = errors
         self.inflight = unanswered.inflight
         self.direct = unanswered.direct
         self.ioctls = dict(ioctls or {})
-        self.lost_changes = inherited.lost_changes
-        self.retired = inherited.retired
+        self.lost_changes = LostChanges() if lost_changes is None else lost_changes
+        self.retired = Counter[int]()
+        """Lookup counts of retired inodes, until Linux forgets them."""
         self.retired_closed = trio.Event()
         """Set when a handle of an earlier node is closed."""
         self.initialized = trio.Event()
@@ -216,13 +201,19 @@ class Operations:
         )
         self.raw_handler.root_guard = files.root
         self.raw_handler.mapped = mapped
-        self.raw_handler.last_handle = inherited.last_handle
-        self.raw_handler.last_retired = inherited.last_handle
         self.latencies = self.raw_handler.latencies
         self._open = self.raw_handler.handles
-        if inherited.is_initialized:
-            self.initialized.set()
-            files.root.inherit_doubt()
+
+    def inherit(self, earlier: Operations, retired: Mapping[int, int]) -> None:
+        """Continue the FUSE session of a fenced node.  Requests with one of its file handles fail.
+
+        retired: lookup counts of the inodes that it has retired
+        """
+        self.retired = earlier.retired + Counter(retired)
+        self.raw_handler.last_handle = earlier.raw_handler.last_handle
+        self.raw_handler.last_retired = earlier.raw_handler.last_handle
+        self.files.root.inherit_doubt()
+        self.initialized.set()
 
     def _handlers(self, name: str) -> tuple[Any, Any]:
         """Return the handlers of a request: for inodes of the volume, and for control files."""

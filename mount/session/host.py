@@ -21,7 +21,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.host.mount_table import mounted_at
 from scoutfs.log import Log
 from scoutfs.member.supervisor import MemberMain, Supervisor, WantedSlot, fork_supervisor
-from scoutfs.mount.host import fuseblk, loop_devices, programs, syscalls
+from scoutfs.mount.host import fuseblk, loop_devices, syscalls
 from scoutfs.mount.host.access_mode import AccessMode
 from scoutfs.mount.host.daemonize import signals_to_handle
 from scoutfs.mount.host.malloc import reuse_freed_memory
@@ -92,7 +92,7 @@ class Host:
         self._guardian.guard(kernel.device, kernel.fuse)
         with contextlib.ExitStack() as stack:
             stack.callback(os.close, kernel.fuse)
-            # These handlers catch the signals that arrive between the event loops of two nodes.
+            # These handlers catch the signals that arrive between the lifecycles of two nodes.
             for number in signals_to_handle(*ENDING_SIGNALS):
                 old = signal.signal(number, lambda number, frame: self.defer_signal(number))
                 stack.callback(signal.signal, number, old)
@@ -116,10 +116,6 @@ class Host:
                 number = await anext(signals)
                 if not (number == signal.SIGHUP and in_background):
                     handle(number)
-
-    def end_helper_programs(self) -> None:
-        """Kill the helper programs that made blocking calls on behalf of a fenced node."""
-        programs.end_all()
 
     def free_memory(self) -> None:
         """Free the caches of a fenced node, once nothing refers to them."""

@@ -39,7 +39,7 @@ ABORT_CHECKS = 10
 class Leaving:
     """Departure of one node.
 
-    session_over: set when the node has stopped reading FUSE requests
+    disconnected: set when the FUSE connection has ended
     release_directory: called as soon as the mount point is free for other mounts
     """
 
@@ -50,7 +50,7 @@ class Leaving:
         participation: Participation,
         access: VolumeAccess,
         control: ControlDentry,
-        session_over: trio.Event,
+        disconnected: trio.Event,
         release_directory: Callable[[], None],
         log: Log,
     ) -> None:
@@ -60,7 +60,7 @@ class Leaving:
         self._client = participation.client
         self._access = access
         self._control = control
-        self._session_over = session_over
+        self._disconnected = disconnected
         self._release_directory = release_directory
         self._log = log
         self._detaching = trio.Event()
@@ -136,7 +136,7 @@ class Leaving:
 
     async def _detach(self) -> None:
         self._detaching.set()
-        if not self._session_over.is_set():
+        if not self._disconnected.is_set():
             await self._detach_own_mount()
         self._release_directory()
 
@@ -160,7 +160,7 @@ class Leaving:
 
     async def _say_farewell(self) -> bool:
         # The connection outlives the directory after a lazy detach, and also while a bind mount or a clone remains.
-        is_in_use = not (self._session_over.is_set() or self._kernel.is_lost())
+        is_in_use = not (self._disconnected.is_set() or self._kernel.is_lost())
         try:
             if is_in_use:
                 await self._write_back_mappings()

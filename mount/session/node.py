@@ -1,4 +1,4 @@
-"""The node: one participant in the cluster, with one rid and one event loop (spec 02 §1.3).
+"""The node: one participant in the cluster, with one rid (spec 02 §1.3).
 
 `wiring.build_node` builds it.  `Node.run` runs its tasks until it has left, or has been replaced after a fence.
 """
@@ -16,19 +16,21 @@ from scoutfs.client.connection.renewals import Renewals
 from scoutfs.client.node_lifecycle import Departure, Step
 from scoutfs.host.workers import offload
 from scoutfs.mount.control.control_dentry import ControlDentry
+from scoutfs.mount.control.tree import Directory
 from scoutfs.mount.fuse.free_space import FreeSpace
 from scoutfs.mount.fuse.notify import BlockingNotifications
+from scoutfs.mount.ioctl.caller import Callers
 from scoutfs.mount.ioctl.recalls import RecallRelay
 from scoutfs.mount.readwrite.loss_reports import LOSS_TEXT, has_unreported_loss
 from scoutfs.mount.session.access import VolumeAccess
 from scoutfs.mount.session.context import MountContext
 from scoutfs.mount.session.dispatch import Operations
 from scoutfs.mount.session.expiry import invalidate_without_lease
+from scoutfs.mount.session.frontend import Frontend, Frontends
 from scoutfs.mount.session.leaving import Leaving
 from scoutfs.mount.session.participation import Participation
 from scoutfs.mount.session.rejoining import Rejoining
 from scoutfs.mount.session.resources import NodeResources
-from scoutfs.mount.session.retirement import evict_retired
 from scoutfs.mount.session.startup import MountCommand, MountFailure, Startup
 from scoutfs.mount.session.steps import StepRunner
 
@@ -53,7 +55,6 @@ class Node:
     """Node whose directory is attached.  Use it only in the event loop in which it was built.
 
     listening: control socket, None if it could not be created
-    session_over: set when the node has stopped reading FUSE requests
     """
 
     mount: MountContext
@@ -64,36 +65,55 @@ class Node:
     free_space: FreeSpace
     relay: RecallRelay
     control: ControlDentry
+    control_directory: Directory
     listening: socket.socket | None
     steps: StepRunner
     startup: Startup
     leaving: Leaving
     rejoining: Rejoining
-    session_over: trio.Event
+    frontend: Frontend
+    frontends: Frontends
+    callers: Callers
 
-    async def run(self, command: MountCommand | None) -> MountOutcome | NodeResources:
-        """Serve until the node has left, or until it was fenced; in that case return the resources of its successor.
+    async def run(
+        self, command: MountCommand | None, task_status: trio.TaskStatus[MountOutcome | NodeResources]
+    ) -> None:
+        """Run until the node has left or has a successor, and report the outcome or the successor's resources.
+
+        Return only when the node's frontend has been replaced, which can be much later.
 
         command: None for a node that replaces a fenced one
         """
+        async with trio.open_nursery() as nursery:
+            with self.mount.options.watched_by(self._option_changed):
+                await self._start_tasks(nursery)
+                result = await self._run_lifecycle(command)
+            task_status.started(result)
+            await self.frontend.replaced.wait()
+            nursery.cancel_scope.cancel()
+        self.callers.workers.kill_idle()
+
+    async def _run_lifecycle(self, command: MountCommand | None) -> MountOutcome | NodeResources:
+        """Run the steps of the lifecycle, and the tasks that only the mount's current node may have."""
         mount = self.mount
         functions = {Step.SERVE: trio.sleep_forever, Step.STAY_FENCED: trio.sleep_forever}
-        with mount.kernel.session(self.operations), mount.options.watched_by(self._option_changed):
-            if command is None:
-                # Not earlier: the binding refers to the handlers of the fenced node until the next session starts.
-                mount.host.free_memory()
-            async with trio.open_nursery() as nursery:
-                await self._start_tasks(nursery)
-                failure = await self.startup.run(command)
-                await self.steps.run(functions | self.leaving.functions() | self.rejoining.functions())
-                if self.steps.lifecycle.step is Step.ENDED:
-                    self._warn_commands()
-                nursery.cancel_scope.cancel()
+        async with trio.open_nursery() as nursery:
+            await nursery.start(mount.host.watch_signals, self._signaled)
+            nursery.start_soon(self._leave_when_disconnected)
+            nursery.start_soon(self._keep_control_cached)
+            if self.listening is not None:
+                nursery.start_soon(self.leaving.commands.serve, self.listening)
+            failure = await self.startup.run(command)
+            await self.steps.run(functions | self.leaving.functions() | self.rejoining.functions())
+            if self.steps.lifecycle.step is Step.ENDED:
+                self._warn_commands()
+            nursery.cancel_scope.cancel()
         lifecycle = self.steps.lifecycle
         if lifecycle.step is Step.ENDED:
             return MountOutcome(lifecycle.is_clean, failure or self.leaving.failure)
         if lifecycle.successor_must_leave:
             mount.host.defer_signal(signal.SIGTERM)
+        mount.carried.pause = lifecycle.pause
         assert self.rejoining.successor is not None
         return self.rejoining.successor
 
@@ -105,19 +125,15 @@ class Node:
             leaving.commands.warn(leaving.failure.text, lambda pid: True)
 
     async def _start_tasks(self, nursery: trio.Nursery) -> None:
-        await nursery.start(self.mount.host.watch_signals, self._signaled)
         nursery.start_soon(self.rejoining.watch_for_fence)
         await nursery.start(self.access.run)
         await nursery.start(self.participation.run, self._run_leased_tasks, self.leaving.report_delay)
         nursery.start_soon(self.operations.inflight.watch)
         nursery.start_soon(self.free_space.run)
-        nursery.start_soon(self._serve_kernel)
         nursery.start_soon(self._hold_devices)
-        nursery.start_soon(evict_retired, self.operations, self.mount.kernel.drop_unused)
-        nursery.start_soon(self._keep_control_cached)
         nursery.start_soon(self.leaving.serve_detached_fences)
-        if self.listening is not None:
-            nursery.start_soon(self.leaving.commands.serve, self.listening)
+        self.frontends.add(self.frontend)
+        self.mount.carried.tree.root = self.control_directory
 
     async def _run_leased_tasks(self, renewals: Renewals) -> None:
         notifications = BlockingNotifications(self.mount.kernel.notifications)
@@ -127,17 +143,14 @@ class Node:
             nursery.start_soon(invalidate_without_lease, renewals, self.operations, notifications, self.access.cache)
             nursery.start_soon(self.relay.run, runner.staging)
 
-    async def _serve_kernel(self) -> None:
-        """Answer FUSE requests until the directory is unmounted, or until the successor takes over."""
+    async def _leave_when_disconnected(self) -> None:
         kernel = self.mount.kernel
-        await kernel.serve()
-        self.session_over.set()
-        lifecycle = self.steps.lifecycle
-        if lifecycle.step is Step.STOP_SERVING or lifecycle.is_leaving:
+        await self.frontends.disconnected.wait()
+        if self.steps.lifecycle.is_leaving:
             return
         # An aborted connection had pending requests, or is still mounted.  Otherwise the only sign of an abort is that
         # a fuseblk mount ends without DESTROY.
-        lacks_destroy = kernel.is_fuseblk and self.operations.initialized.is_set() and not self.operations.is_unmounted
+        lacks_destroy = kernel.is_fuseblk and self.frontends.lacks_destroy
         was_aborted = kernel.was_found_lost or kernel.is_mounted() or lacks_destroy
         self.steps.request_end(Departure.UNMOUNTED)
         if was_aborted:

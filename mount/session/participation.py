@@ -142,6 +142,7 @@ class ClusterParticipation:
 
     handle: handle of the supervisor, which runs a member process while the node has a quorum slot
     key_file_changed: called with the new path after a remount has changed the shared keys
+    fence_text: see `Frontends.waiting_text`
     """
 
     def __init__(
@@ -153,6 +154,7 @@ class ClusterParticipation:
         steps: StepRunner,
         counters: Counters,
         key_file_changed: Callable[[str], None],
+        fence_text: Callable[[], str],
         log: Log,
     ) -> None:
         volume = resources.prepared.volume
@@ -164,6 +166,7 @@ class ClusterParticipation:
         self._options = options
         self._steps = steps
         self._key_file_changed = key_file_changed
+        self._fence_text = fence_text
         self._log = log
         self._source_address = self._address_of(first_options.slot)
         """IP address of the quorum slot when the node took it.  Fence commands use the address to find the host."""
@@ -202,8 +205,14 @@ class ClusterParticipation:
 
     def waiting_text(self) -> str:
         client = self.client
+        if client.ended.is_set():
+            return self._fence_text() + self._steps.rejoining_text
+        return "; ".join(filter(None, (self._fence_text(), self._server_text())))
+
+    def _server_text(self) -> str:
+        client = self.client
         if client.lease_text:
-            return f"{client.lease_text}{self._steps.rejoining_text}"
+            return client.lease_text
         if client.waiting_since is None:
             return ""
         seconds = max(0.0, time.monotonic() - client.waiting_since)

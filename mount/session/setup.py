@@ -4,7 +4,7 @@ The steps, in order:
 
 1. Check everything.
 2. Register the node on this host and on the devices.
-3. Fork the supervisor of the member, while this process has neither an event loop nor a FUSE descriptor to inherit.
+3. Fork the supervisor of the member.
 4. Attach the directory.
 5. Run the node until it has left.  After a fence, repeat steps 2, 3 and 5 for its successor.
 
@@ -38,6 +38,7 @@ from scoutfs.mount.options import NOT_A_MEMBER
 from scoutfs.mount.session import rundir
 from scoutfs.mount.session.carried_state import CarriedState
 from scoutfs.mount.session.context import MountContext
+from scoutfs.mount.session.frontend import Frontends
 from scoutfs.mount.session.host import Host
 from scoutfs.mount.session.node import MountOutcome
 from scoutfs.mount.session.preflight import MountRequest, Prepared, prepare
@@ -45,6 +46,7 @@ from scoutfs.mount.session.publication import Publication
 from scoutfs.mount.session.resources import NodeResources
 from scoutfs.mount.session.startup import MountCommand, MountFailure
 from scoutfs.mount.session.wiring import build_node
+from scoutfs.storage.transfers import stop_collecting
 
 _RESOURCE_ERRORS = SHORTAGES | {errno.EAGAIN}
 
@@ -161,50 +163,58 @@ class _MountSession:
             if options.is_member and options.wait is None:
                 self._note_missing_majority()
             mount = MountContext(self._host, kernel, self._options, role, CarriedState(), self._publication, self._log)
-            result = self._run_node(mount, member, MountCommand(options.wait, self._say_delay, self._ready))
+            try:
+                with contextlib.redirect_stderr(cast("TextIO", LogStream(self._log))):
+                    return trio.run(self._run_nodes, mount, member, clock=MonotonicClock())
+            except Exception as error:  # noqa: BLE001 (outermost frame: any error has to be reported)
+                # The directory stays attached: programs must get errors, not the files below the mount point.
+                self._log(logging.CRITICAL, f"internal error, nothing more is written: {_described(error)}")
+                return MountOutcome(False, MountFailure(ExitCode.INTERNAL, f"internal error: {_described(error)}"))
+
+    async def _run_nodes(self, mount: MountContext, member: MemberHandle | None) -> MountOutcome:
+        """Run the first node, and a successor after each fence."""
+        frontends = Frontends(mount)
+
+        async def run_node(
+            member: MemberHandle | None,
+            command: MountCommand | None,
+            task_status: trio.TaskStatus[MountOutcome | NodeResources],
+        ) -> None:
+            await build_node(mount, frontends, self._resources, member).run(command, task_status)
+            self._host.free_memory()
+
+        self._log_mounted()
+        command = MountCommand(self._request.options.wait, self._say_delay, self._ready)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(frontends.run)
+            result = await nursery.start(run_node, member, command)
             while isinstance(result, NodeResources):
-                member = self._switch_to(result)
-                result = self._run_node(mount, member, None)
-            return result
+                try:
+                    member = self._switch_to(result)
+                except ScoutfsError as error:
+                    self._log(logging.CRITICAL, f"cannot rejoin: {error}; mount the volume again")
+                    result = MountOutcome(False, MountFailure(exit_code(error), str(error)))
+                else:
+                    result = await nursery.start(run_node, member, None)
+            nursery.cancel_scope.cancel()
+        assert isinstance(result, MountOutcome)
+        return result
 
     def _switch_to(self, successor: NodeResources) -> MemberHandle:
         """Make the successor of a fenced node the current one, and return its member handle.  Raises ScoutfsError.
 
-        The other threads of this process are idle, or blocked in the kernel, so it is safe to fork.
+        It is safe to fork: the event loop waits, and no other thread has touched the successor's objects.
         """
         self._publication.remove_node()
-        self._host.end_helper_programs()
+        stop_collecting()
         self._resources = successor
         self._may_have_led = True
         self._log(logging.INFO, f"rejoining the cluster with rid {successor.rid:016x}")
         self._log.name = mount_name(successor.prepared.volume.fsid, successor.rid)
         self._options.set("quorum_slot_nr", NOT_A_MEMBER)
-        try:
-            member = self._spawn_member()
-            successor.cover_aio()
-        except ScoutfsError as error:
-            self._log(logging.CRITICAL, f"cannot rejoin: {error}; mount the volume again")
-            raise
+        member = self._spawn_member()
+        successor.cover_aio()
         return member
-
-    def _run_node(
-        self, mount: MountContext, member: MemberHandle | None, command: MountCommand | None
-    ) -> MountOutcome | NodeResources:
-        """Build a node, and run it in an event loop of its own."""
-
-        async def main() -> MountOutcome | NodeResources:
-            node = build_node(mount, self._resources, member)
-            if command is not None:
-                self._log_mounted()
-            return await node.run(command)
-
-        try:
-            with contextlib.redirect_stderr(cast("TextIO", LogStream(self._log))):
-                return trio.run(main, clock=MonotonicClock())
-        except Exception as error:  # noqa: BLE001 (outermost frame: any error has to be reported)
-            # The directory stays attached: programs must get errors, not the files below the mount point.
-            self._log(logging.CRITICAL, f"internal error, nothing more is written: {_described(error)}")
-            return MountOutcome(False, MountFailure(ExitCode.INTERNAL, f"internal error: {_described(error)}"))
 
     def _spawn_member(self) -> MemberHandle:
         options = self._options.current

@@ -79,10 +79,10 @@ class Startup:
 
         command: None for a node that replaces a fenced one
         """
-        with trio.move_on_after(CONTROL_TIMEOUT):
-            await self._control.cached.wait()
         if command is None:
             return None
+        with trio.move_on_after(CONTROL_TIMEOUT):
+            await self._control.cached.wait()
         try:
             if command.wait is not None and not await self._is_usable_within(command.wait, command.say):
                 return self._time_out(command.wait)

@@ -27,6 +27,7 @@ from scoutfs.mount.norecovery.files import NoRecoveryFiles
 from scoutfs.mount.session.access import VolumeAccess
 from scoutfs.mount.session.context import MountContext
 from scoutfs.mount.session.dispatch import Operations, RequestErrors, UnansweredRequests
+from scoutfs.mount.session.frontend import Frontend, Frontends
 from scoutfs.mount.session.inflight import InflightRequests
 from scoutfs.mount.session.leaving import Leaving
 from scoutfs.mount.session.node import Node
@@ -42,8 +43,10 @@ from scoutfs.mount.volume_reader import VolumeReader
 from scoutfs.storage.volume import Volume
 
 
-def build_node(mount: MountContext, resources: NodeResources, member: MemberHandle | None) -> Node:
-    """Return a complete node, and publish it on its host.  Call this in the node's event loop.
+def build_node(
+    mount: MountContext, frontends: Frontends, resources: NodeResources, member: MemberHandle | None
+) -> Node:
+    """Return a complete node, and publish it on its host.  Call this in the event loop.
 
     member: None for a mount without a cluster (`norecovery`)
     """
@@ -66,7 +69,15 @@ def build_node(mount: MountContext, resources: NodeResources, member: MemberHand
         participation = NoParticipation(volume)
     else:
         participation = ClusterParticipation(
-            resources, member, mount.options, mount.role, steps, counters, mount.key_file_changed, log
+            resources,
+            member,
+            mount.options,
+            mount.role,
+            steps,
+            counters,
+            mount.key_file_changed,
+            frontends.waiting_text,
+            log,
         )
     client = participation.client
 
@@ -96,9 +107,8 @@ def build_node(mount: MountContext, resources: NodeResources, member: MemberHand
     free_space = FreeSpace(client.statfs, read_space, lambda: client.connected, access.space)
     control = ControlDentry(kernel.open_control, kernel.is_mounted, client)
     retirement = Retirement(kernel.probe_size, access.cache.remember)
-    session_over = trio.Event()
     leaving = Leaving(
-        steps, kernel, participation, access, control, session_over, mount.publication.release_directory, log
+        steps, kernel, participation, access, control, frontends.disconnected, mount.publication.release_directory, log
     )
     operations = Operations(
         kernel.fuse,
@@ -120,15 +130,13 @@ def build_node(mount: MountContext, resources: NodeResources, member: MemberHand
         backlog=Backlog(access.buffers),
         mapped=access.mapped,
         retiring=retirement.entry,
-        inherited=carried.requests,
+        lost_changes=carried.lost_changes,
     )
-    carried.give_inodes_to(access.cache)
+    frontend = Frontend(mount, access, operations, retirement)
 
     # The end after a fence.
-    rejoining = Rejoining(
-        mount, resources, steps, participation, access, operations, retirement, control, leaving.commands, session_over
-    )
-    client.on_end = rejoining.record_fence
+    rejoining = Rejoining(mount, resources, steps, participation, frontend, frontends, control, leaving.commands)
+    client.on_end = frontend.record_fence
 
     # What the host sees of the node.
     listening = mount.publication.publish(resources.rid, mount.options.current)
@@ -149,7 +157,6 @@ def build_node(mount: MountContext, resources: NodeResources, member: MemberHand
         control_path=str(mount.publication.socket_path or ""),
         log=log,
     )
-    carried.tree.root = control_directory(view)
 
     return Node(
         mount=mount,
@@ -160,12 +167,15 @@ def build_node(mount: MountContext, resources: NodeResources, member: MemberHand
         free_space=free_space,
         relay=relay,
         control=control,
+        control_directory=control_directory(view),
         listening=listening,
         steps=steps,
         startup=Startup(steps, participation, access, control, view.waiting_text, log),
         leaving=leaving,
         rejoining=rejoining,
-        session_over=session_over,
+        frontend=frontend,
+        frontends=frontends,
+        callers=callers,
     )
 
 

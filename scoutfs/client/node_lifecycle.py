@@ -3,7 +3,7 @@
 `Lifecycle.step` is the step that the node has to run now.  The I/O shell runs the step until it completes, `deadline`
 passes, or an event changes `step`.  After a completion or a timeout, the shell calls `step_ended`.
 
-    SERVE --fenced--> STOP_WRITERS ... REGISTER ... STOP_SERVING --> REPLACED
+    SERVE --fenced--> STOP_WRITERS ... REGISTER ... AWAIT_COMMANDS --> REPLACED
       |                    |
       +---end requested----+--> WITHDRAW ... REMOVE_KEY --> ENDED
                                       +--forced--> ABANDON --> ENDED
@@ -20,6 +20,8 @@ VOTE_TIMEOUT = 15.0
 
 The wait is limited because the other members may need this member's vote to elect a leader.
 """
+VACATE_TIMEOUT = 3.0
+"""Seconds after which a fenced member returns to the quorum even if its file access cannot return yet."""
 PAUSE_MIN, PAUSE_MAX = 2.0, 120.0
 """Shortest and longest pause in seconds before rejoining after repeated fences.  Each fence doubles the pause."""
 STEADY = 600.0
@@ -53,16 +55,15 @@ class Step(Enum):
 
     Reservation keys apply to a whole host, so a delayed write would succeed once the successor has registered its key.
     """
-    AWAIT_LOCK_HOLDERS = auto()
-    """Wait until programs have released the file locks that the fence made invalid."""
-    DROP_CACHES = auto()
-    """Invalidate the kernel's caches, and retire the inodes of open files."""
+    VACATE = auto()
+    """Wait until programs have released their lost file locks, and the kernel has dropped its caches.
+
+    That work continues after a timeout, and the successor gets no request until it is done.
+    """
     AWAIT_RECLAIM = auto()
     """Wait until the leader has reclaimed the node."""
     PAUSE = auto()
     """Wait until the deadline, so that a host that fails repeatedly does not keep disturbing the cluster."""
-    RECHECK_LOCK_HOLDERS = auto()
-    """Repeat AWAIT_LOCK_HOLDERS, because Linux grants local file locks even while the node is fenced."""
     REGISTER = auto()
     """Reopen the devices and register a new rid.  Fails if the devices or the volume reject the registration."""
     BACK_OFF = auto()
@@ -72,10 +73,8 @@ class Step(Enum):
 
     Such a command would take the closing of the socket to mean that the mount process has exited.
     """
-    STOP_SERVING = auto()
-    """Answer the requests that were already read, and leave all others to the successor."""
     REPLACED = auto()
-    """Final state: the successor takes over the mount."""
+    """Final state: the successor starts."""
 
     WITHDRAW = auto()
     """Undo the successor's registration, if REGISTER has succeeded or is still in progress."""
@@ -100,15 +99,11 @@ class Step(Enum):
 _REJOINING = (
     Step.STOP_WRITERS,
     Step.AWAIT_IO,
-    # Before DROP_CACHES: Linux does not report the close of a retired file, so its lock would never be released.
-    Step.AWAIT_LOCK_HOLDERS,
-    Step.DROP_CACHES,
+    Step.VACATE,
     Step.AWAIT_RECLAIM,
     Step.PAUSE,
-    Step.RECHECK_LOCK_HOLDERS,
     Step.REGISTER,
     Step.AWAIT_COMMANDS,
-    Step.STOP_SERVING,
     Step.REPLACED,
 )
 _LEAVING = (
@@ -124,7 +119,7 @@ _LEAVING = (
 _AFTER = {
     **dict(pairwise(_REJOINING)),
     **dict(pairwise(_LEAVING)),
-    Step.BACK_OFF: Step.RECHECK_LOCK_HOLDERS,
+    Step.BACK_OFF: Step.REGISTER,
     Step.ABANDON: Step.ENDED,
 }
 """Map from each step to the step that follows once it has completed or timed out."""
@@ -188,7 +183,7 @@ class Lifecycle:
 
     def end_requested(self, departure: Departure, now: float) -> None:
         """Handle a request to leave the cluster, caused by an unmount or a signal."""
-        if self.step in (Step.STOP_SERVING, Step.REPLACED):
+        if self.step is Step.REPLACED:
             self.successor_must_leave = True
             return
         if self.departure is None or departure is Departure.FORCED:
@@ -214,6 +209,8 @@ class Lifecycle:
     def _enter(self, step: Step, now: float) -> None:
         self.step = step
         match step:
+            case Step.VACATE if self._wants_slot:
+                self.deadline = now + VACATE_TIMEOUT
             case Step.AWAIT_RECLAIM if self._wants_slot:
                 self.deadline = now + VOTE_TIMEOUT
             case Step.PAUSE:

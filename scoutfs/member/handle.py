@@ -54,7 +54,7 @@ def spawn_member(
 ) -> MemberHandle:
     """Start the member of `slot`, and return once its agent is taking part in the quorum.  Raises ScoutfsError.
 
-    Call this before the process has other threads or an event loop.
+    This forks, so no other thread may be using the arguments.
 
     slot: None starts only the supervisor, for a later `MemberHandle.join`
     registration: None for a node that could not be registered; a fencer on this host will not find it

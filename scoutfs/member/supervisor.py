@@ -20,12 +20,14 @@ import traceback
 from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
+from queue import SimpleQueue
 
 import trio
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.host import linux
 from scoutfs.host.lines import encode
+from scoutfs.host.threads import start_thread
 
 NAME = "scoutfs-restart"
 """Name of the supervisor in ps and top."""
@@ -147,23 +149,37 @@ def fork_supervisor(link: socket.socket, keep: Iterable[int], wanted: WantedSlot
     keep: descriptors that the child needs besides `link` and the standard ones; any other would outlive the mount
     """
     parent = os.getpid()
-    # The child never frees the existing objects, so keep their pages shared.
-    gc.collect()
-    gc.freeze()
-    with link:
+    forked: SimpleQueue[int | OSError] = SimpleQueue()
+
+    def fork() -> None:
         try:
             pid = os.fork()
         except OSError as error:
-            text = f"cannot start the member process: {error.strerror}"
-            raise ScoutfsError(text, error.errno or errno.EAGAIN) from error
+            forked.put(error)
+            return
         if pid == 0:
             try:
                 _become_supervisor(parent, {link.fileno(), *keep})
                 supervise(link, wanted, run_member, MemberLauncher())
             finally:
                 os._exit(0)
+        forked.put(pid)
+        # Linux kills the child when this thread exits; see `_become`.
+        with contextlib.suppress(ChildProcessError):
+            os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+
+    # The child never frees the existing objects, so keep their pages shared.
+    gc.collect()
+    gc.freeze()
+    with link:
+        # In a new thread, because a child of the event loop's thread could not start an event loop of its own.
+        start_thread(fork)
+        result = forked.get()
     gc.unfreeze()
-    return Supervisor(pid)
+    if isinstance(result, OSError):
+        text = f"cannot start the member process: {result.strerror}"
+        raise ScoutfsError(text, result.errno or errno.EAGAIN) from result
+    return Supervisor(result)
 
 
 def supervise(link: socket.socket, wanted: WantedSlot, run_member: MemberMain, launcher: MemberLauncher) -> None:

@@ -28,6 +28,16 @@ from scoutfs.storage.device import SCATTERED_MAX, AlignedBuffers, Device, Device
 READS_MAX = 80
 """Maximum number of reads in flight.  Abandoned reads count too, because they would pile up on a hung device."""
 
+_reapers = trio.lowlevel.RunVar[tuple[trio.CancelScope, ...]]("reapers", ())
+"""The scopes of the tasks that collect completed transfers, one for each queue of the event loop."""
+
+
+def stop_collecting() -> None:
+    """End the tasks of all existing queues, which would keep a fenced node in memory.  Its I/O must have ended."""
+    for scope in _reapers.get():
+        scope.cancel()
+    _reapers.set(())
+
 
 class Transfer:
     """A group of reads or of writes that complete as a unit.  Do not touch its buffers until `has_ended` is True.
@@ -270,8 +280,12 @@ class Transfers:
             if self._fd is None or not all(self._device.reaches(at + len(memory)) for at, memory in transfer.spans):
                 return False
             if self._context is None:
+                if not self._is_leased():
+                    return False
                 self._context = Context()
-                trio.lowlevel.spawn_system_task(self._reap)
+                scope = trio.CancelScope()
+                _reapers.set((*_reapers.get(), scope))
+                trio.lowlevel.spawn_system_task(self._reap, scope)
         except (OSError, DeviceError):
             return False
         return True
@@ -293,10 +307,11 @@ class Transfers:
                 self._retry(transfers[0], error)
             del transfers[: count or 1]
 
-    async def _reap(self) -> None:
-        while True:
-            await trio.lowlevel.wait_readable(self.fileno())
-            self.collect()
+    async def _reap(self, scope: trio.CancelScope) -> None:
+        with scope:
+            while True:
+                await trio.lowlevel.wait_readable(self.fileno())
+                self.collect()
 
     def _is_leased(self) -> bool:
         return self._lease is None or self._lease.is_valid()

@@ -34,9 +34,8 @@ def test_fenced_node_stops_writing_and_empties_its_caches_before_it_registers() 
     lifecycle = new()
     lifecycle.fenced(100.0, wants_slot=False)
     assert run(lifecycle, failing=[Step.REGISTER]) == [
-        *("STOP_WRITERS", "AWAIT_IO", "AWAIT_LOCK_HOLDERS", "DROP_CACHES", "AWAIT_RECLAIM", "PAUSE"),
-        *("RECHECK_LOCK_HOLDERS", "REGISTER", "BACK_OFF", "RECHECK_LOCK_HOLDERS", "REGISTER"),
-        *("AWAIT_COMMANDS", "STOP_SERVING"),
+        *("STOP_WRITERS", "AWAIT_IO", "VACATE", "AWAIT_RECLAIM", "PAUSE"),
+        *("REGISTER", "BACK_OFF", "REGISTER", "AWAIT_COMMANDS"),
     ]
     assert lifecycle.step is Step.REPLACED
 
@@ -76,9 +75,9 @@ def test_departure_is_clean_only_if_every_step_succeeds(failing: Step | None) ->
 def test_request_that_comes_too_late_is_left_to_the_successor() -> None:
     lifecycle = new()
     lifecycle.fenced(1.0, wants_slot=False)
-    run(lifecycle, until=Step.STOP_SERVING)
+    run(lifecycle)
     lifecycle.end_requested(Departure.ASKED, 101.0)
-    assert (run(lifecycle), lifecycle.step, lifecycle.successor_must_leave) == (["STOP_SERVING"], Step.REPLACED, True)
+    assert (lifecycle.step, lifecycle.successor_must_leave) == (Step.REPLACED, True)
 
 
 @given(st.lists(st.sampled_from(["done"] * 6 + ["failed", "fenced", *Departure]), max_size=40))

@@ -131,7 +131,7 @@ def test_without_the_wait_for_old_io_a_write_of_the_fenced_node_lands(monkeypatc
             fence(scene, scene.followers()[0].slot)
             scene.run(rejoining.LATE_WRITE)
 
-    monkeypatch.setitem(node_lifecycle._AFTER, Step.STOP_WRITERS, Step.AWAIT_LOCK_HOLDERS)
+    monkeypatch.setitem(node_lifecycle._AFTER, Step.STOP_WRITERS, Step.VACATE)
     with pytest.raises(Violation, match="J1"):
         fence_often()
 

@@ -6,9 +6,11 @@ import errno
 import fcntl
 import os
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
+from scoutfs.client.connection.discovery import has_left
 from scoutfs.client.node_lifecycle import Step
 from scoutfs.format.mark import Mark
 from scoutfs.mount.host.daemonize import ExitCode
@@ -139,6 +141,83 @@ def test_node_waits_for_a_lost_lock_before_it_retires_the_file(world: World, is_
     assert not file.inode.is_bad, "Linux would not report a close that releases the lock"
     holder.call("lock", file, fcntl.F_UNLCK, is_flock=is_flock)
     world.await_rejoin(client, rid)
+
+
+@simulated
+def test_locks_are_checked_again_before_the_successor_gets_a_request(world: World) -> None:
+    leader, client = world.create(1, 1)
+    leader.mount("quorum_slot_nr=0")
+    client.mount("local_lock")
+    leader.pause()
+    rid = fence(world, client)
+    world.wait_until(lambda: "reclaim it" in client.control("waiting"), "the end of the first check")
+    handles = client.inside.node.operations.raw_handler.handles
+    handles[-1] = SimpleNamespace(ino=99, read=None)
+    leader.heal()
+    world.wait_until(lambda: "lost file locks" in client.control("waiting"), "the second check", LONG)
+    del handles[-1]
+    world.await_rejoin(client, rid)
+
+
+def lose_lock(world: World, host: Machine) -> tuple[Shell, object, str]:
+    """Fence a member on which a program holds a lock, and wait for its vote; return program, file and fenced rid."""
+    holder = host.shell()
+    file = holder.call("open", "lock", os.O_RDWR | os.O_CREAT)
+    holder.call("write", file, 0, b"old")
+    holder.call("fsync", file)
+    holder.call("lock", file, is_flock=True)
+    rid = fence(world, host)
+    await_vote(world, host, rid)
+    return holder, file, rid
+
+
+def await_vote(world: World, host: Machine, fenced_rid: str) -> None:
+    world.wait_until(lambda: host.rid != fenced_rid and "member" in host.control("pids"), "its new member", LONG)
+
+
+@pytest.mark.parametrize("further_fences", [0, 2])
+@simulated
+def test_member_votes_while_file_access_waits_for_a_lost_lock(world: World, further_fences: int) -> None:
+    leader, host, other = world.start(3)
+    holder, file, rid = lose_lock(world, host)
+    for _ in range(further_fences):
+        await_vote(world, host, fence(world, host))
+    leader.power_off()
+    other.start(SystemCalls.write_file, "lock", b"new", syncs=True).result(LONG)
+    assert_waits(world, host, host.rid, "to give up their lost file locks")
+    assert_fails(holder, "write_file", "journal", b"outdated")
+    voter = host.rid
+    holder.call("lock", file, fcntl.F_UNLCK, is_flock=True)
+    world.await_rejoin(host, rid)
+    assert (host.rid, host.run(SystemCalls.read_file, "lock")) == (voter, b"new")
+    assert_fails(holder, "read", file)
+
+
+@simulated
+def test_member_leads_and_fences_while_file_access_waits(world: World) -> None:
+    host, lost, client = world.start(1, 2)
+    holder, file, rid = lose_lock(world, host)
+    lost.run(SystemCalls.write_file, "file", b"synced", syncs=True)
+    lost.power_off()
+    assert client.run(SystemCalls.read_file, "file") == b"synced"
+    assert host.is_leader
+    assert_fails(holder, "read_file", "file")
+    connection = client.control("connection")
+    holder.call("close", file)
+    world.await_rejoin(host, rid)
+    assert host.run(SystemCalls.read_file, "file") == b"synced"
+    assert client.control("connection") == connection, "the return of file access has caused a failover"
+    world.check()
+
+
+@simulated
+def test_member_leaves_cleanly_while_file_access_waits(world: World) -> None:
+    _, host, _ = world.start(3)
+    lose_lock(world, host)
+    world.wait_until(lambda: "none" not in host.control("connection"), "its connection")
+    rid = int(host.rid, 16)
+    host.unmount()
+    assert has_left(world.volume(), rid)
 
 
 @pytest.mark.parametrize("options", ["", "ro"])

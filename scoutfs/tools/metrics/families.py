@@ -192,7 +192,7 @@ def _add_mount(found: Families, mount: LocalNodeState, labels: Mapping[str, str]
         text = "Number of items, by kind, that the node lost when it was last fenced."
         found.gauge("scoutfs_last_fence_losses", text, {**labels, "kind": kind}, mount.last_fence.get(kind))
     for holder in mount.lock_holders:
-        text = "Processes that hold file locks which the node lost in a fence. It rejoins when they are stopped."
+        text = "Processes that hold file locks which the node lost in a fence. They block all file access."
         process = {"pid": str(holder["pid"]), "command": holder["command"]}
         found.gauge("scoutfs_lost_lock_holder", text, {**labels, **process}, 1)
     _add_requests(found, mount, labels)

@@ -134,7 +134,7 @@ class LocalNodeState:
 
     @property
     def lock_holders(self) -> list[dict[str, Any]]:
-        """`pid` and `command` of each process whose lost file locks keep the node from rejoining."""
+        """`pid` and `command` of each process whose lost file locks keep the mount from serving files."""
         return (self.metrics.get("fenced") or {}).get("lock_holders") or []
 
     def number(self, group: str, name: str) -> float | None:

@@ -1,0 +1,233 @@
+"""A node's side of the FUSE connection, and how it passes to a successor after a fence (docs/design.md#rejoining).
+
+A user can delay that indefinitely, by holding a lost file lock.  So a frontend can outlast its node's place in the
+cluster: while the successor already votes, the fenced node's frontend still answers the kernel.  It serves the files
+of `.scoutfs`, which show the successor, and fails all other requests with EIO.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from functools import partial
+
+import trio
+
+from scoutfs.client.node_lifecycle import RETRY_INTERVAL
+from scoutfs.files.inode import SIZE_MAX
+from scoutfs.host.workers import Tier, offload
+from scoutfs.log import RepeatFilter
+from scoutfs.mount.callers.threads import all_threads
+from scoutfs.mount.file_locks.lost import LostLocks, holders_text
+from scoutfs.mount.fuse.notify import BlockingNotifications
+from scoutfs.mount.session.access import VolumeAccess
+from scoutfs.mount.session.carried_state import Loss
+from scoutfs.mount.session.context import MountContext
+from scoutfs.mount.session.dispatch import Operations
+from scoutfs.mount.session.retirement import Retirement, evict_retired
+
+POLL_INTERVAL = 0.2
+"""Seconds between two checks of the lost file locks."""
+PAGES_TIMEOUT = 10.0
+"""Seconds for the kernel to drop the pages of open files.  A user can keep a page locked forever."""
+HOLDERS_INTERVAL = 2.0
+"""Seconds between two searches for the holders of lost file locks.  Each one reads all descriptors of the host."""
+DRAIN_TIMEOUT = 3.0
+"""Seconds for the last requests of a node to be answered, and again for their replies to be written."""
+DRAIN_POLL = 0.005
+
+
+class Frontends:
+    """The frontends of a mount's nodes, which answer the kernel one after the other."""
+
+    def __init__(self, mount: MountContext) -> None:
+        self.disconnected = trio.Event()
+        """Set when the FUSE connection has ended."""
+        self.serving: Frontend | None = None
+        """Frontend that answers the kernel; None until the first node has started."""
+        self._next: Frontend | None = None
+        """Frontend of the current node, while an earlier one is still serving."""
+        self._has_next = trio.Event()
+        self._kernel = mount.kernel
+
+    @property
+    def is_unmounted(self) -> bool:
+        """True once Linux has sent DESTROY."""
+        return self.serving is not None and self.serving.operations.is_unmounted
+
+    @property
+    def lacks_destroy(self) -> bool:
+        """True if Linux has sent INIT, but not DESTROY."""
+        return self.serving is not None and self.serving.operations.initialized.is_set() and not self.is_unmounted
+
+    def waiting_text(self) -> str:
+        """Return the reason why requests fail after a fence; empty once a node that is not fenced serves them."""
+        return "" if self.serving is None else self.serving.waiting_text
+
+    def add(self, frontend: Frontend) -> None:
+        """Make the frontend of a new node the next to serve.  Any that was waiting has been fenced, and is skipped."""
+        if self._next is not None:
+            self._next.replaced.set()
+        self._next = frontend
+        self._has_next.set()
+
+    async def run(self) -> None:
+        """Answer FUSE requests until the connection ends."""
+        await self._has_next.wait()
+        while await self._serve(self._advance()):
+            pass
+        self.disconnected.set()
+
+    def _advance(self) -> Frontend:
+        assert self._next is not None
+        if self.serving is not None:
+            self.serving.pass_to(self._next)
+        self.serving = self._next
+        self._next = None
+        self._has_next = trio.Event()
+        return self.serving
+
+    async def _serve(self, frontend: Frontend) -> bool:
+        """Let a frontend serve.  Return True when it has made way for the next, or False if the connection ends."""
+        operations = frontend.operations
+        has_made_way = False
+
+        async def make_way() -> None:
+            nonlocal has_made_way
+            await frontend.vacate(self._has_next)
+            if operations.is_unmounted:
+                return
+            has_made_way = True
+            self._kernel.stop_serving()
+            await trio.sleep(DRAIN_TIMEOUT)
+            for request in operations.inflight.pending():
+                request.scope.cancel()
+
+        with self._kernel.session(operations):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(make_way)
+                nursery.start_soon(evict_retired, operations, self._kernel.drop_unused)
+                await self._kernel.serve()
+                nursery.cancel_scope.cancel()
+            with trio.move_on_after(DRAIN_TIMEOUT):
+                while has_made_way and not operations.direct.is_idle:
+                    await trio.sleep(DRAIN_POLL)
+        return has_made_way
+
+
+class Frontend:
+    """A node's request handlers, with the files, locks and caches that Linux has got from them."""
+
+    def __init__(
+        self, mount: MountContext, access: VolumeAccess, operations: Operations, retirement: Retirement
+    ) -> None:
+        self.operations = operations
+        self.replaced = trio.Event()
+        """Set when this frontend will never get another request."""
+        self._mount = mount
+        self._log = mount.log
+        self._access = access
+        self._retirement = retirement
+        self._lost_locks = LostLocks(mount.kernel.device, partial(access.locked_files, operations.open_files))
+        self._io_ended = trio.Event()
+        self._vacated = trio.Event()
+        self._fence_text = ""
+        self._obstacle_text = ""
+
+    @property
+    def waiting_text(self) -> str:
+        """Description of the fence, and of what keeps this frontend from making way; empty before a fence."""
+        return self._fence_text + self._obstacle_text
+
+    def record_fence(self, reason: str) -> str:
+        """Record the changes, open files and file locks lost in a fence, and return a log message.
+
+        Call this before any request fails.
+        """
+        carried = self._mount.carried
+        carried.lost_changes.fenced(tid for _, tid in all_threads())
+        loss = Loss(
+            unsynced_files=self._access.record_losses(carried.lost_changes),
+            open_files=len(self.operations.open_files()),
+            file_locks=self._access.count_file_locks(),
+        )
+        carried.record_fence(reason, loss)
+        until = "has rejoined the cluster" if self._mount.options.given.rejoins else "is unmounted and mounted again"
+        self._fence_text = f"{reason}: all requests fail until it {until}; {loss}"
+        return self._fence_text
+
+    async def signal_lock_holders(self) -> None:
+        """Send `lost_lock_signal` after a fence, if the mount has that option."""
+        number = self._mount.options.given.lost_lock_signal
+        if number is not None and (signaled := await self._lost_locks.signal_holders(number)):
+            self._log(logging.WARNING, f"sent {number.name} for the lost file locks to {holders_text(signaled)}")
+
+    async def await_vacated(self) -> None:
+        """Let `vacate` begin, and wait until it needs only a successor.  Call this once the node's I/O has ended."""
+        self._io_ended.set()
+        await self._vacated.wait()
+
+    async def vacate(self, successor_started: trio.Event) -> None:
+        """Wait for a fence, remove what must not reach the successor, and return when that node can take over."""
+        await self._io_ended.wait()
+        # First, because Linux does not report the close of a retired file, so its lock would never be released.
+        await self._await_lock_holders()
+        await self._drop_caches()
+        self._obstacle_text = ""
+        self._vacated.set()
+        await successor_started.wait()
+        # Again, because Linux grants local file locks even while the node is fenced.
+        await self._await_lock_holders()
+
+    def pass_to(self, successor: Frontend) -> None:
+        """Pass on what Linux still refers to, after this frontend's last request and before the successor's first."""
+        inodes = self._access.cache.left_behind()
+        successor._access.cache.inherit(inodes)
+        successor.operations.inherit(self.operations, inodes.files)
+        self.replaced.set()
+
+    async def _await_lock_holders(self) -> None:
+        """Wait until no program believes that it holds a file lock, and meanwhile name the programs that do.
+
+        Such a program would open files by name through the successor, and change them under the lock's new holder.
+        """
+        carried = self._mount.carried
+        messages = RepeatFilter(self._log)
+        search_at = -math.inf
+        while not await self._lost_locks.are_all_released():
+            if trio.current_time() >= search_at:
+                carried.lock_holders = await self._lost_locks.holders()
+                text = (
+                    "for programs to give up their lost file locks; stop these processes and their children, and file"
+                    f" access returns by itself: {holders_text(carried.lock_holders)}"
+                )
+                self._waits(text)
+                messages.changed("locks", logging.WARNING, f"no file access yet: waiting {text}")
+                search_at = trio.current_time() + HOLDERS_INTERVAL
+            await trio.sleep(POLL_INTERVAL)
+        carried.lock_holders = []
+
+    async def _drop_caches(self) -> None:
+        """Leave nothing in the kernel's caches that the successor would mistake for its own."""
+        self._waits("for the kernel to drop its caches")
+        cache = self._access.cache
+        open_files = self.operations.open_files
+        with trio.move_on_after(PAGES_TIMEOUT):
+            notifications = BlockingNotifications(self._mount.kernel.notifications)
+            await notifications.invalidate_pages([(ino, 0, SIZE_MAX) for ino in open_files()])
+        messages = RepeatFilter(self._log)
+        while True:
+            await cache.invalidate_all()
+            # Repeated for files that have been closed meanwhile, since the kernel cannot always evict their inodes.
+            with trio.move_on_after(PAGES_TIMEOUT):
+                await cache.spare_closed_files()
+            inos = {*open_files(), *cache.left_behind().files}
+            if await offload(self._retirement.retire, inos, tier=Tier.REQUEST):
+                return
+            text = "for its open files to be closed, because its directory is covered or unmounted"
+            self._waits(text)
+            messages.changed("files", logging.WARNING, f"no file access yet: waiting {text}")
+            await trio.sleep(RETRY_INTERVAL)
+
+    def _waits(self, text: str) -> None:
+        self._obstacle_text = f"; it is waiting {text}"
