@@ -29,6 +29,7 @@ from scoutfs.mount.commands.usage import handle_help_or_version
 from scoutfs.mount.host import syscalls, utab
 from scoutfs.mount.host.daemonize import ExitCode
 from scoutfs.mount.options import MountFlag
+from scoutfs.mount.session.guardian import abort_killed_nodes
 
 PROGRAM = "umount.scoutfs"
 
@@ -99,6 +100,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             syscalls.enter_mount_namespace(line.namespace)
     except ScoutfsError as error:
         return _failed(error)
+    abort_killed_nodes()
     return _unmount_all(line)
 
 

@@ -60,7 +60,7 @@ class ControlDentry:
         """Look up the dentry periodically, until cancelled or released."""
         while not self._is_released:
             async with self._opening:
-                found = await offload(self._look_up, tier=Tier.BACKGROUND)
+                found = await offload(self._look_up, tier=Tier.BACKGROUND_CALL)
                 await self._close()
                 self._held = found
             self.cached.set()
@@ -109,5 +109,5 @@ class ControlDentry:
         # Close in a thread: if this is the last reference to the filesystem, the kernel sends requests and waits for
         # them.  Unlike `offload`, `start_in_thread` starts the thread even if the caller is cancelled.
         closed = trio.Event()
-        start_in_thread(partial(os.close, held), lambda outcome: closed.set(), [], Tier.BACKGROUND)
+        start_in_thread(partial(os.close, held), lambda outcome: closed.set(), [], Tier.BACKGROUND_CALL)
         await closed.wait()

@@ -274,7 +274,7 @@ class BlockingNotifications:
             finally:
                 threads.pop(thread, None)
 
-        return await self._watched(probe, blocked)
+        return await self._watched(probe, blocked, Tier.REQUEST_CALL)
 
     async def start_write_back(self, threads: dict[int, _Tag], tag: _Tag, ranges: _Ranges) -> None:
         """Call `Notifications.start_write_back`; `threads` and `tag` are as for `probe`."""
@@ -287,7 +287,7 @@ class BlockingNotifications:
             finally:
                 threads.pop(thread, None)
 
-        await offload(start, limiter=self._unlimited, tier=Tier.BACKGROUND)
+        await offload(start, limiter=self._unlimited, tier=Tier.BACKGROUND_CALL)
 
     async def begin_invalidation(self, ino: int, start: int, length: int) -> bool:
         """Start to invalidate pages of a file.  Return True when it has finished, or False when it blocks on a page."""
@@ -296,7 +296,9 @@ class BlockingNotifications:
                 await self._watched(lambda _: self._notifications.invalidate_pages(ino, start, length), scope.cancel)
         return not scope.cancelled_caught
 
-    async def _watched(self, function: Callable[[int], Probed | None], blocked: Callable[[], None]) -> Probed | None:
+    async def _watched(
+        self, function: Callable[[int], Probed | None], blocked: Callable[[], None], tier: Tier = Tier.REQUEST
+    ) -> Probed | None:
         """Run `function` in a thread, passing it the thread's ID.  Call `blocked` once if that thread blocks."""
         thread = 0
 
@@ -313,7 +315,7 @@ class BlockingNotifications:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(watch)
-            result = await offload(run, limiter=self._unlimited, tier=Tier.REQUEST)
+            result = await offload(run, limiter=self._unlimited, tier=tier)
             nursery.cancel_scope.cancel()
             return result
         return None
@@ -364,7 +366,7 @@ class BlockingNotifications:
 
     async def drop_directories(self, inos: Iterable[int]) -> None:
         """Drop the dentries of removed directories, and the negative dentries in them."""
-        await self._send(self._notifications.drop_directories, inos)
+        await offload(self._notifications.drop_directories, inos, limiter=self._threads, tier=Tier.BACKGROUND_CALL)
 
     async def prune_inodes(self, inos: Iterable[int]) -> None:
         """Drop unused inodes."""
@@ -372,7 +374,7 @@ class BlockingNotifications:
 
     async def prune_all(self) -> None:
         """Drop all unused inodes of the mount with their pages; dirty ones are written back first."""
-        await self._send(self._notifications.prune_all)
+        await offload(self._notifications.prune_all, limiter=self._threads, tier=Tier.BACKGROUND_CALL)
 
     async def _send(self, function: Callable[[Unpack[_Arguments]], None], *arguments: *_Arguments) -> None:
         await offload(function, *arguments, limiter=self._threads, tier=Tier.BACKGROUND)

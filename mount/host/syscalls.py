@@ -155,7 +155,7 @@ def revalidate(directory: str, node: int) -> None:
         root = closed_later(os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=tree))
         handle = _FileHandle(node)
         file = closed_later(_libc().open_by_handle_at(root, ctypes.byref(handle), os.O_PATH | os.O_CLOEXEC))
-        path = os.readlink(f"/proc/self/fd/{file}")
+        path = os.readlink(f"/proc/thread-self/fd/{file}")
         os.lstat(path.lstrip("/"), dir_fd=root)
 
 
@@ -249,7 +249,7 @@ def _private_path(directory: str, name: bytes, end: Callable[[], object]) -> Ite
     On exit, call `end` and look the name up again, which makes the kernel drop its dentry.
     """
     tree = _clone(directory)
-    path = os.path.join(os.fsencode(directory) if tree < 0 else b"/proc/self/fd/%d" % tree, name)
+    path = os.path.join(os.fsencode(directory) if tree < 0 else b"/proc/thread-self/fd/%d" % tree, name)
     try:
         yield path
     finally:

@@ -57,7 +57,7 @@ class MovedDirectories:
         ino = self.callers.pop(pid)
         with trio.move_on_after(TIMEOUT):
             while ino in self.inos and (names := await self._path(ino)):
-                error = await offload(self._walk, names, tier=Tier.REQUEST)
+                error = await offload(self._walk, names, tier=Tier.REQUEST_CALL)
                 if not error:
                     self.inos.discard(ino)
                 elif error != errno.ESTALE:

@@ -222,7 +222,7 @@ class Frontend:
             with trio.move_on_after(PAGES_TIMEOUT):
                 await cache.spare_closed_files()
             inos = {*open_files(), *cache.left_behind().files}
-            if await offload(self._retirement.retire, inos, tier=Tier.REQUEST):
+            if await offload(self._retirement.retire, inos, tier=Tier.REQUEST_CALL):
                 return
             text = "for its open files to be closed, because its directory is covered or unmounted"
             self._waits(text)

@@ -7,13 +7,17 @@ would block forever.
 
 The guardian also keeps the FUSE descriptor open.  The last close of that descriptor ends all requests, and may have to
 wait for their callers' pages.  The exit of the mount process must not block on that.
+
+If the guardian is killed too, `abort_killed_nodes` does its work later.
 """
 
 from __future__ import annotations
 
 import contextlib
 import errno
+import glob
 import os
+import re
 import signal
 import socket
 import time
@@ -21,8 +25,9 @@ from pathlib import Path
 from typing import BinaryIO
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.fencing.registration import Process
+from scoutfs.fencing.registration import HostIdentity, Process, live_mounts
 from scoutfs.host import linux
+from scoutfs.host.paths import mounts_directory
 from scoutfs.mount.host import syscalls
 
 _PR_SET_PDEATHSIG = 1
@@ -51,6 +56,8 @@ class Guardian:
         thread that exits last, because the exit of that thread triggers the guardian.
         """
         self._device = ""
+        self._abort: BinaryIO | None = None
+        """The connection's `abort` file, which is open only so that `abort_killed_nodes` can find it."""
         reading_end, self._writing_end = socket.socketpair()
         parent = os.getpid()
         # Block the signal across the fork, so that the child cannot receive it before it starts waiting.
@@ -75,6 +82,8 @@ class Guardian:
         """Pass the connection to the guardian: the mount's MAJOR:MINOR from the mount table, and the descriptor."""
         self._device = device
         socket.send_fds(self._writing_end, [device.encode()], [fuse])
+        with contextlib.suppress(OSError, ValueError):
+            self._abort = open_abort(device)
 
     def dismiss(self) -> None:
         """Make the guardian abort the connection and exit.  Open files could otherwise keep the connection alive."""
@@ -84,6 +93,26 @@ class Guardian:
             while not os.waitpid(self._pid, os.WNOHANG)[0] and time.monotonic() < deadline:
                 time.sleep(0.001)
         self._writing_end.close()
+        if self._abort is not None:
+            self._abort.close()
+
+
+def abort_killed_nodes() -> None:
+    """Abort the FUSE connections of this host's nodes that were killed but cannot exit."""
+    host = HostIdentity.current()
+    for record in live_mounts(mounts_directory(), host.boot_id):
+        if record.processes and record.host.pid_namespace == host.pid_namespace:
+            process = record.processes[0]
+            if process.is_ending and Process.of(process.pid) == process:
+                _abort_connection_of(process.pid)
+
+
+def _abort_connection_of(pid: int) -> None:
+    # The main thread has exited, so only the blocked threads show the descriptors.
+    for path in glob.glob(f"/proc/{pid}/task/*/fd/*"):
+        with contextlib.suppress(OSError):
+            if re.fullmatch(r"(/sys/fs/fuse/connections)?/\d+/abort", os.readlink(path)):
+                Path(path).write_bytes(b"1")
 
 
 def _wait_for_death(parent: int, reading_end: socket.socket) -> None:

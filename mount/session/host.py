@@ -19,6 +19,7 @@ import trio
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.host.mount_table import mounted_at
+from scoutfs.host.workers import Tier
 from scoutfs.log import Log
 from scoutfs.member.supervisor import MemberMain, Supervisor, WantedSlot, fork_supervisor
 from scoutfs.mount.host import fuseblk, loop_devices, syscalls
@@ -46,6 +47,9 @@ _SWITCH_INTERVAL = 0.0001
 
 class Host:
     """Linux host of one mount process: its devices, processes, signals and FUSE connection."""
+
+    isolated_tiers: tuple[Tier, ...] = (Tier.REQUEST_CALL, Tier.BACKGROUND_CALL)
+    """Tiers whose threads have a descriptor table of their own."""
 
     def __init__(self) -> None:
         self.io = SystemIO()

@@ -144,7 +144,7 @@ class Leaving:
         # umount(2) takes a path, at which there may be another filesystem by now.
         if self._kernel.is_mounted():
             try:
-                await offload(self._kernel.detach, tier=Tier.REQUEST)
+                await offload(self._kernel.detach, tier=Tier.REQUEST_CALL)
             except AttachError as error:
                 self._log(logging.WARNING, f"{error}: detaching it lazily, open files return errors from now on")
                 await self._detach_lazily()
@@ -154,7 +154,7 @@ class Leaving:
 
     async def _detach_lazily(self) -> None:
         try:
-            await offload(partial(self._kernel.detach, lazy=True), tier=Tier.REQUEST)
+            await offload(partial(self._kernel.detach, lazy=True), tier=Tier.REQUEST_CALL)
         except AttachError as error:
             self._log(logging.WARNING, f"cannot detach {error}")
 

@@ -35,6 +35,7 @@ from scoutfs.mount.control.tree import NAME as CONTROL_NAME
 from scoutfs.mount.fuse.root import RootDirectory, read_root
 from scoutfs.mount.host import syscalls
 from scoutfs.mount.options import MountOptions, check_combination
+from scoutfs.mount.session.guardian import abort_killed_nodes
 from scoutfs.quorum.slots import verify_slots
 from scoutfs.storage.claims import Sharing
 from scoutfs.storage.damaged import open_readable
@@ -99,6 +100,7 @@ def prepare(request: MountRequest, say: Callable[[str], None], *, io: SystemIO |
     """
     check_combination(request.options)
     check_platform(request.options, mmap.PAGESIZE, say)
+    abort_killed_nodes()
     directory = check_directory(request.directory, say)
     _check_log(request.options.log, directory)
     return prepare_volume(request, directory, say, io=io)

@@ -73,5 +73,5 @@ async def evict_retired(operations: Operations, drop_unused: Callable[[], None])
         closed = trio.Event()
         operations.retired_closed = closed
         await trio.sleep(EVICT_DELAY)
-        await offload(drop_unused, tier=Tier.BACKGROUND)
+        await offload(drop_unused, tier=Tier.BACKGROUND_CALL)
         await closed.wait()

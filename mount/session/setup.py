@@ -50,7 +50,14 @@ from scoutfs.storage.transfers import stop_collecting
 
 _RESOURCE_ERRORS = SHORTAGES | {errno.EAGAIN}
 
-RESERVE_THREADS = {Tier.STORAGE: 8, Tier.INVALIDATION: 8, Tier.REQUEST: 8, Tier.BACKGROUND: 2}
+RESERVE_THREADS = {
+    Tier.STORAGE: 8,
+    Tier.INVALIDATION: 8,
+    Tier.REQUEST: 8,
+    Tier.BACKGROUND: 2,
+    Tier.REQUEST_CALL: 8,
+    Tier.BACKGROUND_CALL: 2,
+}
 """Number of worker threads to keep in reserve for each tier."""
 
 
@@ -152,7 +159,7 @@ class _MountSession:
         with contextlib.ExitStack() as stack:
             try:
                 stack.enter_context(self._log.running())
-                reserve_threads(RESERVE_THREADS, self._log)
+                reserve_threads(RESERVE_THREADS, self._log, self._host.isolated_tiers)
                 self._resources.cover_aio()
                 kernel = stack.enter_context(self._host.attached(prepared, self._log))
             except ScoutfsError:

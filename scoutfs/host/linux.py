@@ -31,6 +31,7 @@ _AT_EMPTY_PATH = 0x1000
 _LIBC = ctypes.CDLL(None, use_errno=True)
 _MFD_CLOEXEC = 1
 _M_ARENA_MAX = -8
+_CLONE_FILES = 0x400
 _CLONE_NEWNS = 0x20000
 _CLONE_NEWNET = 0x40000000
 _PUNCH_HOLE_KEEP_SIZE = 3
@@ -53,6 +54,14 @@ def pidfd_send_signal(pidfd: int, number: int) -> None:
 def pidfd_getfd(pidfd: int, fd: int) -> int:
     """Return a close-on-exec duplicate of another process's descriptor `fd`."""
     return _call("syscall", _SYS_PIDFD_GETFD, pidfd, fd, 0)
+
+
+def unshare_descriptors() -> None:
+    """Give the calling thread a descriptor table of its own, with nothing but /dev/null as the standard streams."""
+    _call("unshare", _CLONE_FILES)
+    os.closerange(0, os.sysconf("SC_OPEN_MAX"))
+    for _ in range(3):
+        os.open(os.devnull, os.O_RDWR)
 
 
 def memfd_create(name: str) -> int:

@@ -15,18 +15,21 @@ import contextlib
 import enum
 import errno
 import logging
+import signal
 import threading
 import time
 import traceback
 from collections import defaultdict, deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
+from queue import SimpleQueue
 from typing import Any, ClassVar, TypeVar
 
 import outcome
 import trio
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.host import linux
 from scoutfs.host.threads import NoThread, start_thread
 from scoutfs.log import Log
 
@@ -60,6 +63,10 @@ class Tier(enum.Enum):
     """Steps of a request that can block on other requests, such as a read of /proc during a page fault."""
     BACKGROUND = enum.auto()
     """Jobs that can block on any request, and that neither requests nor cluster locks depend on."""
+    REQUEST_CALL = enum.auto()
+    """Like REQUEST, for system calls on the node's own mount.  The limits of an `IsolatedPool` apply."""
+    BACKGROUND_CALL = enum.auto()
+    """Like BACKGROUND, for system calls on the node's own mount.  The limits of an `IsolatedPool` apply."""
 
 
 async def run_in_thread(function: Callable[..., _Result], *arguments: Any) -> _Result:
@@ -149,12 +156,16 @@ def start_job(function: Callable[[], object], deliver: _Deliver, tier: Tier = Ti
         pool.start(function, deliver)
 
 
-def reserve_threads(reserves: Mapping[Tier, int], log: Log) -> None:
+def reserve_threads(reserves: Mapping[Tier, int], log: Log, isolated: Collection[Tier] = ()) -> None:
     """Start a pool for each tier with the given number of reserved threads.  All later jobs run in these pools.
 
     Raises NoThread.  A forked child must call this again, because it does not inherit the threads.
+
+    isolated: tiers that get an `IsolatedPool`
     """
-    WorkerPool.installed = {tier: WorkerPool(count, log) for tier, count in reserves.items()}
+    WorkerPool.installed = {
+        tier: (IsolatedPool if tier in isolated else WorkerPool)(count, log) for tier, count in reserves.items()
+    }
 
 
 def is_cancelled() -> bool:
@@ -186,8 +197,8 @@ class WorkerPool:
         self._jobs: deque[_Job] = deque()
         self._idle: list[threading.Lock] = []
         """A held lock per idle thread; releasing it wakes the thread.  Used as a stack, to keep CPU caches warm."""
-        self._refused = threading.Event()
-        """Set after a thread failed to start.  Until it is cleared, only `_retry` tries to start threads."""
+        self._lacks_threads = threading.Event()
+        """Set while it is left to `_retry` to start threads, as after a failure to start one."""
         for _ in range(reserve):
             start_thread(lambda: self._work(-1))
         start_thread(self._retry)
@@ -199,8 +210,11 @@ class WorkerPool:
             if self._idle:
                 self._idle.pop().release()
                 return
-        if not self._refused.is_set() and not self._add_thread():
-            self._refused.set()
+        self._grow()
+
+    def _grow(self) -> None:
+        if not self._lacks_threads.is_set() and not self._add_thread():
+            self._lacks_threads.set()
 
     def _add_thread(self) -> bool:
         try:
@@ -213,13 +227,13 @@ class WorkerPool:
         return True
 
     def _retry(self) -> None:
-        while self._refused.wait():
-            time.sleep(RETRY_PAUSE)
+        while self._lacks_threads.wait():
             # Clear the flag before counting the jobs.  Otherwise `start` could queue a job after the count, still see
             # the flag set, and leave that job without a thread.
-            self._refused.clear()
+            self._lacks_threads.clear()
             if not all(self._add_thread() for _ in range(len(self._jobs))):
-                self._refused.set()
+                self._lacks_threads.set()
+                time.sleep(RETRY_PAUSE)
 
     def _work(self, timeout: float) -> None:
         """Run jobs until the thread has been idle for `timeout` seconds, or forever if `timeout` is -1."""
@@ -260,6 +274,46 @@ class WorkerPool:
                 return self._jobs.popleft()
             self._idle.append(wake)
             return None
+
+
+class IsolatedPool(WorkerPool):
+    """A pool whose threads share a descriptor table of their own, which starts out empty.
+
+    A thread that waits for a reply from its own node ignores SIGKILL.  If it shared the FUSE descriptor, it would keep
+    the connection open, and wait forever.  Without that descriptor, the exit of the other threads ends its wait.
+
+    Jobs can use only descriptors that jobs of this pool have opened, so they must not wake the event loop.  Their
+    outcomes are delivered by a thread outside the pool.
+    """
+
+    def __init__(self, reserve: int, log: Log) -> None:
+        self._outgoing: SimpleQueue[Callable[[], object]] = SimpleQueue()
+        start_thread(self._relay)
+
+        def start_threads() -> None:
+            # Python's signal handler writes to a descriptor of the event loop.
+            signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+            with contextlib.suppress(PermissionError):  # a seccomp filter; the guardian is then the only remedy
+                linux.unshare_descriptors()
+            WorkerPool.__init__(self, reserve, self._relayed(log))
+
+        started: list[outcome.Outcome[None]] = []
+        start_thread(lambda: started.append(outcome.capture(start_threads))).join()
+        started[0].unwrap()
+
+    def start(self, function: Callable[[], object], deliver: _Deliver) -> None:
+        super().start(function, self._relayed(deliver))
+
+    def _grow(self) -> None:
+        # A thread shares the table of the thread that starts it.
+        self._lacks_threads.set()
+
+    def _relayed(self, function: Callable[..., object]) -> Callable[..., None]:
+        return lambda *arguments: self._outgoing.put(partial(function, *arguments))
+
+    def _relay(self) -> None:
+        while True:
+            self._outgoing.get()()
 
 
 def _limiter_of(function: Callable[..., object]) -> trio.CapacityLimiter:

@@ -31,6 +31,8 @@ DEVICE = "0:99"
 class SimulatedHost(Host):
     """Host of the calling process."""
 
+    isolated_tiers = ()
+
     def __init__(self, machine: Any) -> None:
         super().__init__()
         self.io = machine.adapter
