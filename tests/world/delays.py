@@ -49,7 +49,7 @@ class Delays:
         self._world = world
         self._sick: set[Machine] = set()
         self._failed_at: dict[Machine, float] = {}
-        """By host, the latest time at which it had a fault."""
+        """By host, the latest time at which it or one of its processes died."""
 
     @contextlib.contextmanager
     def waiting(self, host: Machine, what: str, is_excused: Callable[[], bool] = lambda: False) -> Iterator[None]:
@@ -69,7 +69,7 @@ class Delays:
             wait.since = self._world.now
 
     def failed(self, host: Machine) -> None:
-        """Record a fault that takes no time, such as the death of a process."""
+        """Record a crash, from which the cluster has to recover even if the host is back at once."""
         self._failed_at[host] = self._world.now
         self.restart()
 
@@ -79,7 +79,6 @@ class Delays:
         is_promised: False while the guarantee has an exception other than a missing majority
         """
         now = self._world.now
-        self._failed_at |= dict.fromkeys(sick, now)
         is_promised = is_promised and self.has_majority_without(sick)
         if sick != self._sick:
             self.restart()
@@ -88,8 +87,9 @@ class Delays:
             wait.counts = is_promised and wait.host not in sick and not wait.is_excused()
             if not wait.counts:
                 wait.since = now
-            failures = sum(time > wait.since - self.bound for time in self._failed_at.values())
-            assert now - wait.since <= max(1, failures) * self.bound, (
+            crashed = {host for host, time in self._failed_at.items() if time > wait.since - self.bound}
+            failures = max(1, len(sick | crashed))
+            assert now - wait.since <= failures * self.bound, (
                 f"{wait.what} on {wait.host} has waited since {wait.since:.3f}, although a majority is healthy; "
                 f"each of {failures} failed hosts may cost {self.bound:.0f} s"
             )

@@ -1,4 +1,4 @@
-"""System calls that the archiver needs beyond `SystemCalls`: stat, directories, file handles, xattrs and byte locks."""
+"""System calls that the archiver needs beyond `SystemCalls`: stat, directories, file handles and byte locks."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import fcntl
 import os
 import stat
 import struct
-from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
 
@@ -28,7 +27,7 @@ _FLOCK = struct.Struct("hhqqi4x")
 
 
 class DescriptorCalls(SystemCalls):
-    """Calls of one thread.  A *place* is a path from the mount point, or the inode behind /proc/self/fd/N.
+    """Calls of one thread.
 
     files: the open files of its process
     is_clone: the calls use a detached clone of the mount, which outlives an unmount
@@ -72,10 +71,7 @@ class DescriptorCalls(SystemCalls):
             if failed.errno != errno.ENOENT:
                 raise
             return None
-        nowhere: Any = SimpleNamespace(children={})
-        inode = self.mount.instantiate(nowhere, b".", entry, sent_at)
-        self.mount.set_dentry(nowhere, b".", None)
-        return inode
+        return self.mount.instantiate_unnamed(entry, sent_at)
 
     def clone(self) -> File:
         """Return the root of a clone of the mount, as open_tree(2) does.  The node gets no request."""
@@ -120,32 +116,10 @@ class DescriptorCalls(SystemCalls):
         start, last, mode, pid = struct.unpack("=QQII", reply)
         return _FLOCK.pack(mode, os.SEEK_SET, start, (last + 1 - start) % (1 << 63), pid)
 
-    @_repeated_after_estale
-    def xattr(self, place: str | Inode, request: str, *arguments: bytes) -> Any:
-        """Return the result of the request "getxattr", "setxattr" or "removexattr"."""
-        with self._walk(place) as inode:
-            self.mount.refresh(inode)
-            if request == "getxattr":
-                return run(self._thread.request(request, inode.ino, *arguments))
-            with inode.inode_lock.exclusive():
-                run(self._thread.request(request, inode.ino, *arguments))
-            inode.invalidate_attributes()
-            return None
-
     def _walk(self, place: str | Inode) -> contextlib.AbstractContextManager[Inode]:
-        if isinstance(place, Inode):
-            return self._using(place)
-        if self.is_clone:
+        if self.is_clone and isinstance(place, str):
             return self.mount.walk([name.encode() for name in place.split("/") if name], is_forced=self._is_forced)
         return super()._walk(place)
-
-    @contextlib.contextmanager
-    def _using(self, inode: Inode) -> Iterator[Inode]:
-        inode.users += 1
-        try:
-            yield inode
-        finally:
-            self.mount.put(inode)
 
     def _open(self, inode: Inode, flags: int) -> File:
         if not stat.S_ISDIR(inode.mode):

@@ -19,6 +19,7 @@ import struct
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from dataclasses import dataclass
+from types import SimpleNamespace
 from typing import Any, TypeVar
 
 from scoutfs.mount.control.tree import NAME
@@ -332,6 +333,8 @@ class Mount:
         self.root = Inode(self, 1, 0, stat.S_IFDIR)
         self.root.users = 1
         self.inodes = {1: self.root}
+        self.rename_lock = KernelLock(self)
+        """Lock of all renames between two directories."""
         self.flags = 0
         """Features that the node has enabled."""
         self.supports_prune = True
@@ -387,6 +390,13 @@ class Mount:
         if inode is not None:
             version = inode.version if inode.changed_at <= sent_at else -1
             run(inode.change_attributes(KernelThread(self), entry, version))
+        return inode
+
+    def instantiate_unnamed(self, entry: Any, sent_at: int) -> Inode | None:
+        """Do the same as `instantiate`, without a dentry."""
+        nowhere: Any = SimpleNamespace(children={})
+        inode = self.instantiate(nowhere, b".", entry, sent_at)
+        self.set_dentry(nowhere, b".", None)
         return inode
 
     def _inode_of(self, entry: Any) -> Inode:

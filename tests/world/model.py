@@ -1,8 +1,8 @@
 """The promises of docs/guarantees.md, as a judge of what programs have observed.
 
-Everything that programs share is a *register*: a byte of a file, a record of a log, or the file behind a name.  A read
-may return any value that no later, completed write is known to have replaced.  A write counts as known unless its node
-may have lost it.
+Everything that programs share is a *register*: a byte of a file, whether the file's size includes that byte, a record
+of a log, an attribute, or the file behind a name.  A read may return any value that no later, completed write is known
+to have replaced.  A write counts as known unless its node may have lost it.
 
 | section of the guarantees | checked by |
 |---|---|
@@ -20,9 +20,10 @@ may have lost it.
 
 from __future__ import annotations
 
+import errno
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -32,6 +33,9 @@ from tests.world.world import World
 
 NOTICE = 0.5
 """Seconds that a node gets for invalidating its caches after a pause, and for logging a fence."""
+
+_REFUSALS = (errno.ENOENT, errno.EEXIST, errno.ENOTEMPTY, errno.ENODATA)
+"""Errors of calls that have changed nothing."""
 
 
 @dataclass(eq=False)
@@ -43,6 +47,7 @@ class Write:
     has_succeeded: False if the call has failed or is running; it may have taken effect nevertheless
     durable_since: time at which a sync of it has returned
     is_store: True for a store to a mapping.  As on ext4, it is lost if the device fails its write-back.
+    may_lack_space: True for a store on a full volume, which can be lost (docs/reference/limits.md)
     """
 
     value: Any
@@ -52,6 +57,7 @@ class Write:
     has_succeeded: bool = False
     durable_since: float = math.inf
     is_store: bool = False
+    may_lack_space: bool = False
 
     def __str__(self) -> str:
         state = "failed or running" if not self.has_succeeded else "synced" if self.is_durable else "not synced"
@@ -69,7 +75,7 @@ class Write:
         if self.is_durable:
             return True
         write_back_may_have_failed = self.is_store and self.node.machine.storage_failed_until > self.started
-        return not (self.node.may_have_lost_changes or write_back_may_have_failed)
+        return not (self.node.may_have_lost_changes or write_back_may_have_failed or self.may_lack_space)
 
 
 @dataclass
@@ -100,6 +106,10 @@ class Model:
         self.registers = defaultdict[Any, Register](lambda: Register([Write(None, None, -1.0, -1.0, True, -1.0)]))
         """Registers by any key.  The initial value of each one is None."""
         self.reads = 0
+        self.may_be_full = False
+        """True once a program has begun to fill a device."""
+        self.has_refused_space = False
+        """True once such a program has reached the end of the metadata device."""
         self._world = world
         self.lock_holders: list[LockHolder] = []
         self._lock_granted_at = -math.inf
@@ -107,22 +117,38 @@ class Model:
 
     # -- visibility and durability -------------------------------------------------------------------------------------
 
-    def write(self, key: Any, value: Any, node: NodeHistory, call: Callable[[], object], *, is_store: bool) -> Write:
-        """Run a call that changes a register.  It must fail on a node that has been reclaimed."""
-        write = Write(value, node, self._world.now, is_store=is_store)
-        self.registers[key].writes.append(write)
+    def write(
+        self, values: Mapping[Any, Any], node: NodeHistory, call: Callable[[], object], *, is_store: bool
+    ) -> list[Write]:
+        """Run a call that gives new values to registers.  It must fail on a node that has been reclaimed."""
+        started = self._world.now
+        writes = {key: Write(value, node, started, is_store=is_store) for key, value in values.items()}
+        for key, write in writes.items():
+            self.registers[key].writes.append(write)
+
+        def end() -> None:
+            for write in writes.values():
+                write.ended = self._world.now
+                write.may_lack_space = is_store and self.may_be_full
+
         process = self._world.scheduler.current.process
-        process.at_exit[write] = lambda: setattr(write, "ended", self._world.now)
+        process.at_exit[end] = end
         try:
             call()
+        except Failed as failed:
+            if failed.errno in _REFUSALS:
+                for key, write in writes.items():
+                    self.registers[key].writes.remove(write)
+            raise
         finally:
-            process.at_exit.pop(write)()
+            process.at_exit.pop(end)()
         # A store only changes a page of Linux, and a successor may have served the call.
-        assert is_store or node.machine.node is not node or write.started < node.reclaimed_at, (
-            f"{node.machine} has changed {key} at {write.started:.3f}, although its node had been reclaimed"
+        assert is_store or node.machine.node is not node or started < node.reclaimed_at, (
+            f"{node.machine} has changed {list(values)} at {started:.3f}, although its node had been reclaimed"
         )
-        write.has_succeeded = True
-        return write
+        for write in writes.values():
+            write.has_succeeded = True
+        return list(writes.values())
 
     def synced(self, writes: Iterable[Write]) -> None:
         """Record that a sync of these writes has succeeded, even if it ran on a later node."""
@@ -196,7 +222,9 @@ class Model:
     # -- errors --------------------------------------------------------------------------------------------------------
 
     def call_failed(self, node: NodeHistory, started: float, failed: Failed, action: str) -> None:
-        """Record an error that only a fault of the caller's own node can excuse."""
+        """Record an error that only a fault of the caller's own node can excuse, or a full device."""
+        if self.may_be_full and failed.errno in (errno.ENOSPC, errno.EFAULT):
+            return
         if not node.is_dead and node.machine.storage_failed_until < started:
             self._failures.append((node, self._world.now, f"{action} failed on {node.machine}: {failed}"))
 

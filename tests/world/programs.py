@@ -7,6 +7,7 @@ import errno
 import fcntl
 import itertools
 import os
+import posixpath
 import random
 import struct
 from collections.abc import Callable, Iterator
@@ -17,21 +18,31 @@ from tests.mount.requests import Failed
 from tests.world.delays import TimedCalls
 from tests.world.machine import Machine, NodeHistory
 from tests.world.model import Model, Write
-from tests.world.system_calls import File, SystemCalls
+from tests.world.system_calls import RENAME_EXCHANGE, File, SystemCalls
 
 DIRECTORIES = ("a", "b")
 SPARSE_FILES = ("sparse", "a/sparse", "b/sparse")
 CELLS = (0, 1, PAGE + 7, 2 * PAGE, 3 * PAGE - 1)
 """Offsets of the bytes of a sparse file that programs change."""
 SPARSE_SIZE = 3 * PAGE
+BOUNDARIES = (0, 1, PAGE, PAGE + 8, 2 * PAGE, SPARSE_SIZE)
+"""Offsets at which holes and truncated files begin or end."""
 LOGS = ("a/log", "b/log")
 NAMES = ("name", "a/name", "b/name")
 """Names that programs replace and remove."""
+SUBDIRECTORIES = ("directory", "a/directory")
+"""Directories that programs create, replace and remove."""
+RESIZED_FILES = ("resized", "b/resized")
+"""Files with the same `CELLS`, which programs also truncate, and whose attributes they change."""
+XATTR = b"user.value"
+FIRST_OWNER = 2000
 LOCK = "a/lock"
 SHARED_LOCK = "b/lock"
 
 REJOIN_TIME = 15.0
 """Seconds for which an idle program waits at most for a rejoin after the fault of its host has ended."""
+FULL_TIME = 20.0
+"""Seconds for which a program keeps a device full at most."""
 
 _RECORD = struct.Struct("=8sQ")
 _MAGIC = b"record: "
@@ -41,7 +52,7 @@ def create_files(calls: SystemCalls) -> None:
     """Create everything that the programs expect."""
     for directory in DIRECTORIES:
         calls.mkdir(directory)
-    for path in (*SPARSE_FILES, *LOGS, LOCK, SHARED_LOCK):
+    for path in (*SPARSE_FILES, *RESIZED_FILES, *LOGS, LOCK, SHARED_LOCK):
         with calls.opened(path, os.O_WRONLY | os.O_CREAT) as file:
             calls.truncate(file, SPARSE_SIZE if path in SPARSE_FILES else 0)
     calls.syncfs()
@@ -80,10 +91,11 @@ class Program:
         locks: False if the cluster has no file locks
         """
         actions = [self.read_cells, self.read_log, self.read_name, self.list_names, self.read_mapping]
-        actions.append(self.use_kept_file)
+        actions += [self.use_kept_file, self.read_resized, self.read_attributes, self.find_directory]
         if not self._node.is_read_only:
             actions += [self.write_cells, self.store_to_mapping, self.append, self.replace_name, self.remove_name]
-            actions.append(self.sync_later)
+            actions += [self.sync_later, self.punch_hole, self.resize, self.change_attribute, self.exchange_name]
+            actions += [self.make_directory, self.remove_directory, self.use_directory]
             if locks:
                 actions.append(self.work_under_lock)
         # Each program has its own mix, so that rare combinations occur.
@@ -106,6 +118,28 @@ class Program:
 
         self.attempt(hold_shared_lock)
 
+    def fill_data_device(self) -> None:
+        """Take all free blocks for a while.  The file has no name, so they return even if the node fails."""
+        self._model.may_be_full = True
+        with self._closing(self._calls.open_unnamed("")) as file:
+            try:
+                self._calls.preallocate(file, 0, 1 << 40)
+            finally:
+                self._world.sleep(FULL_TIME * self._random.random())
+
+    def fill_metadata_device(self) -> None:
+        """Do the same with extended attributes."""
+        self._model.may_be_full = True
+        with contextlib.ExitStack() as stack:
+            try:
+                while True:
+                    file = stack.enter_context(self._closing(self._calls.open_unnamed("")))
+                    for number in range(32):
+                        self._calls.xattr(file.inode, "setxattr", b"user.%d" % number, bytes(60_000))
+            finally:
+                self._model.has_refused_space = True
+                self._world.sleep(FULL_TIME * self._random.random())
+
     def read_everything(self) -> None:
         """Read all registers; no call may fail."""
         for path in SPARSE_FILES:
@@ -115,6 +149,11 @@ class Program:
         for path in NAMES:
             self.read_name(path)
             self.list_names(path)
+        for path in RESIZED_FILES:
+            self.read_resized(path)
+            self.read_attributes(path)
+        for path in SUBDIRECTORIES:
+            self.find_directory(path)
 
     def attempt(self, action: Callable[[], None]) -> None:
         """Run an action, and report its failure."""
@@ -133,7 +172,7 @@ class Program:
         with self._opened(path, self._random.choice((os.O_WRONLY, os.O_RDWR))) as file:
             for offset in self._some_cells():
                 value = self._new_byte()
-                self._write(path, (path, offset), value, self._calls.write, file, offset, bytes([value]))
+                self._write(path, {(path, offset): value}, self._calls.write, file, offset, bytes([value]))
                 self._sometimes_idle()
             self._sometimes_sync(path, file)
 
@@ -142,7 +181,7 @@ class Program:
         with self._opened(path, os.O_RDWR) as file:
             for offset in self._some_cells():
                 value = self._new_byte()
-                self._write(path, (path, offset), value, self._access_mapping, file, offset, value, is_store=True)
+                self._write(path, {(path, offset): value}, self._access_mapping, file, offset, value, is_store=True)
                 self._sometimes_idle()
             self._sometimes_sync(path, file)
 
@@ -155,11 +194,22 @@ class Program:
                 started = self._world.now
                 data = bytearray(self._calls.read(file, 0, size))
                 assert len(data) == SPARSE_SIZE, f"{self._host} has read {len(data)} bytes of {path}"
-                for offset in CELLS:
-                    self._read((path, offset), data[offset] or None, started)
-                    data[offset] = 0
-                assert not any(data), f"{self._host} has read bytes from {path} that no program has written"
+                self._judge_cells(path, data, started)
                 self._sometimes_idle()
+
+    def _judge_cells(self, path: str, data: bytearray, started: float) -> None:
+        for offset in CELLS:
+            self._read((path, offset), data[offset] or None, started)
+            data[offset] = 0
+        assert not any(data), f"{self._host} has read bytes from {path} that no program has written"
+
+    def punch_hole(self) -> None:
+        path = self._random.choice(SPARSE_FILES + RESIZED_FILES)
+        start, end = sorted(self._random.sample(BOUNDARIES, 2))
+        with self._opened(path, os.O_RDWR) as file:
+            zeros = {(path, offset): None for offset in CELLS if start <= offset < end}
+            self._write(path, zeros, self._calls.punch_hole, file, start, end)
+            self._sometimes_sync(path, file)
 
     def read_mapping(self) -> None:
         path = self._random.choice(SPARSE_FILES)
@@ -211,6 +261,61 @@ class Program:
             raise Failed(errno.EFAULT, "SIGBUS")
         return byte
 
+    # -- sizes and attributes ------------------------------------------------------------------------------------------
+
+    def resize(self) -> None:
+        """Truncate a file, and write to it, in any order."""
+        path = self._random.choice(RESIZED_FILES)
+        with self._opened(path, self._random.choice((os.O_WRONLY, os.O_RDWR))) as file:
+            for offset in self._some_cells():
+                if self._random.random() < 0.4:
+                    size = self._random.choice(BOUNDARIES)
+                    values = {("includes", path, cell): cell < size or None for cell in CELLS}
+                    values |= {(path, cell): None for cell in CELLS if cell >= size}
+                    self._write(path, values, self._calls.truncate, file, size)
+                else:
+                    value = self._new_byte()
+                    values = {("includes", path, cell): True for cell in CELLS if cell <= offset}
+                    self._write(path, values | {(path, offset): value}, self._calls.write, file, offset, bytes([value]))
+                self._sometimes_idle()
+            self._sometimes_sync(path, file)
+
+    def read_resized(self, path: str = "") -> None:
+        path = path or self._random.choice(RESIZED_FILES)
+        started = self._world.now
+        data = self._calls.read_file(path)
+        self._judge_cells(path, bytearray(data.ljust(SPARSE_SIZE, b"\0")), started)
+        for size in (len(data), self._calls.size(path)):
+            for cell in CELLS:
+                self._read(("includes", path, cell), cell < size or None, started)
+
+    def change_attribute(self) -> None:
+        path = self._random.choice(RESIZED_FILES)
+        serial = next(self._serials)
+        key = ("xattr", path)
+        with self._opened(path, os.O_RDONLY) as file:
+            match self._random.choice(("chown", "setxattr", "setxattr", "removexattr")):
+                case "chown":
+                    self._write(
+                        path, {("owner", path): FIRST_OWNER + serial}, self._calls.chown, file, FIRST_OWNER + serial
+                    )
+                case "setxattr":
+                    self._write(path, {key: serial}, self._calls.xattr, path, "setxattr", XATTR, _xattr_value(serial))
+                case "removexattr":
+                    with self._unless(errno.ENODATA, key, None):
+                        self._write(path, {key: None}, self._calls.xattr, path, "removexattr", XATTR)
+            self._sometimes_sync(path, file)
+
+    def read_attributes(self, path: str = "") -> None:
+        path = path or self._random.choice(RESIZED_FILES)
+        started = self._world.now
+        self._read(("owner", path), self._calls.owner(path) or None, started)
+        with self._unless(errno.ENODATA, ("xattr", path), None):
+            value = self._calls.xattr(path, "getxattr", XATTR)
+            serial = _RECORD.unpack_from(value)[1]
+            assert value == _xattr_value(serial), f"{self._host} has read a mixture of attributes from {path}"
+            self._read(("xattr", path), serial, started)
+
     # -- logs ----------------------------------------------------------------------------------------------------------
 
     def append(self) -> None:
@@ -218,7 +323,7 @@ class Program:
         with self._opened(path, os.O_WRONLY | os.O_APPEND) as file:
             for _ in range(self._random.randint(1, 3)):
                 serial = next(self._serials)
-                self._write(path, (path, serial), True, self._calls.write, file, 0, _RECORD.pack(_MAGIC, serial))
+                self._write(path, {(path, serial): True}, self._calls.write, file, 0, _RECORD.pack(_MAGIC, serial))
                 self._sometimes_idle()
             self._sometimes_sync(path, file)
 
@@ -238,23 +343,65 @@ class Program:
 
     def replace_name(self) -> None:
         path = self._random.choice(NAMES)
-        directory, _, name = path.rpartition("/")
+        directory = path.rpartition("/")[0]
         serial = next(self._serials)
-        self._calls.write_file(f"{path}.{serial}", b"%d" % serial, syncs=True)
-        self._write(directory, ("name", path), serial, self._calls.rename, f"{path}.{serial}", name)
+        self._write(directory, {("name", path): serial}, self._calls.move, self._new_file(serial), path)
         self._sometimes_sync(directory, None)
+
+    def exchange_name(self) -> None:
+        path = self._random.choice(NAMES)
+        directory = path.rpartition("/")[0]
+        serial = next(self._serials)
+        own = self._new_file(serial)
+        started = self._world.now
+        with self._unless(errno.ENOENT, ("name", path), None):
+            self._write(directory, {("name", path): serial}, self._calls.move, own, path, RENAME_EXCHANGE)
+            old = int(self._calls.read_file(own))
+            assert old != serial or self._node.may_have_lost_changes, f"{own} is unchanged on {self._host}"
+            self._read(("name", path), old, started)
+            self._sometimes_sync(directory, None)
+        self._calls.unlink(own)
+
+    def _new_file(self, serial: int) -> str:
+        """Return the path of a new, synced file that contains a number.  Its name may be its second or a late one."""
+        calls = self._calls
+        path = self._new_path()
+        match self._random.choice(("create", "create", "link", "O_TMPFILE")):
+            case "create":
+                calls.write_file(path, b"%d" % serial, syncs=True)
+            case "link":
+                first = self._new_path()
+                calls.write_file(first, b"%d" % serial, syncs=True)
+                calls.link(first, path)
+                self._check_link_count(first, 2)
+                calls.unlink(first)
+            case "O_TMPFILE":
+                with self._closing(calls.open_unnamed(self._random.choice(DIRECTORIES))) as file:
+                    calls.write(file, 0, b"%d" % serial)
+                    calls.fsync(file)
+                    self._sometimes_idle()
+                    calls.link(file.inode, path)
+        self._check_link_count(path, 1)
+        return path
+
+    def _new_path(self) -> str:
+        return posixpath.join(self._random.choice(("", *DIRECTORIES)), f"new.{next(self._serials)}")
+
+    def _check_link_count(self, path: str, expected: int) -> None:
+        count = self._calls.link_count(path)
+        assert count == expected or self._node.may_have_lost_changes, f"{path} has {count} links on {self._host}"
 
     def remove_name(self) -> None:
         path = self._random.choice(NAMES)
         directory = path.rpartition("/")[0]
-        with self._unless_missing(path, self._world.now):
-            self._write(directory, ("name", path), None, self._calls.unlink, path)
+        with self._unless(errno.ENOENT, ("name", path), None):
+            self._write(directory, {("name", path): None}, self._calls.unlink, path)
             self._sometimes_sync(directory, None)
 
     def read_name(self, path: str = "") -> None:
         path = path or self._random.choice(NAMES)
         started = self._world.now
-        with self._unless_missing(path, started):
+        with self._unless(errno.ENOENT, ("name", path), None):
             data = self._calls.read_file(path)
             self._read(("name", path), int(data) if data.isdigit() else data, started)
 
@@ -266,13 +413,58 @@ class Program:
         self._model.read(("name", path), lambda value: (value is not None) == exists, self._node, started, exists)
 
     @contextlib.contextmanager
-    def _unless_missing(self, path: str, started: float) -> Iterator[None]:
+    def _unless(self, number: int, key: object, value: object) -> Iterator[None]:
+        """Judge an error in the block as a read of a value from a register."""
+        started = self._world.now
         try:
             yield
         except Failed as failed:
+            if failed.errno != number:
+                raise
+            self._read(key, value, started)
+
+    # -- directories ---------------------------------------------------------------------------------------------------
+
+    def make_directory(self) -> None:
+        """Create a directory in its place, or move a new one there."""
+        path = self._random.choice(SUBDIRECTORIES)
+        parent = path.rpartition("/")[0]
+        key = ("name", path)
+        with self._unless(errno.EEXIST, key, True), self._unless(errno.ENOTEMPTY, key, True):
+            if self._random.random() < 0.5:
+                self._write(parent, {key: True}, self._calls.mkdir, path)
+            else:
+                own = self._new_path()
+                self._calls.mkdir(own)
+                self._write(parent, {key: True}, self._calls.move, own, path)
+            self._sometimes_sync(parent, None)
+
+    def remove_directory(self) -> None:
+        path = self._random.choice(SUBDIRECTORIES)
+        parent = path.rpartition("/")[0]
+        key = ("name", path)
+        with self._unless(errno.ENOENT, key, None), self._unless(errno.ENOTEMPTY, key, True):
+            self._write(parent, {key: None}, self._calls.rmdir, path)
+            self._sometimes_sync(parent, None)
+
+    def use_directory(self) -> None:
+        """Keep a file in a directory for a while, during which nobody can remove or replace the directory."""
+        path = f"{self._random.choice(SUBDIRECTORIES)}/{next(self._serials)}"
+        try:
+            self._calls.write_file(path, b"x")
+        except Failed as failed:
+            # As on ext4, this is also the error if the directory is replaced during the call.
             if failed.errno != errno.ENOENT:
                 raise
-            self._read(("name", path), None, started)
+        else:
+            self._sometimes_idle()
+            self._calls.unlink(path)
+
+    def find_directory(self, path: str = "") -> None:
+        path = path or self._random.choice(SUBDIRECTORIES)
+        started = self._world.now
+        self._read(("name", path), self._calls.exists(path) or None, started)
+        self.list_names(path)
 
     # -- syncs and locks -----------------------------------------------------------------------------------------------
 
@@ -282,7 +474,7 @@ class Program:
         if self._unsynced and self._random.random() < 0.7:
             # Older changes were probably committed anyway.
             path = self._random.choice(self._unsynced[-2:])[0]
-            if path in (*SPARSE_FILES, *LOGS):
+            if path in (*SPARSE_FILES, *RESIZED_FILES, *LOGS):
                 with self._opened(path, os.O_RDONLY) as file:
                     self._sync(path, lambda: self._calls.fsync(file))
             else:
@@ -313,7 +505,9 @@ class Program:
             if file is None:
                 self._sync(path, lambda: self._calls.sync_directory(path))
             else:
-                self._sync(path, lambda: self._calls.fsync(file, data_only=self._random.random() < 0.5))
+                # fdatasync(2) need not cover attributes.
+                data_only = path not in RESIZED_FILES and self._random.random() < 0.5
+                self._sync(path, lambda: self._calls.fsync(file, data_only=data_only))
 
     def _sync(self, path: str | None, call: Callable[[], None]) -> None:
         """Sync the changes under a path, or all changes."""
@@ -342,10 +536,12 @@ class Program:
             return self._host.node
         return self._node
 
+    def _opened(self, path: str, flags: int) -> contextlib.AbstractContextManager[File]:
+        return self._closing(self._calls.open(path, flags))
+
     @contextlib.contextmanager
-    def _opened(self, path: str, flags: int) -> Iterator[File]:
+    def _closing(self, file: File) -> Iterator[File]:
         """Yield an open file; unlike most programs, this one checks the result of close(2)."""
-        file = self._calls.open(path, flags)
         try:
             yield file
         except Failed:
@@ -357,14 +553,13 @@ class Program:
     def _write(
         self,
         covered_by: str,
-        key: object,
-        value: object,
+        values: dict[object, object],
         call: Callable[..., object],
         *arguments: object,
         is_store: bool = False,
     ) -> None:
-        write = self._model.write(key, value, self._node, lambda: call(*arguments), is_store=is_store)
-        self._unsynced.append((covered_by, write))
+        writes = self._model.write(values, self._node, lambda: call(*arguments), is_store=is_store)
+        self._unsynced += [(covered_by, write) for write in writes]
 
     def _read(self, key: object, seen: object, started: float) -> None:
         self._model.read(key, lambda value: value == seen, self._node, started, seen)
@@ -395,3 +590,8 @@ class Program:
         while self._node.may_have_lost_changes and host.node is self._node and self._world.now < deadline:
             self._world.sleep(0.5)
         return True
+
+
+def _xattr_value(serial: int) -> bytes:
+    """Return a value that takes one item or several, depending on the number that it repeats."""
+    return _RECORD.pack(_MAGIC, serial) * (1, 20, 300)[serial % 3]

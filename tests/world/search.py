@@ -51,6 +51,7 @@ class Search:
 
     uses_reservations = True
     has_file_locks = True
+    meta_blocks = 1 << 17
 
     def __init__(self, world: World, *, has_lasting_fault: bool = False) -> None:
         self.world = world
@@ -89,7 +90,7 @@ class Search:
         self.delays = Delays(world, evict_timeout)
         members = self.random.choice((2, 3, 3, 3) if has_lasting_fault else (1, 2, 2, 3, 3, 3))
         clients = int(members == 1 or self.random.random() < (0.8 if has_lasting_fault else 0.5))
-        self.hosts = world.start(members, clients, can_fence=self.uses_reservations)
+        self.hosts = world.start(members, clients, meta_blocks=self.meta_blocks, can_fence=self.uses_reservations)
         for host in self.hosts:
             host.adapter.aio_refusal_rate = self.random.choice((0.0, 0.0, 0.1, 1.0))
         self.hosts[0].run(create_files)
@@ -108,7 +109,11 @@ class Search:
     def run(self, duration: float = DURATION) -> Counter[str]:
         """Inject faults, then end them, and check the result; return the numbers of faults and commands by kind."""
         if self._has_lasting_fault:
-            self._inject_events(self.random.choice((0.0, 3.0, 10.0)))
+            if self.random.random() < 0.4:
+                self._tend_for(2.0)
+                self._inject(self.fault_isolate_until_fenced, self._choose_host())
+            else:
+                self._inject_events(self.random.choice((0.0, 0.0, 10.0)))
             self._inject_lasting_fault()
         else:
             self._inject_events(duration)
@@ -141,6 +146,8 @@ class Search:
     def _inject_lasting_fault(self) -> None:
         """Break one host for good, let others leave and join, and wait until each of their calls has returned."""
         self._tend_while(lambda: bool(self._heal_at))
+        if self.random.random() < 0.2:
+            self._inject(self.fault_full_device, self._choose_host())
         self._tend_for(self.random.uniform(1.0, 8.0))
         self._leader_rate = 0.5
         host = self._choose_host()
@@ -429,6 +436,18 @@ class Search:
             host.note(f"the next {kind} of {device} by {process} takes {seconds:.1f} s")
             host.adapter.delay_next(kind, device, seconds, process)
 
+    def fault_full_device(self, host: Machine) -> None:
+        self._start_filling(host, "fill_data_device")
+
+    def _start_filling(self, host: Machine, action: str) -> None:
+        def fill(calls: SystemCalls) -> None:
+            host.note(f"a program runs {action}")
+            program = self._program(calls, host)
+            program.attempt(getattr(program, action))
+
+        if host.can_answer and not host.node.is_read_only:
+            self._start(host, fill)
+
     def fault_memory_pressure(self, host: Machine) -> None:
         if host.linux is not None:
             host.note("memory pressure")
@@ -510,3 +529,15 @@ class Search:
 
         if host.can_answer:
             self._start(host, call)
+
+
+class FullMetadataSearch(Search):
+    """Run on a small metadata device, which a program fills before the first fault."""
+
+    meta_blocks = 3072
+
+    def run(self, duration: float = DURATION) -> Counter[str]:
+        host = self.random.choice([host for host in self.hosts if host.can_answer])
+        self._start_filling(host, "fill_metadata_device")
+        self._tend_while(lambda: not self.model.has_refused_space)
+        return super().run(duration)

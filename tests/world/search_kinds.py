@@ -7,7 +7,7 @@ from collections import Counter
 from tests.world import archive_search
 from tests.world.archive_search import ArchiveSearch
 from tests.world.daemon_search import DaemonSearch, ModuleSearch
-from tests.world.search import Search
+from tests.world.search import FullMetadataSearch, Search
 from tests.world.world import World
 
 KINDS = (ArchiveSearch, Search, Search, ModuleSearch, ArchiveSearch, Search, Search, DaemonSearch, Search, ModuleSearch)
@@ -39,4 +39,6 @@ def search(world: World) -> Counter[str]:
 
 
 def _kind(seed: int) -> type[Search]:
+    if seed % 100 in (89, 99):  # few, because filling takes long
+        return FullMetadataSearch
     return (LASTING_KINDS if has_lasting_fault(seed) else KINDS)[seed % len(KINDS)]

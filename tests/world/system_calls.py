@@ -7,6 +7,7 @@ import errno
 import fcntl
 import functools
 import os
+import posixpath
 import stat
 import struct
 from collections.abc import Callable, Iterator
@@ -19,8 +20,11 @@ from tests.mount.file_inode import PAGE
 from tests.mount.requests import Failed
 from tests.world.linux import SETLK, SETLKW, SYNCFS, Dentry, Inode, KernelThread, Mount, failure, run
 
+RENAME_EXCHANGE = 2
+
 _OFFSET_MAX = 2**63 - 1
 _LK_FLOCK = 1
+_KEEP_SIZE = 1
 _PAGE_FAULT = b"-1 0x7ffc00000000 0x400000\n"
 """Contents of /proc/TID/syscall during a page fault."""
 
@@ -60,7 +64,10 @@ def _repeated_after_estale(call: _Call) -> _Call:
 
 
 class SystemCalls:
-    """Calls of one single-threaded process.  Paths start at the mount point."""
+    """Calls of one single-threaded process.  Paths start at the mount point.
+
+    A *place* is a path, or the inode behind /proc/self/fd/N.
+    """
 
     def __init__(self, mount: Mount) -> None:
         self.mount = mount
@@ -81,17 +88,24 @@ class SystemCalls:
             inode.check()
             return run(inode.fstat(self._thread))
 
-    @_repeated_after_estale
     def link_count(self, path: str) -> int:
         """Return `st_nlink` of stat(2)."""
+        return self._access(path)[3]
+
+    def owner(self, path: str) -> int:
+        """Return `st_uid` of stat(2)."""
+        return self._access(path)[1]
+
+    @_repeated_after_estale
+    def _access(self, path: str) -> tuple[int, int, int, int]:
         with self._walk(path) as inode:
             inode.check()
             if inode.has_attributes:
-                return inode.access[3]
+                return inode.access
             version = inode.version
             entry = run(self._thread.request("getattr", inode.ino))
             run(inode.change_attributes(self._thread, entry, version))
-            return entry.st_nlink
+            return entry.st_mode, entry.st_uid, entry.st_gid, entry.st_nlink
 
     def exists(self, path: str) -> bool:
         try:
@@ -112,8 +126,8 @@ class SystemCalls:
             directory.directory_changed()
 
     @_repeated_after_estale
-    def link(self, path: str, new_path: str) -> None:
-        with self._walk(path) as inode, self._locked_parent(new_path) as (directory, name, existing):
+    def link(self, place: str | Inode, new_path: str) -> None:
+        with self._walk(place) as inode, self._locked_parent(new_path) as (directory, name, existing):
             if existing is not None:
                 raise failure(errno.EEXIST)
             with inode.inode_lock.exclusive():
@@ -121,37 +135,75 @@ class SystemCalls:
                 self.mount.put(self.mount.instantiate(directory, name, entry, self.mount.attribute_version))
             directory.directory_changed()
 
-    @_repeated_after_estale
     def unlink(self, path: str) -> None:
+        self._remove(path, "unlink")
+
+    def rmdir(self, path: str) -> None:
+        self._remove(path, "rmdir")
+
+    @_repeated_after_estale
+    def _remove(self, path: str, request: str) -> None:
         with self._locked_parent(path) as (directory, name, existing):
             if existing is None:
                 raise failure(errno.ENOENT)
             with existing.inode_lock.exclusive():
-                run(self._thread.request("unlink", directory.ino, name))
+                run(self._thread.request(request, directory.ino, name))
             existing.invalidate_attributes()
             self.mount.set_dentry(directory, name, None)
             directory.directory_changed()
 
-    @_repeated_after_estale
     def rename(self, path: str, new_name: str) -> None:
         """Give a file another name in the same directory."""
+        self.move(path, posixpath.join(posixpath.dirname(path), new_name))
+
+    @_repeated_after_estale
+    def move(self, path: str, new_path: str, flags: int = 0) -> None:
+        """Call renameat2(2), with no flag or with `RENAME_EXCHANGE`."""
         mount = self.mount
-        new = new_name.encode()
-        with self._locked_parent(path) as (directory, name, existing), contextlib.ExitStack() as stack:
+        parent, name = posixpath.split(path.encode())
+        new_parent, new_name = posixpath.split(new_path.encode())
+        with contextlib.ExitStack() as stack:
+            directories = {}
+            for each in sorted({parent, new_parent}):  # an ancestor is locked first
+                directories[each] = stack.enter_context(self._walk(each.decode()))
+                mount.refresh(directories[each])
+            if parent != new_parent:
+                stack.enter_context(mount.rename_lock.exclusive())
+            for directory in directories.values():
+                stack.enter_context(directory.inode_lock.exclusive())
+            source, target = directories[parent], directories[new_parent]
+            existing = mount.lookup(source, name, is_forced=self._is_forced, is_locked=True)
+            stack.callback(mount.put, existing)
             if existing is None:
                 raise failure(errno.ENOENT)
-            replaced = mount.lookup(directory, new, is_forced=self._is_forced, is_locked=True)
+            replaced = mount.lookup(target, new_name, is_forced=self._is_forced, is_locked=True)
             stack.callback(mount.put, replaced)
+            if replaced is None and flags == RENAME_EXCHANGE:
+                raise failure(errno.ENOENT)
             changed = sorted({existing, replaced or existing}, key=lambda inode: inode.ino)
             for inode in changed:
                 stack.enter_context(inode.inode_lock.exclusive())
-            run(self._thread.request("rename", directory.ino, name, directory.ino, new, 0))
-            moved = directory.children.get(name)
-            mount.set_dentry(directory, new, moved and Dentry(existing, moved.valid_until))
-            mount.set_dentry(directory, name, None)
+            run(self._thread.request("rename", source.ino, name, target.ino, new_name, flags))
+            moved = source.children.get(name)
+            moved_back = target.children.get(new_name) if flags == RENAME_EXCHANGE else None
+            mount.set_dentry(target, new_name, moved and Dentry(existing, moved.valid_until))
+            mount.set_dentry(source, name, moved_back and Dentry(replaced, moved_back.valid_until))
             for inode in changed:
                 inode.invalidate_attributes()
-            directory.directory_changed()
+            for directory in directories.values():
+                directory.directory_changed()
+
+    @_repeated_after_estale
+    def xattr(self, place: str | Inode, request: str, *arguments: bytes) -> Any:
+        """Return the result of the request "getxattr", "setxattr" or "removexattr"."""
+        with self._walk(place) as inode:
+            self.mount.refresh(inode)
+            if request == "getxattr":
+                return run(self._thread.request(request, inode.ino, *arguments))
+            with inode.inode_lock.exclusive():
+                run(self._thread.request(request, inode.ino, *arguments))
+            inode.invalidate_attributes()
+            return None
 
     @_repeated_after_estale
     def listdir(self, path: str) -> list[str]:
@@ -203,10 +255,20 @@ class SystemCalls:
                     directory.listing = names
                 return names
 
-    def _walk(self, path: str) -> contextlib.AbstractContextManager[Inode]:
+    @contextlib.contextmanager
+    def _using(self, inode: Inode) -> Iterator[Inode]:
+        inode.users += 1
+        try:
+            yield inode
+        finally:
+            self.mount.put(inode)
+
+    def _walk(self, place: str | Inode) -> contextlib.AbstractContextManager[Inode]:
+        if isinstance(place, Inode):
+            return self._using(place)
         if not self.mount.is_attached:
             raise failure(errno.ENOTCONN)
-        return self.mount.walk([name.encode() for name in path.split("/") if name], is_forced=self._is_forced)
+        return self.mount.walk([name.encode() for name in place.split("/") if name], is_forced=self._is_forced)
 
     @contextlib.contextmanager
     def _locked_parent(self, path: str) -> Iterator[tuple[Inode, bytes, Inode | None]]:
@@ -242,6 +304,14 @@ class SystemCalls:
             return self._open(existing, flags & ~os.O_CREAT)
         finally:
             self.mount.put(existing)
+
+    @_repeated_after_estale
+    def open_unnamed(self, path: str) -> File:
+        """Create a file in a directory with O_TMPFILE."""
+        with self._walk(path) as directory:
+            self.mount.refresh(directory)
+            opened, entry = run(self._thread.request("tmpfile", directory.ino, 0o644, os.O_RDWR))
+            return self._opened(self.mount.instantiate_unnamed(entry, self.mount.attribute_version), opened, os.O_RDWR)
 
     def _open(self, inode: Inode, flags: int) -> File:
         self.mount.refresh(inode)
@@ -321,6 +391,17 @@ class SystemCalls:
     def truncate(self, file: File, size: int) -> None:
         file.inode.check()
         run(file.inode.setattr(self._thread, size=size))
+
+    def punch_hole(self, file: File, start: int, end: int) -> None:
+        file.inode.check()
+        run(file.inode.punch_hole(self._thread, start, end))
+
+    def preallocate(self, file: File, offset: int, length: int) -> None:
+        """Call fallocate(2) with FALLOC_FL_KEEP_SIZE."""
+        file.inode.check()
+        with file.inode.inode_lock.exclusive():
+            run(self._thread.request("fallocate", file.inode.ino, _KEEP_SIZE, offset, length))
+            file.inode.invalidate_attributes()
 
     def chown(self, file: File, uid: int) -> None:
         file.inode.check()
