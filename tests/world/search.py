@@ -534,7 +534,7 @@ class Search:
 class FullMetadataSearch(Search):
     """Run on a small metadata device, which a program fills before the first fault."""
 
-    meta_blocks = 3072
+    meta_blocks = 4096
 
     def run(self, duration: float = DURATION) -> Counter[str]:
         host = self.random.choice([host for host in self.hosts if host.can_answer])

@@ -17,7 +17,7 @@ from tests.world.world import World, simulate
 
 
 @soak
-@pytest.mark.parametrize("seed", [*range(SEED, SEED + budget(3, 500)), *budget([SEED + 10], [])])
+@pytest.mark.parametrize("seed", [*range(SEED, SEED + budget(3, 500)), *budget([SEED + 10, SEED + 42], [])])
 def test_guarantees_hold_under_random_faults_and_commands(seed: int) -> None:
     run = simulate(search, seed)
     assert not run.failure, run.report()
