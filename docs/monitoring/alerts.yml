@@ -72,6 +72,14 @@ groups:
           summary: "{{ $labels.mountpoint }} on {{ $labels.instance }} has been waiting for more than a minute"
           description: "{{ $labels.mountpoint }}/.scoutfs/requests has the reason. Run: scoutfs status"
 
+      - alert: ScoutfsEventLoopStalls
+        expr: scoutfs_event_loop_longest_stall_seconds > 1
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.mountpoint }} on {{ $labels.instance }} answered no request for {{ $value | humanizeDuration }}"
+          description: "A stall of 3 seconds can cost the node its lease. Check whether the host is short of CPU or memory; if not, report the workload."
+
       - alert: ScoutfsHostFenced
         expr: min by (fsid, address) (scoutfs_last_fence_age_seconds) < 900
         labels:

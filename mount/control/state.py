@@ -94,6 +94,7 @@ class NodeView:
     own_counters: counters of the mount process
     statfs: returns the free space
     fences: returns the group `fenced` of the metrics
+    longest_stall: see `StallMeter.longest`
     control_path: path of the control socket; empty without one
     """
 
@@ -111,6 +112,7 @@ class NodeView:
         own_counters: Counters,
         statfs: Callable[[], Awaitable[SpaceNow]],
         fences: Callable[[], dict[str, Any]],
+        longest_stall: Callable[[], float],
         control_path: str,
         log: MountLog,
     ) -> None:
@@ -133,6 +135,7 @@ class NodeView:
         self._count_requests = requests.count
         self._own_counters = own_counters
         self._fences = fences
+        self._longest_stall = longest_stall
         self._control_path = control_path
         metrics = NodeMetrics(statfs, requests.numbers, self.counters, participation.refresh_health, self._groups)
         self.metrics_text = metrics.text
@@ -188,4 +191,5 @@ class NodeView:
         return f"{self._control_path}\n" if self._control_path else ""
 
     def _groups(self) -> dict[str, Any]:
-        return self._participation.metrics(self._fences()) | self._access.metrics()
+        event_loop = {"longest_stall_secs": round(self._longest_stall(), 3)}
+        return self._participation.metrics(self._fences()) | self._access.metrics() | {"event_loop": event_loop}

@@ -11,6 +11,7 @@ import trio
 from scoutfs.client.node_lifecycle import Lifecycle
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
+from scoutfs.host.event_loop import StallMeter
 from scoutfs.host.workers import run_in_thread
 from scoutfs.member.handle import MemberHandle
 from scoutfs.metadata.free_space import Statfs, read_statfs
@@ -140,6 +141,8 @@ def build_node(
 
     # What the host sees of the node.
     listening = mount.publication.publish(resources.rid, mount.options.current)
+    stalls = StallMeter()
+    trio.lowlevel.add_instrument(stalls)
     view = NodeView(
         volume=volume,
         rid=resources.rid,
@@ -154,6 +157,7 @@ def build_node(
         own_counters=counters,
         statfs=free_space.statfs,
         fences=carried.fence_metrics,
+        longest_stall=stalls.longest,
         control_path=str(mount.publication.socket_path or ""),
         log=log,
     )

@@ -6,6 +6,7 @@ The modules:
     threads, workers                   starting threads during a shortage, and running blocking functions in them
     isolated                           blocking functions in child processes, with a deadline
     waiting                            interruptible and timed waits
+    event_loop                         stalls of the event loop, and turns for long requests
     scheduling                         the scheduler state of a thread
     memory, mount_table                this process's memory limit, and this host's mounts
     paths                              locations of the files that nodes and daemons share

@@ -39,6 +39,7 @@ METRICS: dict[str, Any] = {
     "space": {"free_meta_blocks": 1, "total_meta_blocks": 2, "free_data_blocks": 3, "total_data_blocks": 4},
     "commits": {"count": 5, "total_secs": 0.25, "age_secs": 10.0, "intent_log_records": 7},
     "blocked_requests": {"count": 1, "longest_secs": 2.0},
+    "event_loop": {"longest_stall_secs": 1.5},
     "errors": {"damage": 1, "internal": 0},
     "requests": {"bounds_secs": [0.001, 2.5], "kinds": {"read": {"counts": [4, 2, 1], "total_secs": 9.5}}},
     "counters": {"quorum_elected": 3},
@@ -110,6 +111,7 @@ def test_the_text_is_valid_openmetrics(complete: Families) -> None:
     buckets = {le: value for (name, le), value in values.items() if name == "scoutfs_request_duration_seconds_bucket"}
     assert buckets == {"0.001": 4, "2.5": 6, "+Inf": 7}
     assert values["scoutfs_request_duration_seconds_sum", None] == 9.5
+    assert values["scoutfs_event_loop_longest_stall_seconds", None] == 1.5
     assert values["scoutfs_free_bytes", "metadata"] == 65536
     assert values["scoutfs_last_commit_timestamp_seconds", None] == 990
     assert (values["scoutfs_quorum_slots", None], values["scoutfs_quorum_members", None]) == (1, 0)

@@ -233,6 +233,9 @@ def _add_requests(found: Families, mount: LocalNodeState, labels: Mapping[str, s
     longest = mount.number("blocked_requests", "longest_secs")
     text = "Time for which the oldest blocked request has waited."
     found.gauge("scoutfs_blocked_request_oldest_seconds", text, labels, longest)
+    stall = mount.number("event_loop", "longest_stall_secs")
+    text = "Longest time in the last 2 to 4 minutes for which the mount process was too busy to read new requests."
+    found.gauge("scoutfs_event_loop_longest_stall_seconds", text, labels, stall)
     for reason in ("damage", "internal"):
         text = "Requests that failed because of volume damage or internal errors."
         found.counter("scoutfs_request_errors", text, {**labels, "reason": reason}, mount.number("errors", reason))

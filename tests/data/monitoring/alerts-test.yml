@@ -38,6 +38,7 @@ tests:
       - {series: 'scoutfs_request_errors_total{fsid="1", instance="a", mountpoint="/mnt", reason="damage"}', values: "2+1x180"}
       - {series: 'scoutfs_request_errors_total{fsid="1", instance="a", mountpoint="/mnt", reason="internal"}', values: "2+1x180"}
       - {series: 'scoutfs_fence_requests{fsid="1", instance="a", mountpoint="/mnt", state="waiting"}', values: "1x180"}
+      - {series: 'scoutfs_event_loop_longest_stall_seconds{fsid="1", instance="a", mountpoint="/mnt"}', values: "2x180"}
       - {series: 'scoutfs_wait_seconds{fsid="1", instance="a", mountpoint="/mnt", for="lock"}', values: "0+60x180"}
       - {series: 'scoutfs_node_stall_seconds{fsid="1", instance="a", address="b", rid="2", state="hanging"}', values: "0+60x180"}
       - {series: 'scoutfs_last_fence_age_seconds{fsid="1", instance="a", address="b"}', values: "30x180"}
@@ -53,4 +54,4 @@ tests:
       - {series: 'scoutfs_archive_on_hold{fsid="1", instance="a"}', values: "1x180"}
     promql_expr_test:
       # each rule of alerts.yml fires
-      - {expr: 'count(count by (alertname) (ALERTS{alertstate="firing"}))', eval_time: 170m, exp_samples: [{labels: "{}", value: 24}]}
+      - {expr: 'count(count by (alertname) (ALERTS{alertstate="firing"}))', eval_time: 170m, exp_samples: [{labels: "{}", value: 25}]}
