@@ -24,6 +24,7 @@ import trio
 from scoutfs.client.connection.file_locks import FileLocks
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.file_locks import UNLOCKED, Lock, Op, Owner
+from scoutfs.host.event_loop import next_turn
 from scoutfs.mount.callers.threads import has_ended
 from scoutfs.mount.control.tree import FIRST_INO
 from scoutfs.mount.file_locks.arguments import fcntl_of, moved_to, offset_from_eof
@@ -103,6 +104,7 @@ class LockHandlers:
             if offset is not None:
                 inode = await self._files.inode(lock.ino)
                 lock = moved_to(lock, inode.size + offset)
+        await next_turn()  # the search for a deadlock can take milliseconds for each of a thousand threads
         return lock._replace(is_ofd=call.is_ofd)
 
     def _release(self, ino: int, owner: Owner) -> None:

@@ -167,17 +167,19 @@ class NodeFileLocks:
 
         others: the owner's other calls in progress; ranges that overlap them are restored when those calls end
         """
+        if lock.ino in self._delegated and self.table.within(lock) == self._acknowledged.within(lock):
+            return
         rest = LockTable()
         rest.put(lock)
         for id, other in others.items():
             if other.start <= lock.end and lock.start <= other.end:
                 self._needs_restore.add(id)
                 rest.put(other._replace(mode=UNLOCKED))
-        for held in self._acknowledged.of_owner(lock):
-            for part in rest.of_owner(lock):
+        for held in self._acknowledged.within(lock):
+            for part in rest.within(held):
                 start = max(held.start, part.start)
                 end = min(held.end, part.end)
-                if start <= end and self.is_served:
+                if self.is_served:
                     self._last_id += 1
                     request = FileLockMessage(Op.TRY, held._replace(start=start, end=end), self._last_id)
                     self._start(request)
@@ -196,7 +198,7 @@ class NodeFileLocks:
             return False
         if lock.mode != UNLOCKED or request.op is Op.TEST:
             return True
-        splits = (it.start < lock.start and lock.end < it.end for it in self.table.of_owner(lock))
+        splits = (it.start < lock.start and lock.end < it.end for it in self.table.within(lock))
         return any(splits)
 
     def _requests(self) -> Iterator[FileLockMessage]:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Collection, Hashable, Iterable
-from itertools import count
+from itertools import count, islice
 from typing import NamedTuple
 
-from scoutfs.file_locks.table import LockTable, answer
+from scoutfs.file_locks.table import FEW_OWNERS, LockTable, answer
 from scoutfs.format.block import FormatError
 from scoutfs.format.file_locks import EXCLUSIVE, UNLOCKED, FileLockMessage, Lock, Op, Owner, Result
 
@@ -171,7 +171,7 @@ class ServerLocks:
     def _execute(self, request: FileLockMessage, asked: tuple[int, ...]) -> None:
         """Execute a request.  Before refusing it, ping the conflicting holder, whose unlock may still be in flight."""
         rid = request.lock.owner.rid
-        holders = [held.owner.rid for held in self.table.conflicts(request.lock)]
+        holders = [held.owner.rid for held in islice(self.table.conflicts(request.lock), FEW_OWNERS)]
         self._contested.update((holder, request.lock.ino) for holder in holders if holder != rid)
         if holders and request.op is not Op.WAIT and {rid, *asked}.isdisjoint(holders):
             id = next(self._ids)

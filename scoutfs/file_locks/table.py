@@ -9,13 +9,15 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from itertools import chain
 from operator import attrgetter
 
+from scoutfs.file_locks.intervals import Intervals
 from scoutfs.format.file_locks import EXCLUSIVE, UNLOCKED, FileLockMessage, Lock, Op, Owner, Result
 
 DEADLOCK_STEPS = 20_000
 """Number of comparisons after which deadlock detection gives up.  Linux similarly gives up after ten owners."""
+FEW_OWNERS = 32
+"""Number of owners of a file up to which all are searched, in the same order as in Linux.  With more, it is indexed."""
 
 _START = attrgetter("start")
 _END = attrgetter("end")
@@ -37,6 +39,8 @@ class LockTable:
         """Cache of the exclusive locks in `held`, by (inode, owner).  An entry is dropped when those locks change."""
         self._blockers: dict[tuple[int, int], Owner] = {}
         """Owner that most recently blocked each waiter, by the waiter's (rid, request ID)."""
+        self._indexes: dict[int, Intervals] = {}
+        """Index of each file that has had more than `FEW_OWNERS` since it was last free of locks."""
 
     def execute(self, request: FileLockMessage) -> list[FileLockMessage]:
         """Execute a TRY, WAIT, TEST or CANCEL request.
@@ -51,8 +55,9 @@ class LockTable:
         if op is Op.TEST:
             return [answer(request._replace(lock=self._test(lock)))]
         if not any(self.conflicts(lock)):
+            may_unblock = lock.ino in self.waiting and any(held.mode != lock.mode for held in self.within(lock))
             self.put(lock)
-            return [answer(request), *self._grant(lock.ino)]
+            return [answer(request), *self._grant(lock.ino)] if may_unblock else [answer(request)]
         if op is Op.TRY:
             return [answer(request, Result.EAGAIN)]
         if self.deadlocks(lock, (each for file in self.waiting.values() for each in file.values())):
@@ -72,13 +77,21 @@ class LockTable:
         """Yield the locks that block `lock`, but only the first conflicting lock of each owner."""
         if lock.mode == UNLOCKED:
             return
-        for owner in self.held.get(lock.ino, ()):
+        owners = self.held.get(lock.ino, {})
+        if len(owners) > FEW_OWNERS and lock.ino not in self._indexes:
+            self._indexes[lock.ino] = Intervals(self.of_file(lock.ino))
+        for owner in self._indexes[lock.ino].rivals(lock) if len(owners) > FEW_OWNERS else owners:
             if (held := self._conflict(lock, owner)) is not None:
                 yield held
 
     def overlaps(self, lock: Lock) -> bool:
         """Return True if the owner of `lock` already holds a lock on any part of its range."""
         return _first_within(self.of_owner(lock), lock) is not None
+
+    def within(self, lock: Lock) -> list[Lock]:
+        """Return the locks of the owner of `lock` that overlap its range."""
+        locks = self.of_owner(lock)
+        return locks[bisect_left(locks, lock.start, key=_END) : bisect_right(locks, lock.end, key=_START)]
 
     def deadlocks(self, lock: Lock, requests: Iterable[FileLockMessage]) -> bool:
         """Return True if waiting for `lock` would deadlock, given the other pending `requests`.
@@ -128,11 +141,14 @@ class LockTable:
         if lock.mode != UNLOCKED:
             before.append(lock if (start, end) == (lock.start, lock.end) else lock._replace(start=start, end=end))
             self.count(lock.uid, 1)
+        if lock.ino in self._indexes:
+            self._indexes[lock.ino].replace(locks[touched], before + after)
         locks[touched] = before + after
         if not locks:
             del owners[lock.owner]
         if not owners:
             del self.held[lock.ino]
+            self._indexes.pop(lock.ino, None)
 
     def enqueue(self, request: FileLockMessage) -> None:
         """Add a waiter without checking for conflicts or deadlocks."""
@@ -181,29 +197,23 @@ class LockTable:
             locks = self._exclusive[lock.ino, owner]
         return _first_within(locks, lock)
 
-    def _is_blocked(self, key: tuple[int, int], lock: Lock, likely: set[Owner]) -> bool:
-        """Return True if a waiter is still blocked.  This runs for all of a file's waiters whenever its locks change.
-
-        likely: owners found to block other waiters, which are checked first; a newly found blocker is added
-        """
+    def _is_blocked(self, key: tuple[int, int], lock: Lock) -> bool:
+        """Return True if a waiter is still blocked.  This runs for all waiters of a file whenever its locks change."""
         if key in self._blockers and self._conflict(lock, self._blockers[key]):
             return True
-        for owner in chain(likely, self.held.get(lock.ino, ())):
-            if self._conflict(lock, owner):
-                self._blockers[key] = owner
-                likely.add(owner)
-                return True
-        return False
+        blocker = next(self.conflicts(lock), None)
+        if blocker is not None:
+            self._blockers[key] = blocker.owner
+        return blocker is not None
 
     def _grant(self, ino: int) -> list[FileLockMessage]:
         """Grant the locks of all waiters on a file that are no longer blocked, and return their answers."""
         answers = []
-        likely: set[Owner] = set()
         again = ino in self.waiting
         while again:
             again = False
             for key, request in list(self.waiting.get(ino, {}).items()):
-                if not self._is_blocked(key, request.lock, likely):
+                if not self._is_blocked(key, request.lock):
                     # This grant may downgrade one of the owner's locks, which could unblock an earlier waiter.
                     again |= bool(self.of_owner(request.lock))
                     self._dequeue(request)

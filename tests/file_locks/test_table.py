@@ -138,6 +138,43 @@ def test_the_search_for_a_deadlock_is_bounded(monkeypatch: pytest.MonkeyPatch):
     assert len(searches) < 25_000
 
 
+def test_conflicts_among_many_owners_match_a_comparison_with_every_lock():
+    chance, table = random.Random(SEED), LockTable()
+    for _ in range(1500):
+        start = chance.randrange(300)
+        end = chance.choice([start, start + chance.randrange(8), start + chance.randrange(100), OFFSET_MAX])
+        lock = Lock(7, Owner(1, chance.randrange(50), chance.random() < 0.2), chance.randrange(3), start, end)
+        expected = {
+            held.owner
+            for held in table.of_file(7)
+            if held.owner != lock.owner and held.owner.is_flock == lock.owner.is_flock
+            if held.start <= end and start <= held.end and lock.mode != UNLOCKED and EXCLUSIVE in (held.mode, lock.mode)
+        }
+        assert sorted(held.owner for held in table.conflicts(lock)) == sorted(expected)
+        table.put(lock)
+
+
+def test_a_request_is_not_compared_with_the_owners_of_other_bytes(monkeypatch: pytest.MonkeyPatch):
+    table, searches = LockTable(), list[Lock]()
+    for owner in range(500):
+        run(table, Op.TRY, owner, owner, EXCLUSIVE, owner, owner)
+    first_within = tables._first_within
+    monkeypatch.setattr(tables, "_first_within", lambda locks, lock: searches.append(lock) or first_within(locks, lock))
+    assert run(table, Op.TRY, 0, 0, EXCLUSIVE, 400, 400) == {0: Result.EAGAIN}
+    assert len(searches) == 1
+
+
+def test_undoing_a_killed_call_is_linear_in_the_locks_of_its_owner(monkeypatch: pytest.MonkeyPatch):
+    mount, comparisons = delegate(7), list[object]()
+    locks = [Lock(7, Owner(1, 1), SHARED, at, at) for at in range(0, 400, 2)]
+    for lock in locks:
+        mount.end(mount.request(Op.TRY, lock), Result.OK)
+    monkeypatch.setattr(node_side, "max", lambda *starts: comparisons.append(starts) or max(starts), raising=False)
+    mount.end(mount.request(Op.WAIT, Lock(7, Owner(1, 1), EXCLUSIVE)), None)
+    assert mount.table.of_file(7) == locks
+    assert len(comparisons) == len(locks)
+
+
 def test_a_granted_downgrade_admits_an_earlier_waiter():
     table = LockTable()
     run(table, Op.TRY, 1, 1, EXCLUSIVE, 0, 4)
