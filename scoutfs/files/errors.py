@@ -137,6 +137,15 @@ class BadRange(FileError):
     number = errno.EOVERFLOW
 
 
+class TooManyCollisions(FileError):
+    """Too many names of a directory or of an inode's attributes have the same hash (EOVERFLOW, as in Btrfs)."""
+
+    number = errno.EOVERFLOW
+
+    def __init__(self, ino: int, name: bytes) -> None:
+        super().__init__(f"inode {ino} has too many names with the same hash as {name!r}: choose another name")
+
+
 class Stale(FileError):
     """The file was replaced, or its data version differs from the expected one (ESTALE)."""
 

@@ -24,6 +24,11 @@ _FS = int(Zone.FS)
 _ENTRY_TYPES = frozenset({int(FsType.DIRENT), int(FsType.READDIR)})
 NUMBER_MAX = 2**64 - 1
 """Greatest value of a key field."""
+COLLISIONS_MAX = 64
+"""Maximum number of entries or attributes of one inode whose names have the same hash.
+
+A lookup reads them all, and the format's hashes have no secret, so anyone can compute such names.
+"""
 
 
 class Items(Protocol):

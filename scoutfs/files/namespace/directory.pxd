@@ -2,5 +2,5 @@
 
 from scoutfs.format.hashes cimport dirent_name_hash
 
-cpdef find_entry(items, dir_ino, bytes name)
+cpdef find_entry(items, dir_ino, bytes name, bint to_add=*)
 cdef _parsed(items, key, value)

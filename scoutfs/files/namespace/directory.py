@@ -6,8 +6,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from scoutfs.files.errors import DamagedItem, NameTooLong
-from scoutfs.files.items import NUMBER_MAX, Items, damaged, fs_key, fs_range, key_fields, key_of
+from scoutfs.files.errors import DamagedItem, NameTooLong, TooManyCollisions
+from scoutfs.files.items import COLLISIONS_MAX, NUMBER_MAX, Items, damaged, fs_key, fs_range, key_fields, key_of
 from scoutfs.files.namespace.links import parent
 from scoutfs.format.block import BlockError
 from scoutfs.format.dirent import (
@@ -75,8 +75,10 @@ def d_type(type: int) -> int:
     return _D_TYPES.get(type, 0)
 
 
-def find_entry(items: Items, dir_ino: int, name: bytes) -> DirEntry | None:
+def find_entry(items: Items, dir_ino: int, name: bytes, to_add: bool = False) -> DirEntry | None:
     """Return the entry `name` of a directory, or None if it does not exist; `.` and `..` are not stored.
+
+    to_add: raise TooManyCollisions if the name does not exist and cannot be added
 
     Raises NameTooLong, DamagedItem, and errors from reading items.
     """
@@ -84,11 +86,15 @@ def find_entry(items: Items, dir_ino: int, name: bytes) -> DirEntry | None:
         raise NameTooLong(f"a name of {len(name)} bytes is too long: the maximum is {NAME_MAX}")
     hash = dirent_name_hash(name)
     first, last = key_of(_FS, dir_ino, _DIRENT, hash, 0, 0), key_of(_FS, dir_ino, _DIRENT, hash, NUMBER_MAX, 255)
+    collisions = 0
     while (found := items.next(first, last)) is not None:
         entry = _parsed(items, found[0], found[1])
         if entry.name == name:
             return entry
         first = after(found[0])
+        collisions += 1
+    if to_add and collisions >= COLLISIONS_MAX:
+        raise TooManyCollisions(dir_ino, name)
     return None
 
 

@@ -60,7 +60,7 @@ def check_absent(batch: WriteBatch, directory: InodeItem, name: bytes) -> None:
     """Raise Exists if the directory has an entry `name`, and the errors of `check_name` and `check_directory`."""
     check_name(name)
     check_directory(directory)
-    if find_entry(batch, directory.ino, name) is not None:
+    if find_entry(batch, directory.ino, name, to_add=True) is not None:
         raise Exists(f"directory {directory.ino} already contains {name!r}")
 
 

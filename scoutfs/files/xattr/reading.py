@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from scoutfs.files.items import Items, damaged, fs_key, fs_range, key_fields
+from scoutfs.files.errors import TooManyCollisions
+from scoutfs.files.items import COLLISIONS_MAX, Items, damaged, fs_key, fs_range, key_fields
 from scoutfs.files.xattr.tags import is_hidden
 from scoutfs.format.block import BlockError
 from scoutfs.format.hashes import xattr_name_hash
@@ -43,8 +44,10 @@ def find_xattr(items: Items, ino: int, name: bytes) -> bytes | None:
     return None if found is None else stored_value(items, ino, name, found)
 
 
-def locate_xattr(items: Items, ino: int, name: bytes) -> StoredXattr | None:
+def locate_xattr(items: Items, ino: int, name: bytes, *, to_add: bool = False) -> StoredXattr | None:
     """Return the stored parts of the attribute `name`, or None if it does not exist.
+
+    to_add: raise TooManyCollisions if the attribute does not exist and cannot be added
 
     Raises the errors of `find_xattr`.
     """
@@ -52,6 +55,7 @@ def locate_xattr(items: Items, ino: int, name: bytes) -> StoredXattr | None:
         return None
     parts: list[bytes] = []
     at = None
+    collisions = 0
     for key, value in items.items(*fs_range(ino, FsType.XATTR, xattr_name_hash(name))):
         id, part = key_fields(key)[4:]
         if id != at and parts:
@@ -61,12 +65,15 @@ def locate_xattr(items: Items, ino: int, name: bytes) -> StoredXattr | None:
             if part:
                 damaged(items, key, "part 0 is missing")
             if _name(items, key, value) != name:
+                collisions += 1
                 continue
         elif not parts:
             continue
         if part != len(parts):
             damaged(items, key, f"part {len(parts)} is missing")
         parts.append(value)
+    if to_add and not parts and collisions >= COLLISIONS_MAX:
+        raise TooManyCollisions(ino, name)
     return StoredXattr(at or 0, parts) if parts else None
 
 

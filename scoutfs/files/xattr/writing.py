@@ -61,7 +61,7 @@ def set_xattr(
     if create and replace:
         raise Refused("the flags create and replace are mutually exclusive")
     _check_rights(batch, inode, name, tags, caller)
-    found = locate_xattr(batch, ino, name)
+    found = locate_xattr(batch, ino, name, to_add=not replace)
     if found is None and replace:
         raise NoAttribute(f"inode {ino} has no attribute {name!r}")
     if found is not None and create:
