@@ -13,12 +13,14 @@ import threading
 
 import trio
 
+from scoutfs.client.volume.ancestry import LEVELS_AT_ONCE
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.files.items import Items
 from scoutfs.files.namespace.links import Link, links
 from scoutfs.files.store import inode_request
 from scoutfs.format.payloads import LockMode
 from scoutfs.format.superblock import ROOT_INO
+from scoutfs.host.event_loop import next_turn
 from scoutfs.host.workers import Tier, offload
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.fuse.notify import Notifications
@@ -72,6 +74,8 @@ class MovedDirectories:
                 return []
             names[ino] = link.name
             ino = link.dir_ino
+            if len(names) % LEVELS_AT_ONCE == 0:
+                await next_turn()
         return list(reversed(names.values()))
 
     def _walk(self, names: list[bytes]) -> int:

@@ -275,7 +275,7 @@ def _of_zone(kind: LockClass, key: Key, mode: LockMode) -> LockRequest:
 
 _RENAME = Key(Zone.LOCK, 0, RENAME_TYPE)
 RENAME_LOCK = _request(LockClass.RENAME, LockRange(_RENAME, _RENAME), LockMode.WRITE)
-"""Lock held for a rename between directories.  Without it, two concurrent renames could create a directory loop."""
+"""Lock held to give a directory another parent.  Without it, two concurrent renames could create a loop."""
 ORPHAN_LOCK = _of_zone(LockClass.ORPHANS, Key(Zone.ORPHAN, 0, ORPHAN_TYPE), LockMode.WRITE_ONLY)
 QUOTA_READ_LOCK = _of_zone(LockClass.QUOTA, Key(Zone.QUOTA), LockMode.READ)
 QUOTA_LOCK = _of_zone(LockClass.QUOTA, Key(Zone.QUOTA), LockMode.WRITE)

@@ -9,6 +9,7 @@ The modules:
     held_locks                  handles for held and revoked locks
     tenures                     how long the node keeps a lock that others want
     roots                       newer B-tree roots after a grant
+    ancestry                    the parents of directories, for a rename
     growth                      messages about files that were extended
 
     item_cache, item_map        changed items

@@ -19,6 +19,7 @@ import trio
 
 from scoutfs.client.connection.client import Client
 from scoutfs.client.connection.renewals import NodeEnded
+from scoutfs.client.volume.ancestry import Ancestry
 from scoutfs.client.volume.attempts import KERNEL_CLOCK, Attempts
 from scoutfs.client.volume.growth import Growth
 from scoutfs.client.volume.held_locks import Holding, KernelSide, OperationLocks, RevokedLock, is_in_lock_order
@@ -41,12 +42,12 @@ from scoutfs.client.volume.upkeep import Upkeep
 from scoutfs.client.volume.writeback import Writeback
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.batch import WriteBatch, run_operation
-from scoutfs.files.errors import NoSpace, NotFound, Unsupported
+from scoutfs.files.errors import NoSpace, NotFound, TooManyLinks, Unsupported
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import key_fields
-from scoutfs.files.namespace.links import Link, links_among, parent
-from scoutfs.files.namespace.rename import Kinship, Names, Whiteout, find_kinship, rename
+from scoutfs.files.namespace.links import Link, links_among
+from scoutfs.files.namespace.rename import KinshipNeeded, Names, Whiteout, rename
 from scoutfs.files.quota import LimitReached
 from scoutfs.files.store import (
     QUOTA_LOCK,
@@ -56,16 +57,14 @@ from scoutfs.files.store import (
     LocksNeeded,
     OperationContext,
     VersionNotOpen,
-    inode_request,
 )
 from scoutfs.files.versions import is_open
 from scoutfs.format.block import LARGE_BLOCK_SIZE
 from scoutfs.format.keys import KEY_SIZE, Key, Zone
 from scoutfs.format.net import Command, GreetingFlag
-from scoutfs.format.payloads import LockMode, NetCount, NetInodeAlloc, OpenInoMapArgs, parse_payload
+from scoutfs.format.payloads import NetCount, NetInodeAlloc, OpenInoMapArgs, parse_payload
 from scoutfs.host.workers import run_in_thread
 from scoutfs.locks.messages import LockMessage, build_recovered, may_read
-from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.log import DamageLog, Log, RepeatFilter
 from scoutfs.metadata.blocks import BlockReader, StaleBlockError
 from scoutfs.metadata.fetches import FETCHES_MAX, BlockFetcher
@@ -174,6 +173,8 @@ class VolumeClient:
         )
         self._likely_locks: dict[Callable[..., Any] | None, tuple[LockRequest, ...]] = {}
         """Locks that each type of operation needed last time."""
+        self._moving_directory = trio.Lock()
+        """Exclusion between this node's tasks, which the rename lock does not provide."""
         self._attempts = Attempts(
             self.locks, self._cache, self._mutex, self.transactions, self.quotas, client.lease, self.fmt_vers, self
         )
@@ -343,33 +344,20 @@ class VolumeClient:
     async def rename(
         self, names: Names, flags: int, whiteout: Whiteout | None = None, checked_uid: int | None = None
     ) -> InodeItem | None:
-        """Run `scoutfs.files.namespace.rename.rename`.  A move between directories takes the rename lock first."""
-        if names.old_dir == names.new_dir:
+        """Run `scoutfs.files.namespace.rename.rename`, under the rename lock if a directory changes its parent."""
+        try:
             return await self.run(rename, names, flags, None, checked_uid, whiteout)
-        holder = Holder()
-        try:
-            await self.take(holder, RENAME_LOCK)
-            kinship = await self._kinship(holder, names)
-            step = partial(
-                rename, names=names, flags=flags, kinship=kinship, checked_uid=checked_uid, whiteout=whiteout
-            )
-            return await self.run_under(holder, None, step, rename)
-        finally:
-            self.release(holder)
-
-    async def _kinship(self, holder: Holder, names: Names) -> Kinship:
-        """Find out whether one of a rename's directories is an ancestor of the other, locking one parent at a time."""
-        walk = find_kinship(names.old_dir, names.new_dir)
-        try:
-            ino = next(walk)
-            while True:
-                request = inode_request(ino // LOCK_GROUP, LockMode.READ)
-                await self.take(holder, request)
-                found = await self.read((request.start,), partial(parent, ino=ino))
-                self._locking.release_to(holder, 1)
-                ino = walk.send(found)
-        except StopIteration as end:
-            return end.value
+        except KinshipNeeded:
+            pass
+        async with self._moving_directory:
+            ancestry = Ancestry(self.ask, self.generation)
+            # Read the parents in advance, so that other nodes do not wait for it.  Their renames can mislead this walk.
+            with suppress(TooManyLinks):
+                await ancestry.kinship(names)
+            rename_lock = self.locked(RENAME_LOCK)
+            async with rename_lock:
+                kinship = await ancestry.kinship(names)
+                return await rename_lock.run(rename, names, flags, kinship, checked_uid, whiteout)
 
     async def _allocate_inos(self) -> tuple[int, int]:
         """Get new inode numbers from the server, as (first, count).  Raises ScoutfsError (ENOSPC) if none are left."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Generator
 from enum import IntFlag
+from itertools import cycle
 from stat import S_IFCHR
 from typing import NamedTuple
 
@@ -78,6 +79,10 @@ class Kinship(NamedTuple):
     below_new: int | None
 
 
+class KinshipNeeded(Refused):
+    """Signal that a rename between directories moves or replaces a directory, and must be retried with a `Kinship`."""
+
+
 class Whiteout(NamedTuple):
     """Arguments to `create` for a whiteout: the 0:0 character device that overlayfs leaves under the old name."""
 
@@ -97,7 +102,7 @@ def rename(
     """Rename a directory entry.  Return the inode that previously had the new name, or None.
 
     flags: `RenameFlag` bits
-    kinship: result of `find_kinship`, required between different directories; the rename lock must still be held
+    kinship: result of `find_kinship`, under the rename lock, which must still be held; see `KinshipNeeded`
     checked_uid: as for `unlink`
     whiteout: required with the WHITEOUT flag, and forbidden without it
 
@@ -107,10 +112,6 @@ def rename(
     """
     if flags not in _VALID_FLAGS or (flags & _WHITEOUT != 0) != (whiteout is not None):
         raise Refused(f"flags {flags:#x} are not valid for a rename")
-    if names.old_dir != names.new_dir:
-        batch.need(RENAME_LOCK)
-        if kinship is None:
-            raise Refused("a rename between directories requires their kinship")
     if whiteout is not None:
         batch.will_open(whiteout.ino)
     batch.will_open(names.new_dir)
@@ -118,7 +119,7 @@ def rename(
     old_entry = present(batch, old_dir, names.old_name)
     check_name(names.new_name)
     check_directory(new_dir)
-    new_entry = find_entry(batch, new_dir.ino, names.new_name)
+    new_entry = find_entry(batch, new_dir.ino, names.new_name, to_add=flags != _EXCHANGE)
     if new_entry is None and flags == _EXCHANGE:
         raise NotFound(f"there is no {names.new_name!r} in directory {new_dir.ino}")
     batch.will_open(old_entry.ino)
@@ -131,8 +132,12 @@ def rename(
         check_sticky(new_dir, target, None if is_whiteout else checked_uid)
         if flags & _NOREPLACE:
             raise Exists(f"directory {new_dir.ino} already contains {names.new_name!r}")
-    if kinship is not None and (moved.ino in kinship or (target is not None and target.ino in kinship)):
-        raise Refused("a directory cannot be moved below itself or replace its parent")
+    if old_dir is not new_dir and (moved.is_directory or (target is not None and target.is_directory)):
+        if kinship is None:
+            raise KinshipNeeded("moving a directory requires the kinship of its old and new parents")
+        batch.need(RENAME_LOCK)
+        if moved.ino in kinship or (target is not None and target.ino in kinship):
+            raise Refused("a directory cannot be moved below itself or replace its parent")
     if target is moved:
         return target
     if target is not None and flags != _EXCHANGE:
@@ -167,30 +172,28 @@ def find_kinship(old_dir: int, new_dir: int) -> Generator[int, int | None, Kinsh
 
     The generator yields a directory's inode number, and expects to be sent its parent, or None if it has none.  Raises
     NotFound if either directory was removed, and TooManyLinks if the parents do not lead to the root.
+
+    The directories must differ.  Both paths are followed alternately until they meet, so the cost depends on the
+    distance between the directories, not on their depth.
     """
-    below_old = yield from _below(new_dir, old_dir)
-    below_new = None
-    if below_old is None:
-        below_new = yield from _below(old_dir, new_dir)
-    return Kinship(below_old, below_new)
-
-
-def _below(start: int, above: int) -> Generator[int, int | None, int | None]:
-    """Return the child of directory `above` on the path to `start`, or None if `start` is not below `above`."""
     for _ in range(ANCESTOR_TRIES):
-        at, visited = start, set[int]()
-        while at != ROOT_INO and at not in visited:
-            visited.add(at)
+        heads = {new_dir: new_dir, old_dir: old_dir}
+        reached_from = dict(heads)
+        for start, other in cycle(((new_dir, old_dir), (old_dir, new_dir))):
+            at = heads[start]
+            if at == ROOT_INO:
+                continue
             parent = yield at
-            if parent == above:
-                return at
-            if parent is None:
-                if at == start:
-                    raise NotFound(f"directory {start} was removed")
+            if parent == other:
+                return Kinship(at, None) if other == old_dir else Kinship(None, at)
+            if parent is None and at == start:
+                raise NotFound(f"directory {start} was removed")
+            if parent is None or reached_from.get(parent) == start:
                 break
-            at = parent
-        if at == ROOT_INO:
-            return None
+            if parent in reached_from:
+                return Kinship(None, None)
+            reached_from[parent] = start
+            heads[start] = parent
     raise TooManyLinks(f"the parents of directory {start} do not lead to the root")
 
 
