@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from itertools import islice
 
 from scoutfs.files.acl import Access
@@ -12,7 +13,7 @@ from scoutfs.files.items import Items, key_fields, key_of
 from scoutfs.files.namespace.directory import d_type
 from scoutfs.files.namespace.links import Link, links
 from scoutfs.files.store import inode_request
-from scoutfs.files.xattr.reading import list_xattrs
+from scoutfs.files.xattr.reading import XattrName
 from scoutfs.format import ioctl as abi
 from scoutfs.format.block import SMALL_BLOCK_SIZE
 from scoutfs.format.keys import Zone
@@ -20,6 +21,7 @@ from scoutfs.format.superblock import ROOT_INO
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.callers.ioctl_worker import SHARED_SIZE
 from scoutfs.mount.ioctl.call import ROWS_MAX, Call, entries_in
+from scoutfs.mount.readwrite.scans import scan_xattrs
 
 PARENTS_MAX = 4096
 """Maximum number of parent directories to follow when building a path.  No valid path is that deep."""
@@ -51,8 +53,19 @@ async def extents(call: Call, block: int, rows: int, room: int) -> int:
 async def hidden_xattrs(call: Call, id: int, rows: int, room: int, hash: int) -> int:
     """List the names of xattrs that listxattr(2) omits."""
     await call.inode(call.ino, Access.READ)
-    names, (hash, id) = await call.ask(call.ino, _hidden_names, call.ino, (hash, id), min(room, SHARED_SIZE))
-    await call.write(rows, names)
+    names = bytearray()
+
+    def take(xattr: XattrName) -> bool:
+        nonlocal hash, id
+        if xattr.hidden:
+            if len(names) + len(xattr.name) >= min(room, SHARED_SIZE):
+                return False
+            names.extend(xattr.name + b"\0")
+        hash, id = xattr.hash, xattr.id + 1
+        return True
+
+    await scan_xattrs(partial(call.ask, call.ino), call.ino, take, (hash, id))
+    await call.write(rows, bytes(names))
     call.output = abi.LISTXATTR_HIDDEN.build({"id": id, "rows": rows, "room": room, "hash": hash})
     return len(names)
 
@@ -104,22 +117,6 @@ async def allocated_inos(call: Call, ino: int, rows: int, room: int) -> int:
     most = entries_in(rows, room, abi.InoEntry)
     found = await call.ask(ino, _allocated, ino)
     return await call.put(rows, abi.InoEntry, ({"ino": ino} for ino in found[:most]))
-
-
-def _hidden_names(items: Items, ino: int, position: tuple[int, int], room: int) -> tuple[bytes, tuple[int, int]]:
-    """Return the NUL-terminated hidden xattr names that fit in `room` bytes, and the position at which to resume.
-
-    A position is a pair (name hash, xattr ID).
-    """
-    names = []
-    for xattr in list_xattrs(items, ino, *position):
-        if xattr.hidden:
-            room -= len(xattr.name) + 1
-            if room < 0:
-                break
-            names.append(xattr.name + b"\0")
-        position = xattr.hash, xattr.id + 1
-    return b"".join(names), position
 
 
 def _links(items: Items, ino: int, dir_ino: int, pos: int, most: int) -> list[Link]:

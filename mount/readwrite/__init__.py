@@ -4,6 +4,7 @@ The modules:
 
     files, lookup                entry point: handlers that modify files, and those that read names and attributes
     directory, entries           directory listings
+    scans                        scans of attributes and links, in steps
     open_file                    reads and writes of an open file
     write, zeroing               WRITE and FALLOCATE, and their effects on the kernel's pages
     runner                       operations that may first have to finish a truncate or wait for data

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from stat import S_IFDIR
@@ -17,7 +16,7 @@ from scoutfs.client.connection.renewals import NodeEnded
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.acl import ACL_NAMES
-from scoutfs.files.data.extents import find_data, find_hole
+from scoutfs.files.data.extents import seek_step
 from scoutfs.files.errors import DamagedItem, NoAttribute
 from scoutfs.files.inode import AnyInode, decode_inode
 from scoutfs.files.inode_item import InodeItem, read_inode_item
@@ -25,10 +24,11 @@ from scoutfs.files.items import Items
 from scoutfs.files.namespace.directory import find_entry
 from scoutfs.files.namespace.links import parent, read_target
 from scoutfs.files.store import LockRequest, inode_request
-from scoutfs.files.xattr.reading import find_xattr, list_xattrs
+from scoutfs.files.xattr.reading import XattrName, find_xattr
 from scoutfs.format.acl import ACCESS_NAME
 from scoutfs.format.payloads import LockMode
 from scoutfs.format.superblock import ROOT_INO
+from scoutfs.host.event_loop import next_turn
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.control import tree
 from scoutfs.mount.control.root_guard import RootGuard
@@ -38,14 +38,14 @@ from scoutfs.mount.fuse.root import RootDirectory
 from scoutfs.mount.kernel_cache.file_size import existing
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.readwrite.directory import Lister, OpenDirectory
+from scoutfs.mount.readwrite.scans import scan_xattrs
 from scoutfs.mount.readwrite.staging import StagingWaits
 from scoutfs.storage.device import DeviceError
 
 _XATTR_PREFIXES = (b"user.", b"trusted.", b"security.", b"scoutfs.")
 _READ = LockMode.READ
-
-
-_Find = Callable[[Items, InodeItem, int, int], int | None]
+_XATTR_LIST_MAX = 65536
+"""Bytes of names above which Linux fails listxattr(2) with E2BIG, so that further names need not be read."""
 
 
 class FileLookup:
@@ -224,28 +224,40 @@ class FileLookup:
         return value
 
     async def listxattr(self, ino: int, request: Request) -> list[bytes]:
-        return await self._client.ask(read_lock(ino), _visible_names, ino)
+        names: dict[bytes, None] = {}  # an attribute that is set anew during the scan can appear twice
+        room = _XATTR_LIST_MAX
+
+        def take(xattr: XattrName) -> bool:
+            nonlocal room
+            if not xattr.hidden and xattr.name not in names:
+                names[xattr.name] = None
+                if not xattr.name.startswith(b"trusted."):  # most callers do not get those
+                    room -= len(xattr.name) + 1
+            return room >= 0
+
+        await scan_xattrs(partial(self._client.ask, read_lock(ino)), ino, take)
+        return list(names)
 
     async def find_data(self, ino: int, offset: int, request: Request) -> int | None:
         # A mapping may have dirty pages where the volume still has holes.
-        found, size = await self._find(find_data, ino, offset)
+        found, size = await self._find(os.SEEK_DATA, ino, offset)
         end = size if found is None else found
         if offset >= end or not self._cache.pages.may_be_dirty(ino, offset, end):
             return found
         if not await self._cache.pages.write_back(ino, (offset, end)):
             return offset
-        found, _ = await self._find(find_data, ino, offset)
+        found, _ = await self._find(os.SEEK_DATA, ino, offset)
         return found
 
     async def find_hole(self, ino: int, offset: int, request: Request) -> int | None:
         pages = self._cache.pages
-        hole, size = await self._find(find_hole, ino, offset)
+        hole, size = await self._find(os.SEEK_HOLE, ino, offset)
         while hole is not None and hole < size and pages.may_be_dirty(ino, hole, size):
-            next_data, _ = await self._find(find_data, ino, hole)
+            next_data, _ = await self._find(os.SEEK_DATA, ino, hole)
             end = max(next_data or size, hole + 1)
             if not await pages.write_back(ino, (hole, end)):
                 return size
-            hole, size = await self._find(find_hole, ino, hole)
+            hole, size = await self._find(os.SEEK_HOLE, ino, hole)
             if hole is None:  # another node has truncated the file
                 return size if offset < size else None
             if hole < end:
@@ -281,13 +293,18 @@ class FileLookup:
         if not self.kernel_has_size(ino):
             await self._cache.sizes.give(await self.inode(ino))
 
-    async def _find(self, find: _Find, ino: int, offset: int) -> tuple[int | None, int]:
-        """Search the extents from `offset` on with `find`; return its result (None past EOF) and the file size."""
-        async with self._client.locked(read_lock(ino)) as held:
-            inode = existing(await held.ask(read_inode_item, ino, self._client.fmt_vers))
-            if offset >= inode.size:
-                return None, inode.size
-            return await held.ask(find, inode, self._client.total_data_blocks, offset), inode.size
+    async def _find(self, whence: int, ino: int, offset: int) -> tuple[int | None, int]:
+        """Search the extents from `offset` on as lseek(2) does; return the result or None, and the file size."""
+        at = offset
+        while True:
+            async with self._client.locked(read_lock(ino)) as held:
+                inode = existing(await held.ask(read_inode_item, ino, self._client.fmt_vers))
+                if offset >= inode.size:
+                    return None, inode.size
+                at, is_done = await held.ask(seek_step, inode, self._client.total_data_blocks, at, whence)
+            if is_done:
+                return None if whence == os.SEEK_DATA and at == inode.size else at, inode.size
+            await next_turn()
 
     # Replies.  There must be no checkpoint between releasing the cluster lock and replying.  The kernel knows the inode
     # from the reply on, so it must be registered before another node can delete it.
@@ -379,7 +396,3 @@ def _stale() -> OSError:
 def _root_directory(items: Items, fmt_vers: int) -> RootDirectory:
     inode = existing(read_inode_item(items, ROOT_INO, fmt_vers))
     return RootDirectory(inode, find_xattr(items, ROOT_INO, ACCESS_NAME) if inode.next_xattr_id else None)
-
-
-def _visible_names(items: Items, ino: int) -> list[bytes]:
-    return [xattr.name for xattr in list_xattrs(items, ino) if not xattr.hidden]

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import errno
+from functools import partial
 
 from scoutfs.client.volume.volume_client import VolumeClient
-from scoutfs.files.items import Items
-from scoutfs.files.namespace.links import Link, links
+from scoutfs.host.event_loop import next_turn
 from scoutfs.mount.callers.processes import lineage
 from scoutfs.mount.callers.threads import ignores_sync_errors, system_call
 from scoutfs.mount.readwrite.lookup import entry_ino, read_lock
 from scoutfs.mount.readwrite.lost_changes import VOLUME, LostChanges
+from scoutfs.mount.readwrite.scans import find_links
 
 LOSS_TEXT = (
     "this node was fenced, which discarded changes that had not been synced: check the files that were written shortly"
@@ -72,14 +73,11 @@ async def _predecessors(client: VolumeClient, lost: LostChanges, ino: int, below
     below: inodes already visited on the way up, including `ino`; concurrent renames could otherwise cause a cycle
     """
     found = set(lost.inherited_by(ino))
-    for link in await client.ask(read_lock(ino), _links_of, ino):
+    for link in await find_links(partial(client.ask, read_lock(ino)), ino, lost.named):
+        await next_turn()
         by_directory = lost.named(link.name)
         if by_directory and link.dir_ino not in below:
             earlier_directories = await _predecessors(client, lost, link.dir_ino, below | {link.dir_ino})
             for dir_ino in {link.dir_ino, *earlier_directories}:
                 found |= by_directory.get(dir_ino, set())
     return found
-
-
-def _links_of(items: Items, ino: int) -> list[Link]:
-    return list(links(items, ino))

@@ -6,8 +6,6 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
 
-import trio
-
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import Caller
@@ -17,6 +15,7 @@ from scoutfs.files.data.writing import preallocate
 from scoutfs.files.errors import TruncatePending
 from scoutfs.files.inode import SIZE_MAX
 from scoutfs.files.inode_item import InodeItem
+from scoutfs.host.event_loop import next_turn
 from scoutfs.log import Log
 from scoutfs.mount.fuse.buffers import ReplyBuffers
 from scoutfs.mount.fuse.prefetch import Prefetcher
@@ -143,7 +142,7 @@ class OperationRunner:
         try:
             while offset < end:
                 if offset > begin:
-                    await trio.lowlevel.checkpoint()
+                    await next_turn()
                 size, offset = await self.run(_preallocate, ino, offset, end - offset, caller, keep_size)
                 found.size_state().seen(size)
                 self.cache.written(ino)
@@ -157,7 +156,7 @@ class OperationRunner:
     @staticmethod
     async def _finish_truncate(through: Executor, ino: int) -> None:
         while not await through.run(finish_truncate, ino):
-            await trio.lowlevel.checkpoint()  # lets other tasks run, and the caller be interrupted
+            await next_turn()
 
 
 def _resize(batch: WriteBatch, ino: int, size: int, caller: Caller) -> int:

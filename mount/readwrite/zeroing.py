@@ -8,10 +8,9 @@ from __future__ import annotations
 
 from functools import partial
 
-import trio
-
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.data.zeroing import zero
+from scoutfs.host.event_loop import next_turn
 from scoutfs.mount.callers.credentials import changer
 from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.readwrite.runner import OperationRunner
@@ -48,7 +47,7 @@ class Zeroing:
                 self._cache.written(self._ino)
                 if self._at >= self._end:
                     break
-                await trio.lowlevel.checkpoint()  # lets other tasks run, and the caller be interrupted
+                await next_turn()
         except BaseException:
             # The kernel keeps its cached attributes after a failure, but earlier steps may have changed them.
             self._cache.changed(self._ino)

@@ -346,7 +346,7 @@ class Operations:
 
     async def listxattr(self, ino: int, request: Request) -> bytes:
         names = [] if ino >= control.FIRST_INO else await self.files.listxattr(ino, request)
-        hidden = [name for name in names if name.startswith(b"trusted.")]
+        hidden = {name for name in names if name.startswith(b"trusted.")}
         if hidden and not known_caller(request).capabilities & Capability.SYS_ADMIN:
             # The kernel would not let this caller read them, so `rsync -X` and `cp --preserve=xattr` would fail.
             names = [name for name in names if name not in hidden]

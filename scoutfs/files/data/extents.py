@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import struct
 from collections.abc import Iterator
 from enum import IntFlag
@@ -17,6 +18,8 @@ from scoutfs.storage.volume import Volume
 
 BLOCK_MAX = (1 << 52) - 1
 """Highest block number of a file."""
+SCANNED_MAX = 256
+"""Maximum number of extents that one step of a long request passes."""
 
 _VALUE = struct.Struct("<QB7x")
 _FS = Zone.FS
@@ -156,13 +159,8 @@ def read_data(volume: Volume, items: Items, inode: Inode, offset: int, size: int
 
 def find_data(items: Items, inode: AnyInode, total_data_blocks: int, offset: int) -> int | None:
     """Return the next offset with data, like SEEK_DATA, or None if there is none.  Offline extents count as data."""
-    if offset >= inode.size:
-        return None
-    for extent in read_extents(items, inode.ino, total_data_blocks, offset // BLOCK_SIZE):
-        if extent.offline or not extent.unwritten:
-            start = max(offset, extent.start * BLOCK_SIZE)
-            return start if start < inode.size else None
-    return None
+    found = _seek(items, inode, total_data_blocks, offset, os.SEEK_DATA)
+    return found if found < inode.size else None
 
 
 def find_hole(items: Items, inode: AnyInode, total_data_blocks: int, offset: int) -> int:
@@ -170,12 +168,33 @@ def find_hole(items: Items, inode: AnyInode, total_data_blocks: int, offset: int
 
     There is always a hole at EOF.  Raises the errors of `read_extents`.
     """
-    for extent in read_extents(items, inode.ino, total_data_blocks, offset // BLOCK_SIZE):
-        if extent.start * BLOCK_SIZE > offset or (extent.unwritten and not extent.offline):
+    return _seek(items, inode, total_data_blocks, offset, os.SEEK_HOLE)
+
+
+def seek_step(items: Items, inode: AnyInode, total_data_blocks: int, offset: int, whence: int) -> tuple[int, bool]:
+    """Search up to `SCANNED_MAX` extents for data (SEEK_DATA) or a hole (SEEK_HOLE).
+
+    Returns (offset, True) with the result or EOF, or (offset, False) with the place at which to continue.
+    """
+    for count, extent in enumerate(read_extents(items, inode.ino, total_data_blocks, offset // BLOCK_SIZE), 1):
+        start = max(offset, extent.start * BLOCK_SIZE)
+        has_data = extent.offline or not extent.unwritten
+        if whence == os.SEEK_DATA and has_data:
+            return min(start, inode.size), True
+        if whence == os.SEEK_HOLE and (start > offset or not has_data):
             break
         offset = extent.end * BLOCK_SIZE
         if offset >= inode.size:
             break
+        if count == SCANNED_MAX:
+            return offset, False
+    return inode.size if whence == os.SEEK_DATA else min(offset, inode.size), True
+
+
+def _seek(items: Items, inode: AnyInode, total_data_blocks: int, offset: int, whence: int) -> int:
+    is_done = offset >= inode.size
+    while not is_done:
+        offset, is_done = seek_step(items, inode, total_data_blocks, offset, whence)
     return min(offset, inode.size)
 
 

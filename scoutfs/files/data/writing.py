@@ -11,7 +11,7 @@ from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import Caller
 from scoutfs.files.data.allocation import DEFAULT_PREALLOCATION, Preallocation, allocate
 from scoutfs.files.data.extent_changes import extent_at, set_extent
-from scoutfs.files.data.extents import BLOCK_MAX, DataExtent, check_online
+from scoutfs.files.data.extents import BLOCK_MAX, SCANNED_MAX, DataExtent, check_online
 from scoutfs.files.errors import (
     FileTooLarge,
     IsADirectory,
@@ -119,7 +119,9 @@ def preallocate(
     block = offset // BLOCK_SIZE
     last = (end - 1) // BLOCK_SIZE
     allocated = 0
-    while block <= last and allocated < ALLOCATED_EXTENTS_MAX:
+    for _ in range(SCANNED_MAX):
+        if block > last or allocated == ALLOCATED_EXTENTS_MAX:
+            break
         found = extent_at(batch, ino, block)
         here = found if found is not None and found.start <= block else None
         if here is not None and here.blkno:

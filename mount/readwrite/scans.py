@@ -1,0 +1,51 @@
+"""Scans of an inode's attributes or links, which can be millions.  Other requests run between the steps of a scan.
+
+As in a directory listing, what is added or removed meanwhile may or may not be seen.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+from itertools import islice
+from typing import Any, TypeVar
+
+from scoutfs.files.items import Items
+from scoutfs.files.namespace.links import Link, links
+from scoutfs.files.xattr.reading import XattrName, list_xattrs
+from scoutfs.host.event_loop import next_turn
+
+ROWS_AT_ONCE = 64
+"""Number of attributes or links in one step.  An attribute can fill a whole B-tree block."""
+
+Ask = Callable[..., Awaitable[Any]]
+"""Function that runs a query with its arguments under the lock of the inode."""
+
+_Row = TypeVar("_Row")
+
+
+async def scan_xattrs(ask: Ask, ino: int, take: Callable[[XattrName], bool], start: tuple[int, int] = (0, 0)) -> None:
+    """Call `take` with each attribute from the position (hash, id) on, until it returns False."""
+    while True:
+        found: list[XattrName] = await ask(_step, list_xattrs, ino, start)
+        if not all(map(take, found[:ROWS_AT_ONCE])) or len(found) <= ROWS_AT_ONCE:
+            return
+        start = found[-1].hash, found[-1].id
+        await next_turn()
+
+
+async def find_links(ask: Ask, ino: int, is_wanted: Callable[[bytes], object]) -> list[Link]:
+    """Return the links of an inode whose names `is_wanted` accepts."""
+    wanted: list[Link] = []
+    start = (0, 0)
+    while True:
+        found: list[Link] = await ask(_step, links, ino, start)
+        wanted += [link for link in found[:ROWS_AT_ONCE] if is_wanted(link.name)]
+        if len(found) <= ROWS_AT_ONCE:
+            return wanted
+        start = found[-1].dir_ino, found[-1].pos
+        await next_turn()
+
+
+def _step(items: Items, rows: Callable[..., Iterator[_Row]], ino: int, start: tuple[int, int]) -> list[_Row]:
+    """Return the rows of one step, and the first of the next one."""
+    return list(islice(rows(items, ino, *start), ROWS_AT_ONCE + 1))
