@@ -7,5 +7,6 @@ cimport cython
 cdef class PointReader:
     cdef object _snapshot
     cdef dict _by_group, _by_root
+    cdef readonly Py_ssize_t passed
 
     cpdef tuple first(self, bytes low, bytes high)

@@ -64,6 +64,7 @@ cdef class PointReader:
             if not found.is_deletion:
                 return sort_form(&found.key), found.value[: found.size]
             start, is_included = found.key, False
+            self.passed += 1
 
 
 @cython.final

@@ -22,7 +22,10 @@ cdef class ItemCache:
     cdef PointReader _points
 
     cpdef bytes lookup(self, bytes key)
+
+    @cython.locals(passed=Py_ssize_t)
     cpdef tuple next(self, bytes key, bytes last=*)
+    cdef Py_ssize_t _passed_in_trees(self) except -1
     cdef tuple _stored_first(self, bytes first, bytes last)
     cdef bytes _stored_value(self, bytes key)
 

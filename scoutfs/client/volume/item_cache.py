@@ -21,8 +21,8 @@ from scoutfs.files.batch import ItemChange
 from scoutfs.files.items import key_of
 from scoutfs.files.store import ChangeKind, ItemConflict
 from scoutfs.format.btree_columns import Leaf
-from scoutfs.format.keys import FsType, Key, Zone
-from scoutfs.locks.ranges import LOCK_GROUP, lock_of
+from scoutfs.format.keys import FsType, Zone
+from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.btree import FIRST_KEY, LAST_KEY, after
 from scoutfs.metadata.log_tree_writer import DirtyItems
@@ -35,7 +35,8 @@ _CREATE_FORCE, _DELETE_FORCE = ChangeKind.CREATE_FORCE, ChangeKind.DELETE_FORCE
 _FS, _INODE_INDEX, _INODE = Zone.FS, Zone.INODE_INDEX, FsType.INODE
 _TYPE_AT = 9
 """Offset of the type field in a key of zone FS, right after the inode number."""
-_NO_GAP = (b"", b"")
+_GAPS_MAX, _INODES_MAX = 4, 256
+"""Number of runs of deletion items that are remembered for an inode, and number of such inodes."""
 _SINGLY = 4
 """Number of items that a range query reads individually before it switches to batches.
 
@@ -43,6 +44,8 @@ Most queries need only a few.
 """
 _FEW = 16
 """Number of changed items that are merged into the first batch of a range query."""
+_MANY = 1024
+"""Maximum number of changed items that are merged into a later batch of one inode."""
 _NOTHING = Batch((), (), ())
 
 
@@ -78,8 +81,11 @@ class ItemCache:
         self._snapshot: Snapshot | None = None
         self._points: PointReader | None = None
         self._items = ChangedItems()
-        self._deleted: dict[bytes, tuple[bytes, bytes]] = {}
-        """For each lock, a half-open key range that contains only deletion items, which range queries can skip."""
+        self._deleted: dict[bytes, list[tuple[bytes, bytes]]] = {}
+        """Gaps: half-open key ranges with only deletion items, by the key prefix of their inode, newest last.
+
+        A truncate or a deletion queries the same range at each step, and would pass all that it has deleted so far.
+        """
 
     # -- roots -------------------------------------------------------------------------------------------------------
 
@@ -105,7 +111,6 @@ class ItemCache:
         self.known_gen = gen
         if barrier == self.barrier:
             self._items.drop_committed()
-            self._deleted.clear()
 
     def outdated(self) -> None:
         """Drop the installed roots because they are stale.  Reads raise RootsNeeded until new ones are installed."""
@@ -123,19 +128,39 @@ class ItemCache:
 
     def next(self, key: bytes, last: bytes = LAST_KEY) -> tuple[bytes, bytes] | None:
         """Return (key, value) of the first item from `key` to `last` inclusive, or None if there is none."""
-        if _is_one_inode(key, last):
-            for _ in range(_FEW):
-                changed = self._items.first(key, last)
-                stored = self._stored_first(key, last if changed is None else changed.key)
-                if changed is None or (stored is not None and stored[0] != changed.key):
-                    return stored
-                if not changed.is_deletion:
-                    return changed.key, changed.value
-                if changed.key == last:
-                    return None
-                key = after(changed.key)
-        batch = next(self.batches(key, last), None)
-        return None if batch is None else (batch.keys[0], batch.values[0])
+        if not _is_one_inode(key, last):
+            batch = next(self._batches(key, last, _FEW), None)
+            return None if batch is None else (batch.keys[0], batch.values[0])
+        begin = key
+        if self._deleted:
+            for gap in self._deleted.get(key[:_TYPE_AT], ()):
+                if gap[0] <= key < gap[1]:
+                    begin, key = min(begin, gap[0]), gap[1]
+        passed = -self._passed_in_trees()
+        found = None
+        while key <= last:
+            changed = self._items.first(key, last)
+            stored = self._stored_first(key, last if changed is None else changed.key)
+            if changed is None or (stored is not None and stored[0] != changed.key):
+                found = stored
+                break
+            if not changed.is_deletion:
+                found = changed.key, changed.value
+                break
+            key = after(changed.key)
+            passed += 1
+        if passed + self._passed_in_trees() > _FEW:
+            self._add_gap(begin, after(last) if found is None else found[0])
+        return found
+
+    def _passed_in_trees(self) -> int:
+        return 0 if self._points is None else self._points.passed
+
+    def _add_gap(self, begin: bytes, end: bytes) -> None:
+        gaps = [gap for gap in self._deleted.pop(begin[:_TYPE_AT], ()) if gap[0] < begin or end < gap[1]]
+        self._deleted[begin[:_TYPE_AT]] = [*gaps, (begin, end)][-_GAPS_MAX:]
+        if len(self._deleted) > _INODES_MAX:
+            del self._deleted[next(iter(self._deleted))]
 
     def items(self, first: bytes = FIRST_KEY, last: bytes = LAST_KEY) -> Iterator[tuple[bytes, bytes]]:
         """Yield (key, value) for the items from `first` to `last`, in key order.  One lock must cover the range."""
@@ -152,30 +177,22 @@ class ItemCache:
 
     def batches(self, first: bytes = FIRST_KEY, last: bytes = LAST_KEY) -> Iterator[Batch]:
         """Yield the items from `first` to `last` in sorted, non-empty batches.  One lock must cover the range."""
-        begin, gap = first, self._deleted.get(_range_of(first), _NO_GAP) if self._deleted else _NO_GAP
-        if gap[0] <= first <= gap[1]:
-            begin, first = gap
-            if first > last:
-                return
-        changed = self._items.between(first, last, _FEW + 1)
-        batches = self._batches(first, last, changed)
-        found = next(batches, None)
-        # A caller that deletes many items one by one queries the rest of the range each time.  Remember the leading
-        # run of deletion items, so that it is not scanned again and again.
-        if begin < first or len(changed) > _FEW:
-            end = after(last) if found is None else found.keys[0]
-            if begin < first or end > changed[_FEW]:
-                self._deleted[_range_of(begin)] = (begin, end)
-        if found is not None:
-            yield found
-            yield from batches
+        size = _FEW
+        if not _is_one_inode(first, last):
+            yield from self._batches(first, last, size)
+            return
+        # Begin each batch at an item, because `next` passes deletion items much faster than a merge does.
+        while first <= last and (found := self.next(first, last)) is not None:
+            batch = next(self._batches(found[0], last, size))
+            yield batch
+            first, size = after(batch.keys[-1]), min(4 * size, _MANY)
 
-    def _batches(self, first: bytes, last: bytes, changed: Sequence[bytes]) -> Iterator[Batch]:
+    def _batches(self, first: bytes, last: bytes, size: int) -> Iterator[Batch]:
         """Yield the items from `first` to `last`, merging the changed items into the stored ones.
 
-        changed: keys of the first `_FEW` + 1 changed items in the range, or of all of them if there are fewer
+        size: maximum number of changed items in the first batch
         """
-        size = _FEW + 1
+        changed = self._items.between(first, last, size)
         has_more = len(changed) == size
         is_complete = _is_one_inode(first, last) and self._items.is_complete(first)
         for stored in chain(() if is_complete else self._stored.batches(first, last), (_NOTHING,)):
@@ -292,8 +309,8 @@ class ItemCache:
         else:
             is_new_inode = kind is _CREATE and key[_TYPE_AT] == _INODE and key[0] == _FS
             self._items.put(change.lock, key, change.value, seq, persistent, is_new_inode)
-        if self._deleted:
-            self._shorten_deleted(change.lock, key)
+        if self._deleted and key[:_TYPE_AT] in self._deleted:
+            self._split_gaps(key)
 
     def _add(self, change: ItemChange, seq: int, persistent: bool) -> None:
         """Accumulate a delta into the uncommitted delta item with the same key.
@@ -311,11 +328,12 @@ class ItemCache:
         elif known is not None:
             self._items.drop(change.key)
 
-    def _shorten_deleted(self, lock: bytes, key: bytes) -> None:
-        """Shrink a lock's range in `_deleted` so that it excludes the key of a newly created item."""
-        first, end = self._deleted.get(lock, _NO_GAP)
-        if first <= key < end:
-            self._deleted[lock] = after(key), end
+    def _split_gaps(self, key: bytes) -> None:
+        """Take the key of a new item out of the gaps of its inode."""
+        gaps = []
+        for begin, end in self._deleted[key[:_TYPE_AT]]:
+            gaps += [(begin, key), (after(key), end)] if begin <= key < end else [(begin, end)]
+        self._deleted[key[:_TYPE_AT]] = gaps[-_GAPS_MAX:]
 
     # -- committing --------------------------------------------------------------------------------------------------
 
@@ -384,7 +402,7 @@ class ItemCache:
         """Drop the cached items that a revoked lock covers.  Raises ScoutfsError (EIO) if any are uncommitted."""
         if self._items.is_dirty(start):
             raise ScoutfsError("items under a revoked lock are not committed", errno.EIO)
-        self._deleted.pop(start, None)
+        self._deleted = {inode: gaps for inode, gaps in self._deleted.items() if _lock_of(inode) != start}
         self._items.drop_under(start)
 
 
@@ -401,10 +419,6 @@ def _second_of(key: bytes) -> int:
     return second
 
 
-def _range_of(key: bytes) -> bytes:
-    """Return the name of the lock that covers a key."""
-    if key[0] == Zone.FS:
-        group = int.from_bytes(key[1:9], "big") // LOCK_GROUP * LOCK_GROUP
-        return key[:1] + group.to_bytes(8, "big") + bytes(18)
-    found = lock_of(Key.from_sort_bytes(key))
-    return key if found is None else found.start.sort_bytes
+def _lock_of(inode: bytes) -> bytes:
+    """Return the name of the lock that covers the inode with this key prefix."""
+    return key_of(Zone.FS, int.from_bytes(inode[1:], "big") // LOCK_GROUP * LOCK_GROUP, 0, 0, 0, 0)

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import bisect
 import random
-from collections.abc import Sequence
 from typing import Any
 
 import pytest
@@ -24,7 +22,7 @@ from scoutfs.files.store import (
 from scoutfs.format.btree_columns import Leaf
 from scoutfs.format.keys import FsType, InodeIndexType, Key, Zone
 from scoutfs.locks.ranges import lock_of
-from scoutfs.metadata.btree import NO_ROOT, Root
+from scoutfs.metadata.btree import NO_ROOT, Root, after
 from scoutfs.metadata.snapshot import Roots
 from tests.budget import budget, soak
 from tests.format.blocks import Given
@@ -278,17 +276,36 @@ def test_repeated_searches_do_not_rescan_deletion_items(monkeypatch: pytest.Monk
     mount.cache.apply([put(ChangeKind.CREATE, key) for key in keys])
     mount.trees.commit(1, mount.cache)
 
-    def counting(keys: Sequence[bytes], key: bytes) -> int:
+    def counting(key: bytes) -> bytes:
         nonlocal passed
-        passed += len(keys)
-        return bisect.bisect_right(keys, key)
+        passed += 1
+        return after(key)
 
-    monkeypatch.setattr("scoutfs.client.volume.item_cache.bisect_right", counting)
+    monkeypatch.setattr("scoutfs.client.volume.item_cache.after", counting)
     for key in keys:
         assert mount.cache.next(keys[0], keys[-1]) == (key, b"")
         mount.cache.apply([put(ChangeKind.DELETE, key)])
     assert mount.cache.next(keys[0], keys[-1]) is None
     assert 0 < passed < 100 * len(keys)
+
+
+def test_deletion_items_in_the_trees_are_passed_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Two files under one lock were truncated, and the roots keep changing."""
+    mount, leaves = a_mount(), list[bytes]()
+    files = [[fs_key(GROUPS[0] << 10 | ino, FsType.DATA_EXTENT, n) for n in range(100)] for ino in (1, 2)]
+    for kind, part in ((ChangeKind.CREATE, slice(None)), (ChangeKind.DELETE, slice(10, -1))):
+        mount.cache.apply([put(kind, key) for keys in files for key in keys[part]])
+        mount.trees.commit(1, mount.cache)
+        mount.trees.log += 1
+        mount.cache.transaction_seq += 10
+    monkeypatch.setattr("scoutfs.metadata.point_reads.after", lambda key: leaves.append(key) or after(key))
+    for is_first in (True, False):
+        mount.trees.publish()
+        mount.refresh()
+        leaves.clear()
+        for keys in files:
+            assert [key for key, _ in mount.cache.items(keys[0], keys[-1])] == [*keys[:10], keys[-1]]
+        assert (len(leaves) > 20) == is_first
 
 
 @pytest.mark.parametrize("by_other_mount", [False, True])
