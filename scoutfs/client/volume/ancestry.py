@@ -15,7 +15,7 @@ LEVELS_AT_ONCE = 256
 """Number of directories that a walk visits before it lets other tasks run."""
 
 
-class Ancestry:
+class KnownParents:
     """Parents of the directories that the walks for one rename have read.  This node must move no directory meanwhile.
 
     Another node needs the lock of a directory to move it, so a parent is valid while that lock keeps its generation.

@@ -19,7 +19,7 @@ import trio
 
 from scoutfs.client.connection.client import Client
 from scoutfs.client.connection.renewals import NodeEnded
-from scoutfs.client.volume.ancestry import Ancestry
+from scoutfs.client.volume.ancestry import KnownParents
 from scoutfs.client.volume.attempts import KERNEL_CLOCK, Attempts
 from scoutfs.client.volume.growth import Growth
 from scoutfs.client.volume.held_locks import Holding, KernelSide, OperationLocks, RevokedLock, is_in_lock_order
@@ -350,13 +350,13 @@ class VolumeClient:
         except KinshipNeeded:
             pass
         async with self._moving_directory:
-            ancestry = Ancestry(self.ask, self.generation)
+            parents = KnownParents(self.ask, self.generation)
             # Read the parents in advance, so that other nodes do not wait for it.  Their renames can mislead this walk.
             with suppress(TooManyLinks):
-                await ancestry.kinship(names)
+                await parents.kinship(names)
             rename_lock = self.locked(RENAME_LOCK)
             async with rename_lock:
-                kinship = await ancestry.kinship(names)
+                kinship = await parents.kinship(names)
                 return await rename_lock.run(rename, names, flags, kinship, checked_uid, whiteout)
 
     async def _allocate_inos(self) -> tuple[int, int]:
