@@ -48,6 +48,8 @@ class LockHandlers:
         locks.wait_for_releases = releases.wait
         self._handles: dict[int, dict[Owner, int]] = {}
         """{inode number: {owner: handle}} for the owners that have requested a lock, with the handle last used."""
+        self._owners: dict[int, set[Owner]] = {}
+        """The same owners by handle.  When a process exits, all its RELEASE requests queue ahead of other users."""
 
     async def lock(
         self, fh: int, id: int, is_flock: bool, mode: int, start: int, end: int, pid: int, request: Request
@@ -68,12 +70,12 @@ class LockHandlers:
             await self._releases.wait(ino)
         takes = op is not Op.TEST and mode != UNLOCKED
         if takes:
-            self._handles.setdefault(ino, {})[owner] = fh
+            self._record(ino, owner, fh)
         found = await self._locks.request(op, lock, request.interruptible)
         if takes:
             # Record it again: another thread may have closed the descriptor during the wait, and its FLUSH removed the
             # entry.  The RELEASE that follows this reply must still find the lock.
-            self._handles.setdefault(ino, {})[owner] = fh
+            self._record(ino, owner, fh)
             # The lock is already granted, so no error from here on may fail the request.
             with suppress(ScoutfsError, OSError, trio.Cancelled):
                 await self._files.refresh_size(ino)
@@ -89,9 +91,8 @@ class LockHandlers:
 
     def release(self, ino: int, fh: int) -> None:
         """Release the locks that belong to an open file description, after its last close."""
-        if ino in self._handles:
-            for owner in [owner for owner, handle in self._handles[ino].items() if handle == fh]:
-                self._release(ino, owner)
+        for owner in self._owners.pop(fh, ()):
+            self._release(ino, owner)
 
     async def _as_called(self, op: Op, lock: Lock, request: Request) -> Lock:
         """Complete an fcntl(2) lock with the arguments that FUSE omits, if they could affect the result."""
@@ -107,9 +108,16 @@ class LockHandlers:
         await next_turn()  # the search for a deadlock can take milliseconds for each of a thousand threads
         return lock._replace(is_ofd=call.is_ofd)
 
+    def _record(self, ino: int, owner: Owner, fh: int) -> None:
+        owners = self._handles.setdefault(ino, {})
+        if owners.get(owner) != fh:
+            self._owners.get(owners.get(owner, 0), set()).discard(owner)
+            self._owners.setdefault(fh, set()).add(owner)
+            owners[owner] = fh
+
     def _release(self, ino: int, owner: Owner) -> None:
         owners = self._handles.get(ino, {})
-        owners.pop(owner, None)
+        self._owners.get(owners.pop(owner, 0), set()).discard(owner)
         if not owners:
             self._handles.pop(ino, None)
         self._locks.release(ino, owner)
