@@ -275,7 +275,7 @@ class ClientRecovery:
         for rid in filter(self._reports, nodes):
             signs = self._signs[rid]
             is_quiet = rid in self._clients.recorded or now >= signs.heard + QUIET_TIME * pace
-            if asks_all or is_quiet:
+            if decision.inquires or asks_all or is_quiet:
                 has_asked |= self._ask_for_progress(rid, signs, now)
             if is_quiet and now >= signs.probed + QUESTION_INTERVAL * pace:
                 signs.probed = now

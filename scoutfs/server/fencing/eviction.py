@@ -28,6 +28,12 @@ SILENCE_MARGIN = 1.0
 PREDECESSOR_SILENCE = 0.25
 """Seconds of silence allowed to a previous leader whose host was already unreachable when this server started."""
 
+INQUIRY = 1.0
+"""Seconds that a node's timeout may run before the server asks for its progress.
+
+The answer of a healthy node restarts the timeout before `SUSPICION`, so a long wait for a file lock causes no writes.
+"""
+
 SUSPICION = 1.5
 """Seconds that a node's timeout may run before the server starts testing its own storage."""
 
@@ -102,12 +108,14 @@ class Decision:
 
     fence: the nodes to fence; never includes the leader's own node
     step_down: True if the fault is on the leader's own host, so another member should lead
+    inquires: True if the caller should ask the nodes for their progress about once a second
     tests_storage: True if the caller should test the storage about once a second
     deadline: time at which the next timeout expires
     """
 
     fence: dict[int, EvictionRule] = field(default_factory=dict)
     step_down: bool = False
+    inquires: bool = False
     tests_storage: bool = False
     deadline: float = math.inf
 
@@ -177,6 +185,8 @@ class Eviction:
         for rid, node in mounts.items():
             for rule, (start, length) in self._timeouts(rid, node, limits).items():
                 deadline = max(start, self._doubted) + length
+                if node.waits and now >= start + INQUIRY:
+                    decision.inquires = True
                 if now >= start + min(length, SUSPICION):
                     decision.tests_storage = True
                 patience = length if rule is EvictionRule.ABSENT else timeout
