@@ -11,7 +11,6 @@ import logging
 import os
 import select
 import signal
-import socket
 import sys
 import threading
 import time
@@ -33,6 +32,7 @@ from scoutfs.archive.files.volume import MODULE_LEADS, ArchivedVolume, read_fsid
 from scoutfs.archive.jobs import collector, copier, recall, space, status
 from scoutfs.archive.jobs.copier import FILES_MAX
 from scoutfs.archive.jobs.expiry import round_interval
+from scoutfs.archive.jobs.heartbeat import Beat, Heartbeat
 from scoutfs.archive.jobs.lanes import SizeLanes
 from scoutfs.archive.jobs.probe import TargetProbe
 from scoutfs.archive.jobs.reconcile import reconcile
@@ -127,9 +127,12 @@ def _publish(volume: ArchivedVolume, waiters: WaiterService, probe: TargetProbe)
         with suppress(ScoutfsError):  # there may be no target, and the probe reports one that cannot be opened
             found["requests"] = dict(volume.target.requests)
         with suppress(OSError):  # a full /run must not stop recalls
-            path.parent.mkdir(0o700, parents=True, exist_ok=True)
-            path.with_suffix(".new").write_text(json.dumps(found))
-            path.with_suffix(".new").replace(path)
+            if path.exists() and path.read_text() == json.dumps(found):
+                os.utime(path)
+            else:
+                path.parent.mkdir(0o700, parents=True, exist_ok=True)
+                path.with_suffix(".new").write_text(json.dumps(found))
+                path.with_suffix(".new").replace(path)
         time.sleep(TICK)
 
 
@@ -143,6 +146,8 @@ class _Background:
         """{job name: error message} for the jobs that are currently failing."""
         self._scanner: Scanner | None = None
         self._keeper: CatalogKeeper | None = None
+        self._scanned_at = 0.0
+        self._cataloged_at = 0.0
         self._watches = {queue: IdleFileTracker() for queue in (WorkQueue.NEW, WorkQueue.FAILED)}
         self._lanes = SizeLanes()
 
@@ -163,13 +168,12 @@ class _Background:
             time.sleep(TICK)
 
     def _lead(self) -> NoReturn:
-        """Start the jobs, and keep publishing a heartbeat and their errors in the note `service`.
+        """Start the jobs, and keep publishing a heartbeat and their errors.
 
         Raises ScoutfsError to end the process if another host is better placed to run them.
         """
         volume = self._volume
-        noted = None
-        noted_at = 0.0
+        heartbeat = Heartbeat(volume)
         _log.info("%s: this host is running the background jobs", volume.name)
         _start(volume, partial(self._repeat, "counting", self._scan, lambda: TICK, needs_archive=False))
         jobs: dict[str, tuple[Callable[[], None], Callable[[], float]]] = {
@@ -185,11 +189,7 @@ class _Background:
         for name, (job, interval) in jobs.items():
             _start(volume, partial(self._repeat, name, job, interval))
         while True:
-            if noted != self._errors or abs(time.time() - noted_at) > status.SILENT_AFTER / 4:
-                noted = dict(self._errors)
-                noted_at = time.time()
-                with suppress(ScoutfsError):  # the metadata device may be full
-                    volume.set_note("service", host=socket.gethostname(), time=noted_at, errors=noted)
+            heartbeat.publish(Beat(time.time(), self._scanned_at, self._cataloged_at), dict(self._errors))
             if self._probe.should_hand_over():
                 raise ScoutfsError("another host can reach the target, and takes over the background jobs")
             time.sleep(TICK)
@@ -235,13 +235,16 @@ class _Background:
     def _scan(self) -> None:
         self._scanner = self._scanner or Scanner(self._volume)
         self._scanner.run()
+        self._scanned_at = time.time()
         quotas.prioritize(self._volume, self._volume.limits())
 
     def _catalog(self) -> None:
         reconcile(self._volume)
         keeper = self._keeper or CatalogKeeper(self._volume)
         self._keeper = None  # if the update fails, the keeper must not be used again
+        begun = time.time()
         keeper.update()
+        self._cataloged_at = begun
         self._keeper = keeper
         head = CatalogHead(**self._volume.note("head"))
         index.extend_recent(self._volume.target, head.base, head.number)

@@ -101,6 +101,10 @@ class ArchiveService:
         """True if its current process has started the background jobs."""
         return self._is_running and _LEADS in self._process.globals
 
+    def stop(self) -> None:
+        """Send SIGSTOP to its current process, which keeps its locks."""
+        self._process.stop()
+
     @property
     def _is_running(self) -> bool:
         return self._process is not None and not self._process.has_exited

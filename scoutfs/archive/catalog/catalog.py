@@ -21,7 +21,7 @@ from scoutfs.archive.files import marks
 from scoutfs.archive.files.contents import ATTEMPTS
 from scoutfs.archive.files.inode_set import InodeSet
 from scoutfs.archive.files.lock_files import RECORDS, ROOT_INO
-from scoutfs.archive.files.scanner import ChangeFeed, report_damage
+from scoutfs.archive.files.scanner import ChangeFeed, has_changes_after, report_damage
 from scoutfs.archive.files.volume import ArchivedVolume
 from scoutfs.archive.targets.targets import NoSuchObject, ObjectExists, StoredObject, Target, TargetError
 
@@ -227,7 +227,8 @@ class CatalogKeeper:
                 append(volume, ())
         if self._may_have_deletions and volume.clock.uptime() >= self._sweep_at:
             self._put_deletions()
-        volume.set_note("catalog", volume=head.volume, cursor=self._feed.cursor, time=begun)
+        if has_changes_after(volume, cataloged_seq(volume)):
+            volume.set_note("catalog", volume=head.volume, cursor=self._feed.cursor, time=begun)
 
     def write_full(self) -> int:
         """Write a full catalog, with a row for every inode including orphans; return the number of its first object.

@@ -28,7 +28,7 @@ DIRECTORIES_MAX = 8 * DEPTH_MAX
 RULES_MAX = 200_000
 """Maximum number of directories for which an `Ancestry` caches the effective pin or skip rule."""
 SAVE_INTERVAL = 60.0
-"""Seconds between saves of the scanner's position while no mark changes.  Each save makes every node commit."""
+"""Seconds between saves of the scanner's position while inodes change but no mark does.  A save costs a commit."""
 
 _log = logging.getLogger(__name__)
 
@@ -61,6 +61,14 @@ class ChangeFeed:
                 _, entries = self._volume.changes(seq, ino + 1)
         self.cursor = max(self.cursor, stable)
         self._done = seen
+
+
+def has_changes_after(volume: ArchivedVolume, cursor: int) -> bool:
+    """Return True if an inode has changed after the seq `cursor`, so that a later position is worth saving.
+
+    The archiver's own files do not count.  Otherwise each save would be the reason for the next one.
+    """
+    return any(ino not in volume.own_inos for _, ino in volume.changes(cursor + 1)[1])
 
 
 class _Directory(NamedTuple):
@@ -206,12 +214,19 @@ class Scanner:
             for file in readable_files(volume, inos):
                 with skipping_damage(volume, file.inode.ino):
                     has_marked |= marker.mark(file)
-            if volume.clock.uptime() - self._saved_at > SAVE_INTERVAL:
+            if volume.clock.uptime() - self._saved_at > SAVE_INTERVAL and self._is_note_behind():
                 self._save(self._caught_up_at)
         now = volume.clock.now()
-        if has_marked or abs(now - self._caught_up_at) > SAVE_INTERVAL:
+        is_due = abs(now - self._caught_up_at) > SAVE_INTERVAL
+        if has_marked or (is_due and self._is_note_behind()):
             self._save(now)
             volume.sync()
+        elif is_due:
+            self._caught_up_at = now
+
+    def _is_note_behind(self) -> bool:
+        note = self._volume.note("scan")
+        return not note.get("time") or note["basis"] != self._basis or has_changes_after(self._volume, note["cursor"])
 
     def _save(self, caught_up_at: float) -> None:
         self._volume.set_note("scan", basis=self._basis, cursor=self._feed.cursor, time=caught_up_at)

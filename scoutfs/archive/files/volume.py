@@ -67,7 +67,7 @@ class ArchivedVolume(MountedVolume):
             with open(whole.open(self._lock_files[RECORDS]), "rb") as records:
                 super().__init__(f"/proc/self/fd/{records.fileno()}", self.name)
         self.own_inos = set(self._lock_files.values())
-        self.has_cluster_locks = "local_lock" not in (self.root / ".scoutfs/options").read_text().strip().split(",")
+        self.has_cluster_locks = has_cluster_locks(root)
         self._target: tuple[tuple[str, ...], Target] | None = None
         self._opening = threading.Lock()
         self._limits = QuotaLimits()
@@ -117,7 +117,7 @@ class ArchivedVolume(MountedVolume):
     @contextmanager
     def locked(self, name: str) -> Iterator[None]:
         """Hold one of `LOCKS` exclusively across all threads and hosts.  Taking it also refreshes the volume."""
-        with self._lock_file(name) as file:
+        with self.lock_file(name) as file:
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
@@ -129,8 +129,8 @@ class ArchivedVolume(MountedVolume):
     @contextmanager
     def uploading(self, pack: str) -> Iterator[None]:
         """Mark a pack as being uploaded, so that no collector treats it as unreferenced.  This never blocks."""
-        with self._lock_file(PACKS) as file:
-            _range_lock(file, fcntl.F_OFD_SETLK, fcntl.F_RDLCK, upload_number(pack), 1)
+        with self.lock_file(PACKS) as file:
+            range_lock(file, fcntl.F_OFD_SETLK, fcntl.F_RDLCK, upload_number(pack), 1)
             self.refresh()
             yield
 
@@ -138,10 +138,10 @@ class ArchivedVolume(MountedVolume):
         """Return the `upload_number` of each upload in progress.  One that starts or ends meanwhile may be missed."""
         found = set[int]()
         unsearched = [range(_UPLOAD_NUMBERS)]
-        with self._lock_file(PACKS) as file:
+        with self.lock_file(PACKS) as file:
             while unsearched:
                 part = unsearched.pop()
-                kind, start = _range_lock(file, fcntl.F_OFD_GETLK, fcntl.F_WRLCK, part.start, len(part))
+                kind, start = range_lock(file, fcntl.F_OFD_GETLK, fcntl.F_WRLCK, part.start, len(part))
                 if kind == fcntl.F_UNLCK:
                     continue
                 if start not in part:
@@ -154,14 +154,14 @@ class ArchivedVolume(MountedVolume):
     @contextmanager
     def offering(self) -> Iterator[None]:
         """Tell other hosts that this one can reach the target, and so run the background jobs.  This never blocks."""
-        with self._lock_file(SERVICE) as file:
-            _range_lock(file, fcntl.F_OFD_SETLK, fcntl.F_RDLCK, 0, 1)
+        with self.lock_file(SERVICE) as file:
+            range_lock(file, fcntl.F_OFD_SETLK, fcntl.F_RDLCK, 0, 1)
             yield
 
     def has_offer(self) -> bool:
         """Return True if any service is `offering`."""
-        with self._lock_file(SERVICE) as file:
-            return _range_lock(file, fcntl.F_OFD_GETLK, fcntl.F_WRLCK, 0, 1)[0] != fcntl.F_UNLCK
+        with self.lock_file(SERVICE) as file:
+            return range_lock(file, fcntl.F_OFD_GETLK, fcntl.F_WRLCK, 0, 1)[0] != fcntl.F_UNLCK
 
     def note(self, name: str) -> dict[str, Any]:
         """Return the fields of a note, which any host may have written, or {} if it is not set."""
@@ -174,7 +174,8 @@ class ArchivedVolume(MountedVolume):
         self.set_hidden(ino, {PREFIX + name.encode(): value.encode()})
 
     @contextmanager
-    def _lock_file(self, name: str) -> Iterator[BinaryIO]:
+    def lock_file(self, name: str) -> Iterator[BinaryIO]:
+        """Open one of `LOCKS`.  The locks that are taken on the file end with the context."""
         if not self.has_cluster_locks:
             raise ScoutfsError(f"{self.name} is mounted with local_lock: use another host", errno.ENOLCK)
         with open(self.open(self._lock_files[name]), "rb", buffering=0) as file:
@@ -191,7 +192,7 @@ def upload_number(pack: str) -> int:
     return int(pack, 16) % _UPLOAD_NUMBERS
 
 
-def _range_lock(file: BinaryIO, command: int, kind: int, start: int, length: int) -> tuple[int, int]:
+def range_lock(file: BinaryIO, command: int, kind: int, start: int, length: int) -> tuple[int, int]:
     """Run an fcntl(2) byte-range lock command, and return (lock type, start) from the result."""
     result = fcntl.fcntl(file, command, _FLOCK.pack(kind, os.SEEK_SET, start, length, 0))
     kind, _, start, _, _ = _FLOCK.unpack(result)
@@ -208,6 +209,11 @@ def no_archive(mount: str) -> ScoutfsError:
 def read_fsid(root: str | Path) -> str:
     """Return the fsid of the volume at a mount point, as 16 hexadecimal digits."""
     return Path(root, ".scoutfs/fsid").read_text().strip()
+
+
+def has_cluster_locks(root: str | Path) -> bool:
+    """Return True unless the file locks of the node at a mount point are local to it."""
+    return {"local_lock", "norecovery"}.isdisjoint(Path(root, ".scoutfs/options").read_text().strip().split(","))
 
 
 def is_led_by_module(root: str | Path) -> bool:

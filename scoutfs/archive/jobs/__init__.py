@@ -10,6 +10,7 @@ The modules:
     audit                      the check that the archive can restore the volume
     reconcile                  comparison of a repaired volume with its catalog
     probe                      whether this host can reach the target
+    heartbeat                  whether the background jobs are running
     projects                   assignment of a project ID to a directory tree
     status                     the state of the archive and the quotas
 """

@@ -18,15 +18,22 @@ from scoutfs.archive.files import lock_files, marks, quotas
 from scoutfs.archive.files.clock import HostClock
 from scoutfs.archive.files.comparison import RESOLVE
 from scoutfs.archive.files.contents import NO_COPY
-from scoutfs.archive.files.lock_files import RECORDS
+from scoutfs.archive.files.lock_files import RECORDS, SERVICE
 from scoutfs.archive.files.marks import ArchiveState, WorkQueue
 from scoutfs.archive.files.policy import END_HOLD, Policy
 from scoutfs.archive.files.scanner import Ancestry
-from scoutfs.archive.files.volume import MODULE_LEADS, is_led_by_module, read_fsid, read_note, read_policy
+from scoutfs.archive.files.volume import (
+    MODULE_LEADS,
+    has_cluster_locks,
+    is_led_by_module,
+    read_fsid,
+    read_note,
+    read_policy,
+)
+from scoutfs.archive.jobs import heartbeat
+from scoutfs.archive.jobs.heartbeat import Beat
 from scoutfs.host.paths import run_directory
 
-SILENT_AFTER = 120.0
-"""Seconds without a heartbeat after which the background jobs are considered stopped."""
 LOCAL_SILENT_AFTER = 10.0
 """Seconds without a status update after which this host's service is considered stopped."""
 LATE = 3600.0
@@ -55,6 +62,7 @@ class ArchiveStatus(NamedTuple):
     audit_age, findings: time since the last audit, and the problems that it found
     verified_age: period within which every copy has been verified
     is_led_by_module: True if the leader runs the kernel module, under which the background jobs get no file locks
+    heartbeat_delay_secs: how late this host may learn of a heartbeat, because it cannot see the file locks of others
     """
 
     policy: Policy | None
@@ -75,6 +83,7 @@ class ArchiveStatus(NamedTuple):
     waiters: list[dict[str, Any]]
     requests: dict[str, int]
     is_led_by_module: bool = False
+    heartbeat_delay_secs: float = 0
 
     @property
     def idle_reason(self) -> str:
@@ -112,7 +121,7 @@ class ArchiveStatus(NamedTuple):
         if self.is_late:
             age = age_text(self.oldest_age)
             yield f"{self.oldest_path} has had no copy for {age}: if it is never idle, use scoutfs archive skip PATH"
-        if self.worker and (self.count_age or 0) > COUNT_LATE:
+        if self.worker and (self.count_age or 0) > COUNT_LATE + self.heartbeat_delay_secs:
             yield f"changes of the last {age_text(self.count_age)} have not been scanned, so these figures are old"
         if (self.catalog_age or 0) > LATE:
             yield f"the catalog is {age_text(self.catalog_age)} old"
@@ -153,6 +162,9 @@ def read_status(root: str, *others: str) -> ArchiveStatus | None:
         totals = {total.name[1]: total for total in volume.totals(marks.TOTALS)}
         by_state = {state.name.lower(): totals.get(state) for state in ArchiveState if state}
         ancestry = Ancestry(volume)
+        locked = heartbeat.read_locks(volume, numbers[SERVICE]) if numbers and has_cluster_locks(root) else None
+        delay = service.get("interval", 0) if locked is None else 0
+        beats = Beat.of_note(service), locked or Beat()
         now = HostClock().now()
         # A read-only mount needs no service, but it has one if it is a bind mount of a writable node.
         reports = {it: _read_local(it) for it in (root, *others)}
@@ -162,9 +174,9 @@ def read_status(root: str, *others: str) -> ArchiveStatus | None:
             text = os.path.join(root, os.fsdecode(ancestry.path(file))) if file else "(deleted)"
             return text if text.isprintable() else ascii(text)
 
-        def age(since: float | None) -> float | None:
+        def age(since: float | None, *renewals: float) -> float | None:
             # Use the absolute value, so that a timestamp in the future does not look fresh forever.
-            return abs(now - since) if since else None
+            return min(abs(now - it) for it in (since, *renewals)) if since else None
 
         def first(queue: WorkQueue, count: int) -> list[tuple[int, Description]]:
             found = ((since, volume.describe(ino, committed=True)) for since, ino in volume.indexed(queue))
@@ -172,7 +184,7 @@ def read_status(root: str, *others: str) -> ArchiveStatus | None:
 
         failed = first(WorkQueue.FAILED, NAMED_MAX)
         oldest = min(first(WorkQueue.NEW, 1) + failed, default=None, key=lambda each: each[0])
-        is_working = abs(now - service.get("time", 0)) < SILENT_AFTER
+        is_working = service and any(abs(now - beat.time) < heartbeat.SILENT_AFTER + delay for beat in beats)
         errors = {
             "collecting": collect.get("error"),
             RECALLING: max((it.get("error", "") for it in local), default=""),
@@ -187,8 +199,8 @@ def read_status(root: str, *others: str) -> ArchiveStatus | None:
             bytes={name: total.total if total else 0 for name, total in by_state.items()},
             oldest_age=age(oldest[0]) if oldest else None,
             oldest_path=path(oldest[1]) if oldest else "",
-            catalog_age=age(catalog.get("time")),
-            count_age=age(scan.get("time")),
+            catalog_age=age(catalog.get("time"), *(beat.cataloged for beat in beats)),
+            count_age=age(scan.get("time"), *(beat.scanned for beat in beats)),
             worker=service["host"] if is_working else "",
             has_recaller=all(local) if local else None,
             errors={name: text for name, text in errors.items() if text},
@@ -200,6 +212,7 @@ def read_status(root: str, *others: str) -> ArchiveStatus | None:
             waiters=[it | {"path": path(volume.describe(it["ino"], committed=True))} for it in waiters],
             requests=sum((Counter(it.get("requests")) for it in local), Counter[str]()),
             is_led_by_module=is_led_by_module(root),
+            heartbeat_delay_secs=delay,
         )
 
 
