@@ -24,9 +24,17 @@ from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.inode import Inode
 from scoutfs.files.namespace.directory import DirectoryEntry
 from scoutfs.files.namespace.links import Link
-from scoutfs.files.quota_ledger import LIMIT_PRIO, REACHED_PRIO, TREE_XATTR, QuotaOwner, limit_rule, limited_owner
+from scoutfs.files.quota_ledger import (
+    INODE_BYTES,
+    LIMIT_PRIO,
+    REACHED_PRIO,
+    TREE_XATTR,
+    QuotaOwner,
+    limit_rule,
+    limited_owner,
+)
 from scoutfs.files.quota_rules import Rule, RuleName, parse_rule, rule_text
-from scoutfs.files.quota_usage import charged_bytes
+from scoutfs.files.quota_usage import charged_bytes, extra_metadata
 from scoutfs.files.walk import Visited, walk
 from scoutfs.files.xattr.indexes import IndexedInode, Total
 from scoutfs.files.xattr.reading import XattrName
@@ -43,6 +51,7 @@ from scoutfs.storage.device import DeviceError
 from scoutfs.storage.volume import VolumeError
 
 __all__ = [
+    "INODE_BYTES",
     "LIMIT_PRIO",
     "REACHED_PRIO",
     "TREE_XATTR",
@@ -87,6 +96,7 @@ __all__ = [
     "Xattr",
     "XattrName",
     "charged_bytes",
+    "extra_metadata",
     "limit_rule",
     "limited_owner",
     "parse_acl",

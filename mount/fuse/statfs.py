@@ -6,7 +6,7 @@ import struct
 from typing import Protocol
 
 from scoutfs.files.inode import BLOCK_SIZE
-from scoutfs.files.quota_ledger import Account
+from scoutfs.files.quota_ledger import INODE_BYTES, METADATA, Account
 from scoutfs.format.quota import QuotaOp
 
 NAME_MAX = 255
@@ -48,4 +48,10 @@ def statvfs_of(answer: ReportedSpace, project: Account | None = None) -> bytes:
     if project is not None and QuotaOp.INODE in project.rules:
         inodes = project.rules[QuotaOp.INODE].limit
         free_inodes = max(0, inodes - project.used.inodes)
+    if project is not None and QuotaOp.DATA in project.rules:
+        # The limit on metadata may run out first.  `df -i` then shows why no file can be created.
+        room = max(0, project.limit(METADATA) - project.used.metadata) // INODE_BYTES
+        if room < free_inodes:
+            inodes = project.used.inodes + room
+            free_inodes = room
     return struct.pack("=5Q3I28x", blocks, free, available, inodes, free_inodes, BLOCK_SIZE, NAME_MAX, BLOCK_SIZE)

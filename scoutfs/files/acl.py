@@ -173,7 +173,7 @@ def set_acl(batch: WriteBatch, ino: int, name: bytes, value: bytes | None, calle
     """Set an inode's access or default ACL from an xattr value, or remove the ACL if `value` is None.
 
     Setting the access ACL also sets the mode; a minimal ACL is not stored.  Raises Unsupported for a symbolic link,
-    NotPermitted, Refused for an invalid ACL, NoSpace, and the errors of `WriteBatch`.
+    NotPermitted, Refused for an invalid ACL, QuotaExceeded, NoSpace, and the errors of `WriteBatch`.
     """
     inode = batch.open(ino)
     if inode.is_symlink:
@@ -226,7 +226,7 @@ def _store(batch: WriteBatch, inode: InodeItem, name: bytes, acl: Acl | None) ->
     found = locate_xattr(batch, inode.ino, name)
     if acl is None:
         if found is not None:
-            delete_xattr(batch, inode.ino, name, found)
+            delete_xattr(batch, inode, name, found)
     elif found is None:
         add_xattr(batch, inode, name, build_acl(acl))
     else:

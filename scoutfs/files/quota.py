@@ -15,9 +15,16 @@ from scoutfs.files.errors import Exists, NotFound, NotPermitted, OtherProject, Q
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import NUMBER_MAX, Items, key_fields, key_of
 from scoutfs.files.quota_index import RuleIndex
-from scoutfs.files.quota_ledger import NOTHING, TREE_XATTR, Account, Attributes, Usage
+from scoutfs.files.quota_ledger import LIMITED_BY, METADATA, NOTHING, TREE_XATTR, Account, Attributes, Usage
 from scoutfs.files.quota_rules import Rule, encode_rule, rank, read_rules
-from scoutfs.files.quota_usage import attributes_of, bytes_to_allocate, bytes_to_write, charged_bytes
+from scoutfs.files.quota_usage import (
+    attributes_of,
+    bytes_to_allocate,
+    bytes_to_write,
+    charged_bytes,
+    extra_metadata,
+    xattr_bytes,
+)
 from scoutfs.files.store import QUOTA_LOCK, QUOTA_READ_LOCK, Quotas
 from scoutfs.files.xattr.indexes import Total
 from scoutfs.files.xattr.reading import find_xattr, list_xattrs
@@ -28,10 +35,8 @@ from scoutfs.format.quota import QuotaOp, QuotaRuleFlag, QuotaSource
 USER_XATTRS_MAX = 65 << 10
 """Maximum bytes of `user.` xattrs on an inode that is subject to a quota.
 
-Quota totals do not count xattrs, so they need a separate limit.  It is large enough for any single value.
+It makes a limit in inodes bound these xattrs too, and is large enough for any single value.
 """
-XATTR_OVERHEAD = 64
-"""Bytes charged for each xattr in addition to its name and value."""
 
 _NO_RULES = RuleIndex()
 
@@ -42,12 +47,12 @@ class LimitReached(QuotaExceeded):
     is_certain: True if the request exceeds the limit even without the estimated growth since the last recount
     """
 
-    def __init__(self, account: Account, op: QuotaOp, amount: int) -> None:
-        limit = account.rules[op].limit
+    def __init__(self, account: Account, field: int, amount: int) -> None:
+        limit = account.limit(field)
         name = "{}.{}.{}".format(*account.owner.total_name)
-        super().__init__(f"quota {name} is exceeded: {account.used[op]} of {limit} used, {amount} more wanted")
+        super().__init__(f"quota {name} is exceeded: {account.used[field]} of {limit} used, {amount} more wanted")
         self.account = account
-        self.is_certain = account.counted[op] + amount > limit
+        self.is_certain = account.counted[field] + amount > limit
 
 
 def check_quota(batch: WriteBatch, op: QuotaOp, attributes: Attributes, amount: int = 1) -> int:
@@ -106,7 +111,7 @@ def check_user_xattr(batch: WriteBatch, inode: InodeItem, name: bytes, size: int
     sizes = {found.name: found.size for found in list_xattrs(batch, inode.ino) if found.name.startswith(b"user.")}
     is_growing = size > sizes.get(name, -1)
     sizes[name] = size
-    if is_growing and sum(XATTR_OVERHEAD + len(each) + sizes[each] for each in sizes) > USER_XATTRS_MAX:
+    if is_growing and sum(xattr_bytes(each, sizes[each]) for each in sizes) > USER_XATTRS_MAX:
         raise QuotaExceeded(f"inode {inode.ino} is under a quota, and has no room for attribute {name!r}")
 
 
@@ -114,6 +119,19 @@ def charge(batch: WriteBatch, inode: InodeItem, growth: Usage) -> None:
     """Record that the operation changes an inode's usage, increasing it by at most `growth`.  This takes no lock."""
     for account in batch.quotas.ledger.of_inode(attributes_of(inode)):
         batch.when_applied(partial(account.changed, batch.seq, inode.ino, growth))
+
+
+def charge_metadata(batch: WriteBatch, inode: InodeItem, amount: int) -> None:
+    """Check and record that an inode's metadata grows by `amount` bytes.
+
+    Raises QuotaExceeded and the errors of `WriteBatch`.  A negative amount always fits, and takes no lock.
+    """
+    if batch.quotas.no_rules or not amount:
+        return
+    if amount > 0:
+        _, accounts = _in_force(batch, QuotaOp.DATA, attributes_of(inode))
+        _room(batch, accounts, METADATA, amount)
+    charge(batch, inode, Usage(metadata=max(amount, 0)))
 
 
 def transfer(batch: WriteBatch, inode: InodeItem, new: Attributes, *, is_checked: bool) -> None:
@@ -130,9 +148,12 @@ def transfer(batch: WriteBatch, inode: InodeItem, new: Attributes, *, is_checked
     gaining = [account for account in batch.quotas.ledger.of_inode(new) if not account.owner.owns(old)]
     if not gaining:
         return
-    used = Usage(1, charged_bytes(inode, read_extents(batch, inode.ino, batch.space.total_blocks)))
-    for op in QuotaOp if is_checked else ():
-        _room(batch, [account for account in gaining if op in account.rules], op, used[op])
+    data = charged_bytes(inode, read_extents(batch, inode.ino, batch.space.total_blocks))
+    xattrs = ((found.name, found.size) for found in list_xattrs(batch, inode.ino))
+    used = Usage.of(1, data, extra_metadata(inode, xattrs))
+    if is_checked:
+        for field, op in enumerate(LIMITED_BY):
+            _room(batch, [account for account in gaining if op in account.rules], field, used[field])
     for account in gaining:
         batch.when_applied(partial(account.changed, batch.seq, inode.ino, used))
 
@@ -158,9 +179,8 @@ def _limiting(batch: WriteBatch, op: QuotaOp, attributes: Attributes) -> list[Ac
 
     If an ordinary rule outranks all of them, enforce that rule instead and return no accounts (spec 06 §9.4).
     """
-    rule = _rules(batch).matching(op, attributes)
-    accounts = [account for account in batch.quotas.ledger.of_inode(attributes) if op in account.rules]
-    if rule is None or any(rank(account.rules[op]) > rank(rule) for account in accounts):
+    rule, accounts = _in_force(batch, op, attributes)
+    if rule is None:
         return accounts
     name = total_name(rule, attributes)
     total = batch.quotas.total(name)
@@ -170,16 +190,25 @@ def _limiting(batch: WriteBatch, op: QuotaOp, attributes: Attributes) -> list[Ac
     return []
 
 
-def _room(batch: WriteBatch, accounts: Iterable[Account], op: QuotaOp, amount: int) -> int:
-    """Return the smallest headroom among the accounts after adding `amount`.
+def _in_force(batch: WriteBatch, op: QuotaOp, attributes: Attributes) -> tuple[Rule | None, list[Account]]:
+    """Return either the ordinary rule or the accounts that decide about `op`, whichever ranks higher."""
+    rule = _rules(batch).matching(op, attributes)
+    accounts = [account for account in batch.quotas.ledger.of_inode(attributes) if op in account.rules]
+    if rule is None or any(rank(account.rules[op]) > rank(rule) for account in accounts):
+        return None, accounts
+    return rule, []
+
+
+def _room(batch: WriteBatch, accounts: Iterable[Account], field: int, amount: int) -> int:
+    """Return the smallest headroom among the accounts after adding `amount` to a field of their `Usage`.
 
     Raises LimitReached if a limit would be exceeded.  An `amount` of 0 always fits.
     """
     room = NUMBER_MAX
     for account in accounts if amount else ():
-        left = account.rules[op].limit - batch.quotas.used(account)[op] - amount
+        left = account.limit(field) - batch.quotas.used(account)[field] - amount
         if left < 0:
-            raise LimitReached(account, op, amount)
+            raise LimitReached(account, field, amount)
         room = min(room, left)
     return room
 

@@ -22,6 +22,14 @@ from scoutfs.format.quota import QuotaOp, QuotaRuleFlag, QuotaSource
 
 TOTALS = 0x61726300
 """Base value for the first number in the name of a quota total.  The kind of owner is added to it."""
+EXTRA_TOTALS = TOTALS + 3
+"""Base value, like `TOTALS`, for the totals of extra metadata."""
+INODE_BYTES = 2048
+"""Bytes of metadata charged for every inode.  They cover its index items, the archiver's xattrs and one name."""
+METADATA = 2
+"""Index of the metadata in a `Usage`."""
+LIMITED_BY = QuotaOp.INODE, QuotaOp.DATA, QuotaOp.DATA
+"""The limit that applies to each field of a `Usage`: the one in bytes applies to data and, separately, to metadata."""
 TREE_XATTR = b"scoutfs.hide.quota.project"
 """Xattr that marks the top directory of a project tree and holds the project ID in decimal.
 
@@ -33,6 +41,8 @@ REACHED_PRIO = 101
 """Priority of the extra rule that is added when a limit is reached, so that the kernel module enforces it."""
 SPAN = 32
 """Number of consecutive inodes (a *span*) that share one backlog entry and are read in one scan."""
+
+_MARK = b"scoutfs.hide.totl.archive.%d.%d.%d"
 
 
 class Attributes(NamedTuple):
@@ -57,7 +67,17 @@ class QuotaOwner(NamedTuple):
     @property
     def mark(self) -> bytes:
         """Name of the xattr that the archive service sets to add an inode to this owner's total."""
-        return b"scoutfs.hide.totl.archive.%d.%d.%d" % self.total_name
+        return _MARK % self.total_name
+
+    @property
+    def extra_total_name(self) -> tuple[int, int, int]:
+        """Name of the total that sums the metadata which this owner's inodes have beyond `INODE_BYTES`."""
+        return EXTRA_TOTALS + self.kind, self.id, 0
+
+    @property
+    def extra_mark(self) -> bytes:
+        """Name of the xattr that adds to that total.  Most inodes need none."""
+        return _MARK % self.extra_total_name
 
     def owns(self, attributes: Attributes) -> bool:
         """Return True if an inode with these attributes is charged to this owner."""
@@ -65,18 +85,24 @@ class QuotaOwner(NamedTuple):
 
 
 class Usage(NamedTuple):
-    """Usage in inodes and bytes.  A `QuotaOp` can be used as an index to select the field that it limits."""
+    """Usage in inodes, bytes of data and bytes of metadata.  The index of a field is a `QuotaOp` or `METADATA`."""
 
     inodes: int = 0
     bytes: int = 0
+    metadata: int = 0
+
+    @classmethod
+    def of(cls, inodes: int, data: int, extra: int) -> Usage:
+        """Return the usage of inodes with `data` bytes of data and `extra` bytes of metadata beyond `INODE_BYTES`."""
+        return cls(inodes, data, inodes * INODE_BYTES + extra)
 
     def plus(self, other: Usage) -> Usage:
         """Return the field-by-field sum of two usages."""
-        return Usage(self.inodes + other.inodes, self.bytes + other.bytes)
+        return Usage(self.inodes + other.inodes, self.bytes + other.bytes, self.metadata + other.metadata)
 
     def at_least_zero(self) -> Usage:
         """Return this usage with negative fields clamped to zero."""
-        return Usage(max(self.inodes, 0), max(self.bytes, 0))
+        return Usage(max(self.inodes, 0), max(self.bytes, 0), max(self.metadata, 0))
 
 
 NOTHING = Usage()
@@ -126,6 +152,10 @@ class Account:
     def has_changes(self) -> bool:
         """True if the last recount may have missed a change by this node."""
         return bool(self._growths)
+
+    def limit(self, field: int) -> int:
+        """Return the limit for a field of `Usage`; the owner must have one."""
+        return self.rules[LIMITED_BY[field]].limit
 
     def changed(self, seq: int, ino: int, growth: Usage) -> None:
         """Record that transaction `seq` changed an inode's usage, increasing it by at most `growth`."""

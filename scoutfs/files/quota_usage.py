@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from itertools import groupby, islice
+from operator import sub
 from types import SimpleNamespace
 from typing import cast
 
@@ -13,7 +14,7 @@ from scoutfs.files.items import NUMBER_MAX, Items, damaged, key_fields, without_
 from scoutfs.files.quota_ledger import NOTHING, SPAN, Attributes, QuotaOwner, Usage
 from scoutfs.files.xattr.indexes import read_totals
 from scoutfs.files.xattr.reading import read_xattrs
-from scoutfs.files.xattr.tags import parse_number
+from scoutfs.files.xattr.tags import is_hidden, parse_number
 from scoutfs.format.block import BlockError
 from scoutfs.format.keys import FsType
 
@@ -24,6 +25,10 @@ A file never gets more uncharged blocks than it has online blocks.
 """
 EXTENTS_MAX = 256
 """Maximum number of extents examined when checking a request.  One transaction changes fewer than this."""
+LINK_BYTES = 1024
+"""Bytes of metadata charged for each further hard link.  They cover the longest name, so a rename is always free."""
+XATTR_OVERHEAD = 64
+"""Bytes charged for each xattr in addition to its name and value."""
 
 _Pair = tuple[bytes, bytes]
 
@@ -55,6 +60,23 @@ def charged_bytes(inode: AnyInode, extents: Iterable[DataExtent], stored: int | 
     return (blocks + _charged_past_eof(inode, past_eof)) * BLOCK_SIZE
 
 
+def extra_metadata(inode: AnyInode, xattrs: Iterable[tuple[bytes, int]]) -> int:
+    """Return the bytes of metadata that an inode is charged beyond `INODE_BYTES`.
+
+    Extents are free, because each stands for a block that is charged as data and is much larger.
+
+    xattrs: name and size of each of its xattrs
+    """
+    links = 0 if inode.is_directory else max(inode.nlink - 1, 0)
+    target = inode.size if inode.is_symlink else 0
+    return links * LINK_BYTES + target + sum(xattr_bytes(name, size) for name, size in xattrs)
+
+
+def xattr_bytes(name: bytes, size: int) -> int:
+    """Return the bytes charged for an xattr.  Hidden ones are free: only administrators and the archiver set them."""
+    return 0 if is_hidden(name) else XATTR_OVERHEAD + len(name) + size
+
+
 def bytes_to_allocate(items: Items, ino: int, offset: int, end: int) -> int:
     """Return the size in bytes of the holes in a byte range, looking only at its first `EXTENTS_MAX` extents."""
     first = offset // BLOCK_SIZE
@@ -79,8 +101,9 @@ def bytes_to_write(items: Items, inode: AnyInode, offset: int, end: int) -> int:
 
 def read_total(items: Items, owner: QuotaOwner) -> Usage:
     """Return the total of an owner.  Raises errors from reading items."""
-    total = next(read_totals(items, owner.total_name), None)
-    return Usage(total.count, total.total) if total is not None and total.name == owner.total_name else NOTHING
+    inodes, data = _count_and_sum(items, owner.total_name)
+    _, extra = _count_and_sum(items, owner.extra_total_name)
+    return Usage.of(inodes, data, extra)
 
 
 def read_backlog(items: Items, owner: QuotaOwner, span: int) -> Usage | None:
@@ -95,8 +118,13 @@ def read_backlog(items: Items, owner: QuotaOwner, span: int) -> Usage | None:
     for ino, pairs in groupby(scan, lambda pair: key_fields(pair[0])[1]):
         used, marked = _used_and_marked(items, owner, ino, pairs)
         if used != marked:
-            backlog = Usage(used.inodes - marked.inodes, used.bytes - marked.bytes).plus(backlog or NOTHING)
+            backlog = Usage(*map(sub, used, marked)).plus(backlog or NOTHING)
     return backlog
+
+
+def _count_and_sum(items: Items, name: tuple[int, int, int]) -> tuple[int, int]:
+    total = next(read_totals(items, name), None)
+    return (total.count, total.total) if total is not None and total.name == name else (0, 0)
 
 
 def _used_and_marked(items: Items, owner: QuotaOwner, ino: int, pairs: Iterable[_Pair]) -> tuple[Usage, Usage]:
@@ -107,19 +135,25 @@ def _used_and_marked(items: Items, owner: QuotaOwner, ino: int, pairs: Iterable[
     inode = None
     marked = NOTHING
     used_bytes = 0
+    in_xattrs = 0
     for type, group in groupby(pairs, lambda pair: key_fields(pair[0])[2]):
         if type == FsType.INODE:
             inode = _decoded(items, ino, *next(group))
         elif type == FsType.XATTR:
             for name, value in read_xattrs(_as_items(items, group), ino):
                 if name == owner.mark:
-                    marked = Usage(1, parse_number(value))
+                    marked = marked.plus(Usage.of(1, parse_number(value), 0))
+                elif name == owner.extra_mark:
+                    marked = marked.plus(Usage(metadata=parse_number(value)))
+                else:
+                    in_xattrs += xattr_bytes(name, len(value))
         elif type == FsType.DATA_EXTENT and inode is not None and owner.owns(attributes_of(inode)):
             # Only the archive service knows the size of a copy, so take it from the mark that the service wrote.
             stored = min(marked.bytes, inode.size) if marked.inodes else None
             used_bytes = charged_bytes(inode, read_extents(_as_items(items, group), ino, NUMBER_MAX), stored)
-    is_owned = inode is not None and owner.owns(attributes_of(inode))
-    return Usage(1, used_bytes) if is_owned else NOTHING, marked
+    if inode is None or not owner.owns(attributes_of(inode)):
+        return NOTHING, marked
+    return Usage.of(1, used_bytes, extra_metadata(inode, ()) + in_xattrs), marked
 
 
 def _decoded(items: Items, ino: int, key: bytes, value: bytes) -> Inode:

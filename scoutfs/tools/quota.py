@@ -11,7 +11,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
-from scoutfs.api import MountedVolume, QuotaOp, QuotaSource
+from scoutfs.api import INODE_BYTES, MountedVolume, QuotaOp, QuotaSource
 from scoutfs.archive.files import quotas
 from scoutfs.archive.files.policy import SIZE, parse_amount
 from scoutfs.archive.files.scanner import Ancestry
@@ -31,7 +31,7 @@ from scoutfs.tools.wrong_paths import refuse_device
 _DESCRIPTION = """\
 Limit the space and the inodes of users, groups, projects and directory trees.  Each node counts what it writes itself
 at once.  The scoutfs-archive service adds up the usage of all nodes, with or without an archive, up to 20 seconds late.
-Offline data is included.
+Offline data is included.  A limit in bytes applies to the data and, separately, to the metadata.
 """
 _SET = """\
 With --directory, the tree becomes a project, and df shows its limit.  The directory is created if it is missing.
@@ -164,7 +164,7 @@ def _report(args: argparse.Namespace) -> int:
     if args.json:
         print("".join(json_line(usage._asdict() | {"directory": path}) for usage, path in found.items()), end="")
     elif found:
-        heads = "kind", "id", ">used", ">limit", ">inodes", ">limit", "", "directory" * any(found.values())
+        heads = "kind", "id", ">data", ">metadata", ">limit", ">inodes", ">limit", "", "directory" * any(found.values())
         rows = ((*_row(usage), _printable(path or "")) for usage, path in found.items())
         print(*plain_lines(Table("", heads, tuple(rows))), sep="\n")
     else:
@@ -194,8 +194,10 @@ def _row(usage: quotas.QuotaUsage) -> tuple[str, ...]:
             name = pwd.getpwuid(usage.id).pw_name
         elif usage.kind != "project":
             name = grp.getgrgid(usage.id).gr_name
-    is_over = 0 < usage.bytes_limit <= usage.bytes or 0 < usage.inodes_limit <= usage.inodes
-    space = size_text(usage.bytes), size_text(usage.bytes_limit) if usage.bytes_limit else "-"
+    sizes = usage.bytes, usage.metadata_bytes
+    has_no_room = usage.bytes >= usage.bytes_limit or usage.metadata_bytes + INODE_BYTES > usage.bytes_limit
+    is_over = (usage.bytes_limit > 0 and has_no_room) or 0 < usage.inodes_limit <= usage.inodes
+    space = *map(size_text, sizes), size_text(usage.bytes_limit) if usage.bytes_limit else "-"
     return usage.kind, name, *space, str(usage.inodes), str(usage.inodes_limit or "-"), "reached" * is_over
 
 

@@ -13,7 +13,8 @@ from unittest import mock
 
 import pytest
 
-from scoutfs.api import QuotaSource
+from scoutfs.api import MountedVolume, QuotaSource
+from scoutfs.archive.files import quotas
 from scoutfs.archive.files.scanner import FileMarker
 from scoutfs.archive.files.volume import ArchivedVolume
 from scoutfs.archive.targets.targets import DirectoryTarget
@@ -221,6 +222,44 @@ def test_quota_holds_against_a_fast_writer_through_a_failover(world: World) -> N
     end = world.now + COUNTING_DELAY
     assert writer.result() > LIMIT - 2 * CHUNK
     assert other.run(write_until, world, "second", lambda: True) == 0
+
+
+@simulated
+def test_metadata_that_the_service_has_counted_binds_every_node(world: World) -> None:
+    leader, other = world.start(1, 1)
+    run_command(leader, "quota", "set", leader.mount_point, "--user", USER, "64K")
+    with_attribute = 2048 + 64 + len("user.x") + 40_000
+    ArchiveService(leader)
+
+    def create(calls: SystemCalls, name: str) -> None:
+        with calls.opened(name, os.O_WRONLY | os.O_CREAT) as file:
+            calls.chown(file, USER)
+
+    def fits(host: Machine, name: str, size: int) -> bool:
+        def attempt() -> bool:
+            try:
+                os.setxattr(host.mount_point / name, b"user.x", bytes(size))
+            except OSError as error:
+                if error.errno != errno.EDQUOT:
+                    raise
+                return False
+            return True
+
+        return libc.start(host, "setfattr", attempt).result()
+
+    def reported() -> list[int]:
+        with MountedVolume(other.mount_point) as volume:
+            return [usage.metadata_bytes for usage in quotas.report(volume) if usage.id == USER]
+
+    leader.run(create, "first")
+    other.run(create, "second")
+    assert fits(leader, "first", 40_000)
+    world.sleep(COUNTING_DELAY)
+    assert libc.start(other, "report", reported).result() == [with_attribute + 2048]
+    assert not fits(other, "second", 40_000)
+    assert fits(leader, "first", 60_000), "what the total includes must not count twice"
+    assert fits(other, "first", 0)
+    assert fits(other, "second", 40_000), "freed metadata can be used at once"
 
 
 @simulated

@@ -12,6 +12,7 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from scoutfs.api import (
+    INODE_BYTES,
     LIMIT_PRIO,
     REACHED_PRIO,
     TREE_XATTR,
@@ -23,6 +24,7 @@ from scoutfs.api import (
     Rule,
     ScoutfsError,
     charged_bytes,
+    extra_metadata,
     limit_rule,
     limited_owner,
 )
@@ -33,7 +35,10 @@ KINDS = MappingProxyType({"user": QuotaSource.UID, "group": QuotaSource.GID, "pr
 
 
 class QuotaUsage(NamedTuple):
-    """Usage and limits of a user, group or project.  A limit of 0 means unlimited."""
+    """Usage and limits of a user, group or project.  A limit of 0 means unlimited.
+
+    metadata_bytes: usage to which `bytes_limit` applies separately
+    """
 
     kind: str
     id: int
@@ -41,6 +46,7 @@ class QuotaUsage(NamedTuple):
     bytes_limit: int
     inodes: int
     inodes_limit: int
+    metadata_bytes: int
 
 
 class QuotaLimits(NamedTuple):
@@ -114,16 +120,19 @@ def report(volume: MountedVolume) -> list[QuotaUsage]:
     used = _used(volume, rules)
     names = {kind: name for name, kind in KINDS.items()}
     limits = {(*rule.names[1][:2], rule.op): rule.limit for rule in rules if rule.prio == LIMIT_PRIO}
+    firsts = {QuotaOwner(kind, 0).extra_total_name[0] for _, kind in used}
+    extras = {total.name: total.total for first in firsts for total in volume.totals(first)}
     found = []
     for id, kind in {*used, *(key[:2] for key in limits)}:
         size, count = used.get((id, kind), (0, 0))
         most_bytes, most_inodes = (limits.get((id, kind, op), 0) for op in (QuotaOp.DATA, QuotaOp.INODE))
-        found.append(QuotaUsage(names[kind], id, size, most_bytes, count, most_inodes))
+        metadata = count * INODE_BYTES + extras.get(QuotaOwner(kind, id).extra_total_name, 0)
+        found.append(QuotaUsage(names[kind], id, size, most_bytes, count, most_inodes, metadata))
     return sorted(found)
 
 
 def quota_marks(volume: MountedVolume, file: Description, kinds: Collection[QuotaSource]) -> dict[bytes, bytes]:
-    """Return the xattrs that charge an inode's online, offline and preallocated blocks to its owners.
+    """Return the xattrs that charge an inode's metadata and its online, offline and preallocated blocks to its owners.
 
     The top directory of a project tree also gets its entry in the index of trees.
     """
@@ -136,8 +145,10 @@ def quota_marks(volume: MountedVolume, file: Description, kinds: Collection[Quot
     record = CopyRecord.parse(file.xattrs.get(RECORD, b"")) if inode.offline_blocks else None
     used = charged_bytes(inode, extents, record.stored if record else None)
     ids = {QuotaSource.UID: inode.uid, QuotaSource.GID: inode.gid, QuotaSource.PROJ: inode.proj}
-    owners = (QuotaOwner(kind, ids[kind]) for kind in kinds if kind != QuotaSource.PROJ or inode.proj)
-    return index | {owner.mark: b"%d" % used for owner in owners}
+    owners = [QuotaOwner(kind, ids[kind]) for kind in kinds if kind != QuotaSource.PROJ or inode.proj]
+    extra = extra_metadata(inode, ((name, len(value)) for name, value in file.xattrs.items()))
+    extras = {owner.extra_mark: b"%d" % extra for owner in owners if extra}
+    return index | extras | {owner.mark: b"%d" % used for owner in owners}
 
 
 def _used(volume: MountedVolume, rules: Iterable[Rule]) -> dict[tuple[int, QuotaSource], tuple[int, int]]:

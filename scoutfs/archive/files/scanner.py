@@ -15,7 +15,7 @@ from itertools import dropwhile
 from types import MappingProxyType
 from typing import NamedTuple
 
-from scoutfs.api import Description, MountedVolume, QuotaSource, ScoutfsError
+from scoutfs.api import Description, MountedVolume, ScoutfsError
 from scoutfs.archive.files import marks, quotas
 from scoutfs.archive.files.lock_files import ROOT_INO
 from scoutfs.archive.files.marks import PIN, RULE, SKIP, ArchiveState
@@ -156,9 +156,9 @@ class FileMarker(Ancestry):
         self._archived = volume
         self._kinds = list(volume.limits().kinds)
         policy = volume.stored_policy
-        # Version 0.3.0 had no index of trees, so its scans do not count if there may be any.
-        indexes = [marks.TREES] if QuotaSource.PROJ in self._kinds else []
-        self.basis = [self._kinds, policy and [policy.archive, policy.release_min_size], *indexes]
+        # Version 0.3.0 had no index of trees and no marks for metadata, so its scans do not count if there are limits.
+        additions = [marks.TREES, "metadata"] if self._kinds else []
+        self.basis = [self._kinds, policy and [policy.archive, policy.release_min_size], *additions]
         """Settings on which the marks of all files depend."""
 
     def state(self, file: Description) -> ArchiveState:

@@ -14,8 +14,8 @@ from scoutfs.files.errors import NameTooLong, NotFound, Refused
 from scoutfs.files.inode_item import InodeItem, new_inode_item
 from scoutfs.files.items import fs_key
 from scoutfs.files.namespace.entries import add_entry, add_subdirectory, check_absent, check_directory, set_modified
-from scoutfs.files.quota import charge, check_quota
-from scoutfs.files.quota_ledger import Attributes, Usage
+from scoutfs.files.quota import charge, charge_metadata, check_quota
+from scoutfs.files.quota_ledger import INODE_BYTES, Attributes, Usage
 from scoutfs.files.xattr.writing import add_xattr
 from scoutfs.format.acl import ACCESS_NAME, DEFAULT_NAME, build_acl
 from scoutfs.format.block import FormatError
@@ -61,6 +61,7 @@ def create(
         inode.rdev = os.major(device) << 20 | os.minor(device)
     if target is not None:
         inode.size = len(target) + 1
+        charge_metadata(batch, inode, inode.size)
         write_target(batch, ino, target)
     add_entry(batch, directory, name, inode)
     if inode.is_directory:
@@ -124,6 +125,7 @@ def _add_inode(
     if not batch.quotas.no_rules:
         check_quota(batch, QuotaOp.INODE, Attributes(inode.proj, inode.uid, inode.gid))
         charge(batch, inode, Usage(inodes=1))
+        charge_metadata(batch, inode, INODE_BYTES)
     default = read_acl(batch, directory.ino, DEFAULT_NAME) if acl and directory.next_xattr_id else None
     batch.need_space()
     if default is None:

@@ -23,7 +23,8 @@ from scoutfs.files.namespace.entries import (
     set_changed,
     set_modified,
 )
-from scoutfs.files.quota import check_project
+from scoutfs.files.quota import charge_metadata, check_project
+from scoutfs.files.quota_usage import LINK_BYTES
 from scoutfs.format.dirent import LINK_MAX, DirEntry
 
 
@@ -33,7 +34,7 @@ def link(batch: WriteBatch, ino: int, dir_ino: int, name: bytes, *, revive: bool
     revive: True to allow linking an inode that has no links, such as one from `create_unlinked`
 
     Raises NotFound, NotPermitted for a directory, Exists, NotADirectory, NameTooLong, LinksExhausted, OtherProject,
-    NoSpace, and the errors of `WriteBatch`.
+    QuotaExceeded, NoSpace, and the errors of `WriteBatch`.
     """
     batch.will_open(ino)
     directory, inode = batch.open(dir_ino), batch.open(ino)
@@ -48,6 +49,8 @@ def link(batch: WriteBatch, ino: int, dir_ino: int, name: bytes, *, revive: bool
     batch.need_space()
     if not inode.nlink:
         batch.set_orphan(ino, orphan=False)
+    else:
+        charge_metadata(batch, inode, LINK_BYTES)
     add_entry(batch, directory, name, inode)
     set_modified(batch, directory)
     inode.nlink += 1
@@ -105,4 +108,6 @@ def drop_link(batch: WriteBatch, directory: InodeItem, entry: DirEntry, inode: I
     inode.nlink = 0 if inode.is_directory else max(inode.nlink, 1) - 1
     if not inode.nlink:
         batch.set_orphan(inode.ino, orphan=True)
+    else:
+        charge_metadata(batch, inode, -LINK_BYTES)
     set_changed(batch, inode)

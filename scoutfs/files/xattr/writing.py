@@ -20,7 +20,8 @@ from scoutfs.files.errors import (
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import NUMBER_MAX, damaged, fs_key, fs_range, key_fields
 from scoutfs.files.namespace.entries import set_changed
-from scoutfs.files.quota import check_user_xattr
+from scoutfs.files.quota import charge_metadata, check_user_xattr
+from scoutfs.files.quota_usage import xattr_bytes
 from scoutfs.files.xattr.reading import StoredXattr, locate_xattr, stored_value
 from scoutfs.files.xattr.tags import NO_TAGS, BadTag, Tags, indx_name, parse_number, parse_tags, totl_name
 from scoutfs.format.block import BlockError
@@ -101,14 +102,16 @@ def remove_xattr(batch: WriteBatch, ino: int, name: bytes, caller: Caller) -> No
 
 
 def add_xattr(batch: WriteBatch, inode: InodeItem, name: bytes, value: bytes) -> None:
-    """Add a new xattr, using the inode's next xattr ID.  The name must not exist yet."""
+    """Add a new xattr, using the inode's next xattr ID.  The name must not exist yet.  Raises QuotaExceeded."""
+    charge_metadata(batch, inode, xattr_bytes(name, len(value)))
     for part, piece in enumerate(split_xattr(Xattr(name, value))):
         batch.create(fs_key(inode.ino, FsType.XATTR, xattr_name_hash(name), inode.next_xattr_id, part), piece)
     inode.next_xattr_id = (inode.next_xattr_id + 1) & NUMBER_MAX
 
 
 def replace_xattr(batch: WriteBatch, inode: InodeItem, name: bytes, value: bytes, found: StoredXattr) -> None:
-    """Replace the value of an attribute, which keeps its id."""
+    """Replace the value of an attribute, which keeps its id.  Raises QuotaExceeded."""
+    charge_metadata(batch, inode, xattr_bytes(name, len(value)) - _charged(name, found))
     pieces = split_xattr(Xattr(name, value))
     keys = [
         fs_key(inode.ino, FsType.XATTR, xattr_name_hash(name), found.id, part)
@@ -122,10 +125,11 @@ def replace_xattr(batch: WriteBatch, inode: InodeItem, name: bytes, value: bytes
         batch.delete(key)
 
 
-def delete_xattr(batch: WriteBatch, ino: int, name: bytes, found: StoredXattr) -> None:
+def delete_xattr(batch: WriteBatch, inode: InodeItem, name: bytes, found: StoredXattr) -> None:
     """Delete the parts of an attribute."""
+    charge_metadata(batch, inode, -_charged(name, found))
     for part in range(len(found.parts)):
-        batch.delete(fs_key(ino, FsType.XATTR, xattr_name_hash(name), found.id, part))
+        batch.delete(fs_key(inode.ino, FsType.XATTR, xattr_name_hash(name), found.id, part))
 
 
 def remove_file_capabilities(batch: WriteBatch, inode: InodeItem) -> bool:
@@ -148,6 +152,10 @@ def delete_parts(batch: WriteBatch, ino: int, limit: int) -> bool:
     return len(found) <= limit
 
 
+def _charged(name: bytes, found: StoredXattr) -> int:
+    return xattr_bytes(name, sum(map(len, found.parts)) - HEADER_SIZE - len(name))
+
+
 def _remove(batch: WriteBatch, inode: InodeItem, name: bytes, tags: Tags) -> bool:
     """Remove an attribute; return False if there is none."""
     found = locate_xattr(batch, inode.ino, name)
@@ -156,7 +164,7 @@ def _remove(batch: WriteBatch, inode: InodeItem, name: bytes, tags: Tags) -> boo
     _index(batch, inode.ino, found.id, name, tags, created=False)
     if tags.totl:
         batch.add_total(totl_name(name), -parse_number(stored_value(batch, inode.ino, name, found)), -1)
-    delete_xattr(batch, inode.ino, name, found)
+    delete_xattr(batch, inode, name, found)
     if name == CAPABILITIES:
         # Force a commit before the next overwrite, or a crash could leave new data in a file with capabilities.
         versions.close(inode)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import stat
+import struct
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import count
@@ -11,7 +12,7 @@ import pytest
 import trio
 
 from scoutfs.client.volume.quotas import TOTALS_AGE
-from scoutfs.files.acl import set_attribute
+from scoutfs.files.acl import remove_attribute, set_attribute
 from scoutfs.files.attr_x import NewAttrX, set_attr_x
 from scoutfs.files.attributes import NewAttributes, set_attributes
 from scoutfs.files.caller import ROOT, Caller, Capability
@@ -19,7 +20,7 @@ from scoutfs.files.data.extents import read_extents
 from scoutfs.files.data.truncate import finish_truncate, set_size
 from scoutfs.files.data.writing import preallocate, write
 from scoutfs.files.errors import OtherProject, QuotaExceeded
-from scoutfs.files.namespace.create import create, create_unlinked
+from scoutfs.files.namespace.create import create, create_unlinked, symlink
 from scoutfs.files.namespace.linking import link
 from scoutfs.files.namespace.rename import Names, RenameFlag
 from scoutfs.files.quota import add_rule
@@ -253,6 +254,78 @@ def test_the_attributes_of_a_limited_inode_are_bounded(world: World) -> None:
         with pytest.raises(QuotaExceeded):
             tenant.run(set_attribute, old, b"user.a", bytes(60001), USER)
         assert until_refused(lambda done: tenant.run(set_attribute, new, b"user.%d" % done, bytes(4096), USER)) == 15
+
+
+def acl_of(users: int) -> bytes:
+    """Return an ACL with that many named users, as the value of an xattr: 36 bytes, and 8 for each user."""
+    entries = [(1, -1), *((2, uid) for uid in range(users)), (4, -1), (16, -1), (32, -1)]
+    return struct.pack("<I", 2) + b"".join(struct.pack("<HHi", tag, 7, id) for tag, id in entries)
+
+
+METADATA_COSTS = {
+    "files": 2048,
+    "directories": 2048,
+    "unnamed": 2048,
+    "symlinks": 2048 + 4096,
+    "links": 1024,
+    "attributes": 64 + 10 + 950,
+    "growth": 1000,
+    "acl": 8 * 125,
+    "inherited": 2048 + 64 + 23 + 36 + 8 * 500,
+}
+"""Bytes of metadata for each step of a tenant (spec 08 §5)."""
+
+
+@pytest.mark.parametrize("kind", METADATA_COSTS)
+@simulated
+def test_a_limit_in_bytes_bounds_each_kind_of_metadata(world: World, kind: str) -> None:
+    with tenant_of(world) as tenant:
+        tenant.limit(ANN, 8)
+        run, top, ino = tenant.run, tenant.top, tenant.file()
+        if kind == "inherited":
+            run(set_attribute, top, b"system.posix_acl_default", acl_of(500), ROOT)
+
+        def unnamed(done: int) -> None:
+            new = tenant.new_ino()
+            tenant.node.inside.call(tenant.node.files.keep_inode, new)
+            run(create_unlinked, top, new, 0o600, USER)
+
+        step = {
+            "files": lambda done: tenant.file(),
+            "directories": lambda done: run(create, top, b"d%d" % done, tenant.new_ino(), 0o40755, USER),
+            "unnamed": unnamed,
+            "symlinks": lambda done: run(symlink, top, b"s%d" % done, tenant.new_ino(), b"x" * 4095, USER),
+            "links": lambda done: run(link, ino, top, b"%255d" % done),
+            "attributes": lambda done: run(set_attribute, ino, b"scoutfs.%02d" % done, bytes(950), USER),
+            "growth": lambda done: run(set_attribute, ino, b"user.x", bytes(1000 * (done + 1)), USER),
+            "acl": lambda done: run(set_attribute, ino, b"system.posix_acl_access", acl_of(125 * (done + 1)), USER),
+            "inherited": lambda done: tenant.file(),
+        }[kind]
+        # The inode and its inherited ACL are checked one after the other, so the last file ends above the limit.
+        assert until_refused(step) == (8 * BLOCK - 2048) // METADATA_COSTS[kind] + (kind == "inherited")
+
+
+@simulated
+def test_a_tenant_with_too_much_metadata_can_work_and_clean_up(world: World) -> None:
+    with tenant_of(world) as tenant:
+        tenant.limit(ANN, LIMIT)
+        ino = tenant.file()
+        tenant.run(set_attribute, ino, b"user.x", bytes(60000), USER)
+        tenant.run(set_attribute, ino, b"system.posix_acl_access", acl_of(1), USER)
+        tenant.run(link, ino, tenant.top, b"link")
+        for owner in (ANN, QuotaOwner(QuotaSource.GID, 51)):
+            tenant.limit(owner, 8)
+        assert until_refused(lambda done: tenant.file()) == 0
+        with pytest.raises(QuotaExceeded):
+            tenant.run(set_attributes, ino, NewAttributes(gid=51), USER)
+        tenant.append(ino, 8)
+        tenant.mark(ino, 8)
+        tenant.run(set_attributes, ino, NewAttributes(mode=0o600), USER)
+        tenant.rename(Names(tenant.top, b"link", tenant.top, b"x" * 255))
+        tenant.run(set_attribute, ino, b"user.x", bytes(50000), USER)
+        tenant.node.remove(b"x" * 255, tenant.top)
+        tenant.run(remove_attribute, ino, b"user.x", USER)
+        assert until_refused(lambda done: tenant.file()) == 14
 
 
 @simulated

@@ -56,6 +56,7 @@ def test_a_tree_is_limited_with_its_contents_and_released_again(cluster: Cluster
     assert len({0, project, inner_project}) == 3
     assert [inode_of(path).proj for path in (old, inner, outside)] == [project, inner_project, 0]
     assert (df(old)[:3], df(nested)[:2]) == ((4 * MIB, MIB, 50), (2 * MIB, MIB))
+    assert df(nested)[2:] == (2 * MIB // 2048, 2)
     assert df(outside)[0] == df(site.root)[0] > 1000 * MIB
 
     assert "quota" in cluster.run("fallocate", "-l", "4M", str(tree / "large"), check=False).stderr
