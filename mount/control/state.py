@@ -18,6 +18,7 @@ from scoutfs.mount.control.volume_options import LiveVolumeOptions
 from scoutfs.mount.fuse.free_space import SpaceNow
 from scoutfs.mount.host.daemonize import MountLog
 from scoutfs.storage.volume import Volume
+from scoutfs.waits import Waits, waits_text
 
 
 class ConnectionState(Protocol):
@@ -91,6 +92,7 @@ class ShownRequests:
 class NodeView:
     """Implementation of `ShownNode`.  All texts come from memory, and end with a newline unless they are empty.
 
+    waits: returns the current waits of the node and its member
     own_counters: counters of the mount process
     statfs: returns the free space
     fences: returns the group `fenced` of the metrics
@@ -109,6 +111,7 @@ class NodeView:
         participation: ShownParticipation,
         access: ShownAccess,
         requests: ShownRequests,
+        waits: Callable[[], Waits],
         own_counters: Counters,
         statfs: Callable[[], Awaitable[SpaceNow]],
         fences: Callable[[], dict[str, Any]],
@@ -136,6 +139,7 @@ class NodeView:
         self._own_counters = own_counters
         self._fences = fences
         self._longest_stall = longest_stall
+        self._waits = waits
         self._control_path = control_path
         metrics = NodeMetrics(statfs, requests.numbers, self.counters, participation.refresh_health, self._groups)
         self.metrics_text = metrics.text
@@ -177,9 +181,13 @@ class NodeView:
         address, term = self._participation.client.server or ("none", 0)
         return f"server {address}\nterm {term}\n"
 
+    def outage_text(self) -> str:
+        """Return the reason why all requests block or fail, without a newline; empty if the node works."""
+        return self._participation.waiting_text() or self._access.failing
+
     def waiting_text(self) -> str:
-        """Return a line with the reason why requests block or fail; empty if the node is healthy."""
-        text = self._participation.waiting_text() or self._access.failing
+        """Return a line with `outage_text` and the long waits; empty if there are neither."""
+        text = "; ".join(filter(None, (self.outage_text(), waits_text(self._waits()))))
         return f"{text}\n" if text else ""
 
     def keys_text(self) -> str:

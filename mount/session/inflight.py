@@ -19,6 +19,7 @@ from scoutfs.log import Log
 from scoutfs.mount.callers.signals import is_killed
 from scoutfs.mount.callers.threads import has_ended
 from scoutfs.mount.fuse.protocol import Request
+from scoutfs.waits import Waits
 
 POLL_INTERVAL = 0.05
 """Seconds between two polls of the blocked requests."""
@@ -98,6 +99,13 @@ class InflightRequests:
     def blocked(self, now: float) -> list[float]:
         """Return the duration of each blocked request in seconds, the longest first."""
         return [now - request.since for request in self._blocked(now)]
+
+    def waits(self) -> Waits:
+        """Return the wait of the oldest blocked request.  `text` lists all of them."""
+        for waiting in self._requests.values():
+            if waiting.request.interruptible is None:
+                return {f"a program's {waiting.request.name} request to complete": trio.current_time() - waiting.since}
+        return {}
 
     def pending(self) -> list[Request]:
         """Return the requests, the oldest first, including the parked ones."""

@@ -5,8 +5,10 @@
 
 from __future__ import annotations
 
+import logging
 import signal
 import socket
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
@@ -33,6 +35,7 @@ from scoutfs.mount.session.rejoining import Rejoining
 from scoutfs.mount.session.resources import NodeResources
 from scoutfs.mount.session.startup import MountCommand, MountFailure, Startup
 from scoutfs.mount.session.steps import StepRunner
+from scoutfs.waits import SAMPLE_INTERVAL, NewWaits, Waits, waits_text
 
 HOLD_INTERVAL = 0.5
 """Seconds between attempts to claim the devices while another mount has claimed them exclusively."""
@@ -55,6 +58,7 @@ class Node:
     """Node whose directory is attached.  Use it only in the event loop in which it was built.
 
     listening: control socket, None if it could not be created
+    waits: returns the current waits of the node and its member
     """
 
     mount: MountContext
@@ -74,6 +78,7 @@ class Node:
     frontend: Frontend
     frontends: Frontends
     callers: Callers
+    waits: Callable[[], Waits]
 
     async def run(
         self, command: MountCommand | None, task_status: trio.TaskStatus[MountOutcome | NodeResources]
@@ -101,6 +106,7 @@ class Node:
             await nursery.start(mount.host.watch_signals, self._signaled)
             nursery.start_soon(self._leave_when_disconnected)
             nursery.start_soon(self._keep_control_cached)
+            nursery.start_soon(self._log_long_waits)
             if self.listening is not None:
                 nursery.start_soon(self.leaving.commands.serve, self.listening)
             failure = await self.startup.run(command)
@@ -155,6 +161,13 @@ class Node:
         self.steps.request_end(Departure.UNMOUNTED)
         if was_aborted:
             await self.leaving.limit_after_abort()
+
+    async def _log_long_waits(self) -> None:
+        new_waits = NewWaits()
+        while True:
+            await trio.sleep(SAMPLE_INTERVAL)
+            if text := waits_text(new_waits.sample(self.waits(), trio.current_time())):
+                self.mount.log(logging.WARNING, text)
 
     async def _keep_control_cached(self) -> None:
         await self.operations.initialized.wait()

@@ -39,6 +39,7 @@ from scoutfs.mount.session.steps import StepRunner, cancel_on
 from scoutfs.network.connection import Connected, connect
 from scoutfs.storage.confirmations import is_confirmed
 from scoutfs.storage.volume import Volume
+from scoutfs.waits import Waits
 
 UNREACHED_TIMEOUT = 3.0
 """Seconds after which the member reports an elected leader whose server refuses connections."""
@@ -60,6 +61,9 @@ class Participation(ShownParticipation, Protocol):
     @property
     def wants_slot(self) -> bool:
         """True if the node is a member, or its successor is to become one."""
+
+    def waits(self) -> Waits:
+        """Return the waits of the member, its server and the connection."""
 
     async def obey(self, order: Order, say: Say, /) -> None:
         """Carry out an order from an administrative command; see `Membership.obey`."""
@@ -97,6 +101,9 @@ class NoParticipation:
     def __init__(self, volume: Volume) -> None:
         self.client = OfflineClient(volume)
         self.volume_options = LiveVolumeOptions(volume, None)
+
+    def waits(self) -> Waits:
+        return {}
 
     def waiting_text(self) -> str:
         return ""
@@ -202,6 +209,9 @@ class ClusterParticipation:
     @property
     def wants_slot(self) -> bool:
         return self._membership.wants_slot
+
+    def waits(self) -> Waits:
+        return (self._handle.waits if self._handle.alive else {}) | self.client.waits()
 
     def waiting_text(self) -> str:
         client = self.client

@@ -52,7 +52,7 @@ class MountFailure:
 class Startup:
     """Startup sequence of one node.
 
-    waiting_text: returns the contents of `.scoutfs/waiting`
+    waiting_text: returns the reason why the volume is not usable
     """
 
     def __init__(

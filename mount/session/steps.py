@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Mapping
 import trio
 
 from scoutfs.client.node_lifecycle import Departure, Lifecycle, Step
+from scoutfs.waits import Waits
 
 StepFunction = Callable[[], Awaitable[bool | None]]
 """Implementation of a step.  It returns False if the step has failed."""
@@ -22,6 +23,15 @@ class StepRunner:
         self.rejoining_text = ""
         """Clause for `.scoutfs/waiting` that says what a fenced node is waiting for; empty before the fence."""
         self._current_step = trio.CancelScope()
+        self._running = Step.SERVE, 0.0
+        """The step that is running, which may lag behind the lifecycle, and its start time."""
+
+    def waits(self) -> Waits:
+        """Return the duration of the current step of leaving or rejoining."""
+        step, began = self._running
+        if step in (Step.SERVE, Step.STAY_FENCED):
+            return {}
+        return {f"the node's step {step.name}": trio.current_time() - began}
 
     def request_end(self, departure: Departure) -> None:
         """Make the node leave."""
@@ -42,6 +52,7 @@ class StepRunner:
         while not lifecycle.is_over:
             step = lifecycle.step
             result = None
+            self._running = step, trio.current_time()
             with trio.CancelScope(deadline=lifecycle.deadline) as self._current_step:
                 result = await functions[step]()
             if lifecycle.step is step:

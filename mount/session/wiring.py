@@ -42,6 +42,7 @@ from scoutfs.mount.session.steps import StepRunner
 from scoutfs.mount.session.writable import ReadWriteAccess
 from scoutfs.mount.volume_reader import VolumeReader
 from scoutfs.storage.volume import Volume
+from scoutfs.waits import Waits
 
 
 def build_node(
@@ -143,6 +144,11 @@ def build_node(
     listening = mount.publication.publish(resources.rid, mount.options.current)
     stalls = StallMeter()
     trio.lowlevel.add_instrument(stalls)
+
+    def waits() -> Waits:
+        # Causes come before their effects.
+        return volume.waits("node") | participation.waits() | steps.waits() | inflight.waits()
+
     view = NodeView(
         volume=volume,
         rid=resources.rid,
@@ -154,6 +160,7 @@ def build_node(
         requests=ShownRequests(
             operations, operations.raw_handler.count, errors.text, lambda: inflight.text(trio.current_time())
         ),
+        waits=waits,
         own_counters=counters,
         statfs=free_space.statfs,
         fences=carried.fence_metrics,
@@ -174,12 +181,13 @@ def build_node(
         control_directory=control_directory(view),
         listening=listening,
         steps=steps,
-        startup=Startup(steps, participation, access, control, view.waiting_text, log),
+        startup=Startup(steps, participation, access, control, view.outage_text, log),
         leaving=leaving,
         rejoining=rejoining,
         frontend=frontend,
         frontends=frontends,
         callers=callers,
+        waits=waits,
     )
 
 

@@ -20,6 +20,7 @@ from scoutfs.format import ioctl as abi
 from scoutfs.format.fixed import FixedStruct
 from scoutfs.host import linux
 from scoutfs.host.mount_table import mount_of, mount_table
+from scoutfs.waits import shows_outage
 
 REPORT_TIMEOUT = 3.0
 """Interval in seconds at which the client checks whether the node has reported why requests are blocked."""
@@ -248,6 +249,6 @@ class MountedPath:
                 mount = mount_of(os.path.abspath(self._name), mount_table())
                 if mount and mount.is_scoutfs:
                     text = Path(mount.target, ".scoutfs/waiting").read_text()
-                    if text:
+                    if shows_outage(text):
                         print(f"scoutfs: {text.strip()}", file=sys.stderr)
                         return

@@ -30,6 +30,7 @@ from scoutfs.quorum.actions import FOUND_FENCED
 from scoutfs.quorum.slots import verify_slots
 from scoutfs.quorum.status import QuorumStatus, Role
 from scoutfs.storage.volume import Volume
+from scoutfs.waits import Waits
 
 __all__ = ["MemberHandle", "MemberOptions", "spawn_member"]
 
@@ -86,8 +87,8 @@ def spawn_member(
 class MemberHandle:
     """A handle to a node's member process, which the supervisor restarts if it exits unexpectedly.
 
-    `status`, `counters`, `fences` and `server` hold the values that the member last reported.  `on_change` is called
-    after each change, in the event loop of `run`.
+    `status`, `counters`, `fences`, `server` and `waits` hold the values that the member last reported.  `on_change` is
+    called after each change, in the event loop of `run`.
 
     sock: our end of the link
     slot: None while the node is only a client; a member that has failed keeps its slot
@@ -119,6 +120,7 @@ class MemberHandle:
         self.counters: dict[str, int] = {}
         self.fences: tuple[FenceView, ...] = ()
         self.server: dict[str, Any] = {}
+        self.waits: Waits = {}
         self.on_change: Callable[[], None] = lambda: None
 
         self._supervisor = supervisor
@@ -353,6 +355,8 @@ class MemberHandle:
                 self.fences = decode_fences(payload)
             case LinkMessage("server", dict(payload)):
                 self.server = payload
+            case LinkMessage("waits", dict(payload)):
+                self.waits = payload
             case LinkMessage("log", payload):
                 level, text = decode_pair(payload, int, str)
                 self._log(level, text)
@@ -399,6 +403,7 @@ class MemberHandle:
         self.slot = None
         self._status = None
         self.server = {}
+        self.waits = {}
         self.counters = {}
         # If no process has started, `join` still needs the reason for its error.
         if self.pid:
@@ -434,6 +439,7 @@ class MemberHandle:
         self.left = reason
         self.fences = ()
         self.server = {}
+        self.waits = {}
         self.counters = {}
         self._status = self.status  # now a follower, so that the next process does not appear to start as the leader
 

@@ -8,6 +8,7 @@
 | `counters` | values that changed |
 | `fences` | requests that `fence/` shows |
 | `server` | `ServerInfo` |
+| `waits` | long waits of the member and its server |
 | `log` | level and text |
 | `keys` | reason for refusing the last keys, empty if they are in use |
 | `left` | reason, null after a requested leave or the removal of the slot |

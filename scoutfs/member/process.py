@@ -49,6 +49,7 @@ from scoutfs.server.fencing.eviction import EVICT_TIMEOUT_DEFAULT_MS, Limits
 from scoutfs.storage.confirmations import is_confirmed
 from scoutfs.storage.reservations.reservations import NodeKey
 from scoutfs.storage.volume import Volume
+from scoutfs.waits import SAMPLE_INTERVAL, Waits, long_waits
 
 if TYPE_CHECKING:
     from scoutfs.server.lifecycle import ServerInfo
@@ -245,6 +246,7 @@ class _Member:
     async def main(self, link: socket.socket, is_restart: bool) -> None:
         link.setblocking(False)
         stream = trio.SocketStream(trio.socket.from_stdlib_socket(link))
+        reporting = trio.CancelScope()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._send, stream)
             try:
@@ -256,9 +258,11 @@ class _Member:
                     self._leave("it has lost its slot")
                 else:
                     self._set_up()
+                    nursery.start_soon(self._report_waits, reporting)
                     await self._take_part(stream)
             except ScoutfsError as error:
                 self._outbox.append("failed", [error.errno, str(error)])
+            reporting.cancel()
             self._outbox.close()
             # Do not wait forever for a mount process that has stopped reading.
             nursery.cancel_scope.deadline = trio.current_time() + _FLUSH_TIMEOUT
@@ -406,6 +410,16 @@ class _Member:
         if self._server.status is not ServerStatus.DOWN and now >= self._info_sent + SERVER_INFO_INTERVAL:
             self._info_sent = now
             self._outbox.put("server", self._server_info)
+
+    async def _report_waits(self, scope: trio.CancelScope) -> None:
+        reported: Waits = {}
+        with scope:
+            while True:
+                await trio.sleep(SAMPLE_INTERVAL)
+                waits = long_waits(self._volume.waits("member") | self._agent.waits() | self._server.info().waits)
+                if waits != reported:
+                    reported = waits
+                    self._outbox.put("waits", waits.copy)
 
     def _changed_counters(self) -> dict[str, int]:
         before = self._counted

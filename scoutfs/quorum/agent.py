@@ -54,6 +54,7 @@ from scoutfs.quorum.senders import SenderFilter
 from scoutfs.quorum.status import QuorumStatus, Role
 from scoutfs.quorum.suspicion import DurableDoubt
 from scoutfs.storage.volume import Volume
+from scoutfs.waits import Waits
 
 PUBLISH_INTERVAL = 0.1
 """Minimum seconds between status snapshots, unless the election requests one."""
@@ -339,6 +340,11 @@ class Agent:
             self._wait_scope.cancel()
 
     # -- the health of the storage -----------------------------------------------------------------------------------
+
+    def waits(self) -> Waits:
+        """Return the time for which a leader's storage has been failing.  Only a leader keeps testing it."""
+        leads = self._has_begun and self._election.role is Role.LEADER
+        return {"the leader's failing storage to recover": self._tests.failing_for(self._now())} if leads else {}
 
     def _watch_storage(self, now: float) -> None:
         """Report faults to the election.  The server uses the same open devices, so this covers all of its I/O."""

@@ -13,8 +13,8 @@ import math
 import os
 import threading
 import time
-from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TypeVar
 
@@ -67,6 +67,7 @@ from scoutfs.server.trees.log_trees import all_log_trees
 from scoutfs.server.trees.mounted_clients import RecordedNode, recorded_nodes
 from scoutfs.storage.lease import boot_time
 from scoutfs.storage.volume import Volume
+from scoutfs.waits import SAMPLE_INTERVAL, Stopwatch, Waits
 
 FencesFactory = Callable[[trio.Nursery], FenceRequests]
 _Result = TypeVar("_Result")
@@ -117,6 +118,7 @@ class ServerInfo:
     address: str = ""
     clients: tuple[ClientInfo, ...] = ()
     awaited_slots: tuple[int, ...] = ()
+    waits: Waits = field(default_factory=dict)
 
 
 class ServerThread:
@@ -215,7 +217,7 @@ class ServerThread:
     def info(self) -> ServerInfo:
         """Return a snapshot of the status."""
         with self._lock:
-            return self._run.info if self._run is not None else ServerInfo()
+            return replace(self._run.info, waits=self._run.waits) if self._run is not None else ServerInfo()
 
     def answer_fence(self, rid: int, answer: Answer) -> None:
         """Pass the fence daemon's answer to the server.  Ignored if the server is down, as its requests are gone."""
@@ -243,11 +245,13 @@ class ServerThread:
 
 
 class ServerRun:
-    """One run of the server, from startup to shutdown.  Other threads may read `info` and `fences`."""
+    """One run of the server, from startup to shutdown.  Other threads may read `info`, `waits` and `fences`."""
 
     def __init__(self, server: ServerThread, own: LeaderIdentity, *, confirm: bool, doubt: DurableDoubt | None) -> None:
         self.info = ServerInfo(ServerStatus.STARTING, own.term, str(server.config.slots[own.slot]))
         self.fences: FenceRequests | None = None
+        self.waits: Waits = {}
+        self._step_name = "start"
         self._server = server
         self._own = own
         self._confirm = confirm
@@ -313,6 +317,7 @@ class ServerRun:
         failure = ""
         async with trio.open_nursery() as nursery:
             self.fences = server.fences_factory(nursery)
+            nursery.start_soon(self._time_waits, self.fences)
             try:
                 await self._start_and_serve(nursery, self.fences, self._stopped)
             except StartError as error:
@@ -330,6 +335,23 @@ class ServerRun:
             nursery.cancel_scope.cancel()
         self._log_step(f"server stopped at {self._address}")
         server.failure = failure
+
+    async def _time_waits(self, fences: FenceRequests) -> None:
+        stopwatch = Stopwatch()
+        while True:
+            self.waits = stopwatch.sample(self._current_waits(fences), trio.current_time())
+            await trio.sleep(SAMPLE_INTERVAL)
+
+    def _current_waits(self, fences: FenceRequests) -> Iterator[tuple[str, Hashable]]:
+        for request in fences.pending():
+            action = "recovery" if request.fenced and not request.error else "fence"
+            yield f"the {action} of node {request.rid:016x} at {request.address}", None
+        if self._status is ServerStatus.STOPPING:
+            yield "the server to stop", None
+        elif self._service is None:
+            yield f"the server to {self._step_name}", None
+        else:
+            yield from self._service.waits()
 
     def _log_step(self, text: str) -> None:
         """Log a startup or shutdown step, unless this attempt is likely to repeat the previous failure."""
@@ -519,6 +541,7 @@ class ServerRun:
         self._outage = trio.current_time() - began
 
     async def _step(self, name: str, step: Awaitable[_Result]) -> _Result:
+        self._step_name = name
         try:
             return await step
         except ScoutfsError as error:

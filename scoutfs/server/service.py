@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import errno
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 
@@ -150,6 +150,21 @@ class Service:
     def connected(self, rid: int) -> bool:
         """Return True if the client has a connection."""
         return rid in self._connections
+
+    def waits(self) -> Iterator[tuple[str, Hashable]]:
+        """Yield what the server is waiting for, apart from I/O and fences, in the form that `Stopwatch` takes."""
+        clients = self.clients
+        if not self._authority.lease.is_valid():
+            yield "the server's lease", self._authority.lease.until
+        for duty, waits in (
+            ("reconnect", [(node.rid, node.parked_since) for node in clients.parked_clients()]),
+            ("report its locks", [(rid, None) for rid in self._locks.locks.recovering]),
+            ("release a lock or answer a query", self._locks.waits()),
+            ("commit or merge", self._requests.waits()),
+        ):
+            for rid, wait in waits:
+                if node := clients.clients.get(rid) or clients.recorded.get(rid):
+                    yield f"node {rid:016x} at {node.address.address} to {duty}", wait
 
     async def run(self, stopped: trio.Event) -> None:
         """Serve until `stopped`, then send queued messages and close.  Raises ScoutfsError if the server fails."""

@@ -19,6 +19,7 @@ from scoutfs.storage.device import RESCAN, Device, DeviceError, DeviceTooSmall, 
 from scoutfs.storage.lease import Lease
 from scoutfs.storage.reservations.reservations import NodeKey
 from scoutfs.storage.system import SystemIO
+from scoutfs.waits import Waits
 
 SUPER_OFFSET = SUPER_BLKNO * SMALL_BLOCK_SIZE
 """Byte offset of the superblock on either device."""
@@ -224,6 +225,13 @@ class Volume(VolumeSizes):
     def blocked_for(self) -> float:
         """Age in seconds of the oldest I/O that this process has in flight on either device, or 0."""
         return max(self.meta.health.blocked_for, self.data.health.blocked_for)
+
+    def waits(self, process: str) -> Waits:
+        """Return the age of the oldest I/O in flight on each device.  `process` is the name of this process."""
+        # The two parts of a single device share their health, and so get one entry.
+        is_single = self.meta.health is self.data.health
+        devices = {"device": self.meta} if is_single else {"metadata device": self.meta, "data device": self.data}
+        return {f"the {process}'s I/O on the {role} {it.path}": it.health.blocked_for for role, it in devices.items()}
 
     def probe_writes(self) -> None:
         """Check that both devices can be read, written and flushed.  Raises DeviceError.

@@ -29,6 +29,7 @@ from scoutfs.host.waiting import within
 from scoutfs.ioctl.client import MountedPath
 from scoutfs.mount.host import utab
 from scoutfs.storage.volume import Volume as StoredVolume
+from scoutfs.waits import shows_outage
 from tests.mounted.warm import MODULES, Forked, warm_server
 
 BIN = Path(sys.executable).parent
@@ -169,7 +170,7 @@ class Mount:
 
     @property
     def usable(self) -> bool:
-        return self.read("waiting") == "" and not self.read("connection").startswith("server none")
+        return not shows_outage(self.read("waiting")) and not self.read("connection").startswith("server none")
 
     def has_rejoined(self, old_rid: str) -> bool:
         """Return True if the mount is usable with a new rid.  The read blocks while the node restarts."""

@@ -18,6 +18,7 @@ from scoutfs.mount.options import parse_options
 from scoutfs.mount.session.preflight import MountRequest
 from scoutfs.mount.session.setup import run_mount
 from scoutfs.tools.cluster.network import SMALL_PACKET
+from scoutfs.waits import shows_outage
 from tests.mount.requests import Failed
 from tests.world.descriptors import error
 from tests.world.host import DEVICE, SimulatedHost
@@ -295,7 +296,7 @@ class Machine:
 
     @property
     def is_usable(self) -> bool:
-        return self.can_answer and not self.control("waiting")
+        return self.can_answer and not shows_outage(self.control("waiting"))
 
     @property
     def is_leader(self) -> bool:

@@ -57,6 +57,7 @@ from scoutfs.quorum.leader_check import LeaderCheck
 from scoutfs.storage.confirmations import confirm
 from scoutfs.storage.lease import Clock, Lease, boot_time
 from scoutfs.storage.volume import Volume
+from scoutfs.waits import Waits
 
 RETRY_DELAY = 0.1
 """Seconds between attempts to connect to a server."""
@@ -234,6 +235,10 @@ class Client:
     def stays_recorded(self) -> bool:
         """True if the node left without reaching a server for its farewell, so it may still be recorded as mounted."""
         return self._stays_recorded
+
+    def waits(self) -> Waits:
+        """Return the waits for the connected server.  `ServerWait` reports the wait for a connection."""
+        return self._requests.waits() if self.connected else {}
 
     def set_member(self, member: bool) -> None:
         """Change whether the node has a quorum slot, and reconnect so that the server sees a new greeting."""

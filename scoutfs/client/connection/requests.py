@@ -11,6 +11,7 @@ import trio
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.net import Command
 from scoutfs.network.session import ClientSession, Response
+from scoutfs.waits import Waits
 
 _SHARED = frozenset({Command.STATFS, Command.GET_ROOTS, Command.GET_LAST_SEQ})
 """Read-only requests that are coalesced: one response serves all callers that arrived before its request was sent.
@@ -40,7 +41,8 @@ class _Waiter:
     ignored: True if no task is waiting for the response
     """
 
-    def __init__(self, resent: bool, ignored: bool = False) -> None:
+    def __init__(self, command: Command, resent: bool, ignored: bool = False) -> None:
+        self.command = command
         self.resent = resent
         self.ignored = ignored
         self.since = trio.current_time()
@@ -63,8 +65,8 @@ class PendingRequests:
         self._aborted = aborted
         self._waiters: dict[int, _Waiter] = {}
         self._shared = {command: _SharedResponse() for command in _SHARED}
-        self._sent: dict[int, float] = {}
-        """Time at which each unanswered request from `send` was queued, by request ID."""
+        self._sent: dict[int, tuple[float, Command]] = {}
+        """Start time and command of each unanswered request from `send`, by request ID."""
         self.is_abandoned = False
 
     async def ask(self, command: Command, payload: bytes) -> bytes:
@@ -91,7 +93,7 @@ class PendingRequests:
         if self.is_abandoned:
             raise self._aborted(request_error(errno.ENOLINK, command))
         id = self._session.request(command, payload)
-        waiter = _Waiter(resent)
+        waiter = _Waiter(command, resent)
         self._waiters[id] = waiter
         self._wake()
         try:
@@ -107,13 +109,13 @@ class PendingRequests:
 
     def notify(self, command: Command, payload: bytes) -> None:
         """Send a request on the current connection only, and ignore its response."""
-        self._waiters[self._session.request(command, payload)] = _Waiter(False, ignored=True)
+        self._waiters[self._session.request(command, payload)] = _Waiter(command, False, ignored=True)
         self._wake()
 
     def send(self, command: Command, payload: bytes) -> int:
         """Send a request without waiting, and return its ID.  The caller of `deliver` has to handle the response."""
         id = self._session.request(command, payload)
-        self._sent[id] = trio.current_time()
+        self._sent[id] = trio.current_time(), command
         self._wake()
         return id
 
@@ -139,8 +141,17 @@ class PendingRequests:
 
         connected: time at which the current connection was made; the result is never earlier than this
         """
-        start_times = [*(waiter.since for waiter in self._waiters.values()), *self._sent.values()]
+        start_times = [since for since, _ in self._unanswered()]
         return max(min(start_times), connected) if start_times else None
+
+    def waits(self) -> Waits:
+        """Return the age of the oldest unanswered request of each kind."""
+        now = trio.current_time()
+        oldest = {command: since for since, command in sorted(self._unanswered(), reverse=True)}
+        return {f"the server's answer to {command.name}": now - since for command, since in oldest.items()}
+
+    def _unanswered(self) -> list[tuple[float, Command]]:
+        return [*((waiter.since, waiter.command) for waiter in self._waiters.values()), *self._sent.values()]
 
     def fail_unresendable(self) -> None:
         """Fail the pending requests that must not be resent, after their connection has closed."""

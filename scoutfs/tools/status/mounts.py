@@ -23,6 +23,7 @@ from scoutfs.keys.ring import KeyRefused
 from scoutfs.tools.json_output import json_id
 from scoutfs.tools.quorum.control import NAME, optional_text, read_mount, reading
 from scoutfs.tools.quorum.live import LiveNode
+from scoutfs.waits import shows_outage
 
 _Result = TypeVar("_Result")
 
@@ -110,7 +111,7 @@ class LocalNodeState:
     @property
     def is_usable(self) -> bool:
         """True if the node has a server and its commits are succeeding."""
-        return self.is_connected and not self.waiting
+        return self.is_connected and not shows_outage(self.waiting)
 
     @property
     def lacks_server(self) -> bool:

@@ -20,15 +20,13 @@ from scoutfs.tools.status.mounts import LocalNodeState
 from scoutfs.tools.status.presence import absent_rids, silent_slots
 from scoutfs.tools.status.redundancy import indispensable_hosts
 from scoutfs.tools.status.volume import VolumeState
+from scoutfs.waits import LONG_WAIT
 
 LATE_COMMIT = 60.0
 """Seconds without a commit after which a problem is reported.  A node without changes counts as committed."""
 
 LONG_STALL = 5.0
 """Seconds of hung or failing I/O after which a problem is reported."""
-
-LONG_WAIT = 10.0
-"""Seconds of waiting for a cluster lock or a commit step after which a problem is reported."""
 
 RECENT_FENCE = 3600.0
 """Seconds for which a fenced client that has not rejoined is reported as a problem.
