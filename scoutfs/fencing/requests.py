@@ -9,8 +9,10 @@ from __future__ import annotations
 import errno
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import StrEnum
+from functools import partial
 from typing import Literal
 
 import trio
@@ -140,6 +142,7 @@ class FenceRequests:
     fencer: fences nodes on this host; None disables local fencing
     fence_by_device: given a rid and its address, blocks until the devices permanently reject its writes; raises
         ScoutfsError
+    test_storage: writes to both devices; blocks, and raises ScoutfsError
     is_confirmed: returns True if a rid's death is confirmed on the device; blocks
     daemon_runs: returns False if no fence daemon is running on this host; must not block
     on_change: called in the event loop with each new `snapshot`
@@ -152,6 +155,7 @@ class FenceRequests:
         *,
         fencer: LocalFencer | None = None,
         fence_by_device: Callable[[int, str], None] | None = None,
+        test_storage: Callable[[], None] = lambda: None,
         is_confirmed: Callable[[int], bool] | None = None,
         daemon_runs: Callable[[], bool] = lambda: True,
         on_change: Callable[[tuple[FenceView, ...]], None] | None = None,
@@ -162,6 +166,8 @@ class FenceRequests:
         self._on_change = on_change
         self._daemon_runs = daemon_runs
         self._fence_by_device = fence_by_device
+        self._test_storage = test_storage
+        self._removals = 0  # calls of `fence_by_device` that have not returned
         self._is_confirmed = is_confirmed
         self._requests: dict[int, _Request] = {}
         self._views: tuple[FenceView, ...] = ()
@@ -261,6 +267,14 @@ class FenceRequests:
         self._requests.clear()
         self._publish()
 
+    async def drain(self) -> None:
+        """Wait until no fence through the devices is in flight.  Call this after `clear`.
+
+        A leader that has recorded its stop is not fenced, so its late commands could remove the keys of healthy nodes.
+        """
+        while self._removals:
+            await self._changed.wait()
+
     def snapshot(self) -> tuple[FenceView, ...]:
         """Return the requests published in `fence/`, which excludes those that this host is still handling itself."""
         return self._views
@@ -319,8 +333,11 @@ class FenceRequests:
     async def _remove_key(self, request: _Request, fence: Callable[[int, str], None]) -> None:
         """Fence a node by removing its reservation key.  After a failure, keep retrying and let the daemon try too."""
         while not request.fenced:
+            # Test first: if a device hangs, the server can abandon the test and stop, but has to `drain` a fence.
+            with suppress(ScoutfsError):
+                await offload(self._test_storage)
             try:
-                await offload(fence, request.rid, request.address)
+                await self._call_to_end(partial(fence, request.rid, request.address))
                 self._log(
                     logging.INFO, f"fenced rid {request.rid:016x}: its key is no longer registered with the devices"
                 )
@@ -332,6 +349,27 @@ class FenceRequests:
             self._publish()
             if not request.fenced:
                 await trio.sleep(_KEY_RETRY_INTERVAL)
+
+    async def _call_to_end(self, fence: Callable[[], None]) -> None:
+        """Call `fence` in a task of its own, which `drain` waits for even if the request times out or is removed."""
+        errors: list[ScoutfsError] = []
+        ended = trio.Event()
+
+        async def call() -> None:
+            try:
+                await offload(fence)
+            except ScoutfsError as error:
+                errors.append(error)
+            self._removals -= 1
+            ended.set()
+            self._publish()
+
+        await trio.lowlevel.checkpoint_if_cancelled()
+        self._removals += 1
+        self._nursery.start_soon(call)
+        await ended.wait()
+        if errors:
+            raise errors[0]
 
     async def _await_confirmation(self, request: _Request) -> None:
         while not (request.fenced or request.is_settled):

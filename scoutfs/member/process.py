@@ -436,6 +436,7 @@ class _Member:
             self._log,
             fencer=self._fencer,
             fence_by_device=None if key is None else partial(self._fence_by_device, key),
+            test_storage=volume.probe_writes,
             is_confirmed=lambda rid: is_confirmed(volume.meta, volume.fsid, volume.quorum_config, rid),
             daemon_runs=daemon.is_running,
             on_change=self._on_fences,

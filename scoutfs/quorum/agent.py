@@ -347,7 +347,7 @@ class Agent:
         return {"the leader's failing storage to recover": self._tests.failing_for(self._now())} if leads else {}
 
     def _watch_storage(self, now: float) -> None:
-        """Report faults to the election.  The server uses the same open devices, so this covers all of its I/O."""
+        """Report faults to the election.  The server uses the same open devices, so this covers its I/O too."""
         volume = self._volume
         if self._tests.is_in_doubt(self._io_errors):
             self._start_test(now, for_leader=False)

@@ -1,7 +1,7 @@
 """Startup and shutdown of the server, which runs while its node is the leader (spec 02 §7, spec 03 §6).
 
 The server has its own thread and trio loop, so the quorum agent can start and stop it without blocking.  On failure it
-logs the reason and goes DOWN.  While stopping, it finishes any commit in progress but writes nothing else.
+logs the reason and goes DOWN.  While stopping, it finishes any commit or fence in progress, but starts none.
 """
 
 from __future__ import annotations
@@ -332,6 +332,7 @@ class ServerRun:
             self._enter(ServerStatus.STOPPING)
             self._log_step(f"server shutting down at {self._address}")
             self.fences.clear()
+            await self.fences.drain()
             nursery.cancel_scope.cancel()
         self._log_step(f"server stopped at {self._address}")
         server.failure = failure

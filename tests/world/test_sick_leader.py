@@ -7,6 +7,7 @@ import errno
 import pytest
 
 from tests.world import steps
+from tests.world.machine import Machine
 from tests.world.storage import DATA, HANGS, META
 from tests.world.system_calls import SystemCalls
 from tests.world.world import World, simulated
@@ -108,3 +109,42 @@ def test_nobody_is_fenced_if_a_leader_cannot_stop_because_the_device_hangs_for_a
     assert waiter.result()
     steps.await_agreement(world, leader, follower, other)
     assert not steps.count_in_logs("fencing ", *hosts)
+
+
+def start_with_next_leader(world: World) -> list[Machine]:
+    """Start three members, of which the second will win the next election."""
+    hosts = steps.start(world, 3, 0, OPTIONS)
+    steps.set_option(hosts[2], "quorum_heartbeat_timeout_ms", 4000)
+    world.sleep(1.0)
+    return hosts
+
+
+@simulated
+def test_a_member_that_is_elected_with_a_hung_device_gives_way_without_being_fenced(world: World) -> None:
+    leader, sick, healthy = start_with_next_leader(world)
+    sick.break_device(DATA, ["write"])
+    leader.power_off()
+    steps.write(healthy, "file", timeout=2 * BOUND)
+    assert steps.count_in_logs("fencing previous leader", sick)
+    assert steps.fenced(world) == [leader]
+
+
+@simulated
+def test_a_late_fence_by_an_earlier_leader_harms_nobody(world: World) -> None:
+    leader, sick, _ = start_with_next_leader(world)
+    rid = leader.rid
+    sick.break_device(DATA, ["reservation"])
+    leader.pause()
+    world.await_log(sick, "fencing previous leader")
+    world.sleep(1.0)
+    leader.heal()
+    world.await_log(sick, "its fence request is withdrawn")
+    sick.break_device(DATA, ["write"], errno.EIO)
+    steps.write(leader, "file")
+    world.await_log(sick, "but works for slot")
+    world.sleep(1.0)
+    steps.write(leader, "other", timeout=BOUND)
+    sick.heal()
+    world.sleep(2.0)
+    steps.write(leader, "file")
+    assert leader.rid == rid
