@@ -57,6 +57,10 @@ class FakeVolume:
         self.super_error: ScoutfsError | None = None
         self.reads = 0
 
+    @property
+    def blocked_for(self) -> float:
+        return self.volume.blocked_for
+
     def under(self, lease: Lease) -> FakeVolume:
         leased = copy.copy(self)
         leased.meta, leased.data = self.meta.under(lease), self.data.under(lease)
