@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import trio
 
+from scoutfs.host.memory import scaled
 from scoutfs.host.waiting import Promptly
 from scoutfs.storage.device import AlignedBuffers
 
 LARGEST_KEPT = 1 << 20
 """Size in bytes of the largest buffer that is kept for reuse."""
-MOST_KEPT = 16
+MOST_KEPT = scaled(16)
 """Maximum number of buffers of each size that are kept for reuse."""
 
-AT_ONCE = 32
+AT_ONCE = scaled(32)
 """Maximum number of reads that hold a buffer at the same time.  Additional reads wait."""
 
 ZEROS = memoryview(bytes(LARGEST_KEPT))

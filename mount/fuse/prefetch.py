@@ -17,6 +17,7 @@ import trio
 from scoutfs.files.data.extent_map import ExtentMap, Piece
 from scoutfs.files.errors import OfflineError
 from scoutfs.files.inode import BLOCK_SIZE
+from scoutfs.host.memory import scaled
 from scoutfs.mount.fuse.buffers import LARGEST_KEPT, ReplyBuffers
 from scoutfs.storage.device import DeviceError
 from scoutfs.storage.transfers import Transfer
@@ -27,7 +28,7 @@ LARGEST = LARGEST_KEPT // BLOCK_SIZE
 """Size in blocks of the largest request that is prefetched."""
 WARM_UP = 8
 """Number of sequential requests after which prefetching starts."""
-AHEAD = 12
+AHEAD = scaled(12)
 """Maximum number of requests to prefetch for one open file."""
 STREAMS = 4
 """Maximum number of open files with prefetched data.  Together they use up to 48 MiB."""

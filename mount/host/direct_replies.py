@@ -19,15 +19,19 @@ import trio
 
 from scoutfs.format.checksum import Buffer
 from scoutfs.host import linux
+from scoutfs.host.memory import AMPLE, scaled
 from scoutfs.mount.callers.threads import in_own_thread
 from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.host import reply_writer
 from scoutfs.mount.host.programs import reap, spawn
 from scoutfs.mount.host.reply_writer import SLOT_SIZE, SLOTS, reply_in
 
-WRITERS_MAX = 64
+# These three limits multiply, so they need more memory than others to reach their full sizes.
+WRITERS_MAX = scaled(64, 4 * AMPLE)
 """Number of writer processes at which any additional users, except root, start to share a single one."""
-BACKLOG_MAX = 16 << 20
+SLOTS_USED = scaled(SLOTS, 2 * AMPLE)
+"""Number of slots in the shared memory of a writer process that are used."""
+BACKLOG_MAX = scaled(16 << 20, 2 * AMPLE)
 """Limit in bytes on the replies queued for one writer process.  Once it is reached, that user's reads wait."""
 IDLE_TIMEOUT = 10.0
 """Seconds of inactivity after which a writer process exits."""
@@ -65,6 +69,7 @@ class DirectReplies:
             data = await read()
             if self._full_writer(owner) is None:
                 return data
+            del data  # or each waiting read would keep a buffer alive
 
     def send(self, owner: Owner, request: Request, header: bytes, data: Buffer) -> None:
         """Queue a reply for the owner's writer process.  Does not block, and keeps no reference to `data`."""
@@ -165,7 +170,7 @@ class _Writer:
 
     async def _feed(self) -> None:
         """Pass replies to the process until it has been idle for `IDLE_TIMEOUT`.  Raises OSError if it has exited."""
-        self._free = list(range(SLOTS))
+        self._free = list(range(SLOTS_USED))
         while self._busy or self._waiting or trio.current_time() < self._used_at + IDLE_TIMEOUT:
             while self._waiting and self._free:
                 self._pass_on(*self._next(), b"")

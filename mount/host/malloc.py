@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import ctypes
 
+from scoutfs.host.memory import scaled
+
 PIECE_MAX = 5 << 18
 """Size in bytes of the largest allocation that malloc reuses.  It covers the largest write plus Python's overhead."""
-KEPT_MAX = 32 << 20
+KEPT_MAX = scaled(32 << 20)
 """Maximum number of free bytes that the process keeps."""
 
 _M_TRIM_THRESHOLD = -1

@@ -20,9 +20,10 @@ from scoutfs.files.store import ChangeKind
 from scoutfs.format.block import BlockError
 from scoutfs.format.dirent import FIRST_POS, DirEntry
 from scoutfs.format.keys import FsType, Zone
+from scoutfs.host.memory import scaled
 from scoutfs.mount.kernel_cache.inode_state import CachedInode
 
-ENTRIES_MAX = 100_000
+ENTRIES_MAX = scaled(100_000)
 """Maximum total number of cached entries.  Each takes about 120 bytes."""
 _OVERHEAD = 10
 """Memory cost of an empty cached directory, expressed as a number of entries."""

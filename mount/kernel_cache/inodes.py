@@ -22,6 +22,7 @@ from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import fs_key, key_fields
 from scoutfs.format.keys import FsType, Zone
 from scoutfs.format.superblock import ROOT_INO
+from scoutfs.host.memory import scaled
 from scoutfs.locks.messages import may_read
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.fuse.notify import BlockingNotifications, Notifications
@@ -46,12 +47,12 @@ CONTENDED = 10.0
 """Seconds for which a lock counts as contended after a revocation.  Fewer replies are cacheable during that time."""
 CONSUMED = 1.0
 """Seconds within which the kernel is assumed to process a reply."""
-KNOWN_MAX = 110_000
+KNOWN_MAX = scaled(110_000)
 """Number of cached inodes above which the oldest are evicted, to bound the node's memory.
 
-It exceeds the 100,000 names that find, du and rm read before they use the first one.
+With ample memory, it exceeds the 100,000 names that find, du and rm read before they use the first one.
 """
-DROPPED_AT_ONCE = 10_000
+DROPPED_AT_ONCE = scaled(10_000)
 """Number of inodes that are evicted in one batch."""
 DEADLOCK_TIMEOUT = 0.05
 """Seconds to wait for dentries to expire while a request is waiting for their cluster lock.

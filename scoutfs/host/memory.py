@@ -7,12 +7,23 @@ import os
 import re
 import resource
 from collections.abc import Iterator, Sequence
+from functools import cache
 from pathlib import Path, PurePosixPath
 
 from scoutfs.host.mount_table import MountEntry, mount_table
 
+AMPLE = 1 << 30
+"""Usable memory, in bytes, from which most buffers and caches have their full sizes."""
+LEAST = 256 << 20
+"""Usable memory, in bytes, that a node needs.  Buffers and caches do not shrink any further."""
+
 _MEMINFO = Path("/proc/meminfo")
 _OWN_CGROUPS = Path("/proc/self/cgroup")
+
+
+def scaled(size: int, ample: int = AMPLE) -> int:
+    """Return the limit of a buffer or cache whose full size is `size`, in proportion to the memory below `ample`."""
+    return size * min(max(_memory_at_start() or ample, LEAST), ample) // ample
 
 
 def usable_memory() -> int | None:
@@ -47,6 +58,11 @@ def cgroup_limits(cgroups: str, mounts: Sequence[MountEntry]) -> Iterator[int]:
                     text = _read(Path(mount.target, directory, name)).strip()
                     if text.isdecimal():  # version 2 shows "max" if there is no limit
                         yield int(text)
+
+
+@cache
+def _memory_at_start() -> int | None:
+    return usable_memory()
 
 
 def _limit_files(controllers: str, mount: MountEntry) -> tuple[str, ...]:

@@ -14,10 +14,11 @@ from typing import Any
 
 from scoutfs.format.block import LARGE_BLOCK_SIZE, Magic, Ref
 from scoutfs.format.btree_columns import Parent
+from scoutfs.host.memory import scaled
 
 MEMORY_DIVISOR = 32
 """Ratio of the usable memory to the default size of a node's cache.  Eight nodes on a host use at most a quarter."""
-DEFAULT_MIN, DEFAULT_MAX = 32 << 20, 1 << 30
+DEFAULT_MIN, DEFAULT_MAX = scaled(32 << 20), 1 << 30
 """Bounds of the default size, in bytes.  The parent blocks for 10^8 files need about a quarter of the upper one."""
 
 PROBATION_BYTES = 24 << 20

@@ -15,10 +15,11 @@ from typing import TypeVar
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import LARGE_BLOCK_SIZE, BlockError, Magic, Ref, verify_block
 from scoutfs.format.btree_columns import Leaf, Parent, decode_block
+from scoutfs.host.memory import scaled
 from scoutfs.metadata.block_cache import BlockCache
 from scoutfs.storage.device import Device
 
-DEFAULT_CACHE_BYTES = 32 << 20
+DEFAULT_CACHE_BYTES = scaled(32 << 20)
 """Default size of a reader's block cache, in bytes."""
 
 _LEAF_ITEM_COST = 184

@@ -44,3 +44,9 @@ def test_the_lowest_limit_counts(monkeypatch: pytest.MonkeyPatch) -> None:
     assert 64 << 20 < usable_memory() <= os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     monkeypatch.setattr(memory, "cgroup_limits", lambda *_: [2**63 - 4096, 5000])
     assert usable_memory() == 5000
+
+
+@pytest.mark.parametrize(("usable", "limit"), [(None, 64), (8 << 30, 64), (512 << 20, 32), (256 << 20, 16), (1, 16)])
+def test_limits_shrink_with_the_memory(monkeypatch, usable: int | None, limit: int):
+    monkeypatch.setattr(memory, "_memory_at_start", lambda: usable)
+    assert memory.scaled(64) == limit

@@ -11,6 +11,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.files.xattr.search import SearchFile
 from scoutfs.format.block import LARGE_BLOCK_SIZE, BlockError
 from scoutfs.format.srch import SearchEntry, SrchCompact, SrchCompactFlag, SrchFile, read_entries
+from scoutfs.host.memory import scaled
 from scoutfs.metadata.allocator import ListAllocator
 from scoutfs.metadata.block_lists import ListHead
 from scoutfs.metadata.blocks import BlockReader, DamagedBlock
@@ -18,7 +19,7 @@ from scoutfs.metadata.search_log import SearchLog
 from scoutfs.metadata.writer import BlockWriter, NoBlocks
 from scoutfs.storage.device import Device
 
-DIRTY_MAX = 32 << 20
+DIRTY_MAX = scaled(32 << 20)
 """Bytes of dirty blocks at which a merge of sorted files stops.  The next request resumes it."""
 
 _BLOCKS_OF_APPEND = 20

@@ -10,6 +10,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import LARGE_BLOCK_SIZE
 from scoutfs.format.keys import Key, sort_form
 from scoutfs.format.logs import LogMergeComplete, LogMergeRequest, MergeCompleteFlag, MergeRequestFlag
+from scoutfs.host.memory import scaled
 from scoutfs.metadata.allocator import ListAllocator
 from scoutfs.metadata.block_lists import ListHead
 from scoutfs.metadata.blocks import BlockReader
@@ -20,7 +21,7 @@ from scoutfs.metadata.merge import merge
 from scoutfs.metadata.writer import BlockWriter
 from scoutfs.storage.device import Device
 
-DIRTY_MAX = 64 << 20
+DIRTY_MAX = scaled(64 << 20)
 """Bytes of dirty blocks at which a merge stops.  A later request resumes it."""
 
 CACHE_BYTES = 8 << 20

@@ -22,6 +22,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.format.extent import Extent
 from scoutfs.format.logs import LogTrees
 from scoutfs.format.net import Command
+from scoutfs.host.memory import scaled
 from scoutfs.host.waiting import Promptly
 from scoutfs.log import Log, RepeatFilter
 from scoutfs.metadata.writer import BlockWriter
@@ -33,7 +34,7 @@ COMMIT_INTERVAL = 10.0
 RETRY_PAUSE = 2.0
 """Seconds between a failed request and its retry."""
 
-MANY_ITEMS = 32_768
+MANY_ITEMS = scaled(32_768)
 """Number of dirty items that triggers an early commit.  Writers block during a commit, so it has to stay short."""
 
 FEW_ITEMS = 100

@@ -10,16 +10,17 @@ import trio
 
 from scoutfs.client.volume.dirty_data import DirtyData
 from scoutfs.errors import ScoutfsError
+from scoutfs.host.memory import scaled
 from scoutfs.log import RepeatFilter
 from scoutfs.storage.device import DeviceError
 
 BEGIN = 256
 """Memory of the dirty data, in blocks of 4 KiB, at which write-back begins."""
-LIMIT = 4096
+LIMIT = scaled(4096)
 """Memory of the dirty data at which writers block."""
-UNFLUSHED_BEGIN = 4096
+UNFLUSHED_BEGIN = scaled(4096)
 """Memory of the written but unflushed data at which the device is flushed."""
-UNFLUSHED_LIMIT = 8192
+UNFLUSHED_LIMIT = scaled(8192)
 """Memory of the unflushed data at which write-back waits for a flush.  Blocks stay in memory until they are flushed."""
 RETRY_PAUSE = 2.0
 """Seconds between a failed write or flush and its retry."""
@@ -59,6 +60,10 @@ class Writeback:
         if memory >= BEGIN:
             self._wanted.set()
         return memory < LIMIT
+
+    def is_full(self) -> bool:
+        """Return True if writers have to wait.  Unlike `has_room`, this may be called from any thread."""
+        return self._data.dirty_memory >= LIMIT
 
     async def wait_for_room(self) -> None:
         """Wait until there is room for more dirty data.  Does not yield to other tasks if there is room already.

@@ -7,6 +7,7 @@ import os
 import signal
 import socket
 import struct
+import weakref
 from collections.abc import Iterator
 
 import pytest
@@ -140,3 +141,23 @@ async def test_reads_waiting_for_backlog_space_are_not_all_retried_together(kern
         for _ in range(SLOTS + 1 + count):
             await kernel.receive(len(large))
     assert len(reads) < 3 * count
+
+
+async def test_a_read_that_waits_for_backlog_space_keeps_no_buffer(kernel: Kernel, monkeypatch):
+    monkeypatch.setattr(direct_replies, "BACKLOG_MAX", 1 << 20)
+    buffers, large = list[weakref.ref[memoryview]](), reply(1, 1 << 20)
+
+    async def read() -> memoryview:
+        for _ in range(SLOTS + 1):
+            kernel.replies.send((1000, False), Request(), b"", large)
+        buffers.append(weakref.ref(buffer := memoryview(large)))
+        return buffer
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(kernel.replies.read, (1000, False), read)
+        await trio.testing.wait_all_tasks_blocked()
+        is_freed = [buffer() is None for buffer in buffers]
+        nursery.cancel_scope.cancel()
+    for _ in range(SLOTS + 1):
+        await kernel.receive(len(large))
+    assert is_freed == [True]
