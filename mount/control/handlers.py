@@ -12,6 +12,7 @@ from scoutfs.format.checksum import Buffer
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.mount.control import tree as control
 from scoutfs.mount.fuse.protocol import DirectoryReply, Entry, OpenReply, Request
+from scoutfs.mount.fuse.spool import Spooled
 
 _FOREVER = 10 * 365 * 86400.0
 """Timeout in seconds of a dentry that never changes."""
@@ -45,7 +46,7 @@ class ControlFile:
                 self._contents = newer
         return contents[offset : offset + size]
 
-    async def write(self, offset: int, data: Buffer, request: Request) -> int:
+    async def write(self, offset: int, data: Buffer | Spooled, request: Request) -> int:
         """Process the data of one write(2); the offset is ignored."""
         if self._file.write is None:
             raise OSError(errno.EACCES, os.strerror(errno.EACCES))

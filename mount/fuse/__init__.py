@@ -7,7 +7,9 @@ The modules:
     handlers             interfaces that the handlers implement
     init_flags           the features that we choose in FUSE_INIT
     notify               notifications to the kernel
-    backlog              a fair queue for reads
+    backlog              a fair queue for reads and direct writes
+    shares               how much direct I/O of one user may be in progress
+    spool                the data of unanswered writes, in memory or in a file
     prefetch, buffers    data for sequential readers, and reusable buffers for replies
     statfs, free_space   the reply to statfs(2), and the cached figures behind it
     root                 the root directory's attributes, which mount(2) needs

@@ -6,8 +6,8 @@ coroutine, which starts immediately in the task that reads requests.  Only if th
 registered as in flight, and another task takes over reading.  There is no checkpoint between a handler and its reply.
 
 A read that suspends only to wait for a fast device is *parked* instead, and needs no task (docs/design.md#speed).  The
-dispatcher polls for parked reads during a short *turn*, in which no other task runs.  When reads pile up, they wait in
-the `Backlog` before they start.  A sync that waits for one durable write is parked in the same way as a read.
+dispatcher polls for parked reads during a short *turn*, in which no other task runs.  A sync that waits for one durable
+write is parked in the same way.  When reads or direct writes pile up, they wait in the `Backlog` before they start.
 """
 
 cimport cython
@@ -37,7 +37,9 @@ from scoutfs.files.attributes import NewAttributes
 from scoutfs.files.errors import FileError
 from scoutfs.files.namespace.rename import Names
 from scoutfs.host.waiting import interpreted
+from scoutfs.mount.fuse.backlog import LONG
 from scoutfs.mount.fuse.buffers import AT_ONCE
+from scoutfs.mount.fuse.spool import Spooled
 from scoutfs.storage.transfers import Transfer
 
 cdef extern from "Python.h":
@@ -76,7 +78,9 @@ cdef double TURN = 1e-3  # seconds for which a turn accepts new requests; parked
 cdef double SPIN = 100e-6  # seconds to busy-poll before sleeping
 cdef double PAUSE = 10e-3  # seconds for which parking is disabled after a request other than a read suspends
 cdef double BACKOFF_MAX = 0.1  # maximum seconds for which parking is disabled after a turn ends with unfinished reads
-cdef double LOOK_INTERVAL = 0.05  # seconds between checks for reads piling up in the kernel's queue
+cdef double LOOK_INTERVAL = 0.05  # seconds between checks for requests piling up in the kernel's queue
+cdef double WRITE_LOOK_DELAY = 0.2  # additional seconds for writes, which the backlog slows down by a third
+cdef double DRAIN = 0.02  # seconds for which writes are moved to the backlog before other tasks run
 
 cdef enum Result:  # what a handler returns
     NO_REPLY
@@ -170,6 +174,23 @@ cdef class _Running:
 
 
 @cython.final
+cdef class _Deferred:
+    """A request in the backlog; implements `backlog.Deferred`.  It is small, because there can be 65,535 of them."""
+
+    cdef Dispatcher dispatcher
+    cdef _Row row
+    cdef readonly Request request
+    cdef object coroutine
+    cdef double begun
+    cdef public uint64_t number
+
+    async def serve(self):
+        with self.request.scope:
+            rest = self.coroutine or self.dispatcher._handle_deferred(self.row, self.request)
+            await self.dispatcher._finish(self.row, self.request, rest, self.begun)
+
+
+@cython.final
 cdef class _Memory:
     """A request buffer, laid out so that the data of a WRITE is page-aligned.
 
@@ -203,6 +224,7 @@ cdef class Dispatcher:
     errors: `RequestErrors`
     direct: `DirectReplies`
     backlog: `Backlog`, or None to start every request immediately
+    spool: `Spool`, or None to keep the data of all writes in memory
     mapped: true while programs may have writable mappings of files; see `_is_direct`
     root_guard: `RootGuard`, or None
     handles: open files and directories by file handle.  Handles are never 0, and count up from `last_handle`.
@@ -220,20 +242,23 @@ cdef class Dispatcher:
     cdef uint64_t _control_ino
     cdef bytes _control_name
     cdef dict _rows, _named
-    cdef object _inflight, _errors, _direct, _backlog
-    cdef double _next_look  # after this time, reads go to the backlog until the kernel's queue is empty
+    cdef object _inflight, _errors, _direct, _backlog, _spool
+    cdef bint _has_deferred_write  # see `_drain`
+    cdef int _suspended  # number of reads and writes that have a task
+    cdef double _next_look  # after this time, requests go to the backlog until the kernel's queue is empty
     cdef char* _at  # the part of the request that has not been decoded yet
     cdef size_t _left
+    cdef bint _is_direct_write  # the WRITE that was decoded last bypasses the page cache
     cdef public double turn, parks_from
     cdef double _backoff
     cdef list _parked
     cdef dict _parked_in_flight
 
-    def __init__(self, int fd, size_t max_write, handlers, control, inflight, errors, direct, backlog=None):
+    def __init__(self, int fd, size_t max_write, handlers, control, inflight, errors, direct, backlog=None, spool=None):
         cdef _Row row
         self._fd, self._max_write, self._inflight, self._errors = fd, max_write, inflight, errors
         self._control_ino, self._control_name = control
-        self._backlog = backlog
+        self._backlog, self._spool = backlog, spool
         self._direct, self._parked, self.turn = direct, [], TURN
         self._parked_in_flight = inflight.parked
         self.buffer, self.handles, self._rows, self._named = _Memory(max_write), {}, {}, {}
@@ -261,11 +286,14 @@ cdef class Dispatcher:
 
         Returns an awaitable if a handler has suspended and needs the current task, and True otherwise.
         """
+        self._has_deferred_write = False
         result = self._start(size, scope)
+        if self._has_deferred_write:
+            result = self._drain(scope)
         if not self._parked:
             return result
         try:
-            return self._run_turn(scope)
+            return self._run_turn(scope) if result is True else result
         finally:
             self._end_turn()
 
@@ -275,7 +303,8 @@ cdef class Dispatcher:
         cdef _Running running
         self._at, self._left = self.buffer.base + self.buffer.start, min(size, self.buffer.end - self.buffer.start)
         cdef fuse_in_header* header = <fuse_in_header*>self._take(sizeof(fuse_in_header))
-        cdef _Row row = self._rows.get(header.opcode)
+        cdef uint32_t opcode = header.opcode  # decoding a WRITE may free the header
+        cdef _Row row = self._rows.get(opcode)
         request.unique, request.ino, request.scope = header.unique, ino_of(header.nodeid), scope
         request.uid, request.gid, request.pid = header.uid, header.gid, header.pid
         if row is None:
@@ -283,8 +312,8 @@ cdef class Dispatcher:
             return True
         request.name, request.arguments, request.is_control = row.name, (), request.ino >= self._control_ino
         try:
-            request.arguments = self._decode(header.opcode, request)
-            if self._has_to_wait(header.opcode, request, begun):
+            request.arguments = self._decode(opcode, request)
+            if self._has_to_wait(opcode, request, begun):
                 return self._defer(row, request, begun)
             result = self._handle(row, request)
             if is_awaitable(result):
@@ -294,7 +323,7 @@ cdef class Dispatcher:
             self._reply(row.result, request, result)
         except Exception as error:
             self._fail(row, request, error)
-        _count(row, begun)
+        self._answered(row, request, begun)
         return True
 
     cdef _handle(self, _Row row, Request request):
@@ -324,10 +353,12 @@ cdef class Dispatcher:
             self._reply(row.result, request, result)
         except Exception as error:
             self._fail(row, request, error)
-        _count(row, running.begun)
+        self._answered(row, request, running.begun)
         return True
 
     async def _finish(self, _Row row, Request request, rest, double begun):
+        cdef bint is_transfer = row.name in ("read", "write")
+        self._suspended += is_transfer
         try:
             self._reply(row.result, request, await rest)
         except Exception as error:
@@ -338,8 +369,15 @@ cdef class Dispatcher:
             others = BaseExceptionGroup("", [error]).split(trio.Cancelled)[1]
             self._fail(row, request, others or OSError(errno.EINTR, "interrupted"))
         finally:
+            self._suspended -= is_transfer
             self._inflight.remove(request)
+        self._answered(row, request, begun)
+
+    cdef int _answered(self, _Row row, Request request, double begun) except -1:
+        if row.result == COUNT and request.arguments and self._spool is not None and not request.is_control:
+            self._spool.release(request, request.arguments[2])
         _count(row, begun)
+        return 0
 
     # -- backlog -------------------------------------------------------------------------------------------------------
 
@@ -353,25 +391,45 @@ cdef class Dispatcher:
             # We take a read as proof that its thread has processed the file size in all earlier replies.  That holds
             # only if the thread's later requests do not overtake the read.
             return self._backlog.has_thread(request)
-        if opcode != FUSE_READ:
+        # A revocation may be waiting for the pages of any other write, so those start at once.
+        if opcode != FUSE_READ and not (opcode == FUSE_WRITE and self._is_direct_write):
             return False
-        if now >= self._next_look:
+        if self._suspended >= LONG:
+            return True
+        if now >= self._next_look + (WRITE_LOOK_DELAY if opcode == FUSE_WRITE else 0):
             if ppoll(&connection, 1, &at_once, NULL) > 0:
                 return True
             self._next_look = now + LOOK_INTERVAL
+        if opcode == FUSE_WRITE:
+            return type(request.arguments[2]) is Spooled or self._backlog.takes_write(request)
         # A readahead is several reads, and the last one finds the kernel's queue empty.  If it overtook the others, the
         # prefetcher would take the reader for a random one, and drop its data.
         return self._backlog.has_inode(request.ino) or self._backlog.is_congested()
 
     cdef _defer(self, _Row row, Request request, double begun):
+        cdef _Deferred deferred = _Deferred.__new__(_Deferred)
+        deferred.dispatcher, deferred.row, deferred.request, deferred.begun = self, row, request, begun
         request.scope = trio.CancelScope()
+        if row.name == "write":
+            # The handler has to see writes in the order of arrival.  Only its coroutine waits.
+            deferred.coroutine = self._handle(row, request)
+            self._has_deferred_write = True
         self._inflight.add(request)
-        self._backlog.add(request, partial(self._serve_deferred, row, request, begun), current_task().parent_nursery)
+        self._backlog.add(deferred, current_task().parent_nursery)
         return True
 
-    async def _serve_deferred(self, _Row row, Request request, double begun):
-        with request.scope:
-            await self._finish(row, request, self._handle_deferred(row, request), begun)
+    cdef _drain(self, scope):
+        """Keep reading requests for up to `DRAIN`.  Return an awaitable if one needs the current task, else True.
+
+        With ordinary turns, writes would be read no faster than they are served, and nobody could overtake them.
+        """
+        cdef pollfd connection = pollfd(self._fd, POLLIN, 0)
+        cdef double end = _now() + DRAIN
+        result = True
+        while result is True and self._has_deferred_write and not self._parked and _now() < end:
+            self._has_deferred_write = False
+            result = self._take_requests(&connection, scope)
+        return result
 
     async def _handle_deferred(self, _Row row, Request request):
         await trio.lowlevel.checkpoint_if_cancelled()
@@ -516,7 +574,8 @@ cdef class Dispatcher:
             read = <fuse_read_in*>self._take(sizeof(fuse_read_in))
             return ino, read.fh, <int64_t>read.offset, read.size
         elif opcode == FUSE_WRITE:
-            return self._decode_write(<fuse_write_in*>self._take(sizeof(fuse_write_in)), request)
+            fh, offset, data = self._decode_write(<fuse_write_in*>self._take(sizeof(fuse_write_in)), request)
+            return fh, offset, data if self._spool is None or request.is_control else self._spool.admit(request, data)
         elif opcode == FUSE_FALLOCATE:
             allocate = <fuse_fallocate_in*>self._take(sizeof(fuse_fallocate_in))
             self._check_handle(allocate.fh)
@@ -570,11 +629,12 @@ cdef class Dispatcher:
     cdef tuple _decode_write(self, fuse_write_in* write, Request request):
         cdef char* data = self._take(write.size)
         cdef _Memory memory
+        self._is_direct_write = write.write_flags & FUSE_WRITE_LOCKOWNER != 0
         if write.write_flags & FUSE_WRITE_CACHE:
             request.pages, request.pid = True, 0
         else:
             # Without a lock owner, the write went through the page cache, even if the file has O_DIRECT.
-            request.flags = write.flags if write.write_flags & FUSE_WRITE_LOCKOWNER else write.flags & ~O_DIRECT
+            request.flags = write.flags if self._is_direct_write else write.flags & ~O_DIRECT
             request.kills_set_ids = write.write_flags & FUSE_WRITE_KILL_SUIDGID != 0
         if write.size < ALIGNED_WRITE:
             return write.fh, write.offset, data[: write.size]

@@ -13,6 +13,7 @@ from scoutfs.files.attributes import NewAttributes
 from scoutfs.files.namespace.rename import Names
 from scoutfs.format.checksum import Buffer
 from scoutfs.mount.fuse.protocol import DirectoryReply, Entry, OpenReply, Request
+from scoutfs.mount.fuse.spool import Spooled
 
 Report = Callable[[str, ScoutfsError], None]
 """Callback that reports corruption which does not fail the request.  It receives the affected step and the error."""
@@ -37,8 +38,11 @@ class OpenedFile(Protocol):
         pid, uid: the calling thread and its user
         """
 
-    def write(self, offset: int, data: Buffer, request: Request) -> Awaitable[int]:
-        """Write `data` at `offset`, and return the number of bytes written."""
+    def write(self, offset: int, data: Buffer | Spooled, request: Request) -> Awaitable[int]:
+        """Write `data` at `offset`, and return the number of bytes written.
+
+        This is called when the request arrives.  The result is always awaited, but for a direct write maybe much later.
+        """
 
     def close(self) -> None:
         """Release the file handle."""

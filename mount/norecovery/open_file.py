@@ -14,6 +14,7 @@ from scoutfs.format.checksum import Buffer
 from scoutfs.mount.fuse.buffers import ZEROS, ReplyBuffers
 from scoutfs.mount.fuse.prefetch import FileView, Prefetcher
 from scoutfs.mount.fuse.protocol import Request
+from scoutfs.mount.fuse.spool import Spooled
 from scoutfs.mount.volume_reader import VolumeReader
 
 
@@ -53,7 +54,7 @@ class OpenFile:
         self._buffers.hand_out(buffer)
         return buffer[skipped : skipped + length]
 
-    async def write(self, offset: int, data: Buffer, request: Request) -> int:
+    async def write(self, offset: int, data: Buffer | Spooled, request: Request) -> int:
         """Raise OSError (EBADF), since the file is open only for reading."""
         raise OSError(errno.EBADF, os.strerror(errno.EBADF))
 

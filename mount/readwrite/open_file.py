@@ -26,6 +26,7 @@ from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.fuse.buffers import ZEROS
 from scoutfs.mount.fuse.prefetch import SMALLEST, FileView
 from scoutfs.mount.fuse.protocol import Request
+from scoutfs.mount.fuse.spool import Spooled
 from scoutfs.mount.kernel_cache.inode_state import CACHES, CHANGES, MAPS
 from scoutfs.mount.readwrite.backed_pages import Unprepared
 from scoutfs.mount.readwrite.runner import OperationRunner
@@ -147,7 +148,7 @@ class ReadWriteOpenFile:
                 await self._runner.backed.refused(pid, self.ino, offset, error)
             raise
 
-    def write(self, offset: int, data: Buffer, request: Request) -> Awaitable[int]:
+    def write(self, offset: int, data: Buffer | Spooled, request: Request) -> Awaitable[int]:
         """Write `data` at `offset`, and return the number of bytes written; see `Write.run`."""
         return Write(self._runner, self.ino, offset, data, request, self.direct_io).run()
 

@@ -94,6 +94,10 @@ class DataWaiters:
     def __iter__(self) -> Iterator[Waiter]:
         return iter(self._waiters)
 
+    def limited_reads(self, uid: int) -> int:
+        """Return the number of a user's waiting reads that count toward `READS_MAX`.  Those of root do not."""
+        return self._reads[uid] if uid else 0
+
     def add(self, error: OfflineError, op: Waits, locks: KernelLocks, known: Waiter | None = None) -> Waiter:
         """Add a request that ran into offline data at the place given by `error`, and return its entry.
 
@@ -102,7 +106,7 @@ class DataWaiters:
         Raises OSError: the error that the archiver reported, or EAGAIN if the user has `READS_MAX` reads waiting.
         """
         if known is None:
-            if locks.reader and self._reads[locks.reader] >= READS_MAX:
+            if self.limited_reads(locks.reader) >= READS_MAX:
                 raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
             self._reads[locks.reader] += 1
             known = Waiter(error.ino, 0, op, locks)

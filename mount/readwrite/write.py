@@ -22,6 +22,7 @@ from scoutfs.format.checksum import Buffer
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.callers.credentials import writer
 from scoutfs.mount.fuse.protocol import Request
+from scoutfs.mount.fuse.spool import Spooled
 from scoutfs.mount.kernel_cache.growth import INTERVAL
 from scoutfs.mount.kernel_cache.kernel_size import Need
 from scoutfs.mount.readwrite.runner import Executor, OperationRunner
@@ -30,6 +31,10 @@ from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waits
 
 class _SplitAppend(Exception):
     """Signal that an append needs more than one operation, because its blocks are in many extents."""
+
+
+class _NoRoom(Exception):
+    """Signal that others have taken the room for dirty data while a spooled write was waiting for its lock."""
 
 
 class Write:
@@ -42,7 +47,7 @@ class Write:
     """
 
     def __init__(
-        self, runner: OperationRunner, ino: int, offset: int, data: Buffer, request: Request, direct_io: bool
+        self, runner: OperationRunner, ino: int, offset: int, data: Buffer | Spooled, request: Request, direct_io: bool
     ) -> None:
         self.runner = runner
         self.ino = ino
@@ -72,6 +77,9 @@ class Write:
         """Number of bytes that completed attempts have written."""
         if not self.direct:
             self.cache.pages.will_cache(ino)
+        if len(data) and not self.pages:
+            # The size rules rely on the order of arrival, and `run` may start after later requests.
+            self.size.write_arrived(request.pid, self.direct)
 
     async def run(self) -> int:
         """Write the data, and return the number of bytes written.  The count is short only after an error.
@@ -85,7 +93,6 @@ class Write:
             return 0
         if self.pages:
             return await self._write_back()
-        self.size.write_arrived(request.pid, self.direct)
         try:
             if self.direct and request.flags & os.O_DSYNC:
                 # A synchronous cached write is followed by an FSYNC, which reports lost changes.  A direct one is not,
@@ -172,7 +179,7 @@ class Write:
             return False
         try:
             old_size, actual_offset = client.try_run(_write_all, self)
-        except (trio.WouldBlock, NotPermitted, OfflineError, QuotaExceeded, TruncatePending):
+        except (trio.WouldBlock, _NoRoom, NotPermitted, OfflineError, QuotaExceeded, TruncatePending):
             return False
         self._written(old_size, self.offset, actual_offset, length)
         if not self.direct:
@@ -274,6 +281,8 @@ class Write:
             try:
                 await self.runner.client.wait_for_room()
                 old_size, actual_offset, length = await self.runner.run_through(through, step, self, done)
+            except _NoRoom:
+                continue
             except (ScoutfsError, OSError, trio.Cancelled):
                 if done > self._done and not self.pages:
                     break
@@ -288,7 +297,7 @@ class Write:
 
 def _write_all(batch: WriteBatch, job: Write) -> tuple[int, int]:
     """Write all data in one operation, or raise WouldBlock; return the old file size and the offset written at."""
-    old_size, offset, length = _write_some(batch, job, job.offset, job.data)
+    old_size, offset, length = _write_some(batch, job, job.offset, _loaded(batch, job))
     if length < len(job.data):
         # The rest needs another transaction, or there is no space for it.
         raise trio.WouldBlock
@@ -297,12 +306,22 @@ def _write_all(batch: WriteBatch, job: Write) -> tuple[int, int]:
 
 def _write_next(batch: WriteBatch, job: Write, done: int, *, may_split: bool) -> tuple[int, int, int]:
     """Write the remaining bytes, starting at `done`, as `_write_some` does; record the stale pages if direct."""
-    old_size, offset, length = _write_some(batch, job, job.offset + done, memoryview(job.data)[done:])
+    old_size, offset, length = _write_some(batch, job, job.offset + done, memoryview(_loaded(batch, job))[done:])
     if not may_split and done + length < len(job.data):
         raise _SplitAppend
     if job.direct:
         job.cache.pages.stale_ranges.written(job.ino, job, offset, offset + length)
     return old_size, offset, length
+
+
+def _loaded(batch: WriteBatch, job: Write) -> Buffer:
+    """Return the data of a write.  Spooled data is read for one attempt only, so it takes no memory during a wait."""
+    if not isinstance(job.data, Spooled):
+        return job.data
+    batch.open(job.ino)  # ends the attempt if the lock is missing
+    if job.runner.client.is_full():
+        raise _NoRoom
+    return bytes(job.data)
 
 
 def _write_some(batch: WriteBatch, job: Write, offset: int, data: Buffer) -> tuple[int, int, int]:

@@ -28,6 +28,7 @@ from scoutfs.mount.fuse.handlers import Files, Ioctl, OpenedDirectory, OpenedFil
 from scoutfs.mount.fuse.init_flags import DIRECT_IO_ALLOW_MMAP, HAS_EXPIRE_ONLY, MAX_WRITE, MINOR_OF_6_16, init_reply
 from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.fuse.protocol import DirectoryReply, Entry, OpenReply, Request
+from scoutfs.mount.fuse.spool import Spool, Spooled
 from scoutfs.mount.fuse.statfs import ReportedSpace, statvfs_of
 from scoutfs.mount.host.direct_replies import DirectReplies
 from scoutfs.mount.readwrite.lost_changes import VOLUME, LostChanges
@@ -137,6 +138,7 @@ class Operations:
     notifications: the sender that `files` uses
     project_of: returns the limits that statfs(2) shows for an inode, if it has any
     backlog: None starts requests in the order of their arrival
+    spool: None keeps the data of all writes in memory
     ioctls: handlers of ioctl(2) by request number
     mapped: see `Dispatcher.mapped`
     retiring: see `Retirement.entry`
@@ -162,6 +164,7 @@ class Operations:
         notifications: Notifications | None = None,
         project_of: Callable[[int], Awaitable[Account | None]] = _no_project,
         backlog: Backlog | None = None,
+        spool: Spool | None = None,
         ioctls: Mapping[int, Ioctl] | None = None,
         mapped: object = False,
         retiring: Callable[[Request], Entry | None] = lambda request: None,
@@ -197,7 +200,7 @@ class Operations:
         os.set_blocking(fuse, False)
         names = control.FIRST_INO, control.NAME
         self.raw_handler = Dispatcher(
-            fuse, MAX_WRITE, self._handlers, names, self.inflight, errors, self.direct, backlog
+            fuse, MAX_WRITE, self._handlers, names, self.inflight, errors, self.direct, backlog, spool
         )
         self.raw_handler.root_guard = files.root
         self.raw_handler.mapped = mapped
@@ -275,7 +278,7 @@ class Operations:
             _refuse(errno.EIO)  # a control file that was opened before the rejoin
         return file.read(offset, size, pages=request.pages, pid=request.pid, uid=request.uid)
 
-    def write(self, fh: int, offset: int, data: Buffer, request: Request) -> Awaitable[int]:
+    def write(self, fh: int, offset: int, data: Buffer | Spooled, request: Request) -> Awaitable[int]:
         file: OpenedFile | None = self._open.get(fh)
         if file is None:
             _refuse(errno.EIO)

@@ -12,6 +12,7 @@ from scoutfs.client.node_lifecycle import Lifecycle
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
 from scoutfs.host.event_loop import StallMeter
+from scoutfs.host.paths import mounts_directory
 from scoutfs.host.workers import run_in_thread
 from scoutfs.member.handle import MemberHandle
 from scoutfs.metadata.free_space import Statfs, read_statfs
@@ -20,6 +21,8 @@ from scoutfs.mount.control.state import NodeView, ShownRequests
 from scoutfs.mount.control.tree import control_directory
 from scoutfs.mount.fuse.backlog import Backlog
 from scoutfs.mount.fuse.free_space import FreeSpace
+from scoutfs.mount.fuse.spool import Spool
+from scoutfs.mount.host.malloc import return_freed_memory
 from scoutfs.mount.ioctl.call import Cluster, IoctlNodeParts
 from scoutfs.mount.ioctl.caller import Callers
 from scoutfs.mount.ioctl.recalls import RecallRelay
@@ -129,7 +132,8 @@ def build_node(
         ioctls=handlers(ioctl_parts, callers),
         notifications=kernel.notifications,
         project_of=access.project_account,
-        backlog=Backlog(access.buffers),
+        backlog=Backlog(access.buffers, access.waiters.limited_reads),
+        spool=Spool(mounts_directory(), log, return_freed_memory),
         mapped=access.mapped,
         retiring=retirement.entry,
         lost_changes=carried.lost_changes,

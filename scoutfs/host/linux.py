@@ -34,6 +34,8 @@ _M_ARENA_MAX = -8
 _CLONE_FILES = 0x400
 _CLONE_NEWNS = 0x20000
 _CLONE_NEWNET = 0x40000000
+_SYNC_FILE_RANGE_WRITE = 2
+_SYNC_FILE_RANGE_WRITE_AND_WAIT = 7
 _PUNCH_HOLE_KEEP_SIZE = 3
 _MNT_DETACH = 2
 
@@ -77,6 +79,12 @@ def syncfs(fd: int) -> None:
 def ioctl(fd: int, number: int, address: int) -> int:
     """Call ioctl(2) with a raw address.  `fcntl.ioctl` would block all other threads if the argument is large."""
     return _call("ioctl", fd, number, address)
+
+
+def write_back(fd: int, offset: int, length: int, *, wait: bool) -> None:
+    """Start writing the dirty pages in a byte range of a file; see sync_file_range(2).  It makes nothing durable."""
+    flags = _SYNC_FILE_RANGE_WRITE_AND_WAIT if wait else _SYNC_FILE_RANGE_WRITE
+    _call("sync_file_range", fd, ctypes.c_int64(offset), ctypes.c_int64(length), flags)
 
 
 def prctl(option: int, value: int) -> None:

@@ -99,6 +99,18 @@ PRUNE_TIMEOUT = 0.5
 COMMITTED_MAX = 4096
 """Number of cached committed items above which newer roots are fetched.  Such items slow down range queries."""
 
+_RETRIED = (
+    FetchNeeded,
+    CommitNeeded,
+    NoSpace,
+    TotalsNeeded,
+    RootsNeeded,
+    StaleBlockError,
+    LimitReached,
+    DeviceTooSmall,
+)
+"""Exceptions after which an operation waits for something, and then runs again."""
+
 
 class BackgroundWorker(Protocol):
     """Interface to a node's background tasks; see `scoutfs.client.background.worker`."""
@@ -371,6 +383,10 @@ class VolumeClient:
         """Return True if file data can be written without blocking."""
         return self._writeback.has_room()
 
+    def is_full(self) -> bool:
+        """Return True if there is no room for more dirty data.  An operation may call this."""
+        return self._writeback.is_full()
+
     async def wait_for_room(self) -> None:
         """Wait until there is room for more dirty file data.  Raises ScoutfsError if the node is abandoned."""
         if not self._writeback.has_room():
@@ -493,7 +509,7 @@ class VolumeClient:
                             self._cache, locks, transaction, transaction.space, self.quotas, self.fmt_vers
                         )
                         now = time.clock_gettime_ns(KERNEL_CLOCK)
-                        return await self._mutex.run(partial(run_operation, context, now, operation), fetches_left)
+                        return await self._run_once(partial(run_operation, context, now, operation), fetches_left)
                 await self.transactions.commit()
             except FetchNeeded as needed:
                 fetches_left = await self._fetcher.fetch(needed.ref, fetches_left)
@@ -514,6 +530,15 @@ class VolumeClient:
                 await self._read_totals()
             except (RootsNeeded, StaleBlockError) as error:
                 await self._roots.renew(error)
+
+    async def _run_once(self, function: Callable[[], Result], fetches_left: int) -> Result:
+        """Make one attempt at an operation.  The caller must hold the mutex."""
+        try:
+            return await self._mutex.run(function, fetches_left)
+        except _RETRIED as reason:
+            # The caller waits while it handles this exception, whose frames would keep the data of a write in memory.
+            reason.__context__ = None
+            raise reason.with_traceback(None) from None
 
     async def _reclaim_space(self) -> None:
         """Wait for the deletion of unlinked files, and commit, so that their blocks can be allocated again."""

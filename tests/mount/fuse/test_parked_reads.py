@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import math
 import os
+import select
 import socket
 import struct
 import time
@@ -406,3 +407,20 @@ async def test_a_read_promoted_to_a_task_can_wait_for_a_lock(mount: Mount) -> No
         await wait_all_tasks_blocked()
         assert lock.statistics().tasks_waiting == 1
     assert mount.replies() == data(1)
+
+
+async def test_a_request_that_suspends_behind_a_deferred_write_and_a_parked_read_is_answered(mount: Mount) -> None:
+    def more_requests(request: object) -> bool:
+        mount.send(2)
+        mount.send(3, opcode=op.FSYNC)
+        return True
+
+    backlog = mock.Mock(takes_write=more_requests, has_inode=lambda ino: False, is_congested=lambda: False)
+    parts = mount._handlers, (1 << 63, b".c"), mount.inflight, mount.errors, None, backlog
+    mount.dispatcher = Dispatcher(mount.fuse.fileno(), 1 << 16, *parts)
+    handlers = {1: lambda: None, 2: lambda: mount.read(2), 3: trio.lowlevel.checkpoint}
+    mount.handle = lambda number: handlers[number]()
+    mount.kernel.send(struct.pack("=IIQQ16x20xI16x", 80, op.WRITE, 1, op.node_id(7), op.LOCKOWNER))
+    while select.select([mount.fuse], [], [], 0)[0]:
+        await serve(mount)
+    assert mount.replies()[3] == b""
