@@ -13,7 +13,7 @@ import trio
 PERIOD = 120.0
 """Seconds for which a stall is reported at least.  It is forgotten after twice that time at most."""
 
-_QUEUE = trio.lowlevel.RunVar[trio.Lock]("queue of long requests")
+_QUEUE = trio.lowlevel.RunVar[trio.Lock | None]("queue of long requests")
 
 
 async def next_turn() -> None:
