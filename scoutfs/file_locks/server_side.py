@@ -223,3 +223,8 @@ class ServerLocks:
 
     def _send(self, answers: Iterable[FileLockMessage]) -> None:
         self.outgoing += [(each.lock.owner.rid, each) for each in answers]
+
+
+def is_held_lock(wait: Hashable) -> bool:
+    """Return True if a reason from `waits` is a lock that a program holds, which it may do for any time."""
+    return isinstance(wait, tuple) and wait[0] is Op.WAIT

@@ -16,6 +16,7 @@ import trio
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.requests import FenceReason, FenceRequests
+from scoutfs.file_locks.server_side import is_held_lock
 from scoutfs.format.net import MAX_DATA_LEN, Command, GreetingFlag
 from scoutfs.format.payloads import NetStall, parse_payload
 from scoutfs.format.quorum import SlotAddress
@@ -271,11 +272,14 @@ class ClientRecovery:
             nursery.start_soon(self._test_storage)
         # Query all nodes, because their responses show whether messages are being lost at our end or the other.
         asks_all = any(node.is_blocked or (node.waits and decision.tests_storage) for node in nodes.values())
+        # Early answers avert the storage test.  It is needed for any wait but that for a program's file lock, because
+        # a healthy node may in turn be waiting for our commit.
+        inquires = decision.inquires and all(is_held_lock(wait) for node in nodes.values() for wait in node.waits)
         has_asked = False
         for rid in filter(self._reports, nodes):
             signs = self._signs[rid]
             is_quiet = rid in self._clients.recorded or now >= signs.heard + QUIET_TIME * pace
-            if decision.inquires or asks_all or is_quiet:
+            if inquires or asks_all or is_quiet:
                 has_asked |= self._ask_for_progress(rid, signs, now)
             if is_quiet and now >= signs.probed + QUESTION_INTERVAL * pace:
                 signs.probed = now

@@ -108,7 +108,7 @@ class Decision:
 
     fence: the nodes to fence; never includes the leader's own node
     step_down: True if the fault is on the leader's own host, so another member should lead
-    inquires: True if the caller should ask the nodes for their progress about once a second
+    inquires: True if asking the nodes for their progress now can avert a storage test
     tests_storage: True if the caller should test the storage about once a second
     deadline: time at which the next timeout expires
     """
