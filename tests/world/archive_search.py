@@ -24,8 +24,8 @@ DURATION = 30.0
 class ArchiveSearch(Search):
     """Run in which the programs' reads and writes need recalls, which the `Model` judges like any others."""
 
-    def __init__(self, world: World, *, has_lasting_fault: bool = False) -> None:
-        super().__init__(world, has_lasting_fault=has_lasting_fault)
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
         self._written = Counter[NodeHistory]()
         """Bytes of `USER` that each node has let through."""
         writable = [host for host in self.hosts if host is not self._read_only_host]

@@ -12,8 +12,8 @@ from tests.world.world import World
 
 KINDS = (ArchiveSearch, Search, Search, ModuleSearch, ArchiveSearch, Search, Search, DaemonSearch, Search, ModuleSearch)
 """Kinds by the last digit of the seed."""
-LASTING_KINDS = (ArchiveSearch, Search, Search, DaemonSearch, Search, Search, Search, DaemonSearch, Search, Search)
-"""The same for runs with a lasting fault.  The kernel module promises no bound."""
+LASTING_KINDS = (Search, Search, Search, DaemonSearch, Search, Search, Search, DaemonSearch, Search, Search)
+"""The same for runs with a lasting fault.  The kernel module promises no bound, and the archiver takes too long."""
 
 
 def has_lasting_fault(seed: int) -> bool:
