@@ -82,7 +82,7 @@ class DaemonSearch(Search):
         earlier_rids = self._fences[host].rids if host in self._fences else frozenset()
         self._fences[host] = Fence(earlier_rids | {rid}, self.world.now)
         self._heals_after_fence.pop(host, None)
-        if host.node is not None and host.inside.client.rid == rid:
+        if host.node is not None and host.node.rid == rid:
             host.node.was_fenced_by_daemon = True
         if self.random.random() < self._power_off_rate:
             host.power_off()

@@ -136,6 +136,8 @@ class NodeHistory:
 
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
+        self.rid = getattr(machine.inside.client, "rid", 0)
+        """Its rid; 0 for a mount with `norecovery`, which does not join."""
         self.has_predecessor = machine.node is not None
         self.is_read_only = machine.command.is_read_only
         self.fails_since = math.inf
@@ -144,7 +146,7 @@ class NodeHistory:
         """True once it has reported a fence or a forced unmount."""
         self.was_fenced_by_daemon = False
         """True once a fence daemon has stopped its host."""
-        self.has_connected = False
+        self.has_connected = any("client connected" in line and self._is_own(line) for line in machine.log)
         """True once a server has accepted it, and so has recorded it on the volume."""
         self.reclaimed_at = math.inf
         """Time at which a search has noticed that the volume no longer records it after a fence."""
@@ -175,12 +177,16 @@ class NodeHistory:
             self.fails_since = min(self.fails_since, self.machine.scheduler.now)
         elif line.endswith(": unmounted") and not self.was_stopped_uncleanly:
             self.has_left = True
-        if "client connected" in line:
+        if "client connected" in line and self._is_own(line):
             self.has_connected = True
-        if "the lease was renewed" in line:
+        if "the lease was renewed" in line and self._is_own(line):
             self.renewed_at = self.machine.scheduler.now
         if "unmount it, and mount again" in line:
             self.needs_new_mount = True
+
+    def _is_own(self, line: str) -> bool:
+        """Return False for a line of another node.  A successor may join while this node still answers Linux."""
+        return f".r.{self.rid >> 40:06x}" in line
 
     def _registered_key(self) -> list[int | None]:
         [initiator] = self.machine.adapter.paths

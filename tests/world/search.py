@@ -304,7 +304,7 @@ class Search:
         # A repair that was assured that no node is running removes their records without waiting for their leases.
         if self.uses_reservations and self.world.now < self._repaired_at + LENGTH:
             return
-        if node.reclaimed_at == math.inf and has_left(self.world.volume(), host.inside.client.rid):
+        if node.reclaimed_at == math.inf and has_left(self.world.volume(), node.rid):
             node.reclaimed_at = self.world.now
 
     def _are_lost_nodes_reclaimed(self) -> bool:
