@@ -158,6 +158,7 @@ class KernelLock:
     def __init__(self, mount: Mount) -> None:
         self.value = 1
         self._readers = 0
+        self._scheduler = mount.scheduler
         self._released = WaitQueue(mount.scheduler)
 
     def acquire_nowait(self) -> None:
@@ -176,10 +177,13 @@ class KernelLock:
     @contextlib.contextmanager
     def exclusive(self) -> Iterator[None]:
         self.acquire()
+        # A real thread leaves the kernel before its process exits, but a simulated one stops where it is.
+        at_exit = self._scheduler.current.process.at_exit
+        at_exit[self] = self.release
         try:
             yield
         finally:
-            self.release()
+            at_exit.pop(self)()
 
     @contextlib.contextmanager
     def shared(self) -> Iterator[None]:
