@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Collection, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from scoutfs.format.quorum import votes_to_win
@@ -30,6 +30,7 @@ class Wait:
     since: time from which its delay counts
     is_excused: returns True while the call has a reason of its own to wait
     counts: False if the bound did not apply to it at the latest judgment
+    sick: the hosts that have had a fault during the call
     """
 
     host: Machine
@@ -37,6 +38,7 @@ class Wait:
     since: float
     is_excused: Callable[[], bool]
     counts: bool = True
+    sick: set[Machine] = field(default_factory=set)
 
 
 class Delays:
@@ -88,7 +90,8 @@ class Delays:
             if not wait.counts:
                 wait.since = now
             crashed = {host for host, time in self._failed_at.items() if time > wait.since - self.bound}
-            failures = max(1, len(sick | crashed))
+            wait.sick |= sick
+            failures = max(1, len(wait.sick | crashed))
             assert now - wait.since <= failures * self.bound, (
                 f"{wait.what} on {wait.host} has waited since {wait.since:.3f}, although a majority is healthy; "
                 f"each of {failures} failed hosts may cost {self.bound:.0f} s"

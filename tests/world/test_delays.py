@@ -29,6 +29,7 @@ def test_wait_counts_only_on_a_healthy_host_with_a_majority(world: World) -> Non
         delays.judge({sick}, is_promised=True)
         assert not wait.counts
 
+    wait.sick.clear()
     # The judge is not told of the hung storage, so it sees a healthy cluster that does not answer.
     delays.judge(set(), is_promised=True)
     world.sleep(DOCUMENTED_BOUND - 1.0)
