@@ -419,7 +419,9 @@ class Program:
         try:
             yield
         except Failed as failed:
-            if failed.errno != number:
+            # To keep submounts, a node that cannot read the volume confirms the names of cached directories.
+            cannot_read = self._node.was_stopped_uncleanly or self._host.storage_failed_until > started
+            if failed.errno != number or (number == errno.EEXIST and cannot_read):
                 raise
             self._read(key, value, started)
 
