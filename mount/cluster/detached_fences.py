@@ -1,8 +1,10 @@
 """Fence requests of a leader whose directory is already unmounted.
 
-`.scoutfs` is gone by then, but the server may have to fence a node before it can stop.  So the requests are shown as
-plain files in the layout of spec 02 §6.3.  The fence daemon finds them through a link in the run directory.  That link
-goes through a descriptor of this process, so the requests disappear if the process is killed.
+`.scoutfs` is gone by then, but the server may have to fence a node before it can stop.  After a lazy unmount, it even
+leads for as long as any user keeps a file open.
+
+So the requests are shown as plain files in the layout of spec 02 §6.3.  The fence daemon finds them through a link in
+the run directory.  That link goes through a descriptor of this process, so they disappear if the process is killed.
 """
 
 from __future__ import annotations
@@ -12,33 +14,40 @@ import logging
 import os
 import shutil
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import trio
 
 from scoutfs.host.paths import run_directory
-from scoutfs.log import Log
+from scoutfs.log import Log, RepeatFilter
+from scoutfs.member.handle import MemberHandle
 from scoutfs.mount.control.tree import ShownMember
 
 POLL_INTERVAL = 0.25
 """Seconds between two checks for new requests and for answers from the daemon."""
 
 
-async def serve_detached_fences(member: ShownMember, name: str, log: Log) -> None:
+async def serve_detached_fences(member: MemberHandle, name: str, is_detached: Callable[[], bool], log: Log) -> None:
     """Publish the member's fence requests for the daemon, and forward its answers, until cancelled.
 
     name: name of the node in the run directory
+    is_detached: returns True while the mount point does not lead to `.scoutfs`
     """
-    while not any(True for _ in member.fences):
+    failures = RepeatFilter(log)
+    while True:
+        while not member.fences:
+            await member.changed()
+        if is_detached():
+            try:
+                with _published(f"leaving.{name}") as directory:
+                    while is_detached():
+                        _exchange(member, directory)
+                        await trio.sleep(POLL_INTERVAL)
+            except OSError as error:
+                text = f"the fence daemon cannot see the requests of this node: {error}"
+                failures.once(error.errno, logging.WARNING, text)
         await trio.sleep(POLL_INTERVAL)
-    try:
-        with _published(f"leaving.{name}") as directory:
-            while True:
-                _exchange(member, directory)
-                await trio.sleep(POLL_INTERVAL)
-    except OSError as error:
-        log(logging.WARNING, f"the fence daemon cannot see the requests of this node: {error}")
 
 
 @contextlib.contextmanager

@@ -63,8 +63,6 @@ class Leaving:
         self._disconnected = disconnected
         self._release_directory = release_directory
         self._log = log
-        self._detaching = trio.Event()
-        """Set when the step DETACH begins."""
         force = partial(steps.request_end, Departure.FORCED)
         self.commands = ControlListener(participation.obey, steps.ending, force, self._report_use)
         """Listener on the control socket."""
@@ -89,9 +87,11 @@ class Leaving:
         self.commands.say(text)
 
     async def serve_detached_fences(self) -> None:
-        """Keep fence requests visible after the directory is detached: a leader may need a fence in order to leave."""
-        await self._detaching.wait()
-        await self._participation.serve_detached_fences()
+        """Keep fence requests visible after the directory is detached, moved or covered."""
+        await self._participation.serve_detached_fences(self._is_detached)
+
+    def _is_detached(self) -> bool:
+        return self._disconnected.is_set() or not self._kernel.is_mounted()
 
     async def before_unmount(self, commit: Callable[[], Awaitable[None]]) -> None:
         """Block umount(2) until all changes are committed.
@@ -135,7 +135,6 @@ class Leaving:
         await self._control.release()
 
     async def _detach(self) -> None:
-        self._detaching.set()
         if not self._disconnected.is_set():
             await self._detach_own_mount()
         self._release_directory()

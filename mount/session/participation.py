@@ -76,7 +76,7 @@ class Participation(ShownParticipation, Protocol):
     ) -> None:
         """Run the client and the link to the member, until cancelled."""
 
-    async def serve_detached_fences(self) -> None:
+    async def serve_detached_fences(self, is_detached: Callable[[], bool]) -> None:
         """Show the leader's fence requests to the daemon once `.scoutfs` is gone, until cancelled."""
 
     async def stop_member(self) -> bool:
@@ -128,7 +128,7 @@ class NoParticipation:
     ) -> None:
         task_status.started()
 
-    async def serve_detached_fences(self) -> None:
+    async def serve_detached_fences(self, is_detached: Callable[[], bool]) -> None:
         pass
 
     async def stop_member(self) -> bool:
@@ -347,8 +347,10 @@ class ClusterParticipation:
 
     # -- the end -------------------------------------------------------------------------------------------------------
 
-    async def serve_detached_fences(self) -> None:
-        await serve_detached_fences(self._handle, mount_name(self._volume.fsid, self._resources.rid), self._log)
+    async def serve_detached_fences(self, is_detached: Callable[[], bool]) -> None:
+        await serve_detached_fences(
+            self._handle, mount_name(self._volume.fsid, self._resources.rid), is_detached, self._log
+        )
 
     async def stop_member(self) -> bool:
         await self._handle.leave()

@@ -185,3 +185,11 @@ def test_the_node_waits_for_the_children_of_a_signaled_holder(hosts: Hosts) -> N
         assert mount.rid == rid
         stubborn.stdin.close()
         await_rejoin(mount, rid)
+
+
+def test_a_leader_fences_while_an_open_file_delays_its_lazy_unmount(hosts: Hosts) -> None:
+    leader, _ = mounted(hosts)
+    with programs_on(hosts) as start:
+        assert start(leader.directory / "lock", os.O_RDWR | os.O_CREAT)(FLOCK) == "None"
+        leader.umount("-l")
+        fence(hosts, 1)
