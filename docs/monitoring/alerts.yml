@@ -94,8 +94,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Process {{ $labels.pid }} ({{ $labels.command }}) keeps {{ $labels.mountpoint }} on {{ $labels.instance }} from rejoining"
-          description: "The node was fenced, and the process still relies on a file lock. Stop it and its children; the node then rejoins by itself."
+          summary: "Process {{ $labels.pid }} ({{ $labels.command }}) blocks file access to {{ $labels.mountpoint }} on {{ $labels.instance }}"
+          description: "The node was fenced, and the process still relies on a file lock. Stop it and its children; access then returns by itself."
 
       - alert: ScoutfsDamage
         expr: increase(scoutfs_request_errors_total{reason="damage"}[1h]) > 0

@@ -62,7 +62,13 @@ class Frontends:
 
     def waiting_text(self) -> str:
         """Return the reason why requests fail after a fence; empty once a node that is not fenced serves them."""
-        return "" if self.serving is None else self.serving.waiting_text
+        if self.serving is None:
+            return ""
+        latest = self.serving if self._next is None else self._next
+        text = latest.fence_text
+        if not text and latest is not self.serving:
+            text = "this node was fenced: it has rejoined the cluster, but all requests fail"
+        return text + self.serving.obstacle_text
 
     def add(self, frontend: Frontend) -> None:
         """Make the frontend of a new node the next to serve.  Any that was waiting has been fenced, and is skipped."""
@@ -124,6 +130,10 @@ class Frontend:
         self.operations = operations
         self.replaced = trio.Event()
         """Set when this frontend will never get another request."""
+        self.fence_text = ""
+        """Description of the node's fence; empty before it."""
+        self.obstacle_text = ""
+        """Clause that says what keeps this frontend from making way."""
         self._mount = mount
         self._log = mount.log
         self._access = access
@@ -131,13 +141,6 @@ class Frontend:
         self._lost_locks = LostLocks(mount.kernel.device, partial(access.locked_files, operations.open_files))
         self._io_ended = trio.Event()
         self._vacated = trio.Event()
-        self._fence_text = ""
-        self._obstacle_text = ""
-
-    @property
-    def waiting_text(self) -> str:
-        """Description of the fence, and of what keeps this frontend from making way; empty before a fence."""
-        return self._fence_text + self._obstacle_text
 
     def record_fence(self, reason: str) -> str:
         """Record the changes, open files and file locks lost in a fence, and return a log message.
@@ -153,8 +156,8 @@ class Frontend:
         )
         carried.record_fence(reason, loss)
         until = "has rejoined the cluster" if self._mount.options.given.rejoins else "is unmounted and mounted again"
-        self._fence_text = f"{reason}: all requests fail until it {until}; {loss}"
-        return self._fence_text
+        self.fence_text = f"{reason}: all requests fail until it {until}; {loss}"
+        return self.fence_text
 
     async def signal_lock_holders(self) -> None:
         """Send `lost_lock_signal` after a fence, if the mount has that option."""
@@ -173,7 +176,7 @@ class Frontend:
         # First, because Linux does not report the close of a retired file, so its lock would never be released.
         await self._await_lock_holders()
         await self._drop_caches()
-        self._obstacle_text = ""
+        self.obstacle_text = ""
         self._vacated.set()
         await successor_started.wait()
         # Again, because Linux grants local file locks even while the node is fenced.
@@ -185,6 +188,8 @@ class Frontend:
         successor._access.cache.inherit(inodes)
         successor.operations.inherit(self.operations, inodes.files)
         self.replaced.set()
+        if not successor.fence_text:
+            self._log(logging.INFO, "file access has returned")
 
     async def _await_lock_holders(self) -> None:
         """Wait until no program believes that it holds a file lock, and meanwhile name the programs that do.
@@ -230,4 +235,4 @@ class Frontend:
             await trio.sleep(RETRY_INTERVAL)
 
     def _waits(self, text: str) -> None:
-        self._obstacle_text = f"; it is waiting {text}"
+        self.obstacle_text = f"; it is waiting {text}"
