@@ -115,6 +115,8 @@ class _MountSession:
         self._readiness = readiness
         self._resources = NodeResources(prepared, rundir.draw_rid(prepared.volume.fsid))
         """Resources of the current node."""
+        self._member: MemberHandle | None = None
+        """Member handle of the current node.  In a local variable, it would keep a fenced node in memory."""
         name = mount_name(prepared.volume.fsid, self._resources.rid)
         self._log = MountLog(name, foreground=self._request.options.foreground, file=log_file)
         self._options = RunningOptions(self._request.options, self._log, self._option_changed)
@@ -154,7 +156,7 @@ class _MountSession:
         options = self._request.options
         prepared = self._resources.prepared
         role = WantedRole(options.finds_slot, options.slot, prepared.volume.quorum_config.slots.get(options.slot))
-        member = None if options.norecovery else self._spawn_member()
+        self._member = None if options.norecovery else self._spawn_member()
         self._may_have_led = options.is_member
         with contextlib.ExitStack() as stack:
             try:
@@ -163,8 +165,8 @@ class _MountSession:
                 self._resources.cover_aio()
                 kernel = stack.enter_context(self._host.attached(prepared, self._log))
             except ScoutfsError:
-                if member is not None:
-                    member.reap()
+                if self._member is not None:
+                    self._member.reap()
                 raise
             self._say("attached")
             if options.is_member and options.wait is None:
@@ -172,43 +174,43 @@ class _MountSession:
             mount = MountContext(self._host, kernel, self._options, role, CarriedState(), self._publication, self._log)
             try:
                 with contextlib.redirect_stderr(cast("TextIO", LogStream(self._log))):
-                    return trio.run(self._run_nodes, mount, member, clock=MonotonicClock())
+                    return trio.run(self._run_nodes, mount, clock=MonotonicClock())
             except Exception as error:  # noqa: BLE001 (outermost frame: any error has to be reported)
                 # The directory stays attached: programs must get errors, not the files below the mount point.
                 self._log(logging.CRITICAL, f"internal error, nothing more is written: {_described(error)}")
                 return MountOutcome(False, MountFailure(ExitCode.INTERNAL, f"internal error: {_described(error)}"))
 
-    async def _run_nodes(self, mount: MountContext, member: MemberHandle | None) -> MountOutcome:
+    async def _run_nodes(self, mount: MountContext) -> MountOutcome:
         """Run the first node, and a successor after each fence."""
         frontends = Frontends(mount)
 
         async def run_node(
-            member: MemberHandle | None,
             command: MountCommand | None,
             task_status: trio.TaskStatus[MountOutcome | NodeResources],
         ) -> None:
-            await build_node(mount, frontends, self._resources, member).run(command, task_status)
+            await build_node(mount, frontends, self._resources, self._member).run(command, task_status)
+            await trio.lowlevel.checkpoint()  # the event loop refers to the tasks that have just ended
             self._host.free_memory()
 
         self._log_mounted()
         command = MountCommand(self._request.options.wait, self._say_delay, self._ready)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(frontends.run)
-            result = await nursery.start(run_node, member, command)
+            result = await nursery.start(run_node, command)
             while isinstance(result, NodeResources):
                 try:
-                    member = self._switch_to(result)
+                    self._switch_to(result)
                 except ScoutfsError as error:
                     self._log(logging.CRITICAL, f"cannot rejoin: {error}; mount the volume again")
                     result = MountOutcome(False, MountFailure(exit_code(error), str(error)))
                 else:
-                    result = await nursery.start(run_node, member, None)
+                    result = await nursery.start(run_node, None)
             nursery.cancel_scope.cancel()
         assert isinstance(result, MountOutcome)
         return result
 
-    def _switch_to(self, successor: NodeResources) -> MemberHandle:
-        """Make the successor of a fenced node the current one, and return its member handle.  Raises ScoutfsError.
+    def _switch_to(self, successor: NodeResources) -> None:
+        """Make the successor of a fenced node the current one.  Raises ScoutfsError.
 
         It is safe to fork: the event loop waits, and no other thread has touched the successor's objects.
         """
@@ -219,9 +221,8 @@ class _MountSession:
         self._log(logging.INFO, f"rejoining the cluster with rid {successor.rid:016x}")
         self._log.name = mount_name(successor.prepared.volume.fsid, successor.rid)
         self._options.set("quorum_slot_nr", NOT_A_MEMBER)
-        member = self._spawn_member()
+        self._member = self._spawn_member()
         successor.cover_aio()
-        return member
 
     def _spawn_member(self) -> MemberHandle:
         options = self._options.current

@@ -47,6 +47,10 @@ def children_of(pid: int) -> set[int]:
     return {int(child) for path in Path(f"/proc/{pid}/task").glob("*/children") for child in path.read_text().split()}
 
 
+def aio_contexts(pid: int) -> set[str]:
+    return {line for line in Path(f"/proc/{pid}/maps").read_text().splitlines() if "[aio]" in line}
+
+
 def fenced(mount: Mount) -> dict:
     return json.loads(mount.read("metrics"))["fenced"]
 
@@ -80,6 +84,7 @@ def the_old_life_fails_and_the_new_one_works(hosts: Hosts) -> None:
         with MountedPath(top) as directory:
             directory.call(abi.DATA_WAITING, room=1)  # starts a worker
         helpers = children_of(pid) - set(mount.note_pids().values())
+        contexts = aio_contexts(pid)
 
         rid = fence(hosts, nr)
         (other / "removed").unlink()
@@ -126,6 +131,7 @@ def the_old_life_fails_and_the_new_one_works(hosts: Hosts) -> None:
     assert (top / "read").read_bytes() == b"d", "the end of the old inode was taken for that of the new one"
     assert mount.note_pids()["mount"] == pid
     wait_until(lambda: len(helpers & children_of(pid)) <= 1, "the end of all old children but the guardian")
+    wait_until(lambda: not contexts & aio_contexts(pid), "the release of the memory of the fenced node")
     lost = "it lost the unsynced changes of 3 files, 3 open files, 1 file lock"
     assert mount.log().count(f"was fenced: all requests fail until it has rejoined the cluster; {lost}\n") == 1
     assert (fenced(mount)["count"], fenced(mount)["last"]["loss"], mount.read("errors")) == (1, lost, "")
