@@ -16,6 +16,7 @@ import trio
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.requests import FenceReason, FenceRequests, FenceView
+from scoutfs.file_locks.server_side import is_held_lock
 from scoutfs.format.faults import Stall, build_faults
 from scoutfs.format.net import EXTENSIONS, Command, Greeting, GreetingFlag, NetError
 from scoutfs.format.payloads import HEALTH_ABSENT_MAX, NetHealth, NetRid
@@ -156,10 +157,11 @@ class Service:
         clients = self.clients
         if not self._authority.lease.is_valid():
             yield "the server's lease", self._authority.lease.until
+        lock_waits = [(rid, wait) for rid, wait in self._locks.waits() if not is_held_lock(wait)]
         for duty, waits in (
             ("reconnect", [(node.rid, node.parked_since) for node in clients.parked_clients()]),
             ("report its locks", [(rid, None) for rid in self._locks.locks.recovering]),
-            ("release a lock or answer a query", self._locks.waits()),
+            ("release a lock or answer a query", lock_waits),
             ("commit or merge", self._requests.waits()),
         ):
             for rid, wait in waits:

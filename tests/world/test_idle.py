@@ -59,6 +59,7 @@ def test_an_idle_volume_is_not_written_to_and_its_status_stays_fresh(world: Worl
     assert (status.worker, status.files["copied"]) == ("host-0", 1)
     assert max(status.count_age, status.catalog_age) < SILENT_AFTER
     assert len(writes) == 0
+    assert not leader.control("waiting"), "the standby service counts as a long wait"
 
 
 @simulated
