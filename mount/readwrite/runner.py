@@ -25,6 +25,7 @@ from scoutfs.mount.readwrite.loss_reports import report_loss
 from scoutfs.mount.readwrite.lost_changes import LostChanges
 from scoutfs.mount.readwrite.staging import StagingWaits
 from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waits
+from scoutfs.mount.readwrite.write_order import WriteOrder
 
 P = ParamSpec("P")
 Result = TypeVar("Result")
@@ -67,6 +68,7 @@ class OperationRunner:
         self.preallocation = preallocation
         self.backed = BackedPages(client, cache, self.upkeep, device, log)
         self.staging = StagingWaits(client, cache, self.backed, log)
+        self.write_order = WriteOrder()
         self.buffers = ReplyBuffers()
         self.prefetcher = Prefetcher(self.buffers, client.dirty_data.read)
 

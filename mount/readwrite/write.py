@@ -80,6 +80,8 @@ class Write:
         if len(data) and not self.pages:
             # The size rules rely on the order of arrival, and `run` may start after later requests.
             self.size.write_arrived(request.pid, self.direct)
+            if self.direct:
+                runner.write_order.add(ino, self)
 
     async def run(self) -> int:
         """Write the data, and return the number of bytes written.  The count is short only after an error.
@@ -98,6 +100,8 @@ class Write:
                 # A synchronous cached write is followed by an FSYNC, which reports lost changes.  A direct one is not,
                 # so it reports them itself, before it changes the size of the file.
                 await self.runner.report_loss(self.ino, request.pid)
+            if self.direct and self.appends:
+                await self.runner.write_order.wait_for_earlier(self.ino, self)
             if self._at_once():
                 done = length
             else:
@@ -119,7 +123,9 @@ class Write:
         finally:
             has_failed = not is_complete and request.flags & os.O_DIRECT != 0
             self.size.write_answered(self._has_hidden, has_failed)
-            if not self.direct:
+            if self.direct:
+                self.runner.write_order.remove(self.ino, self)
+            else:
                 self.cached.writes_received()
             if self._answered is not None:
                 self._answered.set()
@@ -191,6 +197,9 @@ class Write:
         self.cache.written(self.ino)
         if self.pages:
             return
+        if self.direct and offset + length == self.offset + len(self.data):
+            # Not at the reply, which may need the inode lock that a waiting append holds.
+            self.runner.write_order.remove(self.ino, self)
         actual_end = actual_offset + length
         may_be_async = self.direct and not self.appends
         self.size.written(max(old_size, actual_end), offset + length, may_be_async)

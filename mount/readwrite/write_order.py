@@ -1,0 +1,45 @@
+"""The order of a file's direct writes, for the appends among them.
+
+Linux sends asynchronous writes, and the parts of a large one, without waiting for replies.  Those that have to wait
+resume in any order.  But an append must land behind the earlier ones.
+
+A truncate must not wait here.  Linux suspends write-back during it, a revocation may be waiting for that write-back,
+and the earlier writes may be waiting for the revocation.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+
+import trio
+
+
+class WriteOrder:
+    """The direct writes whose data is not in the file yet."""
+
+    def __init__(self) -> None:
+        self._queues: dict[int, OrderedDict[object, trio.Event | None]] = {}
+        """Entries of each inode in the order of arrival, with an event for those that are waiting."""
+
+    def add(self, ino: int, entry: object) -> None:
+        """Record the arrival of a write."""
+        self._queues.setdefault(ino, OrderedDict())[entry] = None
+
+    def remove(self, ino: int, entry: object) -> None:
+        """Record that a write has changed the file or has failed; idempotent."""
+        queue = self._queues.get(ino)
+        if queue is None:
+            return
+        queue.pop(entry, None)
+        if not queue:
+            del self._queues[ino]
+        elif (first := next(iter(queue.values()))) is not None:
+            first.set()
+
+    async def wait_for_earlier(self, ino: int, entry: object) -> None:
+        """Wait until all entries before this one are removed.  Has no checkpoint if there is none."""
+        queue = self._queues[ino]
+        if next(iter(queue)) is not entry:
+            is_first = trio.Event()
+            queue[entry] = is_first
+            await is_first.wait()
