@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator
+from itertools import groupby
+from operator import itemgetter
 
 from scoutfs.format.file_locks import EXCLUSIVE, Lock, Owner
 
@@ -51,7 +53,7 @@ class Intervals:
 
 
 def _overlapping(lock: Lock, block_size: int, starts: _Edges, ends: _Edges) -> Iterator[Owner]:
-    """Yield the owner of each lock of one level that overlaps `lock`."""
+    """Yield the owners of the locks of one level that overlap `lock`, possibly more than once."""
     block = lock.start - lock.start % block_size
     if lock.start >= block + block_size // 2:
         block += block_size
@@ -60,4 +62,5 @@ def _overlapping(lock: Lock, block_size: int, starts: _Edges, ends: _Edges) -> I
 
 
 def _between(edges: _Edges, first: int, stop: int) -> Iterator[Owner]:
-    return (edges[at][1] for at in range(bisect_left(edges, (first,)), bisect_left(edges, (stop,))))
+    found = map(edges.__getitem__, range(bisect_left(edges, (first,)), bisect_left(edges, (stop,))))
+    return (owner for owner, _ in groupby(found, itemgetter(1)))  # one owner can have thousands in a row

@@ -121,6 +121,11 @@ class NodeFileLocks:
             self._cancelled.add(request.id)
             self._submit(request._replace(op=Op.CANCEL))
 
+    def resume(self) -> None:
+        """Continue to check the waiters in a new turn of the event loop; see `LockTable.effort`."""
+        for each in self.table.resume():
+            self._answered(each)
+
     def server_changed(self, *, is_served: bool) -> None:
         """Handle a failover: give up all delegations, and report locks and pending requests to the new server.
 
@@ -129,7 +134,7 @@ class NodeFileLocks:
         self.is_served = is_served
         self._delegated.clear()
         for ino in list(self.table.waiting):
-            self.table.take_waiters(ino)
+            self.table.drop_waiters(ino)
         self.outgoing.clear()
         if not is_served:
             for request in list(self._requests()):
@@ -238,8 +243,12 @@ class NodeFileLocks:
     def _return(self, ino: int) -> None:
         del self._delegated[ino]
         self.outgoing += [FileLockMessage(Op.HELD, lock) for lock in self.table.of_file(ino)]
-        self.outgoing += [each._replace(op=Op.WAITING) for each in self.table.take_waiters(ino)]
+        # The server does not check a WAITING message, so the unchecked waiters go to it as new requests.
+        waiters = self.table.waiting.get(ino, {}).values()
+        self.outgoing += [each._replace(op=Op.WAITING) for each in waiters if self.table.is_checked(each)]
         self.outgoing.append(FileLockMessage(Op.RETURN, Lock(ino, self._node)))
+        self.outgoing += [each for each in waiters if not self.table.is_checked(each)]
+        self.table.drop_waiters(ino)
 
 
 def _weight(request: FileLockMessage) -> int:

@@ -94,6 +94,10 @@ class ServerLocks:
         else:
             raise FormatError(f"FILE_LOCKS: unexpected {op.name} for inode {lock.ino}")
 
+    def resume(self) -> None:
+        """Continue to check the waiters in a new turn of the event loop; see `LockTable.effort`."""
+        self._send(self.table.resume())
+
     def leave(self, rid: int) -> None:
         """Release the locks and delegations of a node that has left or was fenced, and drop its requests."""
         self._hosts.pop(rid, None)
@@ -101,7 +105,7 @@ class ServerLocks:
         for requests in self._deferred.values():
             requests[:] = [each for each in requests if each.lock.owner.rid != rid]
         self._refusals = {id: each for id, each in self._refusals.items() if each.request.lock.owner.rid != rid}
-        self._send(self.table.remove(rid, list(self.table.held)))
+        self._send(self.table.remove(rid, list(self.table.held | self.table.waiting)))
         for id in [id for id, refusal in self._refusals.items() if refusal.asked[-1] == rid]:
             self._execute(*self._refusals.pop(id))
         for ino in [ino for ino, delegate in self._delegates.items() if delegate == rid]:
@@ -140,7 +144,7 @@ class ServerLocks:
         elif request.op is Op.CANCEL:
             self._cancel(request)
         elif self._is_only_user(rid, ino):
-            self.table.remove(rid, [ino])
+            self._send(self.table.remove(rid, [ino]))
             self._streaks.pop(ino, None)
             self._delegates[ino] = rid
             self.outgoing.append((rid, FileLockMessage(Op.DELEGATE, Lock(ino, Owner(rid)))))
@@ -154,7 +158,8 @@ class ServerLocks:
         """
         last, streak = self._streaks.get(ino, (rid, STREAK))
         streak = streak + 1 if last == rid else 1
-        self._remember(ino, rid, streak)
+        # A full streak starts again, because the test below may pass all owners of the file.
+        self._remember(ino, rid, streak if streak < STREAK else 0)
         return (
             streak >= STREAK
             and all(owner.rid == rid for owner in self.table.held.get(ino, ()))
@@ -202,7 +207,8 @@ class ServerLocks:
         for ino, requests in deferred.items():
             # Reported locks can conflict: the previous server downgraded an exclusive lock and granted another, but
             # the answer to the downgrade was lost.  Run that owner's requests first, which resolves the conflict.
-            locks = self.table.of_file(ino)
+            owners = {request.lock.owner for request in requests}
+            locks = [lock for lock in self.table.of_file(ino) if lock.owner in owners]
             first = {lock.owner for lock in locks if lock.mode == EXCLUSIVE and any(self.table.conflicts(lock))}
             for request in sorted(requests, key=lambda each: each.lock.owner not in first):
                 self._request(request)

@@ -2,6 +2,9 @@
 
 As in Linux, only held locks can block a request; waiting requests cannot.  Waiters are granted their locks in order of
 arrival, and before any later request is considered.
+
+That order ends where the waiters cost more than `TURN_STEPS` in one turn of the event loop.  The rest are checked in
+later turns, so a new request can overtake them, as it can overtake a waiter that Linux has woken.
 """
 
 from __future__ import annotations
@@ -16,6 +19,8 @@ from scoutfs.format.file_locks import EXCLUSIVE, UNLOCKED, FileLockMessage, Lock
 
 DEADLOCK_STEPS = 20_000
 """Number of comparisons after which deadlock detection gives up.  Linux similarly gives up after ten owners."""
+TURN_STEPS = 40_000
+"""Number of comparisons after which no more waiters are checked until `LockTable.resume`."""
 FEW_OWNERS = 32
 """Number of owners of a file up to which all are searched, in the same order as in Linux.  With more, it is indexed."""
 
@@ -29,12 +34,18 @@ class LockTable:
     held: held locks by inode and owner, sorted by offset
     waiting: waiting requests by inode and (rid, request ID), oldest first
     usage: number of held locks by user ID
+    effort: estimate of the comparisons made for waiters.  Unless it is 0, call `resume` in the event loop's next turn.
     """
 
     def __init__(self) -> None:
         self.held: dict[int, dict[Owner, list[Lock]]] = {}
         self.waiting: dict[int, dict[tuple[int, int], FileLockMessage]] = {}
         self.usage = Counter[int]()
+        self.effort = 0
+        self._woken: dict[tuple[int, int], FileLockMessage] = {}
+        """Waiters that may no longer be blocked, by (rid, request ID)."""
+        self._unsearched: dict[tuple[int, int], FileLockMessage] = {}
+        """Waiters whose search for a deadlock has yet to run, by (rid, request ID)."""
         self._exclusive: dict[tuple[int, Owner], list[Lock]] = {}
         """Cache of the exclusive locks in `held`, by (inode, owner).  An entry is dropped when those locks change."""
         self._blockers: dict[tuple[int, int], Owner] = {}
@@ -55,15 +66,24 @@ class LockTable:
         if op is Op.TEST:
             return [answer(request._replace(lock=self._test(lock)))]
         if not any(self.conflicts(lock)):
-            may_unblock = lock.ino in self.waiting and any(held.mode != lock.mode for held in self.within(lock))
+            if lock.ino in self.waiting and any(held.mode != lock.mode for held in self.within(lock)):
+                self._wake(lock.ino)
             self.put(lock)
-            return [answer(request), *self._grant(lock.ino)] if may_unblock else [answer(request)]
+            return [answer(request), *self._check_waiters()]
         if op is Op.TRY:
             return [answer(request, Result.EAGAIN)]
-        if self.deadlocks(lock, (each for file in self.waiting.values() for each in file.values())):
-            return [answer(request, Result.EDEADLK)]
         self.enqueue(request)
-        return []
+        self._unsearched[_key(request)] = request
+        return self._check_waiters()
+
+    def resume(self) -> list[FileLockMessage]:
+        """Begin a new turn, and continue to check the waiters."""
+        self.effort = 0
+        return self._check_waiters()
+
+    def is_checked(self, request: FileLockMessage) -> bool:
+        """Return True if a waiter is known to be blocked, and has been searched for a deadlock."""
+        return _key(request) not in self._woken and _key(request) not in self._unsearched
 
     def of_file(self, ino: int) -> list[Lock]:
         """Return all locks that are held on a file."""
@@ -98,10 +118,11 @@ class LockTable:
 
         As in Linux, only waits for POSIX locks count, because any thread can release a flock or OFD lock.
         """
-        if lock.owner.is_flock or lock.is_ofd or not any(self.conflicts(lock)):
+        if lock.owner.is_flock or lock.is_ofd or self._find_blocker(lock) is None:
             return False
         wanted: dict[Owner, list[Lock]] = {}
         for request in requests:
+            self.effort += 1
             if request.op is Op.WAIT and not request.lock.is_ofd:
                 wanted.setdefault(request.lock.owner, []).append(request.lock)
         reached = [lock]
@@ -111,6 +132,7 @@ class LockTable:
             if self._conflict(each, lock.owner):
                 return True
             steps += len(wanted) + 1
+            self.effort += len(wanted) + 1
             for holder in [owner for owner in wanted if self._conflict(each, owner)]:
                 reached += wanted.pop(holder)
         return False
@@ -152,25 +174,22 @@ class LockTable:
 
     def enqueue(self, request: FileLockMessage) -> None:
         """Add a waiter without checking for conflicts or deadlocks."""
-        self.waiting.setdefault(request.lock.ino, {})[request.lock.owner.rid, request.id] = request
+        self.waiting.setdefault(request.lock.ino, {})[_key(request)] = request
 
-    def take_waiters(self, ino: int) -> list[FileLockMessage]:
-        """Remove and return all waiters on a file, without answering them."""
-        waiters = list(self.waiting.get(ino, {}).values())
-        for request in waiters:
+    def drop_waiters(self, ino: int) -> None:
+        """Remove all waiters on a file, without answering them."""
+        for request in list(self.waiting.get(ino, {}).values()):
             self._dequeue(request)
-        return waiters
 
     def remove(self, rid: int, inos: Iterable[int]) -> list[FileLockMessage]:
         """Remove a node's locks and waiters on the given files, and return the answers to the unblocked waiters."""
-        answers = []
         for ino in inos:
             for request in [each for key, each in self.waiting.get(ino, {}).items() if key[0] == rid]:
                 self._dequeue(request)
             for owner in [owner for owner in self.held.get(ino, ()) if owner.rid == rid]:
                 self.put(Lock(ino, owner))
-            answers += self._grant(ino)
-        return answers
+            self._wake(ino)
+        return self._check_waiters()
 
     def count(self, uid: int, change: int) -> None:
         """Adjust the number of locks that are charged to a user."""
@@ -199,32 +218,49 @@ class LockTable:
 
     def _is_blocked(self, key: tuple[int, int], lock: Lock) -> bool:
         """Return True if a waiter is still blocked.  This runs for all waiters of a file whenever its locks change."""
+        self.effort += 1
         if key in self._blockers and self._conflict(lock, self._blockers[key]):
             return True
-        blocker = next(self.conflicts(lock), None)
+        blocker = self._find_blocker(lock)
         if blocker is not None:
             self._blockers[key] = blocker.owner
         return blocker is not None
 
-    def _grant(self, ino: int) -> list[FileLockMessage]:
-        """Grant the locks of all waiters on a file that are no longer blocked, and return their answers."""
+    def _find_blocker(self, lock: Lock) -> Lock | None:
+        self.effort += FEW_OWNERS + len(self.of_owner(lock))  # the index also passes the waiter's own locks
+        return next(self.conflicts(lock), None)
+
+    def _wake(self, ino: int) -> None:
+        self._woken.update(self.waiting.get(ino, {}))
+
+    def _check_waiters(self) -> list[FileLockMessage]:
+        """Answer the waiters that are no longer blocked or would deadlock, as far as this turn allows."""
         answers = []
-        again = ino in self.waiting
-        while again:
-            again = False
-            for key, request in list(self.waiting.get(ino, {}).items()):
-                if not self._is_blocked(key, request.lock):
-                    # This grant may downgrade one of the owner's locks, which could unblock an earlier waiter.
-                    again |= bool(self.of_owner(request.lock))
-                    self._dequeue(request)
-                    self.put(request.lock)
-                    answers.append(answer(request))
+        while self._woken and self.effort < TURN_STEPS:
+            key = next(iter(self._woken))
+            request = self._woken.pop(key)
+            if not self._is_blocked(key, request.lock):
+                self._dequeue(request)
+                # This grant may downgrade one of the owner's locks, which could unblock an earlier waiter.
+                if self.of_owner(request.lock):
+                    self._wake(request.lock.ino)
+                self.put(request.lock)
+                answers.append(answer(request))
+        while self._unsearched and self.effort < TURN_STEPS:
+            _, request = self._unsearched.popitem()  # the newest request of a cycle is the one that closed it
+            others = (each for file in self.waiting.values() for each in file.values() if each is not request)
+            if self.deadlocks(request.lock, others):
+                self._dequeue(request)
+                answers.append(answer(request, Result.EDEADLK))
         return answers
 
     def _dequeue(self, request: FileLockMessage) -> bool:
+        key = _key(request)
         waiters = self.waiting.get(request.lock.ino, {})
-        self._blockers.pop((request.lock.owner.rid, request.id), None)
-        found = waiters.pop((request.lock.owner.rid, request.id), None)
+        self._blockers.pop(key, None)
+        self._woken.pop(key, None)
+        self._unsearched.pop(key, None)
+        found = waiters.pop(key, None)
         if not waiters:
             self.waiting.pop(request.lock.ino, None)
         return found is not None
@@ -233,6 +269,10 @@ class LockTable:
 def answer(request: FileLockMessage, result: Result = Result.OK) -> FileLockMessage:
     """Build the ANSWER message for a request."""
     return FileLockMessage(Op.ANSWER, request.lock, request.id, result)
+
+
+def _key(request: FileLockMessage) -> tuple[int, int]:
+    return request.lock.owner.rid, request.id
 
 
 def _first_within(locks: list[Lock], wanted: Lock) -> Lock | None:

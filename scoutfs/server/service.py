@@ -176,6 +176,7 @@ class Service:
             self._authority.fail_if_lost,
             self._answer_farewells,
             self._free_merged_trees,
+            partial(self._locks.resume_file_locks, self._wake_all),
             self._requests.renew_transactions,
             partial(advance_generation, self._volume, self._test_storage),
             self._recovery.watch_members,

@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from scoutfs.client.connection.file_locks import FileLocks
+from scoutfs.file_locks import table
 from scoutfs.file_locks.stream import WINDOW
 from scoutfs.format.file_locks import EXCLUSIVE, SHARED, UNLOCKED, Lock, Op, Owner
 from scoutfs.format.net import EXTENSIONS, GreetingFlag
@@ -199,3 +200,20 @@ def test_unlocks_do_not_pile_up_for_a_silent_server(world: World) -> None:
 
     host.inside.call(unlock)
     assert 0 < locks.state.table.of_file(7)[0].start <= WINDOW
+
+
+@pytest.mark.parametrize("is_delegated", [False, True])
+@simulated
+def test_waiters_that_exceed_one_turn_are_granted_in_the_next_ones(
+    world: World, monkeypatch: pytest.MonkeyPatch, is_delegated: bool
+) -> None:
+    monkeypatch.setattr(table, "TURN_STEPS", 1)
+    leader, host = start(world, 1)
+    holder, locks = host if is_delegated else leader, locks_of(host)
+    assert result(holder, 7) == 0
+    waiters = [host.inside.start(locks.request, Op.WAIT, Lock(7, Owner(locks.rid, nr), SHARED)) for nr in range(1, 9)]
+    world.sleep(SETTLING)
+    assert result(holder, 7, UNLOCKED) == 0
+    world.sleep(SETTLING)
+    assert all(waiter.has_ended for waiter in waiters)
+    assert len(locks.state.table.of_file(7)) == len(waiters)

@@ -9,6 +9,7 @@ from functools import partial
 import pytest
 
 from scoutfs.file_locks import node_side, server_side
+from scoutfs.file_locks import table as tables
 from scoutfs.file_locks.node_side import NodeFileLocks
 from scoutfs.file_locks.server_side import ServerLocks
 from scoutfs.format.file_locks import EXCLUSIVE, SHARED, UNLOCKED, FileLockMessage, Lock, Op, Owner, Result
@@ -65,8 +66,9 @@ class World:
         self.collect()
 
     def step(self, rid: int, *, is_up: bool) -> None:
-        """Connect a mount, or deliver one message."""
+        """Connect a mount, or deliver one message in a new turn of its recipient."""
         mount = self.mounts[rid]
+        (self.server if is_up else mount).resume()
         if rid not in self.up:
             self.up[rid], self.down[rid] = deque(), deque()
             self.server.greeted(rid, "::1")
@@ -83,7 +85,12 @@ class World:
         self.collect()
 
     def settle(self) -> None:
-        while len(self.up) < len(self.mounts) or any(self.up.values()) or any(self.down.values()):
+        while (
+            len(self.up) < len(self.mounts)
+            or any(self.up.values())
+            or any(self.down.values())
+            or any(side.table.effort for side in (self.server, *self.mounts.values()))
+        ):
             for rid in self.mounts:
                 self.step(rid, is_up=True)
                 self.step(rid, is_up=False)
@@ -124,7 +131,9 @@ class World:
 @pytest.mark.long
 @soak
 @pytest.mark.parametrize("seed", range(SEED, SEED + budget(4, 2000)))
-def test_locks_are_mutually_exclusive_and_none_is_leaked(seed: int, monkeypatch: pytest.MonkeyPatch):
+@pytest.mark.parametrize("turn_steps", [tables.TURN_STEPS, 1])
+def test_locks_are_mutually_exclusive_and_none_is_leaked(seed: int, turn_steps: int, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(tables, "TURN_STEPS", turn_steps)
     monkeypatch.setattr(node_side, "DELEGATIONS_MAX", 2)
     monkeypatch.setattr(server_side, "STREAK", 2)
     monkeypatch.setattr(server_side, "SHARED_MAX", 2)
@@ -253,3 +262,47 @@ def test_a_downgrade_whose_response_was_lost_is_applied_first_after_a_failover()
     world.settle()
     world.check_exclusion()
     assert world.results[-2:] == [Result.OK, Result.EAGAIN]
+
+
+def with_unchecked_waiters(monkeypatch: pytest.MonkeyPatch, holder: int) -> World:
+    """Return a world in which mount 1 has three waiters on a file that has just lost its last lock."""
+    world = World()
+    world.settle()
+    for owner in (Owner(holder), Owner(1, 1), Owner(1, 2), Owner(1, 3)):
+        world.call(Op.WAIT, Lock(7, owner, SHARED if owner.id else EXCLUSIVE))
+        world.settle()
+    with monkeypatch.context() as patch:
+        patch.setattr(tables, "TURN_STEPS", 0)
+        world.call(Op.TRY, Lock(7, Owner(holder)))
+        world.step(holder, is_up=True)
+    assert len(world.calls) == 3
+    return world
+
+
+def test_unchecked_waiters_are_granted_after_the_return_of_a_delegation(monkeypatch: pytest.MonkeyPatch):
+    world = with_unchecked_waiters(monkeypatch, holder=1)
+    world.call(Op.TRY, Lock(7, Owner(2), SHARED))
+    world.step(2, is_up=True)
+    world.mounts[1].received(world.down[1].popleft())
+    world.collect()
+    world.settle()
+    assert world.results == [Result.OK] * 6
+
+
+def test_unchecked_waiters_of_a_fenced_node_are_not_granted(monkeypatch: pytest.MonkeyPatch):
+    world = with_unchecked_waiters(monkeypatch, holder=2)
+    world.server.leave(1)
+    world.server.resume()
+    assert (world.server.table.held, world.server.table.waiting) == ({}, {})
+
+
+def test_the_server_does_not_pass_all_owners_for_each_request(monkeypatch: pytest.MonkeyPatch):
+    world, passes = World(), list[None]()
+    world.settle()
+    world.call(Op.TRY, Lock(7, Owner(2), SHARED))
+    world.settle()
+    monkeypatch.setattr(server_side, "all", lambda tests: passes.append(None) or all(tests), raising=False)
+    for owner in range(3 * server_side.STREAK):
+        world.call(Op.TRY, Lock(7, Owner(1, owner), SHARED))
+    world.settle()
+    assert len(passes) == 3

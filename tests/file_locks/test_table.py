@@ -138,6 +138,26 @@ def test_the_search_for_a_deadlock_is_bounded(monkeypatch: pytest.MonkeyPatch):
     assert len(searches) < 25_000
 
 
+@pytest.mark.parametrize("is_ring", [False, True], ids=["downgrades", "deadlock"])
+def test_a_chain_of_waiters_is_checked_in_short_turns(monkeypatch: pytest.MonkeyPatch, is_ring: bool):
+    """Each owner has one byte, and waits to share it and that of the previous owner."""
+    monkeypatch.setattr(tables, "TURN_STEPS", 100)
+    monkeypatch.setattr(tables, "DEADLOCK_STEPS", 200)
+    table, searches, answers = LockTable(), list[Lock](), dict[int, Result]()
+    for owner in range(101):
+        table.put(Lock(7, Owner(1, owner), EXCLUSIVE, owner, owner))
+    first_within = tables._first_within
+    monkeypatch.setattr(tables, "_first_within", lambda locks, lock: searches.append(lock) or first_within(locks, lock))
+    for owner in range(100, 0, -1):
+        assert not run(table, Op.WAIT, owner, owner, SHARED, owner - 1, owner)
+    answers |= run(table, Op.WAIT, 0, 0, SHARED, 1, 1) if is_ring else run(table, Op.TRY, 0, 0, UNLOCKED)
+    while table.effort:
+        assert len(searches) < 500
+        searches.clear()
+        answers |= {each.id: each.result for each in table.resume()}
+    assert answers == ({0: Result.EDEADLK} if is_ring else dict.fromkeys(range(101), Result.OK))
+
+
 def test_conflicts_among_many_owners_match_a_comparison_with_every_lock():
     chance, table = random.Random(SEED), LockTable()
     for _ in range(1500):

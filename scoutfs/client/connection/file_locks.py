@@ -79,6 +79,7 @@ class FileLocks:
         self._pings: list[FileLockMessage] = []
         """PING messages that `run` has not picked up yet."""
         self._pinged = trio.Event()
+        self._resume_due = trio.Event()
         self._room = trio.lowlevel.ParkingLot()
         """Wait queue for unlock requests that are blocked because the stream to the server is full."""
         self._listing = _Listing(0)
@@ -150,11 +151,20 @@ class FileLocks:
     async def run(self) -> None:
         """Answer each PING once the lock releases that preceded it have been processed.  Runs until cancelled."""
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._resume)
             while True:
                 await self._pinged.wait()
                 self._pinged = trio.Event()
                 while self._pings:
                     nursery.start_soon(self._pong, self._pings.pop(), self._stream)
+
+    async def _resume(self) -> None:
+        """Let the table check more waiters in each turn of the event loop."""
+        while True:
+            await self._resume_due.wait()
+            self._resume_due = trio.Event()
+            self.state.resume()
+            self._flush()
 
     async def _pong(self, ping: FileLockMessage, stream: Stream) -> None:
         await self.wait_for_releases(ping.lock.ino)
@@ -228,6 +238,8 @@ class FileLocks:
                 call.answer = answer
                 call.done.set()
         state.answers.clear()
+        if state.table.effort:
+            self._resume_due.set()
 
     def _listed(self, message: FileLockMessage) -> None:
         listing = self._listing

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Hashable, Iterable
 from functools import partial
 
+import trio
+
 from scoutfs.file_locks.server_side import ServerLocks
 from scoutfs.file_locks.stream import Stream
 from scoutfs.format.file_locks import FileLockMessage, parse_messages
@@ -42,6 +44,7 @@ class LockAndOmapService:
     ) -> None:
         self.locks = LockServer(seqs.next, seqs.raise_to, recovering)
         self.file_locks = ServerLocks(recovering)
+        self._resume_due = trio.Event()
         self._streams: dict[int, Stream] = {}
         self._recovering = recovering
         self._maps = {command: OpenInoMaps(command) for command in (Command.OPEN_INO_MAP, Command.GROWTH)}
@@ -78,6 +81,15 @@ class LockAndOmapService:
             for message in parse_messages(request.payload):
                 self.file_locks.received(rid, message)
         self._send_file_locks()
+
+    async def resume_file_locks(self, wake: Callable[[], None]) -> None:
+        """Check more waiters for file locks in each turn of the event loop.  `wake` wakes all connections."""
+        while True:
+            await self._resume_due.wait()
+            self._resume_due = trio.Event()
+            self.file_locks.resume()
+            self._send_file_locks()
+            wake()
 
     def open_ino_map(self, rid: int, session: ServerSession, request: PeerRequest) -> None:
         """Handle OPEN_INO_MAP or GROWTH.  On FormatError, the caller must close the connection."""
@@ -182,6 +194,8 @@ class LockAndOmapService:
         self.file_locks.outgoing.clear()
         for rid in batches.keys() & self._streams.keys():
             self._streams[rid].send(batches[rid])
+        if self.file_locks.table.effort:
+            self._resume_due.set()
 
     def _send_maps(self, command: Command, sends: Iterable[omap.Send]) -> None:
         for send in sends:
