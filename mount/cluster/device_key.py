@@ -93,16 +93,20 @@ def register_key(volume: Volume, rid: int, address: str) -> None:
     volume.key.join(dead, lambda keys: check_replaced_keys(volume, keys, named | dead))
 
 
-async def keep_key(key: NodeKey, log: Log, ended: trio.Event, end: Callable[[str], None]) -> None:
+async def keep_key(
+    key: NodeKey, began: dict[str, float], log: Log, ended: trio.Event, end: Callable[[str], None]
+) -> None:
     """Check the reservation key periodically, and register it again on paths or devices that lack it.
 
     The key is removed once `ended` is set.
 
+    began: holds the description and start time of a check while it runs
     end: called with the reason if the key was removed by a fence
     """
     failure = ""
     was_mended = False
     while not ended.is_set():
+        began["the devices to answer a check of the reservation key"] = trio.current_time()
         try:
             is_mended = await offload(key.keep)
             # A path that refuses the key is retried at every check, so log only the first time.
@@ -116,6 +120,8 @@ async def keep_key(key: NodeKey, log: Log, ended: trio.Event, end: Callable[[str
             if not failure:
                 log(logging.WARNING, f"cannot check the key of this node, retrying: {error}")
             failure = str(error)
+        finally:
+            began.clear()
         with trio.move_on_after(CHECK_INTERVAL):
             await ended.wait()
     await offload(key.leave)

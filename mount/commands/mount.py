@@ -196,10 +196,13 @@ def _mount(line: CommandLine, options: MountOptions) -> int:
         except CannotMount as error:
             readiness.failed(ExitCode.SYSTEM, str(error))
             return ExitCode.SYSTEM
+        from scoutfs.mount.host.malloc import reuse_freed_memory
         from scoutfs.mount.session.preflight import MountRequest
         from scoutfs.mount.session.setup import run_mount
 
         gc.enable()
+        if not options.norecovery:
+            reuse_freed_memory()  # before the first thread, which would get an arena of its own
 
         request = MountRequest(
             source,

@@ -25,7 +25,6 @@ from scoutfs.member.supervisor import MemberMain, Supervisor, WantedSlot, fork_s
 from scoutfs.mount.host import fuseblk, loop_devices, syscalls
 from scoutfs.mount.host.access_mode import AccessMode
 from scoutfs.mount.host.daemonize import signals_to_handle
-from scoutfs.mount.host.malloc import reuse_freed_memory
 from scoutfs.mount.host.privileges import protect_from_resource_shortage
 from scoutfs.mount.session.guardian import Guardian
 from scoutfs.mount.session.kernel_connection import KernelConnection
@@ -60,13 +59,8 @@ class Host:
         """Termination signals that arrived during a rejoin, for the next node to handle."""
 
     @contextlib.contextmanager
-    def dedicated_process(self, *, writes: bool) -> Iterator[None]:
-        """Tune this process for serving requests, and start its guardian.  Raises ScoutfsError.
-
-        writes: the mount is read-write, or a remount can make it so
-        """
-        if writes:
-            reuse_freed_memory()
+    def dedicated_process(self) -> Iterator[None]:
+        """Tune this process for serving requests, and start its guardian.  Raises ScoutfsError."""
         sys.setswitchinterval(_SWITCH_INTERVAL)
         gc.freeze()
         gc.set_threshold(*_GC_THRESHOLDS)

@@ -178,6 +178,8 @@ class ClusterParticipation:
         self._source_address = self._address_of(first_options.slot)
         """IP address of the quorum slot when the node took it.  Fence commands use the address to find the host."""
         self._keeping_key = trio.CancelScope()
+        self._key_check: dict[str, float] = {}
+        """Start time of the running check of the reservation key, by its description."""
         self._key_removed = trio.Event()
         self._shared_keys = NodeSharedKeys(resources.shared_keys, volume, rid, self._connect, log)
         proofs = Proofs(LocalFencer(fsid=volume.fsid, own_rid=rid), volume) if first_options.local_fencing else None
@@ -211,7 +213,8 @@ class ClusterParticipation:
         return self._membership.wants_slot
 
     def waits(self) -> Waits:
-        return (self._handle.waits if self._handle.alive else {}) | self.client.waits()
+        key_check = {what: trio.current_time() - began for what, began in self._key_check.items()}
+        return key_check | (self._handle.waits if self._handle.alive else {}) | self.client.waits()
 
     def waiting_text(self) -> str:
         client = self.client
@@ -336,7 +339,7 @@ class ClusterParticipation:
     async def _keep_key(self) -> None:
         if self._volume.key is not None:
             with self._keeping_key:
-                await keep_key(self._volume.key, self._log, self.client.ended, self.client.end)
+                await keep_key(self._volume.key, self._key_check, self._log, self.client.ended, self.client.end)
         self._key_removed.set()
 
     async def _keep_membership(self) -> None:

@@ -16,7 +16,9 @@ from __future__ import annotations
 import contextlib
 import errno
 import logging
+import threading
 import traceback
+from collections.abc import Iterator
 from typing import TextIO, cast
 
 import trio
@@ -27,6 +29,7 @@ from scoutfs.format.block import FormatError
 from scoutfs.host.background_log import LogStream
 from scoutfs.host.linux import SHORTAGES
 from scoutfs.host.paths import mount_name
+from scoutfs.host.threads import NoThread, start_thread
 from scoutfs.host.workers import Tier, reserve_threads
 from scoutfs.member.handle import MemberHandle, MemberOptions, spawn_member
 from scoutfs.member.process import MonotonicClock
@@ -47,6 +50,7 @@ from scoutfs.mount.session.resources import NodeResources
 from scoutfs.mount.session.startup import MountCommand, MountFailure
 from scoutfs.mount.session.wiring import build_node
 from scoutfs.storage.transfers import stop_collecting
+from scoutfs.waits import LONG_WAIT, waits_text
 
 _RESOURCE_ERRORS = SHORTAGES | {errno.EAGAIN}
 
@@ -70,7 +74,8 @@ def run_mount(request: MountRequest, readiness: Readiness, host: Host | None = N
     try:
         if request.namespace is not None:
             syscalls.enter_mount_namespace(request.namespace)
-        prepared = prepare(request, readiness.say, io=host.io)
+        with _naming_wait("the checks of", request, readiness):
+            prepared = prepare(request, readiness.say, io=host.io)
     except (ScoutfsError, FormatError) as error:
         return _refuse(request, readiness, error)
     with prepared.volume:
@@ -106,6 +111,26 @@ def _refuse(request: MountRequest, readiness: Readiness, error: Exception) -> Ex
     return code
 
 
+@contextlib.contextmanager
+def _naming_wait(step: str, request: MountRequest, readiness: Readiness) -> Iterator[None]:
+    """Tell the user if a step outside the event loop takes long.  Its thread ends with it, so a fork may follow.
+
+    step: phrase that the paths of the devices complete
+    """
+    devices = " and ".join(filter(None, (request.options.metadev_path, request.source)))
+    ended = threading.Event()
+
+    def watch() -> None:
+        if not ended.wait(LONG_WAIT):
+            readiness.say(waits_text({f"{step} {devices}": LONG_WAIT}))
+
+    with contextlib.ExitStack() as stack:
+        with contextlib.suppress(NoThread):
+            stack.callback(start_thread(watch).join)
+        stack.callback(ended.set)
+        yield
+
+
 class _MountSession:
     """One mount, which runs a series of nodes: a new one after each fence.  All setup steps are undone at the end."""
 
@@ -129,15 +154,17 @@ class _MountSession:
         is_clean = False
         outcome: MountOutcome | ScoutfsError | FormatError
         try:
-            self._resources.register(self._log)
-            with self._host.dedicated_process(writes=not self._request.options.norecovery):
+            with _naming_wait("the registration on", self._request, self._readiness):
+                self._resources.register(self._log)
+            with self._host.dedicated_process():
                 outcome = self._serve()
             is_clean = outcome.is_clean
         except (ScoutfsError, FormatError) as error:
             outcome = error
             is_clean = not self._may_have_led
             if is_clean:
-                self._resources.remove_key()
+                with _naming_wait("the removal of the key from", self._request, self._readiness):
+                    self._resources.remove_key()
         finally:
             self._publication.release_directory()
             self._publication.remove_node()
@@ -163,7 +190,8 @@ class _MountSession:
                 stack.enter_context(self._log.running())
                 reserve_threads(RESERVE_THREADS, self._log, self._host.isolated_tiers)
                 self._resources.cover_aio()
-                kernel = stack.enter_context(self._host.attached(prepared, self._log))
+                with _naming_wait("Linux to mount", self._request, self._readiness):
+                    kernel = stack.enter_context(self._host.attached(prepared, self._log))
             except ScoutfsError:
                 if self._member is not None:
                     self._member.reap()
@@ -258,7 +286,7 @@ class _MountSession:
 
     def _note_missing_majority(self) -> None:
         """Warn that files cannot be used yet, if too few members are running for an election."""
-        with contextlib.suppress(ScoutfsError):
+        with contextlib.suppress(ScoutfsError), _naming_wait("a read of", self._request, self._readiness):
             quorum = read_quorum(self._resources.prepared.volume)
             if find(quorum) is None and (lacking := missing_members_text(quorum)):
                 self._readiness.say(f"{lacking}; until then, file operations will block")

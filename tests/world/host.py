@@ -39,7 +39,7 @@ class SimulatedHost(Host):
         self._machine = machine
         self._signaled = Condition(machine.table, lambda: self._deferred_signals)
 
-    def dedicated_process(self, *, writes: bool) -> contextlib.AbstractContextManager[None]:
+    def dedicated_process(self) -> contextlib.AbstractContextManager[None]:
         return contextlib.nullcontext()
 
     def start_supervisor(self, link: Any, keep: Iterable[int], wanted: WantedSlot, run_member: MemberMain) -> Any:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.world import steps
 from tests.world.machine import Machine
 from tests.world.storage import DATA
@@ -57,3 +59,26 @@ def test_a_fence_that_holds_up_a_new_server_is_named(world: World) -> None:
     leader.power_off()
     world.await_log(other, "for the fence of")
     assert_named(other, f"the fence of node {rid}", "the server to fence previous leaders")
+
+
+@simulated
+def test_the_mount_command_names_a_hung_device(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    steps.start(world, 1)
+    host, said = world.add_host(), list[str]()
+    host.break_device(DATA, ["read"])
+    command = host.start_mount()
+    monkeypatch.setattr(command, "say", said.append)
+    world.sleep(LONG)
+    world.heal()
+    assert command.wait()
+    world.sleep(LONG)
+    assert said == ["still waiting for the checks of /dev/meta and /dev/data (10 s)"]
+
+
+@simulated
+def test_a_hung_check_of_the_reservation_key_is_named(world: World) -> None:
+    _, host = steps.start(world, 1, 1)
+    host.break_device(DATA, ["read"])
+    world.sleep(LONG)
+    assert_named(host, "the devices to answer a check of the reservation key")
+    heal(world, host)
