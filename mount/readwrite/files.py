@@ -58,6 +58,7 @@ from scoutfs.mount.readwrite.loss_reports import before_link, before_rename
 from scoutfs.mount.readwrite.lost_changes import LostChanges
 from scoutfs.mount.readwrite.open_file import ReadWriteOpenFile
 from scoutfs.mount.readwrite.runner import Executor, OperationRunner
+from scoutfs.mount.readwrite.scans import ask_in_steps
 from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waits
 from scoutfs.mount.readwrite.zeroing import Zeroing
 
@@ -409,7 +410,7 @@ class ReadWriteFiles(FileLookup):
     async def _online(self, ino: int) -> InodeItem:
         """Return an inode, or raise OfflineError if a write to it would have to wait for staging."""
         client = self._client
-        await client.ask(read_lock(ino), check_online, await self.inode(ino), client.total_data_blocks)
+        await ask_in_steps(client.ask, read_lock(ino), check_online, await self.inode(ino), client.total_data_blocks)
         return await self.inode(ino)
 
     async def fallocate(self, ino: int, mode: int, offset: int, length: int, request: Request) -> None:

@@ -18,6 +18,7 @@ from scoutfs.files.errors import NoDataSpace, NoSpace, OfflineError, QuotaExceed
 from scoutfs.files.inode import BLOCK_SIZE, Inode, decode_inode
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import Items, fs_key
+from scoutfs.files.long_scans import Progress
 from scoutfs.files.store import inode_request
 from scoutfs.format.checksum import Buffer
 from scoutfs.format.keys import FsType
@@ -30,6 +31,7 @@ from scoutfs.mount.fuse.spool import Spooled
 from scoutfs.mount.kernel_cache.inode_state import CACHES, CHANGES, MAPS
 from scoutfs.mount.readwrite.backed_pages import Unprepared
 from scoutfs.mount.readwrite.runner import OperationRunner
+from scoutfs.mount.readwrite.scans import ask_in_steps
 from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waits
 from scoutfs.mount.readwrite.write import Write, whole_blocks
 
@@ -167,7 +169,7 @@ class ReadWriteOpenFile:
         times_freed = dirty_data.times_freed
         lock = inode_request(self.ino // LOCK_GROUP, LockMode.READ)
         try:
-            pieces, length, _ = await client.ask(lock, self._pieces, offset, size, False, False)
+            pieces, length, _ = await client.ask(lock, self._pieces, offset, size, False, False, {})
         except OfflineError:
             return None
         if not length:
@@ -253,7 +255,9 @@ class ReadWriteOpenFile:
         accepts: predicate that is true if the kernel may cache pages of a file with this size; None for a direct read
         """
         while True:
-            pieces, length, view = await held.ask(self._pieces, offset, size, accepts is not None, needs_blocks)
+            pieces, length, view = await ask_in_steps(
+                held.ask, self._pieces, offset, size, accepts is not None, needs_blocks
+            )
             if accepts is not None and not accepts(self._inode.size):
                 return None
             if view is None:
@@ -275,7 +279,7 @@ class ReadWriteOpenFile:
             # A concurrent truncate or block move on this node took some of the blocks, so look the extents up again.
 
     def _pieces(
-        self, items: Items, offset: int, size: int, pages: bool, needs_blocks: bool
+        self, items: Items, offset: int, size: int, pages: bool, needs_blocks: bool, progress: Progress
     ) -> tuple[list[Piece], int, FileView | None]:
         """Map a byte range to disk: return its pieces, its length up to EOF, and a view for the prefetcher (or None).
 
@@ -307,7 +311,7 @@ class ReadWriteOpenFile:
             if self._inode.offline_blocks and self._has_archive is not False:
                 if self._has_archive is None:
                     raise Unprepared(is_offline=True)
-                check_online(items, self._inode, client.total_data_blocks)
+                check_online(items, self._inode, client.total_data_blocks, progress)
             has_zeros = needs_blocks and 0 in [piece.blkno for piece in pieces] and not self._inode.retention
             if has_zeros and not self._runner.backed.claim(items, self.ino, offset, stop):
                 raise Unprepared(is_offline=False)

@@ -10,17 +10,25 @@ from itertools import islice
 from typing import Any, TypeVar
 
 from scoutfs.files.items import Items
+from scoutfs.files.long_scans import ROWS_AT_ONCE, Progress, ScanPaused
 from scoutfs.files.namespace.links import Link, links
 from scoutfs.files.xattr.reading import XattrName, list_xattrs
 from scoutfs.host.event_loop import next_turn
-
-ROWS_AT_ONCE = 64
-"""Number of attributes or links in one step.  An attribute can fill a whole B-tree block."""
 
 Ask = Callable[..., Awaitable[Any]]
 """Function that runs a query with its arguments under the lock of the inode."""
 
 _Row = TypeVar("_Row")
+
+
+async def ask_in_steps(ask: Ask, *arguments: Any) -> Any:
+    """Repeat a query that may raise ScanPaused until it finishes.  It gets its `Progress` as the last argument."""
+    progress: Progress = {}
+    while True:
+        try:
+            return await ask(*arguments, progress)
+        except ScanPaused:
+            await next_turn()
 
 
 async def scan_xattrs(ask: Ask, ino: int, take: Callable[[XattrName], bool], start: tuple[int, int] = (0, 0)) -> None:

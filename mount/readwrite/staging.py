@@ -33,6 +33,7 @@ from scoutfs.files.errors import NoDataSpace, OfflineError, QuotaExceeded
 from scoutfs.files.inode import SIZE_MAX, read_inode
 from scoutfs.files.inode_item import read_inode_item
 from scoutfs.files.items import Items
+from scoutfs.files.long_scans import Progress
 from scoutfs.files.namespace.links import links
 from scoutfs.files.store import LockRequest, inode_request
 from scoutfs.files.xattr.reading import find_xattr
@@ -55,6 +56,7 @@ from scoutfs.mount.kernel_cache.follow_ups import NAMES_TIMEOUT
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.readwrite.backed_pages import BackedPages
 from scoutfs.mount.readwrite.blocking_waiters import HostThreads, StuckThreads, obstacles
+from scoutfs.mount.readwrite.scans import ask_in_steps
 from scoutfs.mount.readwrite.staging_waiters import DataWaiters, KernelLocks, Waiter, Waits
 
 SCAN_INTERVAL = 0.25
@@ -185,7 +187,7 @@ class StagingWaits:
             return
         size = truncated_size(await _call_of(pid))
         if size is not None:
-            check = partial(client.ask, _read_lock(ino), _check_truncation, ino, size, client)
+            check = partial(ask_in_steps, client.ask, _read_lock(ino), _check_truncation, ino, size, client)
             with suppress(ScoutfsError):  # the truncate itself will run into the same error
                 try:
                     await self.once_staged(Waits.CHANGE_SIZE, KernelLocks(pid), check)
@@ -356,10 +358,10 @@ def _read_lock(ino: int) -> LockRequest:
     return inode_request(ino // LOCK_GROUP, LockMode.READ)
 
 
-def _check_truncation(items: Items, ino: int, size: int, client: VolumeClient) -> None:
+def _check_truncation(items: Items, ino: int, size: int, client: VolumeClient, progress: Progress) -> None:
     inode = read_inode(items, ino, client.fmt_vers)
     if inode is not None and inode.size != size:
-        check_online(items, inode, client.total_data_blocks, size)
+        check_online(items, inode, client.total_data_blocks, progress, size)
 
 
 def _size_if_offline(items: Items, ino: int, block: int, client: VolumeClient) -> int | None:

@@ -3,6 +3,7 @@
 The modules:
 
     items, store, batch         interfaces for reading and changing items, and one operation's changes
+    long_scans                  scans that take several attempts of an operation
     caller, errors              who asks for an operation, and how it can fail
     inode, inode_item           inodes
     attributes, attr_x, acl     mode, owner and times; ScoutFS-specific attributes; ACLs

@@ -17,7 +17,7 @@ cdef class WriteBatch:
     cdef readonly object now, store, transaction, space, quotas
     cdef readonly uint64_t seq
     cdef readonly int fmt_vers
-    cdef object _locks
+    cdef object _locks, _progress
     cdef dict _asked, _changes, _inodes
     cdef list _keys
     cdef tuple _allocated, _writes, _afterwards

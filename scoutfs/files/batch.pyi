@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from scoutfs.files.inode_item import InodeItem
+from scoutfs.files.long_scans import Progress
 from scoutfs.files.store import ChangeKind, DataSpace, LockRequest, OperationContext, Quotas, Transaction
 from scoutfs.format.checksum import Buffer
 from scoutfs.format.srch import SearchEntry
@@ -60,6 +61,7 @@ class WriteBatch:
     transaction: Transaction
     space: DataSpace
     quotas: Quotas
+    progress: Progress
 
     def __init__(self, context: OperationContext, now: int) -> None: ...
     def run(self, operation: Callable[..., _Result], a: tuple[Any, ...], k: dict[str, Any]) -> _Result:

@@ -69,6 +69,7 @@ cdef class WriteBatch:
     def __cinit__(self, context, now):
         self.store, self._locks, self.transaction = context[0], context[1], context[2]
         self.space, self.quotas, self.fmt_vers = context[3], context[4], context[5]
+        self._progress = context[6]
         self.now, self.seq = now, self.transaction.seq
         self._asked, self._changes, self._inodes = {}, {}, {}
         self._allocated = self._writes = self._afterwards = ()
@@ -76,6 +77,12 @@ cdef class WriteBatch:
     @property
     def blocks(self):
         return self.store.blocks
+
+    @property
+    def progress(self):
+        if self._progress is None:
+            self._progress = {}
+        return self._progress
 
     cpdef run(self, operation, tuple a, dict k):
         try:

@@ -10,7 +10,6 @@ from functools import partial
 
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import Caller, Capability
-from scoutfs.files.data.extents import read_extents
 from scoutfs.files.errors import Exists, NotFound, NotPermitted, OtherProject, QuotaExceeded, Unsupported
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import NUMBER_MAX, Items, key_fields, key_of
@@ -21,13 +20,13 @@ from scoutfs.files.quota_usage import (
     attributes_of,
     bytes_to_allocate,
     bytes_to_write,
-    charged_bytes,
-    extra_metadata,
+    read_usage,
+    sum_xattrs,
     xattr_bytes,
 )
 from scoutfs.files.store import QUOTA_LOCK, QUOTA_READ_LOCK, Quotas
 from scoutfs.files.xattr.indexes import Total
-from scoutfs.files.xattr.reading import find_xattr, list_xattrs
+from scoutfs.files.xattr.reading import XattrName, find_xattr
 from scoutfs.format.hashes import hash64
 from scoutfs.format.keys import QUOTA_RULE_TYPE, Zone
 from scoutfs.format.quota import QuotaOp, QuotaRuleFlag, QuotaSource
@@ -101,18 +100,23 @@ def _is_top(batch: WriteBatch, inode: InodeItem) -> bool:
 
 
 def check_user_xattr(batch: WriteBatch, inode: InodeItem, name: bytes, size: int) -> None:
-    """Raise QuotaExceeded if setting xattr `name` to `size` bytes would exceed `USER_XATTRS_MAX`.
+    """Raise QuotaExceeded if creating or growing xattr `name` to `size` bytes would exceed `USER_XATTRS_MAX`.
 
-    The limit applies only to inodes that are subject to a quota.
+    The limit applies only to inodes that are subject to a quota.  Also raises ScanPaused.
     """
     _rules(batch)
     if not batch.quotas.ledger.of_inode(attributes_of(inode)):
         return
-    sizes = {found.name: found.size for found in list_xattrs(batch, inode.ino) if found.name.startswith(b"user.")}
-    is_growing = size > sizes.get(name, -1)
-    sizes[name] = size
-    if is_growing and sum(xattr_bytes(each, sizes[each]) for each in sizes) > USER_XATTRS_MAX:
-        raise QuotaExceeded(f"inode {inode.ino} is under a quota, and has no room for attribute {name!r}")
+    room = USER_XATTRS_MAX - xattr_bytes(name, size)
+
+    def add(total: int, other: XattrName) -> int:
+        if other.name != name and other.name.startswith(b"user."):
+            total += xattr_bytes(other.name, other.size)
+        if total > room:
+            raise QuotaExceeded(f"inode {inode.ino} is under a quota, and has no room for attribute {name!r}")
+        return total
+
+    sum_xattrs(batch, inode.ino, batch.progress, add)
 
 
 def charge(batch: WriteBatch, inode: InodeItem, growth: Usage) -> None:
@@ -137,8 +141,8 @@ def charge_metadata(batch: WriteBatch, inode: InodeItem, amount: int) -> None:
 def transfer(batch: WriteBatch, inode: InodeItem, new: Attributes, *, is_checked: bool) -> None:
     """Transfer an inode's quota charge to a new user, group or project.  Call this before changing the inode.
 
-    If `is_checked`, raises QuotaExceeded when a new owner's limit would be exceeded.  Raises the errors of
-    `WriteBatch`.
+    If `is_checked`, raises QuotaExceeded when a new owner's limit would be exceeded.  Raises ScanPaused and the
+    errors of `WriteBatch`.
     """
     old = attributes_of(inode)
     if new == old:
@@ -148,9 +152,8 @@ def transfer(batch: WriteBatch, inode: InodeItem, new: Attributes, *, is_checked
     gaining = [account for account in batch.quotas.ledger.of_inode(new) if not account.owner.owns(old)]
     if not gaining:
         return
-    data = charged_bytes(inode, read_extents(batch, inode.ino, batch.space.total_blocks))
-    xattrs = ((found.name, found.size) for found in list_xattrs(batch, inode.ino))
-    used = Usage.of(1, data, extra_metadata(inode, xattrs))
+    # What another node adds behind the scan is left to the next recount, like its other writes.
+    used = read_usage(batch, inode, batch.space.total_blocks, batch.progress)
     if is_checked:
         for field, op in enumerate(LIMITED_BY):
             _room(batch, [account for account in gaining if op in account.rules], field, used[field])

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial, reduce
 from itertools import groupby, islice
 from operator import sub
 from types import SimpleNamespace
 from typing import cast
 
-from scoutfs.files.data.extents import DataExtent, read_extents
+from scoutfs.files.data.extents import DataExtent, read_extents, scan_extents
 from scoutfs.files.inode import BLOCK_SIZE, AnyInode, Inode, decode_inode
 from scoutfs.files.items import NUMBER_MAX, Items, damaged, key_fields, without_entries
+from scoutfs.files.long_scans import ROWS_AT_ONCE, Progress, scan
 from scoutfs.files.quota_ledger import NOTHING, SPAN, Attributes, QuotaOwner, Usage
 from scoutfs.files.xattr.indexes import read_totals
-from scoutfs.files.xattr.reading import read_xattrs
+from scoutfs.files.xattr.reading import XattrName, list_xattrs, read_xattrs
 from scoutfs.files.xattr.tags import is_hidden, parse_number
 from scoutfs.format.block import BlockError
 from scoutfs.format.keys import FsType
@@ -44,14 +46,34 @@ def charged_bytes(inode: AnyInode, extents: Iterable[DataExtent], stored: int | 
     stored: bytes of data in an offline file's copy, if known.  This is more accurate than the offline block count,
         because the holes of a restored file are offline too.
     """
-    end = _blocks(inode.size)
-    blocks = 0
-    past_eof = 0
-    for extent in extents if inode.is_regular else ():
-        inside = max(min(extent.end, end) - extent.start, 0)
-        if extent.blkno:
-            blocks += inside
-        past_eof += extent.length - inside
+    counts = reduce(partial(_add_extent, _blocks(inode.size)), extents if inode.is_regular else (), (0, 0))
+    return _charged_bytes(inode, *counts, stored)
+
+
+def read_usage(items: Items, inode: AnyInode, total_data_blocks: int, progress: Progress) -> Usage:
+    """Return the usage of one inode.  Raises ScanPaused, and errors from reading items."""
+    add = partial(_add_extent, _blocks(inode.size))
+    counts = scan_extents(items, inode.ino, total_data_blocks, progress, add, (0, 0))
+    in_xattrs = sum_xattrs(items, inode.ino, progress, lambda total, it: total + xattr_bytes(it.name, it.size))
+    return Usage.of(1, _charged_bytes(inode, *counts, None), extra_metadata(inode, ()) + in_xattrs)
+
+
+def sum_xattrs(items: Items, ino: int, progress: Progress, add: Callable[[int, XattrName], int]) -> int:
+    """Add up the xattrs of an inode, starting at 0.  Raises ScanPaused and the errors of `list_xattrs`."""
+
+    def read(first: XattrName | None) -> Iterator[XattrName]:
+        return list_xattrs(items, ino) if first is None else list_xattrs(items, ino, first.hash, first.id)
+
+    return scan(progress, "xattrs", read, ROWS_AT_ONCE, add, 0)
+
+
+def _add_extent(eof: int, counts: tuple[int, int], extent: DataExtent) -> tuple[int, int]:
+    """Add an extent to the numbers of allocated blocks before block `eof`, and of all blocks from there on."""
+    inside = max(min(extent.end, eof) - extent.start, 0)
+    return counts[0] + (inside if extent.blkno else 0), counts[1] + extent.length - inside
+
+
+def _charged_bytes(inode: AnyInode, blocks: int, past_eof: int, stored: int | None) -> int:
     if inode.offline_blocks:
         if stored is None:
             blocks += inode.offline_blocks

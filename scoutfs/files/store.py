@@ -30,6 +30,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.caller import Caller
+from scoutfs.files.long_scans import Progress
 from scoutfs.files.quota_index import RuleIndex
 from scoutfs.files.quota_ledger import Account, Ledger, Usage
 from scoutfs.files.quota_rules import Rule
@@ -249,6 +250,8 @@ class OperationContext(NamedTuple):
     space: DataSpace
     quotas: Quotas
     fmt_vers: int
+    progress: Progress | None = None
+    """State that long scans keep between the attempts of one operation; None if operations share the context."""
 
 
 @lru_cache(maxsize=4096)

@@ -22,6 +22,7 @@ from scoutfs.client.volume.transaction import RESERVE, NodeTransaction
 from scoutfs.client.volume.transactions import MANY_ITEMS, Transactions
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.errors import NoSpace
+from scoutfs.files.long_scans import ScanPaused
 from scoutfs.files.quota import LimitReached
 from scoutfs.files.store import CommitNeeded, LockRequest, LocksNeeded, OperationContext
 from scoutfs.metadata.blocks import StaleBlockError
@@ -44,6 +45,7 @@ _RUN_AGAIN = (
     StaleBlockError,
     DeviceTooSmall,
     LimitReached,
+    ScanPaused,
 )
 """Exceptions on the fast path after which the operation is retried on the slow path."""
 

@@ -46,6 +46,7 @@ from scoutfs.files.errors import NoSpace, NotFound, TooManyLinks, Unsupported
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import key_fields
+from scoutfs.files.long_scans import Progress, ScanPaused
 from scoutfs.files.namespace.links import Link, links_among
 from scoutfs.files.namespace.rename import KinshipNeeded, Names, Whiteout, rename
 from scoutfs.files.quota import LimitReached
@@ -63,6 +64,7 @@ from scoutfs.format.block import LARGE_BLOCK_SIZE
 from scoutfs.format.keys import KEY_SIZE, Key, Zone
 from scoutfs.format.net import Command, GreetingFlag
 from scoutfs.format.payloads import NetCount, NetInodeAlloc, OpenInoMapArgs, parse_payload
+from scoutfs.host.event_loop import next_turn
 from scoutfs.host.workers import run_in_thread
 from scoutfs.locks.messages import LockMessage, build_recovered, may_read
 from scoutfs.log import DamageLog, Log, RepeatFilter
@@ -107,6 +109,7 @@ _RETRIED = (
     RootsNeeded,
     StaleBlockError,
     LimitReached,
+    ScanPaused,
     DeviceTooSmall,
 )
 """Exceptions after which an operation waits for something, and then runs again."""
@@ -308,6 +311,7 @@ class VolumeClient:
         kept = len(holder.held)
         wanted: tuple[LockRequest, ...] = ()
         locks = OperationLocks(holder, revoked)
+        progress: Progress = {}
         settled = None  # the quota account that was last recounted in full for this operation
         try:
             for request in self._likely_locks.get(kind, ()):
@@ -324,7 +328,10 @@ class VolumeClient:
                 for request in missing:
                     await self.take(holder, request)
                 try:
-                    return await self._attempt(locks, operation)
+                    return await self._attempt(locks, operation, progress)
+                except ScanPaused:
+                    self._locking.release_to(holder, kept)
+                    await next_turn()
                 except LocksNeeded as needed:
                     wanted = needed.locks
                     if kind is not None:
@@ -482,7 +489,9 @@ class VolumeClient:
             raise
         return trim.blocks
 
-    async def _attempt(self, locks: OperationLocks, operation: Callable[[WriteBatch], Result]) -> Result:
+    async def _attempt(
+        self, locks: OperationLocks, operation: Callable[[WriteBatch], Result], progress: Progress
+    ) -> Result:
         """Retry an operation until it succeeds or needs different locks.
 
         The locks remain held while the operation waits, because other nodes could otherwise starve it.
@@ -506,7 +515,7 @@ class VolumeClient:
                     if self._attempts.has_room(transaction):
                         self._roots.check(locks.starts)
                         context = OperationContext(
-                            self._cache, locks, transaction, transaction.space, self.quotas, self.fmt_vers
+                            self._cache, locks, transaction, transaction.space, self.quotas, self.fmt_vers, progress
                         )
                         now = time.clock_gettime_ns(KERNEL_CLOCK)
                         return await self._run_once(partial(run_operation, context, now, operation), fetches_left)
@@ -514,7 +523,7 @@ class VolumeClient:
             except FetchNeeded as needed:
                 fetches_left = await self._fetcher.fetch(needed.ref, fetches_left)
             except VersionNotOpen as needed:
-                seq = await self._attempt(locks, partial(self._versions.open, needed=needed))
+                seq = await self._attempt(locks, partial(self._versions.open, needed=needed), {})
                 self._versions.opened(needed.ino, seq)
             except CommitNeeded:
                 await self.transactions.commit()

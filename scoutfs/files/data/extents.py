@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import os
 import struct
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from enum import IntFlag
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from scoutfs.files.errors import OfflineError, WrongType
 from scoutfs.files.inode import BLOCK_SIZE, AnyInode, Inode
 from scoutfs.files.items import NUMBER_MAX, Items, damaged, key_fields, key_of
+from scoutfs.files.long_scans import Progress, scan
 from scoutfs.format.extent import ExtentFlag
 from scoutfs.format.keys import FsType, Zone
 from scoutfs.metadata.extents import MappedExtent
@@ -24,6 +25,8 @@ SCANNED_MAX = 256
 _VALUE = struct.Struct("<QB7x")
 _FS = Zone.FS
 _EXTENT = FsType.DATA_EXTENT
+
+_Total = TypeVar("_Total")
 
 
 class DataExtent(MappedExtent):
@@ -120,17 +123,39 @@ def _checked(items: Items, key: bytes, value: bytes, end: int, total_data_blocks
     return tuple.__new__(DataExtent, (start, length, blkno, flags))
 
 
-def check_online(items: Items, inode: AnyInode, total_data_blocks: int, end: int | None = None) -> None:
+def scan_extents(
+    items: Items,
+    ino: int,
+    total_data_blocks: int,
+    progress: Progress,
+    add: Callable[[_Total, DataExtent], _Total],
+    total: _Total,
+    last: int = BLOCK_MAX,
+) -> _Total:
+    """Add a file's extents up to block `last` to a total.  Raises ScanPaused and the errors of `read_extents`."""
+
+    def read(first: DataExtent | None) -> Iterator[DataExtent]:
+        return read_extents(items, ino, total_data_blocks, 0 if first is None else first.start, last)
+
+    return scan(progress, "extents", read, SCANNED_MAX, add, total)
+
+
+def check_online(
+    items: Items, inode: AnyInode, total_data_blocks: int, progress: Progress, end: int | None = None
+) -> None:
     """Raise OfflineError if a file has offline data before byte `end`, which defaults to EOF.
 
-    Also raises the errors of `read_extents`.
+    This can miss data that is released between two steps, so an operation must use `need_online`.  Also raises the
+    errors of `scan_extents`.
     """
-    end = inode.size if end is None else end
-    if not inode.offline_blocks or end <= 0:
-        return
-    for extent in read_extents(items, inode.ino, total_data_blocks, 0, (end - 1) // BLOCK_SIZE):
+
+    def check(_: None, extent: DataExtent) -> None:
         if extent.offline:
             raise OfflineError(inode.ino, extent.start * BLOCK_SIZE, extent.length * BLOCK_SIZE)
+
+    end = inode.size if end is None else end
+    if inode.offline_blocks and end > 0:
+        scan_extents(items, inode.ino, total_data_blocks, progress, check, None, (end - 1) // BLOCK_SIZE)
 
 
 def read_data(volume: Volume, items: Items, inode: Inode, offset: int, size: int) -> bytes:

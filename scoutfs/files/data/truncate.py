@@ -6,11 +6,12 @@ from scoutfs.files.attributes import clear_set_id_bits, written_by
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import Caller
 from scoutfs.files.data.extent_changes import extent_at, remove_extents, set_extent
-from scoutfs.files.data.extents import DataExtent, check_online
+from scoutfs.files.data.extents import DataExtent
 from scoutfs.files.data.writing import (
     check_changeable,
     check_overwrite,
     clear_past_eof,
+    need_online,
     read_block,
     set_contents_changed,
 )
@@ -38,7 +39,7 @@ def set_size(batch: WriteBatch, ino: int, size: int, caller: Caller) -> InodeIte
     if size > SIZE_MAX:
         raise FileTooLarge(f"inode {ino} cannot have {size} bytes")
     if size != inode.size:
-        check_online(batch, inode, batch.space.total_blocks, size)
+        need_online(batch, inode, size)
     if size > inode.size:
         clear_past_eof(batch, inode)
     if size == inode.size:

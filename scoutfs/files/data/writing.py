@@ -23,6 +23,7 @@ from scoutfs.files.errors import (
 )
 from scoutfs.files.inode import BLOCK_SIZE, SIZE_MAX
 from scoutfs.files.inode_item import InodeItem
+from scoutfs.files.long_scans import ScanPaused
 from scoutfs.files.quota import check_allocation, check_write
 from scoutfs.files.quota_usage import bytes_to_allocate
 from scoutfs.files.store import CommitNeeded, VersionNotOpen
@@ -79,7 +80,7 @@ def write(
         room = check_write(batch, inode, offset, offset + len(data)) // BLOCK_SIZE
         if room < options.blocks:
             options = options._replace(blocks=room + 1)
-    check_online(batch, inode, batch.space.total_blocks)
+    need_online(batch, inode)
     if not pages:
         batch.need_space()
     if offset // BLOCK_SIZE > inode.size // BLOCK_SIZE:
@@ -113,7 +114,7 @@ def preallocate(
     check_allocation(batch, inode, offset, end)
     if not keep_size and end > inode.size:
         # Growing the file changes its data version, after which its offline data could no longer be staged.
-        check_online(batch, inode, batch.space.total_blocks)
+        need_online(batch, inode)
     batch.need_space()
     written_by(batch, inode, caller)
     block = offset // BLOCK_SIZE
@@ -174,6 +175,25 @@ def check_overwrite(batch: WriteBatch, inode: InodeItem, caller: Caller | None, 
     """
     if not (batch.space.is_new(blkno, count) or batch.transaction.may_overwrite(inode)):
         raise VersionNotOpen(inode.ino, caller)
+
+
+def need_online(batch: WriteBatch, inode: InodeItem, end: int | None = None) -> None:
+    """Raise OfflineError if a file has offline data before byte `end`, which defaults to EOF.
+
+    Call this before changing the inode.  Also raises CommitNeeded and the errors of `check_online`.
+    """
+    if not inode.offline_blocks:
+        return
+    progress = batch.progress
+    try:
+        check_online(batch, inode, batch.space.total_blocks, progress, end)
+    except ScanPaused:
+        # A release between the steps changes meta_seq, unless that is the seq of the open transaction already.
+        progress.setdefault("meta_seq", None if inode.meta_seq == batch.seq else inode.meta_seq)
+        raise
+    if progress.get("meta_seq", inode.meta_seq) != inode.meta_seq:
+        progress.clear()
+        raise CommitNeeded
 
 
 def set_contents_changed(batch: WriteBatch, inode: InodeItem, size: int) -> None:

@@ -11,9 +11,9 @@ from scoutfs.files.attributes import written_by
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import Caller
 from scoutfs.files.data.extent_changes import extent_at, set_extent
-from scoutfs.files.data.extents import DataExtent, check_online, read_extents
+from scoutfs.files.data.extents import DataExtent, read_extents
 from scoutfs.files.data.truncate import EXTENTS_MAX, clear_in_block
-from scoutfs.files.data.writing import check_changeable, set_contents_changed
+from scoutfs.files.data.writing import check_changeable, need_online, set_contents_changed
 from scoutfs.files.errors import FileTooLarge, Refused
 from scoutfs.files.inode import BLOCK_SIZE, SIZE_MAX
 from scoutfs.files.inode_item import InodeItem
@@ -48,7 +48,7 @@ def zero(
         raise Refused(f"{length} bytes at {offset}")
     if end > SIZE_MAX:
         raise FileTooLarge(f"inode {ino}: byte {end} exceeds the maximum file size")
-    check_online(batch, inode, batch.space.total_blocks)
+    need_online(batch, inode)
     # The last block is already zero past EOF, so a range that reaches EOF can cover that whole block.
     stop = max(end, inode.size + -inode.size % BLOCK_SIZE) if end >= inode.size else end
     if not has_begun and (keep_blocks or _may_split_extents(batch, ino, offset, stop)):

@@ -71,7 +71,7 @@ def set_xattr(
         raise BadTag(f"attribute {name!r}: an indx attribute cannot have a value")
     if tags.indx and found is not None:
         return
-    if name.startswith(_USER_PREFIX):
+    if name.startswith(_USER_PREFIX) and (found is None or xattr_bytes(name, len(value)) > _charged(name, found)):
         try:
             check_user_xattr(batch, inode, name, len(value))
         except QuotaExceeded:

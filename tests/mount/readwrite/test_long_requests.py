@@ -12,8 +12,11 @@ from itertools import product
 from unittest import mock
 
 import pytest
+import trio
+import trio.testing
 
 from scoutfs.files.caller import ROOT
+from scoutfs.files.data.archive import release
 from scoutfs.files.data.writing import preallocate, write
 from scoutfs.files.namespace.linking import link
 from scoutfs.files.xattr.writing import set_xattr
@@ -58,6 +61,20 @@ async def test_seeks_and_fallocate_pass_extents_in_steps():
         assert await mounted.operations.lseek(ino, 1, os.SEEK_DATA, CALLER) == MANY * BLOCK
     with short_turns(mounted):
         assert await mounted.operations.lseek(ino, MANY * BLOCK, os.SEEK_HOLE, CALLER) == 2 * MANY * BLOCK
+
+
+async def test_an_open_for_appending_searches_for_offline_data_in_steps():
+    mounted = Mounted()
+    ino, _ = await mounted.new()
+    for block in range(MANY + 1):
+        mounted.world.run(preallocate, ino, 2 * block * BLOCK, BLOCK, ROOT)
+    mounted.world.run(release, ino, 2 * MANY * BLOCK, BLOCK, mounted.world.inode(ino).data_version)
+    with short_turns(mounted):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(mounted.operations.open, ino, os.O_WRONLY | os.O_APPEND, CALLER)
+            await trio.testing.wait_all_tasks_blocked()
+            assert [waiter.block for waiter in mounted.operations.files._staging.waiters] == [2 * MANY]
+            nursery.cancel_scope.cancel()
 
 
 @pytest.mark.parametrize("length", [10, 250])

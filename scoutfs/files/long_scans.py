@@ -1,0 +1,54 @@
+"""Scans of an inode's extents or attributes inside an operation, in steps (docs/design.md#long-requests).
+
+An operation cannot wait, and a file can have millions of items.  So a scan saves its progress after each step and ends
+the attempt.  The node lets other requests run, and then repeats the operation, whose scan continues where it stopped.
+The inode can change between two steps.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable, Iterator
+from itertools import islice
+from typing import Any, TypeVar
+
+from scoutfs.errors import ScoutfsError
+
+ROWS_AT_ONCE = 64
+"""Number of attributes or links in one step.  An attribute can fill a whole B-tree block."""
+
+Progress = dict[str, Any]
+"""State of the scans of one request, by their names.  It is empty at the first attempt."""
+
+_Row = TypeVar("_Row")
+_Total = TypeVar("_Total")
+
+
+class ScanPaused(ScoutfsError):
+    """Signal that the caller must let other requests run, and then retry with the same `Progress` (EAGAIN)."""
+
+    def __init__(self) -> None:
+        super().__init__("the scan is not finished", errno.EAGAIN)
+
+
+def scan(
+    progress: Progress,
+    name: str,
+    read: Callable[[_Row | None], Iterator[_Row]],
+    step: int,
+    add: Callable[[_Total, _Row], _Total],
+    total: _Total,
+) -> _Total:
+    """Add up to `step` further rows to `total`.  Return the result if they were the last, otherwise raise ScanPaused.
+
+    read: yields the rows from the position of the given row on, or all of them for None
+    """
+    first, total = progress.get(name, (None, total))
+    rows = read(first)
+    for row in islice(rows, step):
+        total = add(total, row)
+    following = next(rows, None)
+    if following is None:
+        return total
+    progress[name] = following, total
+    raise ScanPaused
