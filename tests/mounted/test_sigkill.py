@@ -14,7 +14,7 @@ import pytest
 from scoutfs.host.mount_table import mounted_at
 from scoutfs.mount.host import syscalls
 from scoutfs.mount.session.guardian import open_abort
-from tests.mounted.cluster import Cluster, Mount, Volume, is_running, wait_until
+from tests.mounted.cluster import Cluster, Mount, Volume, is_running, no_copies_of_mounts, wait_until
 from tests.mounted.test_rejoining import children_of
 
 
@@ -57,7 +57,12 @@ def test_a_node_exits_while_it_waits_for_its_own_mount(nodes: tuple[Volume, Moun
         return False
 
     wait_until(is_pinned, "the descriptor of .scoutfs")
-    syscalls.detach(str(client.directory), lazy=True)
+    with no_copies_of_mounts():
+        # If the node closed its descriptor before umount(2) returned, this process would drop the last reference.
+        os.kill(pid, signal.SIGSTOP)
+        wait_until(lambda: "(stopped)" in Path(f"/proc/{pid}/status").read_text(), "the stop")
+        syscalls.detach(str(client.directory), lazy=True)
+        os.kill(pid, signal.SIGCONT)
     wait_until(lambda: is_blocked_in(pid, "fuse_conn_destroy"), "the wait for DESTROY")
     kill_all(pid)
     wait_until(lambda: not is_running(pid), "the exit of all threads")
