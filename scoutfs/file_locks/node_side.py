@@ -179,9 +179,11 @@ class NodeFileLocks:
         for id, other in others.items():
             if other.start <= lock.end and lock.start <= other.end:
                 self._needs_restore.add(id)
-                rest.put(other._replace(mode=UNLOCKED))
-        for held in self._acknowledged.within(lock):
-            for part in rest.within(held):
+                if rest.held:
+                    rest.put(other._replace(mode=UNLOCKED))
+        # Only the rest is searched: a thousand threads can be killed in calls that cover thousands of locks.
+        for part in rest.of_file(lock.ino):
+            for held in self._acknowledged.within(part):
                 start = max(held.start, part.start)
                 end = min(held.end, part.end)
                 if self.is_served:
@@ -191,7 +193,7 @@ class NodeFileLocks:
                     # If the request conflicts, the server pings the holder and retries it later, after the owner's
                     # newer requests, which it could then overwrite.  Cancelling it prevents that retry.
                     self.cancel(request)
-            rest.put(held._replace(mode=UNLOCKED))
+                rest.put(held._replace(mode=UNLOCKED))
         for part in rest.of_file(lock.ino):
             self.request(Op.TRY, part._replace(mode=UNLOCKED))
 

@@ -306,3 +306,21 @@ def test_the_server_does_not_pass_all_owners_for_each_request(monkeypatch: pytes
         world.call(Op.TRY, Lock(7, Owner(1, owner), SHARED))
     world.settle()
     assert len(passes) == 3
+
+
+def test_killed_waiters_pass_the_locks_of_their_owner_only_once(monkeypatch: pytest.MonkeyPatch):
+    world, owner, changes = World(), Owner(1), list[Lock]()
+    world.settle()
+    held = [Lock(7, owner, SHARED)._replace(start=at, end=at) for at in range(0, 200, 2)]
+    for lock in (Lock(7, Owner(2), SHARED), *held):
+        world.call(Op.TRY, lock)
+        world.settle()
+    node, put = world.mounts[1], tables.LockTable.put
+    waiters = [node.request(Op.WAIT, Lock(7, owner, EXCLUSIVE)) for _ in held]
+    monkeypatch.setattr(tables.LockTable, "put", lambda table, lock: changes.append(lock) or put(table, lock))
+    for request in waiters:
+        node.end(request, None)
+    assert len(changes) < 10 * len(held)
+    world.collect()
+    world.settle()
+    assert world.server.table.of_owner(held[0]) == held
