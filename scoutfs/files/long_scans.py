@@ -27,6 +27,9 @@ _Total = TypeVar("_Total")
 class ScanPaused(ScoutfsError):
     """Signal that the caller must let other requests run, and then retry with the same `Progress` (EAGAIN)."""
 
+    keeps_locks = False
+    """True if the caller must hold on to the operation's cluster locks until the next step."""
+
     def __init__(self) -> None:
         super().__init__("the scan is not finished", errno.EAGAIN)
 

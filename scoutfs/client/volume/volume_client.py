@@ -329,8 +329,9 @@ class VolumeClient:
                     await self.take(holder, request)
                 try:
                     return await self._attempt(locks, operation, progress)
-                except ScanPaused:
-                    self._locking.release_to(holder, kept)
+                except ScanPaused as paused:
+                    if not paused.keeps_locks:
+                        self._locking.release_to(holder, kept)
                     await next_turn()
                 except LocksNeeded as needed:
                     wanted = needed.locks

@@ -187,12 +187,14 @@ def need_online(batch: WriteBatch, inode: InodeItem, end: int | None = None) -> 
     progress = batch.progress
     try:
         check_online(batch, inode, batch.space.total_blocks, progress, end)
-    except ScanPaused:
+    except ScanPaused as paused:
+        paused.keeps_locks = "is_repeated" in progress  # or another node could make it start over forever
         # A release between the steps changes meta_seq, unless that is the seq of the open transaction already.
         progress.setdefault("meta_seq", None if inode.meta_seq == batch.seq else inode.meta_seq)
         raise
     if progress.get("meta_seq", inode.meta_seq) != inode.meta_seq:
         progress.clear()
+        progress["is_repeated"] = True
         raise CommitNeeded
 
 

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from itertools import count
 from typing import Any
 from unittest import mock
 
 import pytest
+import trio
 
 from scoutfs.files import quota_usage
 from scoutfs.files.acl import set_attribute
@@ -120,3 +122,29 @@ def test_a_truncate_notices_a_release_behind_its_scan(world: World, is_committed
 
         with mock.patch("scoutfs.client.volume.volume_client.next_turn", between_steps), pytest.raises(OfflineError):
             tenant.run(set_size, ino, size, USER)
+
+
+@simulated
+def test_another_node_cannot_keep_a_truncate_from_finishing(world: World) -> None:
+    with tenant_of(world) as tenant:
+        ino = fragmented(tenant, LAST)
+        steps = count()
+        is_done = False
+
+        async def slow_turn() -> None:
+            assert next(steps) < MANY
+            await trio.sleep(0.1)
+
+        async def touch() -> None:
+            while not is_done:
+                await tenant.other_node.files.run(set_attributes, ino, NewAttributes(mtime=1), ROOT)
+                await trio.sleep(0.1)
+
+        async def start_touching() -> None:
+            trio.lowlevel.spawn_system_task(touch)
+
+        tenant.other_node.inside.call(start_touching)
+        with mock.patch("scoutfs.client.volume.volume_client.next_turn", slow_turn):
+            assert tenant.run(set_size, ino, LAST, USER).size == LAST
+        is_done = True
+        tenant.other_node.remove(tenant.names[ino], tenant.top)
