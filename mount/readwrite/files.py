@@ -22,7 +22,16 @@ from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import ROOT, Capability
 from scoutfs.files.data.allocation import Preallocation
 from scoutfs.files.data.extents import check_online
-from scoutfs.files.errors import DamagedItem, Exists, IsADirectory, NotPermitted, Stale, Unsupported, WrongType
+from scoutfs.files.errors import (
+    DamagedItem,
+    Exists,
+    IsADirectory,
+    NotPermitted,
+    QuotaExceeded,
+    Stale,
+    Unsupported,
+    WrongType,
+)
 from scoutfs.files.inode_item import InodeItem, read_inode_item
 from scoutfs.files.namespace.create import create, create_unlinked, symlink
 from scoutfs.files.namespace.linking import link, rmdir, unlink
@@ -34,6 +43,7 @@ from scoutfs.mount.callers.credentials import (
     changer,
     chowner,
     creator,
+    has_capability,
     known_caller,
     may_override,
     proven_caller,
@@ -498,6 +508,9 @@ async def _as_owner(
             return await run(*arguments, request.uid)
         except NotPermitted:
             if not may_override(request, capability):
+                raise
+        except QuotaExceeded:
+            if not has_capability(request, capability):
                 raise
     return await run(*arguments)
 

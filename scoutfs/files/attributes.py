@@ -42,7 +42,7 @@ def set_attributes(
     chown(2) with both IDs set to -1.  Permission to change the times must already have been checked.
 
     checked_uid: user whose permissions were checked before the cluster lock was granted.  The inode must still belong
-        to this user, unless the call only changes times or clears set-id bits.
+        to this user, unless the call only changes times or clears set-id bits.  Quotas treat them as unprivileged.
 
     Raises NotPermitted (also for a retained inode), Unsupported for the mode of a symbolic link, QuotaExceeded if an
     unprivileged caller's chgrp would exceed the new group's quota, and the errors of `WriteBatch`.
@@ -66,7 +66,8 @@ def set_attributes(
         change_mode(batch, inode, mode)
     uid = inode.uid if new.uid is None else new.uid
     if (uid, gid) != (inode.uid, inode.gid):
-        transfer(batch, inode, Attributes(inode.proj, uid, gid), is_checked=Capability.CHOWN not in caller.capabilities)
+        is_checked = checked_uid is not None or Capability.CHOWN not in caller.capabilities
+        transfer(batch, inode, Attributes(inode.proj, uid, gid), is_checked=is_checked)
         inode.uid, inode.gid = uid, gid
     if new.atime is not None:
         inode.atime = new.atime

@@ -23,9 +23,12 @@ from scoutfs.files.namespace.create import create
 from scoutfs.files.namespace.deletion import delete_some
 from scoutfs.files.namespace.linking import unlink
 from scoutfs.files.namespace.rename import Names, rename
+from scoutfs.files.quota import add_rule
+from scoutfs.files.quota_ledger import QuotaOwner, limit_rule
 from scoutfs.files.quota_rules import parse_rule
 from scoutfs.format.acl import AclEntry, AclTag, build_acl
 from scoutfs.format.inode import InodeFlag
+from scoutfs.format.quota import QuotaOp, QuotaSource
 from scoutfs.mount.control.tree import FIRST_INO
 from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.kernel_cache.inodes import KEPT
@@ -148,6 +151,17 @@ async def test_a_previous_owner_cannot_change_the_mode(mounted, monkeypatch):
     # the kernel requests this before a write to a set-id program
     await mounted.operations.setattr(ino, USER, mode=0o755)
     assert mounted.world.inode(ino).mode == stat.S_IFREG | 0o755
+
+
+async def test_chgrp_into_a_full_group_needs_privileges(mounted, monkeypatch):
+    ino, _ = await mounted.new()
+    await mounted.operations.setattr(ino, CALLER, uid=USER.uid)
+    mounted.other_mount(add_rule, limit_rule(QuotaOwner(QuotaSource.GID, 51), QuotaOp.DATA, 1), ROOT)
+    await refused(errno.EDQUOT, mounted.operations.setattr(ino, USER, gid=51))
+    for gid in (51, 0):
+        await mounted.operations.setattr(ino, CALLER, gid=gid)
+    monkeypatch.setattr("scoutfs.mount.readwrite.files.has_capability", lambda request, capability: True)
+    await mounted.operations.setattr(ino, USER, gid=51)
 
 
 async def test_a_lookup_finds_the_replacement_of_a_deleted_file(mounted):
