@@ -276,6 +276,7 @@ class _MountSession:
             member_options,
             resources.registration,
             start_supervisor=self._host.start_supervisor,
+            waiting=lambda: _naming_wait("the quorum member to start on", self._request, self._readiness),
         )
 
     def _option_changed(self, name: str, value: int) -> None:

@@ -52,6 +52,7 @@ def spawn_member(
     make_server: ServerFactory = server_thread,
     start_supervisor: StartSupervisor = fork_supervisor,
     timeout: float = START_TIMEOUT,
+    waiting: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext,
 ) -> MemberHandle:
     """Start the member of `slot`, and return once its agent is taking part in the quorum.  Raises ScoutfsError.
 
@@ -59,6 +60,7 @@ def spawn_member(
 
     slot: None starts only the supervisor, for a later `MemberHandle.join`
     registration: None for a node that could not be registered; a fencer on this host will not find it
+    waiting: returns a context for the wait, which follows the fork
     """
     if slot is not None:
         verify_slots(config, slot)
@@ -77,7 +79,8 @@ def spawn_member(
     )
     try:
         if slot is not None:
-            handle.wait_for_start(timeout)
+            with waiting():
+                handle.wait_for_start(timeout)
     except BaseException:
         handle.reap()
         raise

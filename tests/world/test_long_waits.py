@@ -6,7 +6,7 @@ import pytest
 
 from tests.world import steps
 from tests.world.machine import Machine
-from tests.world.storage import DATA
+from tests.world.storage import DATA, META
 from tests.world.system_calls import SystemCalls
 from tests.world.world import World, simulated
 
@@ -73,6 +73,19 @@ def test_the_mount_command_names_a_hung_device(world: World, monkeypatch: pytest
     assert command.wait()
     world.sleep(LONG)
     assert said == ["still waiting for the checks of /dev/meta and /dev/data (10 s)"]
+
+
+@simulated
+def test_the_mount_command_names_a_member_that_cannot_write(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    host, said = steps.start(world, 3)[-1], list[str]()
+    host.unmount()
+    host.break_device(META, ["write"])
+    command = host.start_mount()
+    monkeypatch.setattr(command, "say", said.append)
+    world.sleep(LONG)
+    assert said == ["still waiting for the quorum member to start on /dev/meta and /dev/data (10 s)"]
+    world.heal()
+    assert command.wait()
 
 
 @simulated
