@@ -364,8 +364,7 @@ def _await_child(program: str, child: int, reading: int, received: _ReceivedSign
                 continue
             if message["text"]:
                 print(f"{program}: {message['text']}", file=sys.stderr)
-            code = int(message["exit"])
-            return int(ExitCode.INTERRUPTED) if received.stopped and code else code
+            return int(ExitCode.INTERRUPTED if received.stopped else message["exit"])
     received.child = 0
     _, status = os.waitpid(child, 0)
     if received.stopped:

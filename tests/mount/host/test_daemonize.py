@@ -95,6 +95,16 @@ def test_a_signal_to_the_command_ends_the_child():
     assert process.returncode == ExitCode.INTERRUPTED
 
 
+def test_an_interrupted_command_fails_even_if_the_child_gets_ready_before_it_unmounts():
+    body = """signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+os.kill(os.getppid(), signal.SIGTERM)
+while not signal.sigtimedwait([signal.SIGTERM], 1):
+    readiness.say("waiting")
+readiness.ready()
+return 0"""
+    assert background(body).returncode == ExitCode.INTERRUPTED
+
+
 def test_an_interrupt_ignored_at_startup_does_not_end_the_child():
     """A script starts its background jobs like this."""
     body = "os.kill(os.getppid(), signal.SIGINT)\nreadiness.ready()\nreturn 0"
