@@ -77,10 +77,10 @@ def test_the_mount_command_names_a_hung_device(world: World, monkeypatch: pytest
 
 @simulated
 def test_the_mount_command_names_a_member_that_cannot_write(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    host, said = steps.start(world, 3)[-1], list[str]()
+    (host,), said = steps.start(world, 1), list[str]()
     host.unmount()
     host.break_device(META, ["write"])
-    command = host.start_mount()
+    command = host.start_mount("quorum_slot_nr=0")
     monkeypatch.setattr(command, "say", said.append)
     world.sleep(LONG)
     assert said == ["still waiting for the quorum member to start on /dev/meta and /dev/data (10 s)"]
