@@ -98,6 +98,7 @@ def test_the_leader_stays_if_the_device_is_sick_for_all(world: World, members: i
 @simulated
 def test_nobody_is_fenced_if_a_leader_cannot_stop_because_the_device_hangs_for_all(world: World) -> None:
     leader, follower, other, client = hosts = steps.start(world, 3, 1, OPTIONS)
+    rid = client.rid
     follower.run(SystemCalls.mkdir, "unsynced")
     for host in hosts:
         host.break_device(DATA, ["write"])
@@ -108,7 +109,25 @@ def test_nobody_is_fenced_if_a_leader_cannot_stop_because_the_device_hangs_for_a
     world.heal()
     assert waiter.result()
     steps.await_agreement(world, leader, follower, other)
-    assert not steps.count_in_logs("fencing ", *hosts)
+    # If the client finishes its unmount during an election, the next server finds it gone.
+    departures = steps.count_in_logs(f"is dead, fencing rid {rid}", *hosts)
+    assert steps.count_in_logs("fencing ", *hosts) == departures
+
+
+@simulated
+def test_a_leader_that_cannot_stop_is_spared_while_its_successor_has_no_storage_either(world: World) -> None:
+    hosts = steps.start(world, 3, 1, OPTIONS)
+    leader, *followers, client = hosts
+    for host in (leader, *followers):
+        host.break_device(DATA, ["write"])
+    client.start_unmount()
+    world.sleep(1.0)
+    leader.break_device(META, ["write"], errno.EIO)  # makes it resign, while its commit hangs
+    world.sleep(45.0)
+    assert steps.count_in_logs("server starting", *followers)
+    world.heal()
+    steps.await_agreement(world, leader, *followers)
+    assert not steps.count_in_logs("fencing previous leader", *hosts)
 
 
 def start_with_next_leader(world: World) -> list[Machine]:
