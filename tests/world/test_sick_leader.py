@@ -98,9 +98,9 @@ def test_the_leader_stays_if_the_device_is_sick_for_all(world: World, members: i
 @simulated
 def test_nobody_is_fenced_if_a_leader_cannot_stop_because_the_device_hangs_for_all(world: World) -> None:
     leader, follower, other, client = hosts = steps.start(world, 3, 1, OPTIONS)
-    rid = client.rid
     follower.run(SystemCalls.mkdir, "unsynced")
-    for host in hosts:
+    # If the client's device hung too, its farewell might never reach the leader, whose commit then would not hang.
+    for host in (leader, follower, other):
         host.break_device(DATA, ["write"])
     client.start_unmount()
     world.sleep(1.0)
@@ -109,9 +109,7 @@ def test_nobody_is_fenced_if_a_leader_cannot_stop_because_the_device_hangs_for_a
     world.heal()
     assert waiter.result()
     steps.await_agreement(world, leader, follower, other)
-    # If the client finishes its unmount during an election, the next server finds it gone.
-    departures = steps.count_in_logs(f"is dead, fencing rid {rid}", *hosts)
-    assert steps.count_in_logs("fencing ", *hosts) == departures
+    assert not steps.count_in_logs("fencing ", *hosts)
 
 
 @simulated
