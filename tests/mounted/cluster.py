@@ -15,6 +15,7 @@ import signal
 import subprocess
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -141,6 +142,11 @@ class Mount:
     def read(self, name: str, timeout: float = 10.0) -> str:
         """Return the contents of a file below `.scoutfs`."""
         return within(timeout, self.control(name).read_text)
+
+    def request_counts(self) -> Counter[str]:
+        """Return the numbers of FUSE requests that the node has answered, by kind."""
+        kinds = json.loads(self.read("metrics"))["requests"]["kinds"]
+        return Counter({kind: sum(row["counts"]) for kind, row in kinds.items()})
 
     @property
     def is_leader(self) -> bool:

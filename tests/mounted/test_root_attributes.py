@@ -1,4 +1,4 @@
-"""Permissions of the root directory that another node has changed (docs/guarantees.md#visibility)."""
+"""Permissions of the root directory: changes by another node (docs/guarantees.md#visibility), and their cost."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.mounted.cluster import wait_until
+from tests.mounted.cluster import Cluster, wait_until
 from tests.mounted.memory import MemoryMount, memory_mount
 
 ROOT, NULL, NOBODY = 1, 0, 65534
@@ -116,3 +116,19 @@ def test_an_invalidation_does_not_make_linux_ignore_a_new_mode(mount: MemoryMoun
         mount.tell(event, ino)
         mount.tell("grant", ino)
         assert "Permission denied" in intruder.stdout.read()
+
+
+def test_paths_through_a_root_without_group_permissions_need_no_requests(cluster: Cluster):
+    """The advice of docs/how-to/mounting.md.  Without it, most kernels ask for the root's ACL in each walk."""
+    walks = 5000
+    node = cluster.mount(cluster.volume(1), 0, "wait=60")
+    (node.directory / "home").mkdir()
+    (node.directory / "home/file").touch()
+    cluster.run("chmod", "g=", str(node.directory))
+    before = node.request_counts()
+    as_user = {"user": NOBODY, "group": NOBODY, "extra_groups": []}
+    command = ["stat", "--printf=", *["home/file"] * walks]
+    subprocess.run(command, cwd=node.directory, check=True, timeout=60, **as_user)
+    requests = node.request_counts() - before
+    # The first walk and the counting itself take a few.
+    assert requests.total() < walks / 50, requests
