@@ -67,3 +67,18 @@ def test_the_rates_of_images_reach_the_proxmox_page(tmp_path: Path, monkeypatch:
     page = documents.generated()[documents.TOP / "docs/how-to/proxmox.md"]
     assert "|Per second|1 image|raw device|4 images|raw device|\n" in page
     assert "|reads|10|20|30|40|\n" in page
+
+
+def test_programs_reach_the_table_and_the_chart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    documents = importlib.import_module("documents")
+    speeds = {"ours": 100, "other": 400, "value": 0.25, "target": None}
+    fields = speeds | {"count": 200, "per": "file", "requests": 7, "commits": 0.5}
+    rows = [fields | {"what": "tar : ext4", "in_chart": True}, fields | {"what": "stat : ext4", "in_chart": False}]
+    run = {"title": "Everyday programs", "date": "2000-01-01", "commit": "first", "host": "a host", "rows": rows}
+    results = tmp_path / "results.json"
+    results.write_text(json.dumps(json.loads(documents.RESULTS.read_text()) | {"daily": run}))
+    monkeypatch.setattr(documents, "RESULTS", results)
+    generated = documents.generated()
+    assert "|stat|2,000|500|0.25|200|file|7|0.5|\n" in generated[documents.TOP / "docs/performance.md"]
+    labels = set(ElementTree.fromstring(generated[documents.CHART]).itertext())
+    assert labels & {"tar", "25%", "stat"} == {"tar", "25%"}

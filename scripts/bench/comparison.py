@@ -28,6 +28,8 @@ WAKE_HERE = Path("/sys/module/fuse/parameters/wake_here")
 """Host-wide parameter that wakes a mount on the processor of its caller; not every kernel has it."""
 USER = 65534
 """User and group ID of the ordinary user that runs the workloads."""
+FAST_ROOT_MODE = 0o705
+"""Mode of a root directory after `chmod g=` (docs/how-to/mounting.md#speed-up-absolute-paths)."""
 NODE_MEMORY_MAX = 128
 """Target in MiB for `memory_without_cache`."""
 DATA_SIZE = 4 << 30
@@ -80,7 +82,8 @@ class Figure:
         return self.target is None or self.value <= self.target
 
     def __str__(self) -> str:
-        digits = 0 if self.unit in ("ms", "runs") else 2 if self.unit in ("s", "%", "times", "CPU ms", "commits") else 1
+        is_small = self.unit in ("s", "%", "times", "CPU ms", "commits", "requests")
+        digits = 0 if self.unit in ("ms", "runs") else 2 if is_small else 1
         text = f"{self.what:58} {self.value:8.{digits}f} {self.unit:4}"
         if self.target is not None:
             text += f" <= {self.target:>5g}  {'ok' if self.ok else 'MISS':4}"

@@ -44,11 +44,13 @@ def generated() -> dict[Path, str]:
     """Return the contents that the documents should have."""
     results = json.loads(RESULTS.read_text())
     rows = {name: part["rows"] for name, part in results.items()}
-    charts = {CHART: _chart([row for row in rows["overview"] if row["what"].endswith(" : ext4")])}
+    charts = {CHART: _chart([row for row in rows["daily"] if row.get("in_chart")])}
     with_targets = [part for part in results.values() if any(row["target"] is not None for row in part["rows"])]
     parts = {
-        "chart": f"![Speed of one node, relative to ext4 on the same disk]({CHART.relative_to(TOP)})",
-        "overview": f"{_origins(results)}\n\n{_side_by_side(rows['overview'], rows.get('array', []))}",
+        "chart": f"![Speed of programs on one node, relative to ext4 on the same disk]({CHART.relative_to(TOP)})",
+        "origins": _origins(results),
+        "daily": _daily([row for row in rows["daily"] if "ours" in row]),
+        "overview": _side_by_side(rows["overview"], rows.get("array", [])),
         "syncs": _syncs(rows["syncs"]) if "syncs" in rows else "Not measured yet.",
         "images": _images(rows["images"]) if "images" in rows else "Not measured yet.",
         "size": "Not measured yet.",
@@ -79,6 +81,23 @@ def _table(head: list[str], rows: list[list[str]]) -> str:
     return "\n".join(f"|{'|'.join(row)}|" for row in [head, ["---", *["--:"] * (len(head) - 1)], *rows])
 
 
+def _daily(rows: list[Row]) -> str:
+    def cells(row: Row) -> list[str]:
+        times = [_number(1000 * row["count"] / row[system]) for system in ("ours", "other")]
+        counts = [_number(row[name]) for name in ("requests", "commits")]
+        return [
+            row["what"].partition(" : ")[0],
+            *times,
+            _number(row["value"]),
+            f"{row['count']:,}",
+            row["per"],
+            *counts,
+        ]
+
+    head = ["Work", "ScoutFS, ms", "ext4, ms", "Speed", "Amount", "Unit", "Requests per unit", "Commits per unit"]
+    return _table(head, list(map(cells, rows)))
+
+
 def _side_by_side(on_loop: list[Row], on_array: list[Row]) -> str:
     rates: dict[str, dict[str, str]] = {}
     for rows, suffix in (on_loop, ""), (on_array, ", array"):
@@ -94,9 +113,9 @@ def _side_by_side(on_loop: list[Row], on_array: list[Row]) -> str:
 
 
 def _syncs(rows: list[Row]) -> str:
-    fields = "without_log", "ours", "other"
+    fields = "without_log", "ours", "other", "commits"
     cells = [[row["what"].partition(" : ")[0], *(_number(row[name]) for name in fields)] for row in rows]
-    return _table(["Per second", "Default", "Intent log", "ext4"], cells)
+    return _table(["Per second", "Default", "Intent log", "ext4", "Commits each, with the log"], cells)
 
 
 def _images(rows: list[Row]) -> str:
@@ -125,16 +144,16 @@ def _chart(rows: list[Row]) -> str:
     lines = [
         f'<svg xmlns="http://www.w3.org/2000/svg" width="780" height="{bottom + 24}" viewBox="0 0 780 {bottom + 24}"',
         f' font-family="sans-serif" font-size="14" fill="{_TEXT}">',
-        f'<text x="{left}" y="18" font-weight="bold">Speed of one node, relative to ext4</text>',
+        f'<text x="{left}" y="18" font-weight="bold">Speed of programs on one node, relative to ext4</text>',
         f'<path d="M{left + scale:.0f} 30V{bottom}" stroke="{_TEXT}" stroke-dasharray="2 4"/>',
         f'<text x="{left + scale:.0f}" y="{bottom + 16}" text-anchor="middle">ext4</text>',
     ]
-    for number, row in enumerate(rows):
+    for number, row in enumerate(sorted(rows, key=lambda row: -row["value"])):
         y, width = 48 + 24 * number, round(row["value"] * scale)
         lines += [
             f'<text x="{left - 8}" y="{y}" text-anchor="end">{escape(row["what"].split(" : ")[0])}</text>',
             f'<rect x="{left}" y="{y - 13}" width="{width}" height="16" rx="2" fill="{_BAR}"/>',
-            f'<text x="{left + width + 6}" y="{y}">{row["value"]:.0%} ({_number(row["ours"])}/s)</text>',
+            f'<text x="{left + width + 6}" y="{y}">{row["value"]:.0%}</text>',
         ]
     return "\n".join([*lines, "</svg>\n"])
 

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import json
+import os
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from comparison import DATA_SIZE, allocate, give_to_user, mount_follower, mount_leader, new_volume
+from comparison import DATA_SIZE, acting_as, allocate, give_to_user, mount_follower, mount_leader, new_volume
 
-from tests.mounted.cluster import Cluster, Mount
+from tests.mounted.cluster import Cluster, Mount, Volume
 
 META_SIZE = 160 << 30
 """Size in bytes of a sparse metadata device."""
@@ -40,14 +43,31 @@ def ext4(cluster: Cluster, attach: Attach, size: int = DATA_SIZE) -> Iterator[Pa
         cluster.run("umount", str(directory))
 
 
+def use_checkout(cluster: Cluster, checkout: Path) -> None:
+    """Make a cluster run the commands of another built checkout."""
+    cluster.prefix = ["env", f"PATH={checkout.resolve()}/.venv/bin:{os.environ['PATH']}"]
+
+
+def volume_on(cluster: Cluster, attach: Attach, *options: str, size: int = DATA_SIZE) -> Volume:
+    """Make a volume on two new devices; `options` go to mkfs.scoutfs."""
+    meta = attach(cluster, cluster.image("meta.img", META_SIZE))
+    return new_volume(cluster, meta, data_device(cluster, attach, size), *options)
+
+
 def mounted(
     cluster: Cluster, attach: Attach, *options: str, size: int = DATA_SIZE, follower_options: Sequence[str] = ()
 ) -> Mount:
     """Mount a new volume on two nodes, and return the follower; `options` go to mkfs.scoutfs."""
-    meta = attach(cluster, cluster.image("meta.img", META_SIZE))
-    volume = new_volume(cluster, meta, data_device(cluster, attach, size), *options)
+    volume = volume_on(cluster, attach, *options, size=size)
     mount_leader(cluster, volume)
     return mount_follower(cluster, volume, *follower_options)
+
+
+def sync_counts(mount: Mount) -> Counter[str]:
+    """Return the numbers of commits and of intent log records that a node has written."""
+    with acting_as(0):
+        commits = json.loads(mount.read("metrics"))["commits"]
+    return Counter(commits=commits["count"], records=commits["intent_log_records"])
 
 
 def by_turns(job: Callable[[Path], dict[str, float]], systems: dict[str, Path], rounds: int, rates: Rates) -> None:
