@@ -35,21 +35,40 @@ class GrowthAnnouncer:
         self._sizes = sizes
         self._extended: dict[int, CachedInode] = {}
         """Files that writes have extended since the last `flush`."""
+        self._contended: set[int] = set()
+        """Files whose lock has moved during an `announce_write` since the last `flush`.
+
+        Their writes do not wait again.  A lock is idle during that wait, so busy nodes would get one write per move.
+        """
         self._woken = trio.Event()
 
-    def extended(self, ino: int, is_contended: bool) -> bool:
+    def extended(self, ino: int, may_continue: bool) -> bool:
         """Queue the announcement for an extending write; return True if the writer should also `announce` right away.
 
-        is_contended: another node has just used the lock, and is probably waiting for the data.  The first write of
-            each interval is then announced without delay.
+        That is the case for the first such call after another node had the lock, and so may have opened the file.
+
+        may_continue: the same system call may send another request
         """
         found = self._inodes[ino]
         if not found.shared:
             return False
-        is_first = ino not in self._extended
+        is_first = found.has_lock_moved and ino not in self._contended
+        found.has_lock_moved = is_first and may_continue
         self._extended[ino] = found
         self._woken.set()
-        return is_first and is_contended
+        return is_first
+
+    async def announce_write(self, ino: int) -> None:
+        """Announce a size before the reply to its write, which must not fail or wait long for a node that is stuck."""
+        found = self._inodes[ino]
+        revocations = found.shared
+        with trio.move_on_after(INTERVAL, shield=True) as waiting, suppress(ScoutfsError):
+            await self.announce({ino: found})
+        if found.shared > revocations:
+            self._contended.add(ino)
+            self._woken.set()
+        if waiting.cancelled_caught:
+            found.has_lock_moved = False  # or each request of a long copy would wait
 
     async def announce(self, files: Mapping[int, CachedInode]) -> None:
         """Announce the current sizes of these files, and wait until the other nodes have responded."""
@@ -98,6 +117,7 @@ class GrowthAnnouncer:
         """Send the queued announcements now."""
         extended = self._extended
         self._extended = {}
+        self._contended.clear()
         self._woken = trio.Event()
         with suppress(ScoutfsError):  # the node has left the cluster
             await self.announce(extended)

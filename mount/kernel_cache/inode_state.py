@@ -36,6 +36,7 @@ class CachedInode:
     proved: the kernel has sent a request for the inode, which proves that notifications will reach it
     set_ids: the mode in the last reply had S_ISUID or S_ISGID
     shared: 0 if no other node has the file open; otherwise a counter that advances with each revocation of the lock
+    has_lock_moved: another node may have had the lock since the last write call that extended the file
     opens: number of open handles
     changers, cached_writers, writers: number of handles with `CHANGES`, `CACHES` and `MAPS`, respectively
     flushers: number of handles for which the kernel sends a FLUSH at each close(2)
@@ -52,6 +53,7 @@ class CachedInode:
         self.proved = False
         self.set_ids = False
         self.shared = 1
+        self.has_lock_moved = True
         self.opens = 0
         self.changers = 0
         self.cached_writers = 0

@@ -583,6 +583,8 @@ class KernelInodeCache:
         # After a downgrade, pages stay valid unless a mapping could dirty them.
         with_stale_pages = inodes if lost else [(ino, found) for ino, found in inodes if found.writers]
         await self.pages.give_up(lock, with_stale_pages)
+        for _, found in inodes:
+            found.has_lock_moved = True  # not earlier, because writes can run during the invalidation
         if lost:
             await self._follow_ups.drop_listings(ino for ino, _ in inodes if ino in self._listings)
             self._mark_overdue(_inos_under(lock.start))

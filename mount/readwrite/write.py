@@ -21,9 +21,9 @@ from scoutfs.files.store import inode_request
 from scoutfs.format.checksum import Buffer
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.callers.credentials import writer
+from scoutfs.mount.fuse.init_flags import MAX_WRITE
 from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.fuse.spool import Spooled
-from scoutfs.mount.kernel_cache.growth import INTERVAL
 from scoutfs.mount.kernel_cache.kernel_size import Need
 from scoutfs.mount.readwrite.runner import Executor, OperationRunner
 from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waits
@@ -112,8 +112,7 @@ class Write:
                 await self.cache.pages.drop_suspects(self.ino, suspects, self.offset, self.offset + done)
                 await self.cache.sizes.wait_for_readers(self.found, self.offset + done)
             if self._announces:
-                with trio.move_on_after(INTERVAL, shield=True), suppress(ScoutfsError):  # the data is written
-                    await self.cache.growth.announce({self.ino: self.found})
+                await self.cache.growth.announce_write(self.ino)
             if request.flags & os.O_SYNC == os.O_SYNC:
                 await self.runner.client.fsync(self.ino)
             elif request.flags & os.O_DSYNC:
@@ -208,10 +207,17 @@ class Write:
             self.cache.changed(self.ino)
         self._is_misplaced |= actual_offset != offset
         if actual_end > old_size:
-            self._announces |= self.cache.growth.extended(self.ino, self.cache.was_taken(self.ino))
+            self._announces |= self.cache.growth.extended(self.ino, self._may_continue())
             if self.direct and self.cached.end and not self._has_hidden:  # rule 8
                 self._has_hidden = True
                 self.size.hide(old_size)
+
+    def _may_continue(self) -> bool:
+        """Return True if the request ends where Linux splits a call: at its size limit, or after a partial page."""
+        length = len(self.data)
+        if length > MAX_WRITE - BLOCK_SIZE:
+            return True
+        return not self.direct and length < BLOCK_SIZE and (self.offset + length) % BLOCK_SIZE == 0
 
     async def _past_the_cache(self) -> int:
         """Make one attempt at a direct write, and invalidate the pages that it makes stale; return the bytes done."""

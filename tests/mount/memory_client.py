@@ -31,7 +31,7 @@ class MemoryClient:
 
     `commits` counts syncs, `questions` counts queries under locks.
     `wanted` has the names of locks that tasks wait for.
-    `announced` has the sizes of each call of `announce_growth`.
+    `announced` has the sizes of each call of `announce_growth`, which finds the files in `open_elsewhere` open.
     `report_delay` blocks all lock requests until it is unset.
     """
 
@@ -60,6 +60,7 @@ class MemoryClient:
         self.wanted: set[bytes] = set()
         self.questions = 0
         self.announced: list[dict[int, int]] = []
+        self.open_elsewhere: set[int] = set()
         self._last_generation = 0
 
     # -- locks: granted immediately unless the test has revoked them -------------------------------------------------
@@ -219,9 +220,9 @@ class MemoryClient:
         """Return immediately: there is always room."""
 
     async def announce_growth(self, sizes: Mapping[int, int]) -> set[int]:
-        """Record the call; no other mount has a file open."""
+        """Record an announcement."""
         self.announced.append(dict(sizes))
-        return set()
+        return self.open_elsewhere & sizes.keys()
 
     async def finish_deletions(self) -> None:
         """Delete the inodes that the kernel does not use."""

@@ -64,6 +64,24 @@ def test_a_call_without_a_fuse_request_sees_data_added_by_another_node(directori
         wait_until(sees_all, "the growth", WRITE_DELAY)
 
 
+def test_the_cached_size_covers_all_of_the_first_write_after_a_lock_move(cluster: Cluster):
+    """Linux sends some of these calls in several requests."""
+    cluster.constants["scoutfs.mount.kernel_cache.growth.INTERVAL"] = 30
+    volume = cluster.volume(1, loop=False)
+    directories = [cluster.mount(volume, slot, "wait=30").directory for slot in (0, None)]
+    with extended_elsewhere(directories, "mapping-until-fault", "write") as (_, sees_all):
+        assert sees_all()
+    way = "sendfile"
+    for mode in ("wb", "r+b", "ab"):
+        there, here = (directory / mode for directory in directories)
+        here.touch()
+        with contextlib.closing(Handle(str(here), READS[way])) as reader, there.open(mode, buffering=0) as writer:
+            for length in (SIZE + 100, SIZE, (2 << 20) + SIZE):
+                writer.write(b"x" * length)
+                tail = writer.tell() - 100
+                assert READS[way].call(reader, Request(way, "", offset=tail, length=100)) == b"x" * 100, mode
+
+
 def test_a_node_announces_its_last_writes_before_it_leaves(cluster: Cluster):
     volume = cluster.volume(1, loop=False)
     staying, leaving = (cluster.mount(volume, slot, "wait=30") for slot in (0, None))

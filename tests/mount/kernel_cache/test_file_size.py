@@ -52,14 +52,57 @@ async def test_growth_is_announced_until_no_other_node_has_the_file_open(file: F
     for _ in range(3):
         await file.append()
     await trio.sleep(2 * growth.INTERVAL)
-    assert announced[1:] == [{ino: 12_009}]
+    assert announced[1:] == [{ino: 12_003}]
+
+
+@pytest.mark.parametrize("left", [LockMode.NULL, LockMode.READ])
+async def test_the_first_write_after_each_lock_move_is_announced_at_once(file: File, left: LockMode, autojump_clock):
+    ino, announced = file.linux.ino, file.client.announced
+    file.client.open_elsewhere = {ino}
+    for _ in range(2):
+        await file.client.lose(ino, left)
+        file.client.grant(ino)
+        for _ in range(3):
+            await file.append()
+    assert announced == [{ino: 10_003}, {ino: 10_012}]
+    await trio.sleep(2 * growth.INTERVAL)
+    assert announced[2:] == [{ino: 10_018}]
+
+
+async def test_a_writer_that_loses_its_lock_by_waiting_waits_once_in_an_interval(file: File, autojump_clock):
+    async def announce(sizes: dict[int, int]) -> set[int]:
+        announced.extend(sizes.values())
+        await file.client.lose(file.linux.ino)
+        file.client.grant(file.linux.ino)
+        return set(sizes)
+
+    announced: list[int] = []
+    await file.resize_elsewhere(10_000)
+    file.client.announce_growth = announce
+    for _ in range(3):
+        await file.append()
+    await trio.sleep(2 * growth.INTERVAL)
+    await file.append()
+    assert announced == [10_003, 10_009, 10_012]
+
+
+async def test_a_silent_node_delays_only_one_request_of_a_long_write(file: File, autojump_clock):
+    await file.resize_elsewhere(10_000)
+    file.client.announce_growth = lambda sizes: trio.sleep_forever()
+    begun = trio.current_time()
+    with mock.patch("scoutfs.mount.readwrite.write.MAX_WRITE", PAGE):
+        for _ in range(4):
+            await file.append(bytes(PAGE))
+    assert growth.INTERVAL <= trio.current_time() - begun < 2 * growth.INTERVAL
 
 
 async def test_fallocate_announces_a_size_that_a_write_has_yet_to_announce(file: File, autojump_clock):
     await file.resize_elsewhere(10_000)
-    await file.append()
-    await file.linux.fallocate(file.thread, 10_002)
-    assert file.client.announced == [{file.linux.ino: 10_003}]
+    file.client.open_elsewhere = {file.linux.ino}
+    for _ in range(2):  # the first one is announced at once
+        await file.append()
+    await file.linux.fallocate(file.thread, 10_005)
+    assert file.client.announced[1:] == [{file.linux.ino: 10_006}]
 
 
 async def test_an_announcement_needs_no_lock(file: File, autojump_clock):
