@@ -208,7 +208,7 @@ class Transaction(Protocol):
     """Net number of inodes created in this transaction (created minus deleted)."""
 
     def may_overwrite(self, inode: InodeItem) -> bool:
-        """Return True if a file may be overwritten in place, because this node has committed an open data version.
+        """Return True if a file may be overwritten in place, because no crash leaves its data version closed.
 
         Raises CommitNeeded if the version was opened but still has to be committed.
         """

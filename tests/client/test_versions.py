@@ -202,6 +202,57 @@ def check_program(seed: int, *, has_intent_log: bool) -> None:
         program.check(cut, inode, contents)
 
 
+@pytest.mark.parametrize(
+    ("calls", "commits"),
+    [
+        pytest.param([], 0, id="plain"),
+        pytest.param(["report"], 2, id="reported"),
+        pytest.param(["set-id", "sync"], 1, id="set-id"),
+        pytest.param(["set-id", "sync", "append", "sync"], 1, id="once-set-id"),
+    ],
+)
+def test_power_cuts_while_a_new_file_is_overwritten(
+    monkeypatch: pytest.MonkeyPatch, calls: list[str], commits: int
+) -> None:
+    """At first the file is only in the intent log.  A replay may end at any record, so an earlier one counts too."""
+
+    def scenario(world: World) -> tuple[dict[str, Image], Program, int]:
+        world.has_intent_log = True
+        node = start(world)
+        ino = node.make(b"file", OLD, mode=stat.S_IFREG | 0o666)
+        before = node.files.transactions.commits
+        node.inside.call(node.files.fsync, ino)
+        base = world.storage.copy_volume()
+        overwrites = ["last bytes", "write back", "new block", "sync", "overwrite", "last bytes", "sync"]
+        program = Program(world.storage.start_log(), ino, random.Random(SEED), planned=overwrites + calls + overwrites)
+        while program.planned:
+            node.inside.call(program.step, node.files)
+        counted = node.files.transactions.commits - before
+        sync(node)
+        return base, program, counted
+
+    monkeypatch.setattr(intent_log, "BLOCKS_MAX", 1)
+    run = simulate(scenario, SEED)
+    assert not run.failure, run.report()
+    base, program, counted = run.value
+    for cut, inode, contents in found_after(cuts(base, program.log, SEED, random_cuts=2), program.ino):
+        program.check(cut, inode, contents)
+    assert counted == commits
+
+
+@simulated
+def test_logged_capabilities_of_a_new_file_are_cleared_on_disk_before_an_overwrite(world: World) -> None:
+    world.has_intent_log = True
+    node = start(world)
+    ino = node.make(b"file", OLD, mode=stat.S_IFREG | 0o666)
+    node.run(set_xattr, ino, CAPABILITIES, b"all", ROOT)
+    node.inside.call(node.files.fsync, ino)
+    assert node.files.intent_log.records == 1
+    node.run(write, ino, 0, NEW, USER)
+    assert is_open(committed(world, ino))
+    assert not has_privileges(snapshot(world.volume()), ino, 2)
+
+
 @simulated
 def test_a_file_that_is_not_committed_is_overwritten_without_a_commit(world: World) -> None:
     node = start(world)

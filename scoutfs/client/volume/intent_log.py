@@ -117,6 +117,7 @@ class IntentLog:
                 return True
             log.has_gap = True
             self._versions.logged(record.items.keys, self._volume.fmt_vers)
+            record = record._replace(items=self._versions.for_record(record.items, self._volume.fmt_vers))
             times_dropped = data.times_dropped
         # Operations continue from here on.  If one frees a block before its data is on stable storage, that data is
         # never written, and after a replay the file would show the data of the block's previous owner.

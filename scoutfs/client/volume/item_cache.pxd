@@ -19,6 +19,7 @@ cdef class ItemCache:
     cdef readonly object _snapshot
     cdef readonly ChangedItems _items
     cdef readonly dict _deleted
+    cdef readonly set new_inodes
     cdef PointReader _points
 
     cpdef bytes lookup(self, bytes key)

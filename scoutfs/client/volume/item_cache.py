@@ -77,6 +77,8 @@ class ItemCache:
         """Newest lock generation that the installed roots are valid for; -1 if no roots are installed."""
         self.report_changes: Callable[[list[ItemChange]], None] = lambda changes: None
         """Callback that receives each list of changes after it has been applied."""
+        self.new_inodes: set[bytes] = set()
+        """Keys of the inode items that were created since the last commit."""
         self._write_seq = write_seq
         self._snapshot: Snapshot | None = None
         self._points: PointReader | None = None
@@ -309,6 +311,8 @@ class ItemCache:
         else:
             is_new_inode = kind is _CREATE and key[_TYPE_AT] == _INODE and key[0] == _FS
             self._items.put(change.lock, key, change.value, seq, persistent, is_new_inode)
+            if is_new_inode:
+                self.new_inodes.add(key)
         if self._deleted and key[:_TYPE_AT] in self._deleted:
             self._split_gaps(key)
 
@@ -375,6 +379,7 @@ class ItemCache:
         revived: keys of items that replaced deletion items in the log tree; older trees may still contain these keys
         """
         self.barrier += 1
+        self.new_inodes.clear()
         self._items.mark_committed(log, revived)
 
     def is_inode_unsynced(self, ino: int) -> bool:

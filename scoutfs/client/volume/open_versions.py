@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import stat
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from operator import attrgetter
@@ -11,9 +12,11 @@ from scoutfs.files import versions
 from scoutfs.files.attributes import written_by
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.inode_item import InodeItem, read_inode_item
-from scoutfs.files.items import key_fields
+from scoutfs.files.items import fs_key, key_fields
 from scoutfs.files.store import CommitNeeded, VersionNotOpen, inode_request
-from scoutfs.format.keys import Zone
+from scoutfs.format.btree_columns import Leaf
+from scoutfs.format.inode import InodeFlag
+from scoutfs.format.keys import FsType, Zone
 from scoutfs.locks.ranges import LOCK_GROUP
 
 _DURABLE = attrgetter("size", "mode", "uid", "gid", "flags")
@@ -50,14 +53,17 @@ class OpenVersions:
         self._write_seq = write_seq
         self._may_adopt = may_adopt
         self._opened: dict[int, _Opened] = {}
+        self._logged_as_is: set[bytes] = set()
+        """Keys of the new inodes that `for_record` has left unchanged in at least one record."""
 
     def may_overwrite(self, inode: InodeItem) -> bool:
-        """Return True if a file's blocks may be overwritten in place, because its version is open.
+        """Return True if a file's blocks may be overwritten in place, because no crash leaves its version closed.
 
         Raises CommitNeeded if the opening is not committed yet.  Implements `files.store.Transaction.may_overwrite`.
         """
         if not versions.is_open(inode):
-            return False
+            key = fs_key(inode.ino, FsType.INODE)
+            return key in self._cache.new_inodes and key not in self._logged_as_is
         opened = self._opened.get(inode.ino)
         seq = self._cache.transaction_seq
         grant = self._grant(inode.ino)
@@ -121,6 +127,26 @@ class OpenVersions:
         inode = read_inode_item(cache, ino, fmt_vers)
         return inode is not None and _DURABLE(inode) == opened.committed
 
+    def for_record(self, items: Leaf, fmt_vers: int) -> Leaf:
+        """Return the items for a record of the intent log, with open versions for plain new files (spec 07 §13.4).
+
+        No commit shows such a file, so nobody knows its version, and it can be overwritten without a commit.  SQLite
+        does that to its journal in each transaction.
+        """
+        new_inodes = self._cache.new_inodes
+        self._logged_as_is &= new_inodes
+        values = list(items.values)
+        for at, key in enumerate(items.keys):
+            inode = read_inode_item(self._cache, key_fields(key)[1], fmt_vers) if key in new_inodes else None
+            if inode is None or not inode.is_regular:
+                continue
+            if _is_plain(inode):
+                inode.flags |= InodeFlag.OPEN_VERSION
+                values[at] = inode.encode(fmt_vers)
+            else:
+                self._logged_as_is.add(key)  # until the commit, because a replay may end at any record
+        return Leaf(items.keys, items.seqs, items.flags, values)
+
     def logged(self, keys: Iterable[bytes], fmt_vers: int) -> None:
         """Note the items of a record in the intent log.  A crash may leave their inodes as logged, not as committed."""
         for ino in {key_fields(key)[1] for key in keys if key[0] == Zone.FS} & self._opened.keys():
@@ -143,3 +169,9 @@ class OpenVersions:
 
     def _grant(self, ino: int) -> int:
         return self._write_seq(inode_request(ino // LOCK_GROUP).start)
+
+
+def _is_plain(inode: InodeItem) -> bool:
+    """Return True if a file has no privileges, and nothing by which an archiver could have fixed its version."""
+    has_set_id_bits = inode.mode & (stat.S_ISUID | stat.S_ISGID)
+    return not (has_set_id_bits or inode.next_xattr_id or inode.offline_blocks or inode.retention)
