@@ -31,6 +31,11 @@ In the root directory, that includes `.scoutfs`.
 """
 POSIX_ACL = 1 << 20
 """The kernel fetches POSIX ACLs and enforces them."""
+CACHE_SYMLINKS = 1 << 23
+"""The kernel caches the targets of symbolic links.
+
+They need no invalidation, even after a fence: a target never changes, and inode numbers are never reused.
+"""
 HANDLE_KILLPRIV_V2 = 1 << 28
 """We, rather than the kernel, clear a file's set-ID bits and capabilities when it is modified.
 
@@ -69,7 +74,7 @@ def init_reply(major: int, readahead: int, offered: int, *, acl: bool, keeps_pag
         raise OSError(errno.EPROTO, "the kernel has an unknown version of FUSE")
     # ATOMIC_O_TRUNC is left out: the kernel would later set its cached size to 0, with no request and no inode lock.
     wanted = ASYNC_READ | BIG_WRITES | DO_READDIRPLUS | MAX_PAGES | EXPORT_SUPPORT | DONT_MASK
-    wanted |= ASYNC_DIO | PARALLEL_DIROPS | HANDLE_KILLPRIV_V2 | INIT_EXT | DIRECT_IO_ALLOW_MMAP
+    wanted |= ASYNC_DIO | PARALLEL_DIROPS | HANDLE_KILLPRIV_V2 | INIT_EXT | DIRECT_IO_ALLOW_MMAP | CACHE_SYMLINKS
     if acl:
         wanted |= POSIX_ACL
     if not keeps_pages:

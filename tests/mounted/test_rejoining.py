@@ -80,6 +80,8 @@ def the_old_life_fails_and_the_new_one_works(hosts: Hosts) -> None:
         with (top / "appended").open("ab") as file:
             file.write(b"unsynced")
         (top / "unsynced").touch()
+        (top / "link").symlink_to("lost")
+        assert os.readlink(top / "link") == "lost"
         pid = mount.note_pids()["mount"]
         with MountedPath(top) as directory:
             directory.call(abi.DATA_WAITING, room=1)  # starts a worker
@@ -88,6 +90,7 @@ def the_old_life_fails_and_the_new_one_works(hosts: Hosts) -> None:
 
         rid = fence(hosts, nr)
         (other / "removed").unlink()
+        (other / "link").symlink_to("current")
         (other / "new").write_bytes(b"new")
         (other / "read").write_bytes(b"b" * PAGE)
         await_holders(mount, locker.process.pid)
@@ -96,6 +99,8 @@ def the_old_life_fails_and_the_new_one_works(hosts: Hosts) -> None:
 
         # before any lookup of its name, and while an old descriptor is open
         assert opened(top, ino := (other / "read").stat().st_ino) == (ino, "b" * 99)
+        assert os.readlink(top / "link") == "current"
+        (other / "link").unlink()
         expected = {"read": b"b" * PAGE, "mapped": b"a" * PAGE, "locked": b"a" * PAGE, "appended": b"a" * PAGE}
         for directory in (top, other):
             assert {path.name: path.read_bytes() for path in directory.iterdir()} == expected | {"new": b"new"}
@@ -132,7 +137,7 @@ def the_old_life_fails_and_the_new_one_works(hosts: Hosts) -> None:
     assert mount.note_pids()["mount"] == pid
     wait_until(lambda: len(helpers & children_of(pid)) <= 1, "the end of all old children but the guardian")
     wait_until(lambda: not contexts & aio_contexts(pid), "the release of the memory of the fenced node")
-    lost = "it lost the unsynced changes of 3 files, 3 open files, 1 file lock"
+    lost = "it lost the unsynced changes of 4 files, 3 open files, 1 file lock"
     assert mount.log().count(f"was fenced: all requests fail until it has rejoined the cluster; {lost}\n") == 1
     assert (fenced(mount)["count"], fenced(mount)["last"]["loss"], mount.read("errors")) == (1, lost, "")
     assert f" s ago; {lost}\n" in hosts.scoutfs(nr, "status", "--timeout", "60").stdout

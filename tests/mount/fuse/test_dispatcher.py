@@ -287,8 +287,8 @@ async def test_signals_are_checked_only_after_an_interrupt(handler, nursery, aut
 
 def test_the_reply_to_init():
     # ASYNC_READ, EXPORT_SUPPORT, BIG_WRITES, DONT_MASK, DO_READDIRPLUS, ASYNC_DIO, PARALLEL_DIROPS,
-    # MAX_PAGES, HANDLE_KILLPRIV_V2, INIT_EXT
-    always = sum(1 << bit for bit in (0, 4, 5, 6, 13, 15, 18, 22, 28, 30))
+    # MAX_PAGES, CACHE_SYMLINKS, HANDLE_KILLPRIV_V2, INIT_EXT
+    always = sum(1 << bit for bit in (0, 4, 5, 6, 13, 15, 18, 22, 23, 28, 30))
 
     def reply(flags: int, more: int = 0) -> bytes:
         pages = (1 << 20) // os.sysconf("SC_PAGESIZE")
