@@ -87,7 +87,7 @@ cdef class Entry:
     cdef fuse_entry_out* encoded(self) noexcept:
         """Fill in the node ID, block size and timeouts, and return the finished struct fuse_entry_out."""
         cdef fuse_entry_out* out = &self.out
-        out.nodeid, out.attr.blksize = node_of(out.attr.ino), 4096
+        out.nodeid, out.attr.blksize = node_of(out.attr.ino), out.attr.blksize or 4096
         out.entry_valid, out.attr_valid = <uint64_t>max(self.entry_timeout, 0), <uint64_t>max(self.attr_timeout, 0)
         out.entry_valid_nsec = <uint32_t>(max(self.entry_timeout - out.entry_valid, 0) * 1e9)
         out.attr_valid_nsec = <uint32_t>(max(self.attr_timeout - out.attr_valid, 0) * 1e9)
@@ -107,6 +107,11 @@ cpdef Entry attributes_of(found, double timeout):
     attr.atime, attr.atimensec = inode.access_time.seconds, inode.access_time.nanoseconds
     attr.mtime, attr.mtimensec = inode.modification_time.seconds, inode.modification_time.nanoseconds
     attr.ctime, attr.ctimensec = inode.change_time.seconds, inode.change_time.nanoseconds
+    # Libraries size their buffers by st_blksize, and each write costs a request.  But a larger read than the program
+    # has asked for could wait for offline data.  The value is modest, because cp(1) and fallocate(1) find no smaller
+    # holes, and GDBM makes it the size of its buckets.
+    if inode.is_regular and not inode.offline_blocks:
+        attr.blksize = 16 * 1024
     if inode.rdev:
         attr.rdev = inode.frozen().device_number
     return entry

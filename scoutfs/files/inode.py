@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from scoutfs.files.inode_item import InodeItem
 
 BLOCK_SIZE = 4096
-"""Size of a file data block in bytes, `st_blksize`."""
+"""Size of a file data block in bytes."""
 SIZE_MAX = (1 << 63) - 1
 """Maximum file size in bytes."""
 

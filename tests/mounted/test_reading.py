@@ -151,6 +151,8 @@ def test_system_calls_return_the_recorded_results_for_every_path(mounted: Mounte
         assert set(paths) == expected.keys()
     for path, entry in without_most_alike(expected).items():
         wanted = expected_fields(entry)
+        if stat.S_ISREG(int(wanted["mode"], 8)) and not int(entry.get("attr_x", {}).get("offline_blocks", 0)):
+            wanted["blksize"] = 16 << 10  # the kernel module has no request to save
         # no system call returns this through FUSE
         for field in ("attr_x", "fiemap"):
             wanted.pop(field, None)
