@@ -24,7 +24,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from os import kill
+from os import SEEK_HOLE, kill
 from typing import Any
 
 import trio
@@ -34,17 +34,17 @@ from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.data.backing import FREED_MAX, back_hole, free_unwritten, unwritten_parts
-from scoutfs.files.data.extents import read_extents
+from scoutfs.files.data.extents import read_extents, seek_step
 from scoutfs.files.errors import FileError
 from scoutfs.files.inode import BLOCK_SIZE
-from scoutfs.files.inode_item import InodeItem
+from scoutfs.files.inode_item import InodeItem, read_inode_item
 from scoutfs.files.items import Items
 from scoutfs.files.store import inode_request
 from scoutfs.format.payloads import LockMode
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.log import Log
 from scoutfs.mount.callers.threads import PATIENCE, in_own_thread, is_populating, maps_writably, reads_from, system_call
-from scoutfs.mount.kernel_cache.inode_state import outside
+from scoutfs.mount.kernel_cache.inode_state import Locked, outside
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 
 LENT_SHARE, LENT_MIN, LENT_MAX = 16, 4096, 65536
@@ -256,6 +256,30 @@ class BackedPages:
         allocated = sum(min(extent.end, blocks.stop) - max(extent.start, blocks.start) for extent in extents)
         return allocated == len(blocks)
 
+    def may_become_writable(self, ino: int) -> bool:
+        """Return True if a mapping may store to the pages that were cached while a file had no O_RDWR handle.
+
+        That takes the write lock, and a written block for each page.  An unwritten one may be a loan that is ending.
+        Returns False rather than wait, or read many extents.
+        """
+        client = self._client
+        pages = self._cache.known(ino).pages()
+        start, end = pages.span() or (0, 0)
+
+        def are_written(items: Items) -> bool:
+            inode = read_inode_item(items, ino, client.fmt_vers)
+            if inode is None or inode.offline_blocks:
+                return False
+            written_end, _ = seek_step(items, inode, client.total_data_blocks, start, SEEK_HOLE)
+            return end <= _blocks(0, written_end).stop * BLOCK_SIZE
+
+        if self._cache.pages.are_mappings_ended or pages.is_pending(Locked.UNREAD, start, end):
+            return False
+        try:
+            return client.try_ask(inode_request(ino // LOCK_GROUP, LockMode.WRITE), are_written)
+        except (trio.WouldBlock, ScoutfsError):
+            return False
+
     @contextmanager
     def keeping(self, ino: int, start: int, end: int) -> Iterator[None]:
         """Return a context for a fallocate(2), which makes existing and new block loans in its byte range permanent."""
@@ -386,7 +410,7 @@ class BackedPages:
         client = self._client
         pages = self._cache.pages
         ending = loans.ending
-        # Without an O_RDWR handle the pages can stay, because the next such open drops them.
+        # Without an O_RDWR handle the pages can stay, because the next such open drops them (`may_become_writable`).
         if pages.is_mappable(ino):
             request = inode_request(ino // LOCK_GROUP, LockMode.READ)
             if not await client.ask(request, unwritten_parts, ino, client.total_data_blocks, ending):

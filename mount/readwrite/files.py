@@ -406,12 +406,16 @@ class ReadWriteFiles(FileLookup):
                 await self._cache.sizes.give(inode)
             finally:
                 self._cache.closed(ino)
-        # Pages that were cached under a read lock must not become writable through a mapping.
-        drops = flags & os.O_ACCMODE == os.O_RDWR and not found.writers and found.has_pages
+        becomes_mappable = flags & os.O_ACCMODE == os.O_RDWR and not found.writers and found.has_pages
         file, info = self._opened(inode, flags, request)
+        if not becomes_mappable:
+            return file, info
         try:
-            if drops:
+            # Cached pages would only slow down a handle that bypasses them.
+            if file.direct_io or flags & os.O_DIRECT or not self.runner.backed.may_become_writable(ino):
                 await pages.drop(ino)
+            else:
+                pages.will_cache(ino)
         except BaseException:
             file.close()
             raise

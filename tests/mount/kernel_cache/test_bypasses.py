@@ -51,7 +51,7 @@ async def kernel(nursery: trio.Nursery) -> Kernel:
     for offset in range(0, SIZE, PAGE):
         await kernel.read(offset)
     await kernel.mounted.operations.release(kernel.handle)
-    kernel.handle = (await kernel.mounted.operations.open(kernel.ino, os.O_RDWR, CALLER)).fh
+    kernel.handle = (await kernel.mounted.operations.open(kernel.ino, os.O_RDWR | os.O_DIRECT, CALLER)).fh
     return kernel
 
 

@@ -14,8 +14,9 @@ import trio
 import trio.testing
 
 from scoutfs.files.caller import ROOT
+from scoutfs.files.data.archive import release
 from scoutfs.files.data.truncate import set_size
-from scoutfs.files.data.writing import preallocate
+from scoutfs.files.data.writing import preallocate, write
 from scoutfs.files.quota_rules import parse_rule
 from scoutfs.format.payloads import LockMode
 from scoutfs.mount.readwrite import backed_pages
@@ -90,6 +91,30 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Limits of 8 blocks for mapped files and of 4 for others, and loans that do not expire."""
     for name, value in ("LENT_MAX", 8), ("UNMAPPED_MAX", 4), ("JOINED_MAX", 1), ("UNMAPPED_TERM", 3600):
         monkeypatch.setattr(backed_pages, name, value)
+
+
+@pytest.mark.parametrize("obstacle", ["none", "hole", "unwritten", "offline", "read-lock", "leaving", "direct"])
+async def test_pages_survive_an_open_only_if_a_mapping_may_store_to_them(file: File, obstacle: str):
+    mounted, ino = file.mounted, file.ino
+    await file.close()
+    for block in (10, 12, 50) if obstacle in ("hole", "unwritten") else (10, 11, 12, 50):
+        mounted.other_mount(write, ino, block * BLOCK, bytes(BLOCK), ROOT)
+    if obstacle == "unwritten":
+        mounted.other_mount(preallocate, ino, 11 * BLOCK, BLOCK, ROOT)
+    if obstacle == "offline":
+        mounted.other_mount(release, ino, 50 * BLOCK, BLOCK, mounted.world.inode(ino).data_version)
+    file.handle = (await file.operations.open(ino, os.O_RDONLY, CALLER)).fh
+    await file.read(10, 3)
+    if obstacle == "read-lock":
+        await mounted.client.lose(ino, LockMode.READ)
+    if obstacle == "leaving":
+        await mounted.cache.pages.drop_mappable()
+    assert not file.was_dropped(11)
+    await file.operations.open(ino, os.O_RDWR | (os.O_DIRECT if obstacle == "direct" else 0), CALLER)
+    assert file.was_dropped(11) == (obstacle != "none")
+    assert (ino in mounted.cache.pages.mapped) == (obstacle == "none")
+    await mounted.client.lose(ino, LockMode.READ)
+    assert file.was_dropped(11)
 
 
 async def test_only_blocks_that_were_written_stay_allocated(file: File):
