@@ -32,7 +32,6 @@ UNLIMITED = 2**64
 
 _HEADER = struct.Struct("=QQII")
 """Header of struct fuse_dirent: inode number, position of the next entry, length of the name, and type."""
-_TYPE = struct.Struct("=20xI")
 _TYPE_AT = 9
 """Offset of the item type within the sort form of a key in zone FS."""
 _FS, _INODE, _READDIR = int(Zone.FS), int(FsType.INODE), int(FsType.READDIR)
@@ -51,12 +50,6 @@ def decode(entry: bytes) -> tuple[int, int, int, bytes]:
     """Decode the result of `encode` into inode number, next position, readdir(3) type, and name."""
     ino, next_pos, size, d_type = _HEADER.unpack_from(entry)
     return ino, next_pos, d_type, entry[_HEADER.size : _HEADER.size + size]
-
-
-def d_type_of(entry: bytes) -> int:
-    """Return the readdir(3) type of an encoded entry."""
-    type: int = _TYPE.unpack_from(entry)[0]
-    return type
 
 
 class CachedDirectory:
@@ -121,9 +114,6 @@ class DirectoryCache:
         self._inodes = inodes
         self._cached: dict[int, CachedDirectory] = {}
         self._count = 0
-
-    def __contains__(self, dir_ino: int) -> bool:
-        return dir_ino in self._cached
 
     def find(self, dir_ino: int, generation: int) -> CachedDirectory | None:
         """Return a cached directory, or None if it is not cached under this generation of its lock."""

@@ -6,8 +6,7 @@ omitted if the kernel already has them, or would not cache them.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Mapping
 from itertools import groupby
 from typing import Any, NamedTuple, TypeVar
 
@@ -16,8 +15,7 @@ import trio
 from scoutfs.client.volume.item_cache import RootsNeeded
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.errors import ScoutfsError
-from scoutfs.files.inode import Inode, read_inodes
-from scoutfs.files.inode_item import InodeItem
+from scoutfs.files.inode_item import InodeItem, read_inode_item
 from scoutfs.files.items import Items
 from scoutfs.files.store import inode_request
 from scoutfs.format.payloads import LockMode
@@ -26,7 +24,7 @@ from scoutfs.metadata.blocks import StaleBlockError
 from scoutfs.mount.control import tree
 from scoutfs.mount.fuse.handlers import Report
 from scoutfs.mount.fuse.protocol import DirectoryReply, Entry, attributes_of
-from scoutfs.mount.kernel_cache.directories import d_type_of, decode
+from scoutfs.mount.kernel_cache.directories import decode
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.readwrite.entries import EntryReader, Part
 
@@ -34,12 +32,6 @@ Result = TypeVar("Result")
 
 FIRST_LISTED, MOST_LISTED = 24, 1024
 """Initial and maximum number of entries to read for one reply.  The initial number fits into the smallest reply."""
-
-FEW = 8
-"""Number of outdated inodes up to which a listing assumes that they are cached, as after a recent local change."""
-
-_DIRECTORY = 4
-"""DT_DIR, the readdir(3) type of a directory."""
 
 
 class _Attributes(NamedTuple):
@@ -66,8 +58,7 @@ class Lister:
     async def hand_out(self, dir_ino: int, start: int, reply: DirectoryReply) -> None:
         """Fill a reply with the entries from position `start` on, and record the inodes that the kernel will cache."""
         room = self._room
-        is_cached = dir_ino in self._cache.directories
-        part = await self._ask(is_cached, dir_ino, self._reader.read, dir_ino, start, room, trio.current_time())
+        part = await self._ask(dir_ino, self._reader.read, dir_ino, start, room, trio.current_time())
         for error in part.damaged:
             self._report(f"listing directory {dir_ino}", error)
         attributes: Mapping[int, _Attributes] = {}
@@ -86,16 +77,9 @@ class Lister:
             # The reply may have had room for more, so read more next time.
             self._room = min(2 * room, MOST_LISTED)
 
-    async def _ask(self, is_quick: bool, ino: int, question: Callable[..., Result], *arguments: Any) -> Result:
-        """Return the result of `question(items, *arguments)` under the lock of an inode.
-
-        is_quick: the items are probably in memory, so a first attempt without waiting is likely to succeed
-        """
-        request = inode_request(ino // LOCK_GROUP, LockMode.READ)
-        if is_quick:
-            return await self._client.ask(request, question, *arguments)
-        async with self._client.locked(request) as held:
-            return await held.ask(question, *arguments)
+    def _ask(self, ino: int, question: Callable[..., Result], *arguments: Any) -> Awaitable[Result]:
+        """Return the result of `question(items, *arguments)` under the lock of an inode."""
+        return self._client.ask(inode_request(ino // LOCK_GROUP, LockMode.READ), question, *arguments)
 
     def _fill(
         self, reply: DirectoryReply, dir_ino: int, timeout: float, part: Part, attributes: Mapping[int, _Attributes]
@@ -139,18 +123,13 @@ class Lister:
 
         all: acquire the locks that the node does not hold yet; if False, omit the inodes under those locks
         """
-        is_directory = {
-            ino: d_type_of(encoded) == _DIRECTORY
-            for ino, encoded in zip(part.inos, part.encoded)
-            if ino in part.outdated and ino < tree.FIRST_INO
-        }
+        inos = sorted(ino for ino in part.outdated if ino < tree.FIRST_INO)
         found = {}
-        for number, group in groupby(sorted(is_directory), lambda ino: ino // LOCK_GROUP):
+        for number, group in groupby(inos, lambda ino: ino // LOCK_GROUP):
             some = list(group)
             if not all and not self._client.is_free(inode_request(number, LockMode.READ)):
                 continue
-            is_quick = len(some) <= FEW
-            inodes = await self._ask(is_quick, some[0], _read_all, some, is_directory, self._client.fmt_vers)
+            inodes = await self._ask(some[0], _read_all, some, self._client.fmt_vers)
             generation = self._client.generation(some[0])
             for ino, inode in inodes.items():
                 if isinstance(inode, ScoutfsError):
@@ -158,9 +137,10 @@ class Lister:
                     self._report(f"inode {ino} of a directory", inode)
                     continue
                 # So is an inode whose values stat(2) cannot represent.
-                with suppress(OSError):
-                    item = InodeItem(inode)
-                    found[ino] = _Attributes(item, generation, attributes_of(item, 0))
+                try:
+                    found[ino] = _Attributes(inode, generation, attributes_of(inode, 0))
+                except OSError:
+                    continue
         return found
 
 
@@ -179,17 +159,15 @@ class OpenDirectory:
         await self._lister.hand_out(self.ino, start, reply)
 
 
-def _read_all(
-    items: Items, inos: list[int], is_directory: Mapping[int, bool], fmt_vers: int
-) -> dict[int, Inode | ScoutfsError]:
+def _read_all(items: Items, inos: list[int], fmt_vers: int) -> dict[int, InodeItem | ScoutfsError]:
     """Return {number: inode} for the inodes that exist, with the error in place of each corrupt one."""
-    # Consecutive inodes are read in one scan.  Directories are read singly, or the scan would cover their entries too.
-    found = read_inodes(items, [ino for ino in inos if not is_directory[ino]], fmt_vers)
+    found: dict[int, InodeItem | ScoutfsError] = {}
     for ino in inos:
-        if is_directory[ino]:
-            found |= read_inodes(items, [ino], fmt_vers)
-    for inode in found.values():
-        if isinstance(inode, RootsNeeded | StaleBlockError):
-            # This is not corruption: the read will be retried with newer roots.
-            raise inode
+        try:
+            if (inode := read_inode_item(items, ino, fmt_vers)) is not None:
+                found[ino] = inode
+        except (RootsNeeded, StaleBlockError):
+            raise  # this is not corruption: the read will be retried with newer roots
+        except ScoutfsError as error:
+            found[ino] = error
     return found

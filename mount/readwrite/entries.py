@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.files.errors import DamagedItem
-from scoutfs.files.inode import read_inode
+from scoutfs.files.inode_item import read_inode_item
 from scoutfs.files.items import Items
 from scoutfs.files.namespace.directory import DirectoryEntry, list_directory, unlisted
 from scoutfs.files.namespace.links import parent
@@ -71,7 +71,9 @@ class EntryReader:
             cached.renew(now, KEPT / 2)
         first = max(start, FIRST_POS)
         part = None if cached is None else self._cached_part(items, dir_ino, cached, first, end, count)
-        if part is None:
+        if part is None and first >= end:
+            part = Part(generation, [], [], set(), ())  # the request that only finds the end of the listing
+        elif part is None:
             entries, _, damaged = _entries(items, dir_ino, first, count)
             entries = [entry for entry in entries if entry.pos < end]
             inos = [entry.ino for entry in entries]
@@ -117,7 +119,7 @@ class EntryReader:
 
 def _end(items: Items, dir_ino: int, fmt_vers: int) -> int:
     """Return the position that the next new name will get, or UNLIMITED if a corrupt directory has names past it."""
-    directory = read_inode(items, dir_ino, fmt_vers)
+    directory = read_inode_item(items, dir_ino, fmt_vers)
     if directory is None or any(list_directory(items, dir_ino, max(directory.next_readdir_pos, FIRST_POS))):
         return UNLIMITED
     return directory.next_readdir_pos

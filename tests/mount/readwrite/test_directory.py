@@ -252,13 +252,16 @@ async def test_an_entry_at_an_invalid_position_does_not_hide_others():
 
 @pytest.mark.parametrize("error", [RootsNeeded(), StaleBlockError("block 5")])
 async def test_inodes_below_stale_roots_are_not_reported_as_damaged(mounted, monkeypatch, error):
-    await mounted.new()
+    ino, _ = await mounted.new()
     items = mounted.world.reader()
+    stored = items.lookup
 
-    def batches(first, last):
-        raise error
+    def lookup(key):
+        if key == fs_key(ino, FsType.INODE):
+            raise error
+        return stored(key)
 
-    items.batches = batches
+    items.lookup = lookup
     monkeypatch.setattr(mounted.world, "reader", lambda: items)
     # a reader under a lock gets the error, and retries
     await refused(error.errno, Listing(mounted, 100).all(1))
