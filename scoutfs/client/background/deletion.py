@@ -34,6 +34,8 @@ CACHE_BYTES = 2 << 20
 """Size in bytes of the block cache for orphan scans, which read only a few paths through the trees."""
 INODES_MAX = 32
 """Maximum number of inodes deleted in one operation."""
+GROUPS_AHEAD = 32
+"""Maximum number of lock groups whose open inodes are requested from other nodes at the same time."""
 ANSWER_TIMEOUT = 1.0
 """Seconds that this node holds an inode lock while it waits for other nodes to report their open inodes."""
 
@@ -68,7 +70,11 @@ class Deletions:
         ScoutfsError, in which case some inodes may already have been deleted.
         """
         gone = 0
-        for group, members in groupby(sorted(inos), lambda ino: ino // LOCK_GROUP):
+        spent = 0.0
+        groups = sorted({ino // LOCK_GROUP for ino in inos})
+        for index, (group, members) in enumerate(groupby(sorted(inos), lambda ino: ino // LOCK_GROUP)):
+            if len(groups) > 1 and index % GROUPS_AHEAD == 0:
+                await self._ask_ahead(groups[index : index + GROUPS_AHEAD])
             wanted = [ino for ino in members if ino not in self._deleting]
             self._deleting.update(wanted)
             rest: Sequence[int] = wanted
@@ -78,8 +84,11 @@ class Deletions:
                     rest, deleted = await self._delete_slice(group, rest)
                     gone += deleted
                     self.slices += 1
-                    # Pause without holding the lock, because other nodes may want it.
-                    await pause(trio.current_time() - start, len(inos) + len(self._files.dropped_inodes))
+                    spent += trio.current_time() - start
+                    # Small groups share a slice.  Pause without holding the lock, because other nodes may want it.
+                    if rest or spent >= SLICE or group == groups[-1]:
+                        await pause(spent, len(inos) + len(self._files.dropped_inodes))
+                        spent = 0.0
             finally:
                 self._deleting.difference_update(wanted)
         return gone
@@ -100,6 +109,20 @@ class Deletions:
                 errors.append(error)
         if errors:
             raise errors[0]
+
+    async def _ask_ahead(self, groups: Sequence[int]) -> None:
+        """Fill the cache of open inodes for the groups whose locks this node holds, in one round trip."""
+
+        async def ask(group: int) -> None:
+            with suppress(ScoutfsError):  # the deletion asks again, and reports the error
+                async with self._files.locked(inode_request(group)):
+                    await self._open_elsewhere(group)
+
+        with trio.move_on_after(ANSWER_TIMEOUT):
+            async with trio.open_nursery() as nursery:
+                for group in groups:
+                    if self._files.is_free(inode_request(group)):
+                        nursery.start_soon(ask, group)
 
     async def _delete_slice(self, group: int, inos: Sequence[int]) -> tuple[Sequence[int], int]:
         """Spend one time slice on deleting inodes of one lock group.
