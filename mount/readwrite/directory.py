@@ -124,6 +124,8 @@ class Lister:
         all: acquire the locks that the node does not hold yet; if False, omit the inodes under those locks
         """
         inos = sorted(ino for ino in part.outdated if ino < tree.FIRST_INO)
+        if all:
+            self._client.lock_ahead({ino // LOCK_GROUP for ino in inos}, LockMode.READ)
         found = {}
         for number, group in groupby(inos, lambda ino: ino // LOCK_GROUP):
             some = list(group)

@@ -13,7 +13,6 @@ from typing import TypeVar
 
 import trio
 
-from scoutfs.client.volume.ino_pools import DEEP
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.acl import Access, permits, remove_attribute, set_attribute
@@ -36,7 +35,6 @@ from scoutfs.files.inode_item import InodeItem, read_inode_item
 from scoutfs.files.namespace.create import create, create_unlinked, symlink
 from scoutfs.files.namespace.linking import link, rmdir, unlink
 from scoutfs.files.namespace.rename import Names, RenameFlag, Whiteout
-from scoutfs.format.superblock import ROOT_INO
 from scoutfs.log import Log
 from scoutfs.mount.callers.credentials import (
     attribute_changer,
@@ -218,31 +216,26 @@ class ReadWriteFiles(FileLookup):
         return self._created(dir_ino, name, await self._make(dir_ino, name, mode, device, request))
 
     async def _make(self, dir_ino: int, name: bytes, mode: int, device: int, request: Request) -> InodeItem:
-        ino = await self._new_ino(dir_ino, S_ISDIR(mode))
+        ino = await self._new_ino(dir_ino, S_ISDIR(mode), request, name)
         return await self._client.run(
             create, dir_ino, name, ino, mode, creator(request), request.umask, device, self._acl
         )
 
-    async def _new_ino(self, dir_ino: int, is_directory: bool) -> int:
+    async def _new_ino(self, dir_ino: int, is_directory: bool, request: Request, name: bytes = b"") -> int:
         """Allocate the number for a new inode in a directory; see `ino_pools`."""
         client = self._client
         project = 0
-        level = DEEP
         if client.quotas.ledger.has_projects:
             # Read it under the write lock, which the creation needs anyway.
             directory = await client.run(WriteBatch.open, dir_ino)
             project = directory.proj if client.quotas.ledger.of_project(directory.proj) else 0
-        if is_directory and dir_ino == ROOT_INO:
-            level = 1
-        elif is_directory and not project and self._cache.known(dir_ino).listed_in == ROOT_INO:
-            level = 2
-        return await client.new_ino(is_directory, client.ino_pools.tree_of(dir_ino, project), level)
+        return await client.new_ino(is_directory, dir_ino, project, request.uid, request.pid, name)
 
     def mkdir(self, dir_ino: int, name: bytes, mode: int, request: Request) -> Awaitable[Entry]:
         return self.mknod(dir_ino, name, S_IFDIR | mode & _PERMISSIONS, 0, request)
 
     async def symlink(self, dir_ino: int, name: bytes, target: bytes, request: Request) -> Entry:
-        ino = await self._new_ino(dir_ino, False)
+        ino = await self._new_ino(dir_ino, False, request)
         inode = await self._client.run(symlink, dir_ino, name, ino, target, creator(request))
         return self._created(dir_ino, name, inode)
 
@@ -286,7 +279,7 @@ class ReadWriteFiles(FileLookup):
         if is_exchange:
             moves.append(Names(names.new_dir, names.new_name, names.old_dir, names.old_name))
         if flags and flags & RenameFlag.WHITEOUT:
-            whiteout = Whiteout(await self._new_ino(names.old_dir, False), creator(request), self._acl)
+            whiteout = Whiteout(await self._new_ino(names.old_dir, False, request), creator(request), self._acl)
         if self.runner.lost_changes.has_names:
             for move in moves:
                 await before_rename(self._client, self.runner.lost_changes, move.old_dir, move.old_name)
@@ -369,7 +362,7 @@ class ReadWriteFiles(FileLookup):
         self, dir_ino: int, name: bytes, mode: int, flags: int, request: Request
     ) -> tuple[ReadWriteOpenFile, OpenReply, Entry]:
         """Create and open an orphan inode for O_TMPFILE (spec 05 §6).  `name` is ignored."""
-        ino = await self._new_ino(dir_ino, False)
+        ino = await self._new_ino(dir_ino, False, request)
         inode = await self._client.run(create_unlinked, dir_ino, ino, mode, creator(request), request.umask, self._acl)
         entry = self._entry(inode, dir_ino, 0.0)
         entry.entry_timeout = _NAMELESS_TIMEOUT
@@ -496,6 +489,7 @@ class ReadWriteFiles(FileLookup):
 
     def _unlinked(self, inode: InodeItem | None) -> None:
         if inode is not None and not inode.nlink:
+            self._client.ino_pools.removed(inode.ino)
             self._cache.may_be_unlinked(inode.ino)
 
 

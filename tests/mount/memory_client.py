@@ -43,7 +43,7 @@ class MemoryClient:
         self.world.strict = False
         self.total_meta_blocks, self.total_data_blocks = 2000, self.world.space.total_blocks
         self.quotas = self.world
-        self.ino_pools = InoPools(None, time.monotonic)
+        self.ino_pools = InoPools(None, None, time.monotonic)
         self.dirty_data = Data(self.world)
         self.volume = SimpleNamespace(super=SimpleNamespace(total_data_blocks=self.total_data_blocks))
         self.upkeep = SimpleNamespace(run=lambda batch, operation, *arguments: operation(batch, *arguments))
@@ -208,7 +208,10 @@ class MemoryClient:
                 kinship = found.value
         return await self.run(rename, names, flags, kinship, checked_uid, whiteout)
 
-    async def new_ino(self, directory: bool, tree: int = 0, level: int = 0) -> int:
+    def lock_ahead(self, groups: object, mode: LockMode) -> None:
+        """Leave the locks to their first use, since taking one costs nothing here."""
+
+    async def new_ino(self, directory: bool, *place: object) -> int:
         """Return a new inode number."""
         return self.world.new_ino()
 

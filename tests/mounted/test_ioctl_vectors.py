@@ -115,7 +115,7 @@ class Replay:
 @pytest.mark.usefixtures("each_type")
 def test_recorded_calls(cluster: Cluster):
     # the kernel module has one pool of inode numbers for directories, and one for files
-    cluster.constants |= {"scoutfs.client.volume.ino_pools.BURSTS": (0, 0, 0)}
+    cluster.constants |= {"scoutfs.client.volume.ino_pools.BURST": 0}
     volume = cluster.volume(1, loop=False)
     mount = cluster.mount(volume, 0, "quorum_heartbeat_timeout_ms=2000", "wait=30", "user_archive")
     replay = Replay(top := mount.directory / "vec")

@@ -14,6 +14,7 @@ The modules:
 
     item_cache, item_map        changed items
     inodes, ino_pools           inodes in use or awaiting deletion, and new inode numbers
+    placement                   which new directories get a lock of their own
     quotas, recounts            cached quota rules and totals, and recounts of usage
 
     dirty_data, writeback       dirty file data, and its write-back

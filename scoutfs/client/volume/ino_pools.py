@@ -1,70 +1,96 @@
 """Allocation of inode numbers, which determines which inodes share a cluster lock (spec 06 §2.4).
 
-Like ext4's Orlov allocator, we assume that directories near the root are unrelated.  Each of them therefore starts a
-*tree* in a lock group of its own.  All inodes below it come from that tree's two pools: one for directories and one for
-other files.
+`placement` divides the directories into *trees*.  The inodes of a tree come from its own pools, one for directories and
+one for other files, and each pool takes one lock group at a time.
 
-Each new group costs a request to the server, and later an extra lock for every reader.  The rate at which a node starts
-groups is therefore limited.  If a program creates thousands of top-level directories, most of them share groups.
+Each new group uses up 1,024 numbers, and costs every reader a lock.  So the rate of new trees is limited, and a tree
+whose inodes have all been removed passes its pools on to the next one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections import OrderedDict, deque
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass, field
 
 import trio
 
+from scoutfs.client.volume.placement import Placement
+from scoutfs.format.superblock import ROOT_INO
 from scoutfs.locks.ranges import LOCK_GROUP
 
-BATCH = 10 * LOCK_GROUP
-"""Number of inode numbers that are requested from the server at a time."""
+BATCH, BATCH_MAX = 10 * LOCK_GROUP, 320 * LOCK_GROUP
+"""First and greatest number of inode numbers in a request to the server.  Each request costs a commit."""
 INO_MAX = 2**63 - 1
 """Largest inode number that a file can have.  Higher numbers are reserved for the node's control files."""
-COMMON = 0
-"""Default tree, used for the root directory and for all inodes that belong to no other tree."""
-DEEP = 0
-"""Level of an inode that does not start a tree.  Top-level directories have level 1, their subdirectories level 2."""
-BURSTS = (2048, 1024, 256)
-"""Number of lock groups that a node may start in a burst, indexed by directory level.
+BURST = 32_768
+"""Number of trees that a user may begin in a burst at each level.
 
-The entry for `DEEP` limits the creation of pools.  Each project needs two pools.
+The levels are separate, so that the folders of early mailboxes cannot use up the allowance for later mailboxes.
 """
-RATE = 2.0
-"""Number of lock groups per second that a node may start after it has used up its burst allowance."""
-POOLS_MAX = 8192
-"""Maximum number of pools that a node tracks.  The same limit applies to the lock groups used for directories."""
+RATE = 0.125
+"""Number of trees per second that a user may begin at each level after a burst."""
+USERS = 2
+"""Number of full allowances that all users have together."""
+LEVEL_MAX = 7
+"""Level whose allowance also covers all deeper directories.  Level 0 is for trees that begin in old directories."""
+POOLS_MAX = 16_384
+"""Maximum number of lock groups whose tree is remembered.  The same limit applies to the allowances of users."""
+EMPTY_MAX = 1024
+"""Maximum number of empty trees that are kept for reuse."""
+
+
+@dataclass(slots=True)
+class _Tree:
+    """Inodes that may share locks.
+
+    inodes: number of inodes that this node has created and not removed; None if the tree has others too
+    is_compact: True if files come from the pool for directories
+    pools: unused numbers in each pool's current group, by (project, is for directories)
+    """
+
+    inodes: int | None
+    is_compact: bool = False
+    pools: dict[tuple[int, bool], range] = field(default_factory=dict)
 
 
 class _Allowance:
-    """Token bucket that limits how fast new lock groups are started."""
+    """Token bucket that limits how fast a number of users begin trees."""
 
-    def __init__(self, burst: int, now: Callable[[], float]) -> None:
-        self._burst = burst
-        self._now = now
-        self._tokens = float(burst)
-        self._filled_at = now()
-
-    def is_left(self) -> bool:
-        now = self._now()
-        self._tokens = min(self._tokens + (now - self._filled_at) * RATE, self._burst)
+    def __init__(self, users: int, now: float) -> None:
+        self._users = users
+        self._tokens = float(users * BURST)
         self._filled_at = now
-        return self._tokens >= 1
 
-    def spend(self) -> None:
+    def spend(self, now: float) -> bool:
+        """Take a token; return False if there is none."""
+        self._tokens = min(self._tokens + (now - self._filled_at) * self._users * RATE, self._users * BURST)
+        self._filled_at = now
+        if self._tokens < 1:
+            return False
         self._tokens -= 1
+        return True
 
 
 class InoPools:
     """Pools of the unused inode numbers that the server has given to this node.
 
-    allocate: requests a new batch from the server, and returns (first inode number, count)
+    allocate: requests a number of inode numbers from the server, and returns (first inode number, count)
+    lock_ahead: requests the write locks of groups, without waiting for them
     now: returns the monotonic time in seconds
     """
 
-    def __init__(self, allocate: Callable[[], Awaitable[tuple[int, int]]], now: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        allocate: Callable[[int], Awaitable[tuple[int, int]]],
+        lock_ahead: Callable[[Iterable[int]], None],
+        now: Callable[[], float],
+    ) -> None:
         self._allocate = allocate
+        self._lock_ahead = lock_ahead
         self._now = now
         self._allocating = trio.Lock()
+        self._batch = BATCH
         self._spare = range(0)
         """Inode numbers in lock groups that are not assigned to a pool yet."""
         self.reset(LOCK_GROUP)
@@ -75,73 +101,108 @@ class InoPools:
         A value below 1024 spreads files over more locks.  All inodes then come from a single pool.
         """
         self._per_lock = per_lock
-        self._pools: dict[tuple[int, bool], range] = {}
-        """Unused numbers in each pool's current group, keyed by (tree, is for directories)."""
-        self._trees: dict[int, int] = {}
-        """Directory tree that each lock group belongs to, for the groups that were assigned to a directory pool."""
-        self._allowances = [_Allowance(burst, self._now) for burst in BURSTS]
-        """Rate limiter for each directory level.  The limiter for `DEEP` applies to the creation of pools."""
+        self._placement = Placement()
+        self._common = _Tree(None, is_compact=per_lock < LOCK_GROUP)
+        """Tree of the root directory, and of the old directories for which no allowance was left."""
+        self._trees = OrderedDict({ROOT_INO // LOCK_GROUP: self._common})
+        """Tree of each lock group, least recently used first."""
+        self._empty: deque[_Tree] = deque(maxlen=EMPTY_MAX)
+        self._node_allowances = [_Allowance(USERS, self._now()) for _ in range(LEVEL_MAX + 1)]
+        self._allowances: dict[tuple[int, int], _Allowance] = {}
+        """Allowances of the users, by (UID, level)."""
 
-    def tree_of(self, dir_ino: int, project: int = 0) -> int:
-        """Return the ID of the directory tree whose pools supply the inode numbers for new files in a directory.
+    async def new(
+        self,
+        directory: bool,
+        parent: int = ROOT_INO,
+        project: int = 0,
+        uid: int = 0,
+        thread: int = 0,
+        name: bytes = b"",
+    ) -> int:
+        """Return the number for a new inode in the directory `parent`.  Raises errors from `allocate`.
 
-        A directory in an unknown lock group is treated as the start of a separate tree.
-
-        project: the directory's project ID if that project has a quota limit, otherwise 0
+        project: the parent's project ID if that project has a quota limit, otherwise 0
+        uid, thread: IDs of the creator
+        name: name of a new directory
         """
-        group = dir_ino // LOCK_GROUP
-        return -project if project else self._trees.get(group, group)
-
-    async def new(self, directory: bool, tree: int = COMMON, level: int = DEEP) -> int:
-        """Return a new inode number, requesting more from the server if necessary.  Raises errors from `allocate`."""
-        while (ino := self.take(directory, tree, level)) is None:
-            async with self._allocating:
-                if not self._spare:
-                    self.add(*await self._allocate())
+        if self._per_lock < LOCK_GROUP:
+            return await self._take(self._common, 0, directory)
+        if not directory:
+            self._placement.file_added(parent)
+            return await self._take(self._tree_of(parent, uid), project, directory)
+        place = self._placement.choose(parent, name, thread)
+        if not place.beside and self._empty:
+            tree = self._empty.pop()
+            tree.is_compact = place.is_compact
+        elif not place.beside and self._may_begin_tree(uid, min(place.level, LEVEL_MAX)):
+            tree = _Tree(0, place.is_compact)
+        else:
+            tree = self._tree_of(place.beside or parent, uid)
+        ino = await self._take(tree, project, directory)
+        self._placement.directory_added(ino, place)
         return ino
 
-    def take(self, directory: bool, tree: int = COMMON, level: int = DEEP) -> int | None:
-        """Return a new inode number without blocking, or None if the caller must `add` another batch first."""
-        if self._per_lock < LOCK_GROUP:
-            directory = False
-            tree = COMMON
-            level = DEEP
-        if level != DEEP and self._allowances[level].is_left():
-            return self._begin_tree(level)
-        is_new = tree != COMMON and (tree, directory) not in self._pools
-        if is_new and not self._allowances[DEEP].is_left():
-            tree = COMMON
-            is_new = False
-        pool = self._pools.get((tree, directory))
-        if not pool:
-            pool = self._begin_group()
-            if not pool:
-                return None
-            if is_new:
-                self._allowances[DEEP].spend()
-            if directory:
-                self._trees[pool.start // LOCK_GROUP] = tree
-        self._pools[tree, directory] = pool[1:]
+    def removed(self, ino: int) -> None:
+        """Record that this node has removed the last link of an inode."""
+        self._placement.removed(ino)
+        tree = self._trees.get(ino // LOCK_GROUP)
+        if tree is not None and tree.inodes:
+            tree.inodes -= 1
+            if not tree.inodes:
+                self._empty.append(tree)
+
+    def _tree_of(self, dir_ino: int, uid: int) -> _Tree:
+        """Return the tree of a directory.  One in an unknown lock group begins a tree."""
+        group = dir_ino // LOCK_GROUP
+        tree = self._trees.get(group)
+        if tree is not None:
+            self._trees.move_to_end(group)
+            return tree
+        if not self._may_begin_tree(uid, 0):
+            return self._common
+        tree = _Tree(None)
+        self._remember(group, tree)
+        return tree
+
+    def _may_begin_tree(self, uid: int, level: int) -> bool:
+        """Charge a new tree to a user and to the node; return False if either has no allowance left."""
+        now = self._now()
+        if (uid, level) not in self._allowances:
+            if len(self._allowances) >= POOLS_MAX:
+                self._allowances.clear()
+            self._allowances[uid, level] = _Allowance(1, now)
+        return self._allowances[uid, level].spend(now) and self._node_allowances[level].spend(now)
+
+    async def _take(self, tree: _Tree, project: int, directory: bool) -> int:
+        """Return the next number from one of a tree's pools."""
+        if tree.inodes is not None:
+            tree.inodes += 1
+        key = project, directory or tree.is_compact
+        while not (pool := tree.pools.get(key)):
+            if not self._spare:
+                await self._refill()
+                continue
+            size = LOCK_GROUP - self._spare.start % LOCK_GROUP
+            if directory or tree.inodes is not None:
+                self._remember(self._spare.start // LOCK_GROUP, tree)
+            tree.pools[key] = self._spare[: min(size, self._per_lock)]
+            self._spare = self._spare[size:]
+        tree.pools[key] = pool[1:]
         return pool.start
 
-    def add(self, first: int, count: int) -> None:
-        """Add a batch of inode numbers from the server.  Call this after `take` has returned None."""
-        self._spare = range(first, first + count)
+    async def _refill(self) -> None:
+        """Get spare groups.  The batches grow, so that a node that creates little wastes few numbers and locks."""
+        async with self._allocating:
+            if self._spare:
+                return
+            first, count = await self._allocate(self._batch)
+            self._spare = range(first, first + count)
+            if self._batch > BATCH:
+                self._lock_ahead(range(first // LOCK_GROUP, (first + count) // LOCK_GROUP))
+            self._batch = min(2 * self._batch, BATCH_MAX)
 
-    def _begin_tree(self, level: int) -> int | None:
-        pool = self._begin_group()
-        if not pool:
-            return None
-        self._allowances[level].spend()
-        self._pools[pool.start // LOCK_GROUP, True] = pool[1:]
-        return pool.start
-
-    def _begin_group(self) -> range:
-        """Take the next spare lock group and return its usable numbers, or an empty range if no group is left."""
-        for known in (self._pools, self._trees):
-            if len(known) >= POOLS_MAX:
-                known.clear()
-        size = LOCK_GROUP - self._spare.start % LOCK_GROUP
-        group = self._spare[:size]
-        self._spare = self._spare[size:]
-        return group[: self._per_lock]
+    def _remember(self, group: int, tree: _Tree) -> None:
+        self._trees[group] = tree
+        if len(self._trees) > POOLS_MAX:
+            self._trees.popitem(last=False)

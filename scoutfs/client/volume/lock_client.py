@@ -147,8 +147,9 @@ class _Lock:
         self.mode = self.invalidating_mode = LockMode.NULL
         self.request_pending = False
         self.users: dict[LockMode, int] = {}
-        self.waiters: deque[Holder] = deque()
-        self.invalidations: deque[_Invalidation] = deque()
+        # These are lists because an empty deque takes 760 bytes, and a node holds thousands of locks.
+        self.waiters: list[Holder] = []
+        self.invalidations: list[_Invalidation] = []
         self.refresh_gen = self.write_seq = self.uses = 0
         self.is_written = False
         """True if the lock was used for writing since its last grant."""
@@ -227,6 +228,13 @@ class LockClient:
         lock.waiters.append(holder)
         return actions + self._serve(lock)
 
+    def ask_ahead(self, request: LockRequest) -> list[Action]:
+        """Request a lock for no task, unless the node already holds or awaits it."""
+        if request.start in self._locks:
+            return []
+        holder = Holder()
+        return self.take(holder, request) + self.release(holder)
+
     def try_take(self, holder: Holder, request: LockRequest) -> bool:
         """Take a lock and return True if that is possible without waiting or contacting the server."""
         lock = self._locks.get(request.start)
@@ -283,6 +291,10 @@ class LockClient:
         """Return True if a task is waiting for the lock."""
         lock = self._locks.get(start)
         return lock is not None and bool(lock.waiters)
+
+    def is_returning(self, start: bytes) -> bool:
+        """Return True if this node is returning the lock of its own accord."""
+        return start in self._releasing
 
     def write_seq(self, start: bytes) -> int:
         """Return the sequence number of the current grant of a lock that is held for writing."""
@@ -379,7 +391,7 @@ class LockClient:
         """Complete a downgrade once the caller has carried out the `Downgrade` action."""
         lock = self._locks[start]
         lock.invalidating_mode = LockMode.NULL
-        request, message = lock.invalidations.popleft()
+        request, message = lock.invalidations.pop(0)
         actions: list[Action] = [Answer(request, message)]
         if lock.late_grant is not None:
             self._grant(lock, lock.late_grant)
@@ -394,7 +406,7 @@ class LockClient:
         actions: list[Action] = []
         for lock in list(self._locks.values()):
             if lock.invalidations:
-                current = lock.invalidations.popleft() if lock.is_downgrading else None
+                current = lock.invalidations.pop(0) if lock.is_downgrading else None
                 lock.invalidations.clear()
                 if current is not None:
                     lock.invalidations.append(current)
@@ -472,7 +484,7 @@ class LockClient:
             return []
         if lock.mode == left:
             # Nothing to downgrade: the server assumed a higher mode than we have, for example after a failover.
-            lock.invalidations.popleft()
+            lock.invalidations.pop(0)
             actions: list[Action] = [Answer(request, message)]
             return actions + self._next_invalidation(lock) + self._serve(lock)
         if lock.mode == LockMode.WRITE and not lock.is_written:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections import Counter, deque
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 
 import trio
@@ -15,8 +16,8 @@ from scoutfs.client.volume.held_locks import KernelSide, NoKernel
 from scoutfs.client.volume.lock_client import Downgrade, Holder, LockClient
 from scoutfs.client.volume.tenures import Tenures
 from scoutfs.errors import ScoutfsError
-from scoutfs.files.store import LockRequest
-from scoutfs.format.keys import Key
+from scoutfs.files.store import RENAME_LOCK, LockRequest, inode_request
+from scoutfs.format.keys import Key, Zone
 from scoutfs.format.net import Command
 from scoutfs.format.payloads import LockMode
 from scoutfs.locks.messages import LockMessage, may_read, may_write
@@ -25,6 +26,12 @@ from scoutfs.network.session import PeerRequest
 
 SLOW_GRANT = 0.04
 """Seconds after which a grant counts as slow, which suggests that another node had to commit its changes first."""
+
+CONTENTION_PERIOD, CONTENTION_LEAST = 60.0, 10
+"""Seconds for which revocations are counted, and the count from which a lock is reported as contended."""
+
+REVOCATIONS_MAX, REPORTED_MAX = 8192, 10
+"""Maximum numbers of revocations that are remembered, and of contended locks that are reported."""
 
 
 class Locking:
@@ -52,6 +59,8 @@ class Locking:
         self._tenures = Tenures()
         self._asked: dict[bytes, float] = {}
         """Monotonic time at which each pending lock request was sent, by lock name."""
+        self._revoked: deque[tuple[float, bytes]] = deque(maxlen=REVOCATIONS_MAX)
+        """Time and name of the inode locks and rename locks that other nodes have taken last."""
         self._server_changes = 0
         """Number of failovers so far, used to recognize invalidations from a previous server."""
 
@@ -69,6 +78,16 @@ class Locking:
         now = trio.current_time()
         return now - min(self._asked.values(), default=now)
 
+    def most_contended(self) -> list[dict[str, int | None]]:
+        """Return the locks that other nodes have recently taken most often.  The rename lock has no `first_ino`."""
+        since = trio.current_time() - CONTENTION_PERIOD
+        counts = Counter(start for at, start in self._revoked if at > since)
+        return [
+            {"first_ino": Key.from_sort_bytes(start).first if start[0] == Zone.FS else None, "revocations": count}
+            for start, count in counts.most_common(REPORTED_MAX)
+            if count >= CONTENTION_LEAST
+        ]
+
     # -- tasks -----------------------------------------------------------------------------------------------------
 
     async def take(self, holder: Holder, request: LockRequest) -> None:
@@ -85,6 +104,14 @@ class Locking:
             self.check_alive()
         finally:
             del self._waits[holder]
+
+    def lock_ahead(self, groups: Iterable[int], mode: LockMode = LockMode.WRITE) -> None:
+        """Request the locks of inode groups that will be needed soon, without waiting for them.
+
+        Together they cost one round trip and one fetch of the roots.
+        """
+        for group in groups:
+            self._act(self.locks.ask_ahead(inode_request(group, mode)))
 
     def check_alive(self) -> None:
         """Raise NodeEnded if the node was fenced or forcibly unmounted."""
@@ -136,6 +163,8 @@ class Locking:
         self._count("lock_invalidate_request")
         start = message.key
         now = trio.current_time()
+        if (start[0] == Zone.FS or start == RENAME_LOCK.start) and not self.locks.is_returning(start):
+            self._revoked.append((now, start))
         is_kept = now < self._tenures.end(start)
         if is_kept and not self.locks.in_use(start) and self._tenures.has_stopped(start):
             self._tenures.paused(start, now)

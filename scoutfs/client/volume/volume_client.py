@@ -23,7 +23,7 @@ from scoutfs.client.volume.ancestry import KnownParents
 from scoutfs.client.volume.attempts import KERNEL_CLOCK, Attempts
 from scoutfs.client.volume.growth import Growth
 from scoutfs.client.volume.held_locks import Holding, KernelSide, OperationLocks, RevokedLock, is_in_lock_order
-from scoutfs.client.volume.ino_pools import BATCH, INO_MAX, InoPools
+from scoutfs.client.volume.ino_pools import INO_MAX, InoPools
 from scoutfs.client.volume.inodes import OpenInodes
 from scoutfs.client.volume.intent_log import IntentLog
 from scoutfs.client.volume.item_cache import ItemCache, RootsNeeded
@@ -148,11 +148,12 @@ class VolumeClient:
         self.locks = self._locking.locks
         self.take = self._locking.take
         self.release = self._locking.release
+        self.lock_ahead = self._locking.lock_ahead
         self.open_inodes = OpenInodes()
         self.dropped_inodes = self.open_inodes.dropped
         self.keep_inode = self.open_inodes.add
         self.drop_inode = self.open_inodes.discard
-        self.ino_pools = InoPools(self._allocate_inos, time.monotonic)
+        self.ino_pools = InoPools(self._allocate_inos, self.lock_ahead, time.monotonic)
         self.new_ino = self.ino_pools.new
         self._log = log
         self._repeats = RepeatFilter(log)
@@ -232,12 +233,17 @@ class VolumeClient:
         """True if the node is connected to a leader and its lease has not expired."""
         return self.client.connected and not self.client.renewals.is_paused
 
-    def metrics(self) -> dict[str, dict[str, int]]:
+    def metrics(self) -> dict[str, dict[str, Any]]:
         """Return lock counts, current wait times and cache sizes for `.scoutfs/metrics`."""
         locking = self._locking
         items = self._cache
         return {
-            "locks": {"held": len(self.locks), "grants": locking.grants, "revocations": locking.revocations},
+            "locks": {
+                "held": len(self.locks),
+                "grants": locking.grants,
+                "revocations": locking.revocations,
+                "contended": locking.most_contended(),
+            },
             "waits": {"lock_secs": int(locking.waited_for), "transaction_secs": int(self.transactions.waited_for)},
             "caches": {
                 **self._reader.cache.metrics(),
@@ -379,9 +385,9 @@ class VolumeClient:
                 kinship = await parents.kinship(names)
                 return await rename_lock.run(rename, names, flags, kinship, checked_uid, whiteout)
 
-    async def _allocate_inos(self) -> tuple[int, int]:
+    async def _allocate_inos(self, count: int) -> tuple[int, int]:
         """Get new inode numbers from the server, as (first, count).  Raises ScoutfsError (ENOSPC) if none are left."""
-        payload = await self.client.ask(Command.ALLOC_INODES, NetCount.build({"count": BATCH}))
+        payload = await self.client.ask(Command.ALLOC_INODES, NetCount.build({"count": count}))
         found = parse_payload(NetInodeAlloc, payload, "ALLOC_INODES")
         if not found.nr or found.ino + found.nr > INO_MAX:
             raise ScoutfsError("no inode number is left", errno.ENOSPC)

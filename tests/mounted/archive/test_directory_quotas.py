@@ -361,9 +361,9 @@ def test_unrelated_trees_share_no_cluster_lock(cluster: Cluster):
     (neighbour := trees[-1].with_name("neighbour")).mkdir()
     for number in range(3):
         for tree in trees:
-            if tree.parent != site.root:  # the directories of the second level begin trees themselves
-                (tree / f"x{number}/y").mkdir(parents=True)
+            (tree / f"x{number}/y").mkdir(parents=True)
             (tree / f"file{number}").touch()
     groups = [{path.stat().st_ino // LOCK_GROUP for path in [tree, *tree.rglob("*")]} for tree in [*trees, neighbour]]
     assert sum(map(len, groups)) == len(set().union(*groups))
-    assert max(map(len, groups)) <= 3
+    for tree in trees:  # its subdirectories begin trees themselves
+        assert len({path.stat().st_ino // LOCK_GROUP for path in [tree, *tree.glob("file*")]}) <= 2
