@@ -15,6 +15,7 @@ The modules:
     fenced                         the fence daemon
 
     parser, arguments              the shared parser, and one that imitates the kernel module's tool
+    contention                     the paths for whose cluster locks hosts compete
     host_names, quorum_slots       addresses and slots on the command line
     wrong_paths                    errors for a device given in place of a mount, or the reverse
     json_output, progress, sizes   JSON, progress bars and byte counts in the output

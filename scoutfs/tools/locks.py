@@ -1,4 +1,4 @@
-"""`scoutfs locks`: list the holders of a volume's file locks, and the processes waiting for them, on all hosts."""
+"""`scoutfs locks`: list the holders and waiters of a volume's file locks, and the files for which hosts contend."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.tools.contention import contended_locks, contention_lines
 from scoutfs.tools.json_output import json_line
 from scoutfs.tools.parser import Omitted
 from scoutfs.tools.quorum.control import control_above, reading
@@ -17,6 +18,7 @@ from scoutfs.tools.reading.arguments import Parser, add_json
 
 _DESCRIPTION = """\
 List the locks of flock(2) and fcntl(2) that programs hold or wait for on all nodes of a volume, with host and PID.
+Then name the files whose cluster locks keep moving between this host and others, which slows their programs down.
 Only root and the owner of the mount may do that.  `scoutfs ino-path -p DIR INO` prints the paths of an inode.
 """
 _WHERE = """\
@@ -38,19 +40,24 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(args: argparse.Namespace) -> int:
-    with reading(control_above(Path(args.directory))) as control:
+    directory = control_above(Path(args.directory))
+    with reading(directory) as control:
         found = json.loads((control / "locks").read_bytes()) if (control / "locks").exists() else None
+        contended = contended_locks(control, directory.parent)
+    report = "" if args.json else "".join(f"{line}\n" for line in contention_lines(contended))
     if found is None:
+        print(report, end="")
         raise ScoutfsError(f"{args.directory}: the file locks of this mount are local: run lslocks", errno.ENOLCK)
     found["locks"].sort(key=lambda lock: (lock["ino"], lock["state"], lock["start"]))
     if args.json:
-        print(json_line(found), end="")
+        print(json_line(found | {"contended": contended}), end="")
     elif found["locks"]:
         rows = [[name.upper() for name in _COLUMNS]]
         rows += [["-" if lock[name] is None else str(lock[name]) for name in _COLUMNS] for lock in found["locks"]]
         widths = [max(map(len, column)) for column in zip(*rows)]
         for row in rows:
             print("  ".join(map(str.ljust, row, widths)).rstrip())
+    print(report, end="")
     for mount in found["missing"]:
         silent = f"node {mount['rid']} at {mount['host']}" if mount["host"] else "no server with file locks"
         text = "is not responding, so its locks are missing" if mount["host"] else "answers"

@@ -1,0 +1,90 @@
+"""The part of `scoutfs locks` that names the files for whose cluster locks hosts compete.
+
+A node only knows which locks it keeps losing.  A lock moves because somebody changes an inode under it, so the inodes
+that have changed last are the cause.  They are read from the committed trees, which adds nothing to the contention.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from scoutfs.errors import ScoutfsError
+from scoutfs.format.superblock import ROOT_INO
+from scoutfs.host.isolated import Isolated
+from scoutfs.host.quoting import shown
+from scoutfs.ioctl.mounted_volume import Description, MountedVolume
+from scoutfs.locks.ranges import LOCK_GROUP
+from scoutfs.tools.quorum.control import optional_text
+
+PATHS_MAX = 8
+"""Maximum number of paths that are shown for a lock."""
+RECENT_NS = 60 * 10**9
+"""Nanoseconds before the latest change under a lock within which other changes count as causes too."""
+TIMEOUT = 5.0
+"""Seconds after which the search for paths is given up."""
+
+_REMEDY = """\
+Use the paths of each lock from one host only.  If they are unrelated, give them separate locks: stop their programs,
+copy each file or directory with 'cp -a' on the host that uses it, and rename the copy to replace the original."""
+
+
+def contended_locks(control: Path, root: Path) -> list[dict[str, Any]]:
+    """Return the locks that a node reports as contended, each with its `paths`, or the `error` that hides them.
+
+    control, root: the node's control directory, and its mount point
+    """
+    metrics = json.loads(optional_text(control / "metrics") or "{}")
+    locks: list[dict[str, Any]] = metrics.get("locks", {}).get("contended", [])
+    if not locks:
+        return []
+    try:
+        return Isolated(str(root), _with_paths, root, locks).result(time.monotonic() + TIMEOUT)
+    except ScoutfsError as error:
+        return [lock | {"paths": [], "error": str(error)} for lock in locks]
+
+
+def contention_lines(locks: list[dict[str, Any]]) -> Iterator[str]:
+    """Yield the report on the result of `contended_locks`."""
+    for lock in locks:
+        first = lock["first_ino"]
+        subject = "moving directories" if first is None else f"inodes {first} to {first + LOCK_GROUP - 1}"
+        yield f"Hosts contend for the cluster lock for {subject}: {lock['revocations']} revocations in the last minute."
+        yield from (f"    {path}" for path in lock["paths"])
+        if first is None:
+            yield "    The volume has one such lock.  Move directories to other parents on one host only."
+        elif lock["error"]:
+            yield f"    The paths are unknown: {lock['error']}"
+    if any(lock["first_ino"] is not None for lock in locks):
+        yield _REMEDY
+
+
+def _with_paths(root: Path, locks: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    results = []
+    with MountedVolume(root) as volume:
+        for lock in locks:
+            changed = [] if lock["first_ino"] is None else _last_changed(volume, lock["first_ino"])
+            paths = [shown(bytes(root / path)) for each in changed if (path := _path(volume, each)) is not None]
+            results.append(lock | {"paths": sorted(paths), "error": None})
+    return results
+
+
+def _last_changed(volume: MountedVolume, first: int) -> list[Description]:
+    described = volume.describe_all(range(max(first, ROOT_INO), first + LOCK_GROUP))
+    found = [each for _, each in described if isinstance(each, Description) and each.inode.nlink]
+    found.sort(key=lambda each: -each.inode.ctime)
+    return [each for each in found[:PATHS_MAX] if found[0].inode.ctime - each.inode.ctime < RECENT_NS]
+
+
+def _path(volume: MountedVolume, found: Description | None) -> Path | None:
+    """Return an inode's first path from the root, or None if it was removed or moved meanwhile."""
+    names: dict[int, str] = {}
+    while found is not None and found.names and found.inode.ino not in names:
+        parent, name = found.names[0]
+        names[found.inode.ino] = os.fsdecode(name)
+        found = volume.describe(parent, committed=True)
+    return Path(*reversed(names.values())) if found is not None and found.inode.ino == ROOT_INO else None
