@@ -206,14 +206,16 @@ class FileSizes:
 
         This is for requests whose change is already made.  It takes no cluster lock.
         """
-        wait = _Wait(ino, self._known(ino))
-        action = self._action(wait, need)
-        if Action.ANSWER not in action:
-            # The change is already made, so the wait is shielded.  It needs a timeout because a probe may be waiting
-            # for a cluster lock that cannot move until this reply is sent.
-            with trio.move_on_after(PATIENCE, shield=True):
-                while Action.ANSWER not in action and await self._step(wait, action):
-                    action = self._action(wait, need)
+        found = self._known(ino)
+        action = found.size_state().action(need, 0, False)
+        if Action.ANSWER in action:
+            return True
+        wait = _Wait(ino, found)
+        # The change is already made, so the wait is shielded.  It needs a timeout because a probe may be waiting for a
+        # cluster lock that cannot move until this reply is sent.
+        with trio.move_on_after(PATIENCE, shield=True):
+            while Action.ANSWER not in action and await self._step(wait, action):
+                action = self._action(wait, need)
         if need is Need.GROWTH and Action.ANSWER not in action:
             wait.found.size_state().growth_missed()
         return Action.ANSWER in action

@@ -43,15 +43,13 @@ class GrowthAnnouncer:
         self._woken = trio.Event()
 
     def extended(self, ino: int, may_continue: bool) -> bool:
-        """Queue the announcement for an extending write; return True if the writer should also `announce` right away.
+        """Queue the announcement of a write that extends a shared file; return True if it needs `announce_write`.
 
         That is the case for the first such call after another node had the lock, and so may have opened the file.
 
         may_continue: the same system call may send another request
         """
         found = self._inodes[ino]
-        if not found.shared:
-            return False
         is_first = found.has_lock_moved and ino not in self._contended
         found.has_lock_moved = is_first and may_continue
         self._extended[ino] = found

@@ -207,7 +207,8 @@ class Write:
             self.cache.changed(self.ino)
         self._is_misplaced |= actual_offset != offset
         if actual_end > old_size:
-            self._announces |= self.cache.growth.extended(self.ino, self._may_continue())
+            if self.found.shared:
+                self._announces |= self.cache.growth.extended(self.ino, self._may_continue())
             if self.direct and self.cached.end and not self._has_hidden:  # rule 8
                 self._has_hidden = True
                 self.size.hide(old_size)

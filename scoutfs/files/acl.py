@@ -5,6 +5,7 @@ from __future__ import annotations
 import stat
 from collections.abc import Container, Sequence
 from enum import IntFlag
+from functools import lru_cache
 from typing import NamedTuple
 
 from scoutfs.files import versions
@@ -213,6 +214,7 @@ def read_acl(items: Items, ino: int, name: bytes) -> Acl | None:
         raise DamagedItem(f"{items.blocks.device.path}: {error}") from error
 
 
+@lru_cache(maxsize=8)  # `cp -a` sets one of a few ACLs on every file
 def _parsed(value: bytes) -> Acl:
     try:
         acl = parse_acl(value, "attribute")

@@ -38,7 +38,7 @@ def set_extent(batch: WriteBatch, inode: InodeItem, extent: DataExtent, *, is_fr
     An extent with neither device blocks nor flags creates a hole.  Raises InvalidExtent unless the range lies within a
     single extent or a single hole, and errors from reading items.
     """
-    _apply(batch, inode, setting(_find(batch, inode.ino, extent.start), extent), is_free=is_free)
+    _apply(batch, inode, setting(_find(batch, inode.ino), extent), is_free=is_free)
 
 
 def insert_extent(batch: WriteBatch, inode: InodeItem, extent: DataExtent) -> None:
@@ -46,7 +46,7 @@ def insert_extent(batch: WriteBatch, inode: InodeItem, extent: DataExtent) -> No
 
     Raises InvalidExtent if the range is already mapped, and the errors of `set_extent`.
     """
-    _apply(batch, inode, insertion(_find(batch, inode.ino, extent.start), extent))
+    _apply(batch, inode, insertion(_find(batch, inode.ino), extent))
 
 
 def remove_extents(batch: WriteBatch, inode: InodeItem, first: int, limit: int) -> bool:
@@ -64,20 +64,17 @@ def remove_extents(batch: WriteBatch, inode: InodeItem, first: int, limit: int) 
     return len(found) <= limit
 
 
-def _find(batch: WriteBatch, ino: int, start: int) -> Find:
-    """Return a lookup function for the extents at or after block `start` - 1.  It reads each extent only once."""
-    rest = read_extents(batch, ino, batch.space.total_blocks, max(start - 1, 0))
-    seen = list[MappedExtent]()
+def _find(batch: WriteBatch, ino: int) -> Find:
+    """Return a lookup function for a file's extents.  It keeps its last answer, which often fits the next block too."""
+    asked = -1
+    found: DataExtent | None = None
 
     def find(block: int) -> MappedExtent | None:
-        for extent in seen:
-            if extent.start + extent.length > block:
-                return extent
-        for extent in rest:
-            seen.append(extent)
-            if extent.start + extent.length > block:
-                return extent
-        return None
+        nonlocal asked, found
+        if not 0 <= asked <= block or (found is not None and found.end <= block):
+            asked = block
+            found = extent_at(batch, ino, block)
+        return found
 
     return find
 
