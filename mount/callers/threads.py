@@ -20,6 +20,7 @@ from typing import NamedTuple, TypeVar
 
 import trio
 
+from scoutfs.host.mount_table import mount_table
 from scoutfs.host.scheduling import read_status
 from scoutfs.host.workers import Tier, offload
 from scoutfs.mount.callers import call_numbers
@@ -288,6 +289,18 @@ def open_inodes(pid: int, device: str) -> dict[int, int]:
     return {}
 
 
+def find_directory(tid: int, device: str) -> str | None:
+    """Return a path through /proc to any directory on the filesystem "MAJOR:MINOR" that a thread can reach.  Blocks."""
+    places = ["cwd", "root", *(f"fd/{fd}" for fd in _names(f"/proc/{tid}/fd"))]
+    with suppress(OSError), open(f"/proc/{tid}/mountinfo", "rb") as file:
+        places += [f"root{entry.target}" for entry in mount_table(os.fsdecode(file.read())) if entry.device == device]
+    for place in places:
+        mode, _, major, minor = _cached_status(os.fsencode(path := f"/proc/{tid}/{place}"))
+        if stat.S_ISDIR(mode) and f"{major}:{minor}" == device:
+            return path
+    return None
+
+
 def all_threads() -> Iterator[tuple[int, int]]:
     """Yield (process ID, thread ID) for every thread on the host."""
     for pid in filter(str.isdigit, _names("/proc")):
@@ -346,16 +359,21 @@ class _File(NamedTuple):
 def _file(tid: int, fd: int) -> _File:
     """Return the mode, inode number and device of a thread's open file.  Raises PermissionError."""
     path = b"/proc/%d/fd/%d" % (tid, fd)
-    found = ctypes.create_string_buffer(_STATX.size)
     try:
         is_writable = bool(os.lstat(path).st_mode & stat.S_IWUSR)
         os.readlink(path)  # a permission check: it needs the same rights as statx(2)
     except FileNotFoundError:
         return _File()
+    return _File(is_writable, *_cached_status(path))
+
+
+def _cached_status(path: bytes) -> tuple[int, ...]:
+    """Return the mode, the inode number, and the major and minor device numbers of a file; zeros on an error."""
+    found = ctypes.create_string_buffer(_STATX.size)
     # Avoid stat(2), which might send a GETATTR request to this very process.
     if hasattr(_LIBC, "statx"):
         _LIBC.statx(0, path, _AT_STATX_DONT_SYNC, _STATX_INO, found)
-    return _File(is_writable, *_STATX.unpack(found))
+    return _STATX.unpack(found)
 
 
 def _is_page_wait(place: bytes) -> bool:

@@ -76,6 +76,8 @@ class Notifications:
     revalidate: makes the kernel look up the cached path of a node id again
     walk: makes the kernel look up a path of directories; returns 0 or the error number
     start_write_back: see `scoutfs.mount.host.syscalls.start_write_back`
+    look_up_in: see `KernelConnection.look_up_in`
+    can_force_lookups: returns True if `look_up_in` can reach any directory
     """
 
     def __init__(
@@ -86,10 +88,14 @@ class Notifications:
         revalidate: Callable[[int], None] = lambda ino: None,
         walk: Callable[[list[bytes]], int] = lambda names: errno.ENOENT,
         start_write_back: Callable[[bytes, _Ranges, Callable[[], object]], None] = lambda name, ranges, end: None,
+        look_up_in: Callable[[int, int, list[bytes], bytes, Callable[[], None]], int] = lambda *_: errno.ENOENT,
+        can_force_lookups: Callable[[], bool] = lambda: False,
     ) -> None:
         self.has_kernel = fd is not None
         self.probe_size = probe_size
         self.walk = walk
+        self.look_up_in = look_up_in
+        self.can_force_lookups = can_force_lookups
         self.start_write_back = start_write_back
         self.maps_direct_io = False
         """True if the kernel can map a file that is opened for direct I/O; set by FUSE_INIT."""

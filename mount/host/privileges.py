@@ -1,12 +1,14 @@
-"""Process settings that help a node survive a resource shortage on its host (docs/design.md#blocked-requests)."""
+"""Privileges of a node, and settings that help it survive a resource shortage (docs/design.md#blocked-requests)."""
 
 from __future__ import annotations
 
 import contextlib
+import os
 import resource
 from pathlib import Path
 
 from scoutfs.host import linux
+from scoutfs.host.scheduling import read_status
 
 OOM_SCORE = -900
 """Score adjustment that deters the OOM killer.  A killed node loses its unwritten changes and has to be fenced."""
@@ -16,6 +18,8 @@ DESCRIPTORS = 65536
 """Desired soft limit on open files.  The usual limit of 1024 exists only for programs that use select(2)."""
 
 _PR_SET_IO_FLUSHER = 57
+_CAP_DAC_READ_SEARCH = 2
+_CAP_SYS_ADMIN = 21
 
 
 def protect_from_resource_shortage() -> None:
@@ -34,3 +38,10 @@ def protect_from_resource_shortage() -> None:
     wanted = max(soft, min(hard, DESCRIPTORS))
     with contextlib.suppress(OSError, ValueError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+
+
+def may_open_handles() -> bool:
+    """Return True if this process has the capabilities to clone a mount and to call open_by_handle_at(2)."""
+    effective = read_status(os.getpid()).partition(b"\nCapEff:")[2][:17]
+    needed = 1 << _CAP_DAC_READ_SEARCH | 1 << _CAP_SYS_ADMIN
+    return bool(effective) and int(effective, 16) & needed == needed

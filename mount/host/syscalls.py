@@ -144,17 +144,7 @@ def revalidate(directory: str, node: int) -> None:
     FUSE requests are answered.  Does nothing without root privileges.
     """
     with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
-
-        def closed_later(fd: int) -> int:
-            if fd < 0:
-                raise OSError(ctypes.get_errno(), "open")
-            stack.callback(os.close, fd)
-            return fd
-
-        tree = closed_later(_clone(directory))
-        root = closed_later(os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=tree))
-        handle = _FileHandle(node)
-        file = closed_later(_libc().open_by_handle_at(root, ctypes.byref(handle), os.O_PATH | os.O_CLOEXEC))
+        root, file = _open_node(_clone(directory), node, stack)
         path = os.readlink(f"/proc/thread-self/fd/{file}")
         os.lstat(path.lstrip("/"), dir_fd=root)
 
@@ -164,21 +154,67 @@ def walk(directory: str, names: list[bytes]) -> int:
 
     Blocks until the resulting FUSE requests are answered.
     """
-    flags = os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
     try:
-        at = _clone(directory)
-        if at < 0:
-            at = os.open(directory, flags)
-        for name in names:
-            try:
-                below = os.open(name, flags, dir_fd=at)
-            finally:
-                os.close(at)
-            at = below
-        os.close(at)
+        os.close(_open_path(directory, names))
     except OSError as error:
         return error.errno or errno.EIO
     return 0
+
+
+def look_up_in(directory: str, node: int, path: list[bytes], name: bytes, opened: Callable[[], None]) -> int:
+    """Look up `name` in a cached directory of the mount at `directory`.  Return 0 on success, or an errno.
+
+    node: FUSE node ID of that directory
+    path: names that lead to it, which are used if its file handle cannot be opened
+    opened: called when the directory is open, just before the lookup
+
+    Blocks until the resulting FUSE requests are answered.
+    """
+    try:
+        with contextlib.ExitStack() as stack:
+            try:
+                _, parent = _open_node(_open_path(directory, []), node, stack)
+            except OSError:
+                parent = _open_path(directory, path)
+                stack.callback(os.close, parent)
+            opened()
+            os.close(os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent))
+    except OSError as error:
+        return error.errno or errno.EIO
+    return 0
+
+
+def _open_node(start: int, node: int, stack: contextlib.ExitStack) -> tuple[int, int]:
+    """Return descriptors of the directory `start`, reopened for reading, and of a FUSE node ID in the same mount.
+
+    `stack` closes all three.  Raises OSError, also if `start` is -1.
+    """
+
+    def closed_later(fd: int) -> int:
+        if fd < 0:
+            raise OSError(ctypes.get_errno(), "open")
+        stack.callback(os.close, fd)
+        return fd
+
+    tree = closed_later(start)
+    root = closed_later(os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=tree))
+    handle = _FileHandle(node)
+    return root, closed_later(_libc().open_by_handle_at(root, ctypes.byref(handle), os.O_PATH | os.O_CLOEXEC))
+
+
+def _open_path(directory: str, names: list[bytes]) -> int:
+    """Return an O_PATH descriptor of the last of the nested directories `names` in a mount.  Raises OSError."""
+    flags = os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+    at = _clone(directory)
+    if at < 0:
+        at = os.open(directory, flags & ~os.O_NOFOLLOW)  # it may be a link in /proc
+    for name in names:
+        try:
+            below = os.open(name, flags, dir_fd=at)
+        finally:
+            os.close(at)
+        at = below
+    return at
 
 
 def open_dentry(directory: str, name: bytes) -> int | None:

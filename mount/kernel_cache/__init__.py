@@ -2,7 +2,8 @@
 
 The package maintains these invariants:
 
-* The kernel caches pages, attributes, dentries and listings only while this node holds their lock (the steps below).
+* The kernel caches pages, attributes and listings only while this node holds their lock (the steps below).
+* A directory has no valid attributes while it may contain a wrong dentry, so no path walk uses one (`name_checks`).
 * The kernel has the correct size of a file when an OPEN, or the GETATTR of an open file, is answered.  Its size never
   covers the padding of a cached page, and no cached page holds data past its size (`kernel_size`).
 * Pages that a mapping can modify are cached only under a write lock (`pages`).
@@ -10,8 +11,7 @@ The package maintains these invariants:
 * The node never waits for an invalidation that is blocked by a request waiting for offline data (`pages`).
 
 One cluster lock covers 1024 inodes.  While this node holds it at least for reading, the kernel may cache anything that
-it covers.  Replies carry a long timeout (`inodes.KEPT`), except for dentries (`inodes.DENTRY_LEASE`), and the node
-invalidates each cache with a notification:
+it covers.  Replies carry a long timeout (`inodes.KEPT`), and the node invalidates each cache with a notification:
 
     cache                 notification                      blocks on
     attributes, ACLs      INVAL_INODE, attributes only      nothing
@@ -22,15 +22,14 @@ invalidates each cache with a notification:
 
 The server revokes a lock when another node needs it.  This node then takes these steps, in order:
 
-1. Expire the dentries (`KernelInodeCache.forget_names`).  Requests can still use the lock, and its tenure still runs.
-2. Lower the mode, and wait until no local request holds the lock in an incompatible mode.
-3. Invalidate the pages (`PageCacheInvalidator.give_up`).  Dirty mapped pages come back as WRITE requests.
+1. Lower the mode, and wait until no local request holds the lock in an incompatible mode.
+2. Invalidate the pages (`PageCacheInvalidator.give_up`).  Dirty mapped pages come back as WRITE requests.
    Then end the block loans for these pages (`readwrite.backed_pages`).
-4. Mark any remaining dentries as overdue, and invalidate the attributes.
-5. Commit the open transaction, drop the cached items, and respond to the server.
-6. In the background, prune unused inodes, and repeat notifications that may have arrived too early.
+3. Invalidate the listings and the attributes.
+4. Commit the open transaction, drop the cached items, and respond to the server.
+5. In the background, prune unused inodes, and repeat notifications that may have arrived too early.
 
-After a downgrade from WRITE to READ, the kernel's caches stay valid, with one exception.  Step 3 still applies to files
+After a downgrade from WRITE to READ, the kernel's caches stay valid, with one exception.  Step 2 still applies to files
 that are open for reading and writing, because a store to a mapped page sends no request.
 
 The danger is a deadlock.  The kernel keeps pages locked while a READ or WRITE of them is pending, and keeps a directory
@@ -38,10 +37,7 @@ locked while a LOOKUP or CREATE in it is pending.  Such a request may need the l
 then waits for the server, the server for our response, our response for the notification, and the notification for the
 request.  Two rules break this cycle:
 
-* Dentries: step 1 runs before the mode is lowered, so that pending requests can finish.  Some still cannot: a CREATE
-  may need a write lock while the node holds a read lock.  In that case the lock is released anyway, and the directory
-  gets no attributes while it has overdue dentries.  Without valid attributes, the kernel uses none of a directory's
-  dentries (`KernelInodeCache.wait_for_dentries`).
+* Dentries: they outlive the lock, and the wrong ones are expired when their directory is next used.
 * Pages: the byte ranges of pending READs are skipped, since those pages hold no data yet.  A write whose pages block
   the invalidation runs under the old mode, which stays valid until the server has our response.
 
@@ -51,10 +47,12 @@ counts as contended, and such replies are not cacheable under it.  Pages and siz
 
 Request handlers report events to this package, and never assign its fields.  The modules:
 
-    inodes               entry point: lookup counts, timeouts, and steps 1 to 4
+    inodes               entry point: lookup counts, timeouts, and steps 2 and 3
     inode_state          state of one inode and its pages
     pages, dentries, listings
                          one kernel cache each
+    name_checks          expiry of the dentries that another node has made wrong
+    forced_lookups       removal of wrong dentries while their expiry is blocked
     directories          entries of directories that are listed repeatedly
     stale_ranges         cached pages that direct I/O has made stale
     bulk_write_back      write-back of dirty pages in large requests

@@ -41,6 +41,14 @@ class DirectoryNames:
         """Return the inode number of the directory that the kernel has cached under a name, or None."""
         return self._inos.get((parent_ino, name))
 
+    def path(self, ino: int) -> list[bytes]:
+        """Return the names that lead from the root to a directory.  They may be stale or incomplete."""
+        names = dict[int, bytes]()
+        while ino in self._names and ino not in names:
+            parent_ino, names[ino] = self._names[ino]
+            ino = parent_ino
+        return list(reversed(names.values()))
+
     def renamed(self, old: _Name, new: _Name, *, is_exchange: bool) -> None:
         """Record that the kernel moves a dentry for a rename, or swaps two dentries for an exchange."""
         moved, other = self.find(*old), self.find(*new)

@@ -6,7 +6,7 @@ cache, so it has to be sent again (spec 05 §10.5).
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from typing import NamedTuple
 
 import trio
@@ -21,20 +21,23 @@ NAMES_TIMEOUT = 1.0
 
 
 class _Repeated(NamedTuple):
-    """Dentries, inodes and listings whose notifications are to be repeated."""
+    """Dentries, inodes and listings whose notifications are to be repeated, and the time of the last repeat."""
 
     names: Sequence[tuple[int, bytes]]
     inos: Sequence[int]
     listings: Sequence[int]
+    last_at: float
 
 
 class FollowUps:
     """Queue of deferred notifications.  Use it from a single event loop.
 
     listings: record of the kernel's cached listings; the queue also invalidates those that are old or useless
+    inodes: numbers of the inodes that replies have named, and that the kernel has not forgotten
     """
 
-    def __init__(self, notifications: BlockingNotifications, listings: ReaddirCache) -> None:
+    def __init__(self, notifications: BlockingNotifications, listings: ReaddirCache, inodes: Container[int]) -> None:
+        self._inodes = inodes
         self._notifications = notifications
         self._listings = listings
         self._due: list[tuple[float, _Repeated]] = []
@@ -45,7 +48,7 @@ class FollowUps:
     ) -> None:
         """Schedule repeated invalidations of these dentries, attributes and listings, one per delay in `FOLLOW_UPS`."""
         now = trio.current_time()
-        repeated = _Repeated(names, inos, listings)
+        repeated = _Repeated(names, inos, listings, now + FOLLOW_UPS[-1])
         self._due += [(now + delay, repeated) for delay in FOLLOW_UPS]
         self._woken.set()
 
@@ -66,14 +69,16 @@ class FollowUps:
                 self._listings.forgotten(useless)
             for time, repeated in [entry for entry in self._due if entry[0] <= now]:
                 self._due.remove((time, repeated))
-                await self._send(repeated)
+                await self._send(repeated, is_last=time >= repeated.last_at)
 
-    async def _send(self, repeated: _Repeated) -> None:
+    async def _send(self, repeated: _Repeated, *, is_last: bool) -> None:
         if repeated.names:
             with trio.move_on_after(NAMES_TIMEOUT):
                 await self._notifications.expire_dentries(repeated.names)
-        for ino in repeated.inos:
-            self._notifications.invalidate_attributes(ino)
+        missed = [ino for ino in repeated.inos if not self._notifications.invalidate_attributes(ino)]
+        if is_last and (unprocessed := [ino for ino in missed if ino in self._inodes]):
+            again_at = trio.current_time() + FOLLOW_UPS[-1]
+            self._due.append((again_at, _Repeated((), unprocessed, (), again_at)))
         if repeated.listings:
             await self.drop_listings(repeated.listings)
 

@@ -13,8 +13,7 @@ cdef double NEVER
 
 @cython.final
 cdef class _Group:
-    cdef public double lost_at, named_at, names_lost_at, taken_at
-    cdef public dict expiring
+    cdef public double lost_at, taken_at
 
 
 @cython.final
@@ -23,8 +22,12 @@ cdef class KernelInodeCache:
     cdef public object _client, _notifications, _groups, _drop_above, sizes, moved_directories, directory_names
     cdef readonly set watched
     cdef readonly DirectoryCache directories
-    cdef readonly dict _inodes, _overdue
-    cdef readonly CachedDentries _names
+    cdef readonly dict _inodes, _recipients
+    cdef readonly CachedDentries dentries
+    cdef readonly object forced_lookups
+    cdef long long _room_for_names
+    cdef bint _can_force
+    cdef double _reach_due
 
     @cython.locals(found=CachedInode)
     cpdef CachedInode known(self, ino)
@@ -47,9 +50,10 @@ cdef class KernelInodeCache:
     @cython.locals(found=CachedInode)
     cpdef introduced(self, dir_ino, ino, bint keeps, bint is_directory=*)
 
+    cpdef double name_timeout(self, dir_ino, bytes name, ino, pid, generation=*) except -1
     @cython.locals(now=double, timeout=double)
-    cpdef double name_timeout(self, dir_ino, bytes name, generation=*) except -1
-    cdef double _dentry_timeout(self, dir_ino, generation, double now) except -1
-    cpdef bint has_overdue_dentries(self, dir_ino) except -1
+    cpdef double keep_name(self, dir_ino, bytes name, ino, pid) except -1
+    cdef _replied(self, dir_ino, pid)
+    cpdef bint keeps_dentries(self, dir_ino, generation) except -1
     cdef _Group _group(self, uint64_t ino)
     cdef bint _is_contended(self, double lost_at) except -1

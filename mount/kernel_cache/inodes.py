@@ -7,8 +7,9 @@ The package docstring gives the order of the steps that follow the revocation of
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
+from functools import partial
 from itertools import islice
 from typing import NamedTuple
 
@@ -20,6 +21,7 @@ from scoutfs.files.batch import ItemChange
 from scoutfs.files.inode import SIZE_MAX
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import fs_key, key_fields
+from scoutfs.files.namespace.rename import Names
 from scoutfs.format.keys import FsType, Zone
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.host.memory import scaled
@@ -27,22 +29,24 @@ from scoutfs.locks.messages import may_read
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.fuse.notify import BlockingNotifications, Notifications
 from scoutfs.mount.host.malloc import return_freed_memory
-from scoutfs.mount.kernel_cache.dentries import CachedDentries
+from scoutfs.mount.kernel_cache.dentries import CachedDentries, DirectoryDentries
 from scoutfs.mount.kernel_cache.directories import DirectoryCache
 from scoutfs.mount.kernel_cache.directory_names import DirectoryNames
 from scoutfs.mount.kernel_cache.file_size import FileSizes
 from scoutfs.mount.kernel_cache.follow_ups import NAMES_TIMEOUT, FollowUps
+from scoutfs.mount.kernel_cache.forced_lookups import ForcedLookups
 from scoutfs.mount.kernel_cache.growth import GrowthAnnouncer
 from scoutfs.mount.kernel_cache.inode_state import CachedInode
 from scoutfs.mount.kernel_cache.listings import ReaddirCache
 from scoutfs.mount.kernel_cache.moved_directories import MovedDirectories
+from scoutfs.mount.kernel_cache.name_checks import NameChecks
 from scoutfs.mount.kernel_cache.pages import EndLoans, PageCacheInvalidator
 from scoutfs.mount.kernel_cache.pruning import InodePruning
 
-KEPT = 300.0
-"""Timeout of cached attributes and listings, in seconds.  They are invalidated earlier if their lock is revoked."""
+KEPT = 3600.0
+"""Timeout of cached attributes, dentries and listings, in seconds.  They are invalidated earlier if necessary."""
 DENTRY_LEASE = 2.0
-"""Timeout of cached dentries, in seconds.  It is short because their expiry can block; see `wait_for_dentries`."""
+"""Timeout, in seconds, of the dentries that the node may be unable to expire; see `KernelInodeCache.keep_name`."""
 CONTENDED = 10.0
 """Seconds for which a lock counts as contended after a revocation.  Fewer replies are cacheable during that time."""
 CONSUMED = 1.0
@@ -54,12 +58,14 @@ With ample memory, it exceeds the 100,000 names that find, du and rm read before
 """
 DROPPED_AT_ONCE = scaled(10_000)
 """Number of inodes that are evicted in one batch."""
-DEADLOCK_TIMEOUT = 0.05
-"""Seconds to wait for dentries to expire while a request is waiting for their cluster lock.
-
-Such a request is probably blocking the expiry.
-"""
-
+EVICT_TIMEOUT = 10.0
+"""Seconds for which a fenced node waits for the eviction of unused inodes."""
+NAMES_MAX = KNOWN_MAX * 3 // 2
+"""Maximum number of recorded dentries."""
+RECIPIENTS_MAX = 1000
+"""Number of threads whose latest reply with a cacheable dentry is remembered."""
+REACH_INTERVAL = 10.0
+"""Seconds for which the node relies on a finding that it can, or cannot, force lookups."""
 
 NEVER = float("-inf")
 _ROOT_KEY = fs_key(ROOT_INO, FsType.INODE)
@@ -70,29 +76,15 @@ class _Group:
 
     lost_at: time of the last revocation
     taken_at: time of the last grant for which another node had to release the lock
-    named_at: time of the last reply with a cacheable dentry
-    names_lost_at: time of the last request to expire the dentries
-    expiring: ordered set of the dentries whose expiry is in flight; it is replaced, never modified in place
     """
 
     def __init__(self) -> None:
         self.lost_at = NEVER
         self.taken_at = NEVER
-        self.named_at = NEVER
-        self.names_lost_at = NEVER
-        self.expiring: dict[tuple[int, bytes], None] = {}
 
     def matters(self, now: float) -> bool:
-        """Return True unless a new, empty history would lead to the same decisions.  `CONTENDED` outlasts a dentry."""
-        latest = max(self.lost_at, self.taken_at, self.named_at, self.names_lost_at)
-        return bool(self.expiring) or now - latest < CONTENDED
-
-
-class _Overdue(NamedTuple):
-    """Dentries in one directory that have outlived their lock, and the time at which the last of their leases ends."""
-
-    names: list[bytes]
-    until: float
+        """Return True unless a new, empty history would lead to the same decisions."""
+        return now - max(self.lost_at, self.taken_at) < CONTENDED
 
 
 class CachedInodes(NamedTuple):
@@ -105,6 +97,7 @@ class CachedInodes(NamedTuple):
     files: Mapping[int, int]
     others: Mapping[int, CachedInode]
     directory_names: DirectoryNames
+    dentries: Mapping[int, DirectoryDentries]
 
 
 class KernelInodeCache:
@@ -126,17 +119,19 @@ class KernelInodeCache:
         self._inodes: dict[int, CachedInode] = {}
         self._groups = defaultdict[int, _Group](_Group)
         self._groups_swept_at = NEVER
-        self._overdue: dict[int, _Overdue] = {}
-        self._renamed_in: set[int] = set()
-        """Directories whose dentries `_expire_renamed` has yet to expire."""
-        self._rename_found = trio.Event()
         self._listings = ReaddirCache(KEPT)
-        self._names = CachedDentries(CONSUMED + DENTRY_LEASE)
+        self.dentries = CachedDentries(client.generation, self._inodes)
+        self._room_for_names = NAMES_MAX
+        """Lower bound for the number of further dentries that may be recorded."""
+        self._is_shrinking = False
+        self._recipients: dict[int, int] = {}
+        self._can_force = False
+        self._reach_due = NEVER
         self.directories = DirectoryCache(self._inodes)
         self._drop_above = KNOWN_MAX
         """Number of cached inodes above which the next batch is evicted."""
         self._blocking_notifications = BlockingNotifications(notifications)
-        self._follow_ups = FollowUps(self._blocking_notifications, self._listings)
+        self._follow_ups = FollowUps(self._blocking_notifications, self._listings, self._inodes)
         self._unused = InodePruning(client, self._inodes, notifications)
         self.pages = PageCacheInvalidator(client, self.known, self._inodes, self._blocking_notifications, end_loans)
         self.sizes = FileSizes(client, self.known, self.pages, self._blocking_notifications, device)
@@ -150,6 +145,17 @@ class KernelInodeCache:
         self._spared: set[int] = set()
         """Closed files whose kernel inodes can stay valid after a fence; see `spare_closed_files`."""
         self.moved_directories = MovedDirectories(client, notifications)
+        self.forced_lookups = ForcedLookups(notifications)
+        self.name_checks = NameChecks(
+            client,
+            self.dentries,
+            self._recipients,
+            self._blocking_notifications,
+            self.forced_lookups,
+            self._follow_ups,
+            lambda ino: self.directory_names.path(ino),
+            self.pages.defer,
+        )
         client.serve_kernel(self)
         self.remember(ROOT_INO)
 
@@ -275,8 +281,7 @@ class KernelInodeCache:
             del self._inodes[ino]
             self.moved_directories.inos.discard(ino)
             self.directory_names.remove(ino)
-            if self._names.has(ino):
-                self._names.take((ino,))  # the kernel evicts a directory only after all dentries in it
+            self.dentries.directories.pop(ino, None)  # the kernel evicts a directory only after all dentries in it
             if ino in self._listings:
                 self._listings.lose((ino,), 0)
             if not found.unlinked and self._listings.lacks_attributes(found.listed_in):
@@ -296,7 +301,7 @@ class KernelInodeCache:
         current = self._client.generation(ino)
         if found is None or not current or generation not in (None, current):
             return 0.0
-        if self.has_overdue_dentries(ino):
+        if self.dentries.is_unsafe(ino):
             return 0.0
         found.proved |= named
         if not found.proved and self._is_contended(self._group(ino).lost_at):
@@ -339,43 +344,70 @@ class KernelInodeCache:
         if keeps:
             self.directories.settle(dir_ino, ino)
 
-    def name_timeout(self, dir_ino: int, name: bytes, generation: int | None = None) -> float:
-        """Return the timeout, in seconds, for a positive or negative dentry, and record it if it is cacheable.
+    def name_timeout(self, dir_ino: int, name: bytes, ino: int, pid: int, generation: int | None = None) -> float:
+        """Return the timeout, in seconds, for a dentry, and record it if it is cacheable.
 
+        ino: the inode that it names, or 0 for a negative dentry
+        pid: the thread that gets the reply
         generation: generation of the lock when the directory was read; None if there was no checkpoint since
         """
+        return self.keep_name(dir_ino, name, ino, pid) if self.keeps_dentries(dir_ino, generation) else 0.0
+
+    def keep_name(self, dir_ino: int, name: bytes, ino: int, pid: int) -> float:
+        """Do the same as `name_timeout`, in a directory for which `keeps_dentries` has just returned True."""
+        if ino in self.watched or (self.dentries.moving and (dir_ino, name) in self.dentries.moving):
+            return 0.0
+        if self._room_for_names < NAMES_MAX // 16 and not self._is_shrinking:
+            self._is_shrinking = True
+            self.pages.defer(self._shrink_names)
+        if self._room_for_names <= 0:
+            return 0.0
+        self._room_for_names -= 1
         now = trio.current_time()
-        timeout = self._dentry_timeout(dir_ino, generation, now)
-        if timeout:
-            self._names.add(dir_ino, name, now)
+        if now >= self._reach_due:
+            self._check_reach(now)
+        # The root gets attributes even during an outage, and a thread without an ID cannot be watched.
+        timeout = KEPT if self._can_force and dir_ino != ROOT_INO and pid else DENTRY_LEASE
+        # A timeout begins only when the kernel processes the reply, so each gets the margin that the short one needs.
+        self.dentries.add(dir_ino, name, ino, now + timeout * (1 + CONSUMED / DENTRY_LEASE))
+        self._replied(dir_ino, pid)
         return timeout
 
-    def renamed(self, old_dir: int, old_name: bytes, new_dir: int, new_name: bytes) -> None:
-        """Track a renamed dentry under its new name, since it keeps its timeout.  Reply without a checkpoint."""
-        if self.name_timeout(new_dir, new_name):
-            return
-        old, new = self._group(old_dir), self._group(new_dir)
-        # Treat the source as contended too.  Otherwise it would get more cacheable dentries, and renames that wait for
-        # the contended lock would block their expiry.
-        old.names_lost_at = max(old.names_lost_at, new.names_lost_at, new.lost_at)
-        is_overdue = old_dir in self._overdue and old_name in self._overdue[old_dir].names
-        if is_overdue or (old_dir, old_name) in old.expiring or self._names.has_name(old_dir, old_name):
-            self._names.add(new_dir, new_name, trio.current_time())
-            new.named_at = max(new.named_at, old.named_at)
-            self._renamed_in |= {old_dir, new_dir}
-            self._rename_found.set()
+    def renamed(self, moves: Sequence[Names], pid: int) -> None:
+        """Record a rename, or the two halves of an exchange.  Reply without a checkpoint."""
+        self.dentries.move(moves)
+        for move in moves:
+            self._replied(move.new_dir, pid)
+            if self.dentries.is_unsafe(move.new_dir):
+                self.name_checks.expire_suspects(move.new_dir)
+                self.changed(move.new_dir)
 
-    def _dentry_timeout(self, dir_ino: int, generation: int | None, now: float) -> float:
-        current = self._client.generation(dir_ino)
-        if not current or generation not in (None, current) or not self._notifications.supports_expiry:
-            return 0.0
-        if dir_ino == ROOT_INO and self.is_root_in_doubt():
-            return 0.0
-        group = self._group(dir_ino)
-        if self._is_contended(max(group.lost_at, group.names_lost_at)):
-            return 0.0
-        group.named_at = now
-        return DENTRY_LEASE
+    def named_unnoticed(self, dir_ino: int, name: bytes) -> None:
+        """Record that a request fails after it has created a name, so that the kernel keeps its negative dentry."""
+        if (record := self.dentries.directories.get(dir_ino)) is not None:
+            record.suspect({name: 0}, record.trusted_until)
+            self.changed(dir_ino)
+
+    def _replied(self, dir_ino: int, pid: int) -> None:
+        recipients = self._recipients
+        if recipients.pop(pid, None) is None and len(recipients) >= RECIPIENTS_MAX:
+            del recipients[next(iter(recipients))]
+        recipients[pid] = dir_ino
+
+    def _check_reach(self, now: float) -> None:
+        """Find out if lookups can be forced.  If the mount has been covered or detached, expire all dentries."""
+        could_force = self._can_force
+        self._can_force = self._notifications.can_force_lookups()
+        self._reach_due = now + REACH_INTERVAL
+        if could_force and not self._can_force:
+            self.pages.defer(partial(self.name_checks.shrink, 0))
+
+    async def _shrink_names(self) -> None:
+        await self.name_checks.shrink(NAMES_MAX * 3 // 4)
+        self._room_for_names = NAMES_MAX - self.dentries.count()
+        if self._room_for_names < NAMES_MAX // 8:
+            await trio.sleep(NAMES_TIMEOUT)  # without a pause, a blocked expiry would keep the node sweeping
+        self._is_shrinking = False
 
     @property
     def may_keep_listings(self) -> bool:
@@ -392,12 +424,14 @@ class KernelInodeCache:
         """True if the kernel allows mmap(2) of a handle that was opened with FUSE's `direct_io` flag."""
         return self._notifications.maps_direct_io
 
-    def keeps_dentries(self, dir_ino: int, generation: int) -> bool:
-        """Return True if the kernel may cache the dentries in a listing of this directory.
-
-        If not, it looks each name up again when the name is used, so attributes in the listing would be wasted.
-        """
-        return self._dentry_timeout(dir_ino, generation, trio.current_time()) > 0
+    def keeps_dentries(self, dir_ino: int, generation: int | None) -> bool:
+        """Return True if the kernel may cache further dentries in a directory; for `generation` see `name_timeout`."""
+        current = self._client.generation(dir_ino)
+        if not current or generation not in (None, current) or not self._notifications.supports_expiry:
+            return False
+        if dir_ino == ROOT_INO and self.is_root_in_doubt():
+            return False
+        return not self._is_contended(self._group(dir_ino).lost_at)
 
     def was_taken(self, ino: int) -> bool:
         """Return True if this node recently took the lock of an inode away from another node."""
@@ -410,8 +444,8 @@ class KernelInodeCache:
             if self._listings.lacks_attributes(dir_ino):
                 self._follow_ups.wake()
 
-    def listed(self, dir_ino: int, generation: int) -> float:
-        """Record a READDIRPLUS reply, and return the timeout of its dentries in seconds.
+    def listed(self, dir_ino: int, generation: int) -> bool:
+        """Record a READDIRPLUS reply, and return True if the kernel may cache its dentries.
 
         generation: generation of the lock when the names were read
 
@@ -422,15 +456,10 @@ class KernelInodeCache:
             # `FollowUps.run` is sleeping without a deadline.
             self._follow_ups.wake()
         self._listings.hand_out(dir_ino, trio.current_time())
-        timeout = self._dentry_timeout(dir_ino, generation, trio.current_time())
-        if timeout:
-            return timeout
+        if self.keeps_dentries(dir_ino, generation):
+            return True
         self._follow_ups.repeat(listings=[dir_ino])
-        return 0.0
-
-    def keep_listed(self, dir_ino: int, name: bytes) -> None:
-        """Record that the kernel may cache a dentry from a READDIRPLUS reply.  Call `listed` first."""
-        self._names.add(dir_ino, name, trio.current_time())
+        return False
 
     def _group(self, ino: int) -> _Group:
         return self._groups[ino // LOCK_GROUP]
@@ -446,100 +475,6 @@ class KernelInodeCache:
         return lost_at != NEVER and trio.current_time() - lost_at < CONTENDED
 
     # -- revoked locks -------------------------------------------------------------------------------------------------
-
-    def has_names(self, start: bytes) -> bool:
-        """Return True if the kernel may have cached dentries in any directory under the lock whose key is `start`."""
-        inos = _inos_under(start)
-        self._names.drop_expired(trio.current_time())
-        return bool(inos) and (bool(self._group(inos.start).expiring) or self._names.has_any(inos))
-
-    async def forget_names(self, start: bytes) -> None:
-        """Expire the dentries under a lock that is about to be revoked, and stop the kernel from caching new ones.
-
-        Expiry blocks on requests that hold the inode lock of a directory, so call this while requests can still use the
-        cluster lock.  If it stays blocked, some dentries remain, and `give_up` keeps the kernel from using them.
-        """
-        inos = _inos_under(start)
-        if not inos:
-            return
-        group = self._group(inos.start)
-        group.names_lost_at = trio.current_time()
-        if not self.has_names(start):
-            return
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._cancel_if_blocked, start, nursery.cancel_scope)
-            with self._expiring(inos) as names:
-                await self.expire_dentries(names)
-            nursery.cancel_scope.cancel()
-
-    @contextmanager
-    def _expiring(self, dir_inos: Sequence[int]) -> Iterator[list[tuple[int, bytes]]]:
-        """Yield the dentries to expire in some directories under one lock.
-
-        They count as cached until the body of the `with` statement completes.  If it is cancelled, they stay recorded.
-        """
-        group = self._group(dir_inos[0])
-        taken = self._names.take(dir_inos)
-        if taken and trio.current_time() - group.named_at < CONSUMED:
-            # A LOOKUP that revalidates a dentry does not hold the inode lock.  So the expiry can overtake its reply,
-            # which then makes the dentry valid again.
-            self._follow_ups.repeat(names=taken)
-        names = group.expiring | dict.fromkeys(taken)
-        group.expiring = names
-        yield list(names)
-        if group.expiring is names:
-            group.expiring = {}
-
-    async def _cancel_if_blocked(self, start: bytes, expiring: trio.CancelScope) -> None:
-        """Cancel `expiring` after `NAMES_TIMEOUT`, or sooner if it appears to be deadlocked.
-
-        The expiry deadlocks if a request holds a directory's inode lock and waits for a new grant of the lock that is
-        being released.  An example is a CREATE that needs a write lock while the node holds a read lock.
-        """
-        waited = 0.0
-        with trio.move_on_after(NAMES_TIMEOUT):
-            while waited < DEADLOCK_TIMEOUT:
-                await trio.sleep(DEADLOCK_TIMEOUT / 10)
-                if self._client.is_wanted(start):
-                    waited += DEADLOCK_TIMEOUT / 10
-                else:
-                    waited = 0.0
-        expiring.cancel()
-
-    def _mark_overdue(self, dir_inos: range) -> None:
-        """Mark the dentries still cached in these directories as overdue: they have outlived their cluster lock."""
-        group = self._group(dir_inos.start)
-        # A lease begins only when the kernel processes the reply.
-        until = group.named_at + CONSUMED + DENTRY_LEASE
-        self._overdue = {ino: found for ino, found in self._overdue.items() if self.has_overdue_dentries(ino)}
-        by_directory = defaultdict[int, list[bytes]](list)
-        with self._expiring(dir_inos) as dentries:
-            for dir_ino, name in dentries:
-                by_directory[dir_ino].append(name)
-        for dir_ino, names in by_directory.items():
-            if dir_ino in self._overdue:
-                names += self._overdue[dir_ino].names
-            self._overdue[dir_ino] = _Overdue(names, until)
-
-    def has_overdue_dentries(self, dir_ino: int) -> bool:
-        """Return True if a directory may have unexpired dentries that were cached under an earlier lock grant."""
-        return dir_ino in self._overdue and trio.current_time() < self._overdue[dir_ino].until
-
-    async def wait_for_dentries(self, dir_ino: int) -> None:
-        """Expire the overdue dentries of a directory.  Its GETATTR must not be answered while any remain.
-
-        Before the kernel uses a dentry, it checks the permissions of the directory, which requires valid attributes.
-        Withholding them therefore keeps all path walks out, even after the cluster lock has been released.  Meanwhile
-        the request that blocked the expiry gets the lock again and finishes, so the expiry can succeed.
-
-        The caller of the GETATTR may itself hold the directory's inode lock, and FUSE does not say so.  The expiry then
-        blocks again, and this method returns when the leases have run out (spec 05 §10.5).
-        """
-        overdue = self._overdue[dir_ino]
-        with trio.move_on_at(overdue.until):
-            await self.expire_dentries([(dir_ino, name) for name in overdue.names])
-        if self._overdue.get(dir_ino) is overdue:
-            del self._overdue[dir_ino]
 
     def contended(self, start: bytes) -> None:
         """Record that the lock whose key is `start` has just been taken over from another node."""
@@ -587,7 +522,6 @@ class KernelInodeCache:
             found.has_lock_moved = True  # not earlier, because writes can run during the invalidation
         if lost:
             await self._follow_ups.drop_listings(ino for ino, _ in inodes if ino in self._listings)
-            self._mark_overdue(_inos_under(lock.start))
             self._forget(self._group(first), inodes)
             self._sweep_groups()
             self._unused.forget([ino for ino, found in inodes if not found.opens and ino != ROOT_INO])
@@ -599,8 +533,8 @@ class KernelInodeCache:
 
     def dentries_in(self, dir_ino: int) -> list[tuple[int, bytes]]:
         """Return (directory, name) for each dentry that the kernel may have cached in a directory."""
-        pending = [dentry for dentry in self._group(dir_ino).expiring if dentry[0] == dir_ino]
-        return pending + [(dir_ino, name) for name in self._names.names(dir_ino)]
+        record = self.dentries.directories.get(dir_ino, DirectoryDentries())
+        return [(dir_ino, name) for name in record.trusted | record.suspects | record.expiring]
 
     async def invalidate_inodes(self) -> None:
         """Invalidate all cached attributes and listings, even though the node still holds their locks."""
@@ -612,15 +546,15 @@ class KernelInodeCache:
         await self._follow_ups.drop_listings([ino for ino in inos if ino in self._listings])
 
     async def invalidate_all(self) -> None:
-        """Invalidate all attributes and listings, wait until all dentries have timed out, and evict unused inodes.
+        """Invalidate all attributes and listings, expire the dentries in the root, and evict unused inodes.
 
         Call this after the last cacheable reply.
         """
         await trio.sleep(CONSUMED)
         await self.invalidate_inodes()
-        named_at = max((group.named_at for group in self._groups.values()), default=NEVER)
-        await trio.sleep_until(named_at + CONSUMED + DENTRY_LEASE)
-        with trio.move_on_after(CONTENDED):
+        with trio.move_on_after(DENTRY_LEASE):
+            await self.expire_dentries(self.dentries_in(ROOT_INO))
+        with trio.move_on_after(EVICT_TIMEOUT):
             await self._unused.evict_all()
 
     async def spare_closed_files(self) -> None:
@@ -637,7 +571,7 @@ class KernelInodeCache:
         """Return the inodes that the kernel still has cached, for the node that rejoins after a fence."""
         files = {ino: found.lookups for ino, found in self._inodes.items() if found.is_file and ino not in self._spared}
         others = {ino: found for ino, found in self._inodes.items() if ino not in files}
-        return CachedInodes(files, others, self.directory_names)
+        return CachedInodes(files, others, self.directory_names, self.dentries.directories)
 
     def inherit(self, inodes: CachedInodes) -> None:
         """Take over the cached inodes of a fenced node, except the files that were retired (marked bad).
@@ -647,6 +581,10 @@ class KernelInodeCache:
         self.directory_names = inodes.directory_names
         for ino, earlier in inodes.others.items():
             self.known(ino).inherit(earlier)
+        self.dentries.directories.update(inodes.dentries)
+        for record in inodes.dentries.values():
+            record.suspect_all()
+        self._room_for_names -= self.dentries.count()
 
     async def run(self) -> None:
         """Send deferred notifications until cancelled."""
@@ -655,18 +593,6 @@ class KernelInodeCache:
             nursery.start_soon(self._unused.run)
             nursery.start_soon(self.growth.run)
             nursery.start_soon(self._follow_ups.run)
-            nursery.start_soon(self._expire_renamed)
-
-    async def _expire_renamed(self) -> None:
-        """Expire the dentries in the directories that `renamed` has marked, so that a revocation need not wait."""
-        while True:
-            await self._rename_found.wait()
-            self._rename_found = trio.Event()
-            dir_inos = self._renamed_in
-            self._renamed_in = set()
-            for ino in dir_inos:
-                with self._expiring([ino]) as names:
-                    await self.expire_dentries(names)
 
     def _forget(self, group: _Group, inodes: list[tuple[int, CachedInode]]) -> None:
         """Invalidate the attributes of inodes whose cluster lock was revoked.
@@ -677,6 +603,8 @@ class KernelInodeCache:
         missed = []
         for ino, found in inodes:
             found.lock_revoked()
+            if (record := self.dentries.directories.get(ino)) is not None:
+                record.revoked()
             if found.kept:
                 found.kept = False
                 self.directories.outdate(ino)
@@ -688,6 +616,8 @@ class KernelInodeCache:
         if listings:
             self._follow_ups.repeat(listings=listings)
         group.lost_at = now
+        if self._can_force and now >= self._reach_due:
+            self._check_reach(now)
 
 
 def _inos_under(start: bytes) -> range:

@@ -55,7 +55,7 @@ class Lister:
         self._reader = EntryReader(client, cache.directories)
         self._room = FIRST_LISTED  # estimated number of entries that fit into a reply
 
-    async def hand_out(self, dir_ino: int, start: int, reply: DirectoryReply) -> None:
+    async def hand_out(self, dir_ino: int, start: int, reply: DirectoryReply, pid: int) -> None:
         """Fill a reply with the entries from position `start` on, and record the inodes that the kernel will cache."""
         room = self._room
         part = await self._ask(dir_ino, self._reader.read, dir_ino, start, room, trio.current_time())
@@ -69,8 +69,9 @@ class Lister:
         # A listing makes the kernel invalidate the directory's atime.
         self._cache.directories.outdate(dir_ino)
         # No checkpoint from here on, or a lock could be revoked before the kernel gets the reply.
-        timeout = self._cache.listed(dir_ino, part.generation)
-        fitted = self._fill(reply, dir_ino, timeout, part, attributes)
+        if not self._cache.listed(dir_ino, part.generation):
+            attributes = {}
+        fitted = self._fill(reply, dir_ino, pid, part, attributes)
         if fitted < len(part.encoded):
             self._room = fitted + 2
         elif fitted >= room:
@@ -82,7 +83,7 @@ class Lister:
         return self._client.ask(inode_request(ino // LOCK_GROUP, LockMode.READ), question, *arguments)
 
     def _fill(
-        self, reply: DirectoryReply, dir_ino: int, timeout: float, part: Part, attributes: Mapping[int, _Attributes]
+        self, reply: DirectoryReply, dir_ino: int, pid: int, part: Part, attributes: Mapping[int, _Attributes]
     ) -> int:
         """Add entries to the reply until it is full; return the number added."""
         at = 0
@@ -92,20 +93,17 @@ class Lister:
             if seen is None:
                 continue
             at = reply.add_names(encoded, at, index)
-            if at < index or not self._add(reply, dir_ino, timeout, encoded[index], seen):
+            if at < index or not self._add(reply, dir_ino, pid, encoded[index], seen):
                 return at
             at += 1
         return reply.add_names(encoded, at, len(encoded))
 
-    def _add(self, reply: DirectoryReply, dir_ino: int, timeout: float, encoded: bytes, seen: _Attributes) -> bool:
+    def _add(self, reply: DirectoryReply, dir_ino: int, pid: int, encoded: bytes, seen: _Attributes) -> bool:
         """Add an entry with attributes to the reply; return False if there is no room for it."""
         ino, next_pos, _, name = decode(encoded)
         cache = self._cache
         entry = seen.entry
-        if ino in cache.watched:
-            timeout = 0.0
-        if timeout:
-            cache.keep_listed(dir_ino, name)
+        timeout = cache.keep_name(dir_ino, name, ino, pid)
         entry.entry_timeout = timeout
         entry.st_size, attr_timeout = cache.remember_entry(seen.inode, seen.generation)
         entry.attr_timeout = attr_timeout
@@ -150,15 +148,18 @@ class OpenDirectory:
     """Open directory.
 
     Its cookies are readdir positions (spec 06 §3.3), so concurrent changes never make it repeat or skip other entries.
+
+    pid: the reading thread; a kernel that caches dentries sends no OPENDIR, so each READDIRPLUS has its own instance
     """
 
-    def __init__(self, lister: Lister, ino: int) -> None:
+    def __init__(self, lister: Lister, ino: int, pid: int) -> None:
+        self._pid = pid
         self._lister = lister
         self.ino = ino
 
     async def readdir(self, start: int, reply: DirectoryReply) -> None:
         """Fill a reply with the current entries from position `start` on."""
-        await self._lister.hand_out(self.ino, start, reply)
+        await self._lister.hand_out(self.ino, start, reply, self._pid)
 
 
 def _read_all(items: Items, inos: list[int], fmt_vers: int) -> dict[int, InodeItem | ScoutfsError]:

@@ -15,5 +15,5 @@ cdef class ReadWriteFiles(FileLookup):
     cdef set _linkable
 
     cdef tuple _opened(self, InodeItem inode, flags, Request request)
-    cdef Entry _created(self, dir_ino, bytes name, InodeItem inode)
+    cdef Entry _created(self, dir_ino, bytes name, InodeItem inode, pid)
     cdef _unlinked(self, InodeItem inode)

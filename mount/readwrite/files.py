@@ -213,7 +213,7 @@ class ReadWriteFiles(FileLookup):
         return await change(self._client)
 
     async def mknod(self, dir_ino: int, name: bytes, mode: int, device: int, request: Request) -> Entry:
-        return self._created(dir_ino, name, await self._make(dir_ino, name, mode, device, request))
+        return self._created(dir_ino, name, await self._make(dir_ino, name, mode, device, request), request.pid)
 
     async def _make(self, dir_ino: int, name: bytes, mode: int, device: int, request: Request) -> InodeItem:
         ino = await self._new_ino(dir_ino, S_ISDIR(mode), request, name)
@@ -237,7 +237,7 @@ class ReadWriteFiles(FileLookup):
     async def symlink(self, dir_ino: int, name: bytes, target: bytes, request: Request) -> Entry:
         ino = await self._new_ino(dir_ino, False, request)
         inode = await self._client.run(symlink, dir_ino, name, ino, target, creator(request))
-        return self._created(dir_ino, name, inode)
+        return self._created(dir_ino, name, inode, request.pid)
 
     async def link(self, ino: int, dir_ino: int, name: bytes, request: Request) -> Entry:
         self._cache.known(ino).inode_lock_seen()
@@ -247,11 +247,17 @@ class ReadWriteFiles(FileLookup):
         self._linkable.discard(ino)
         generation = self._client.generation(dir_ino)
         entry = self._entry(inode, dir_ino, 0.0)
-        if self._cache.known(ino).lacks_access():
-            with suppress(ScoutfsError, trio.Cancelled):  # the link is made
-                await self._cache.sizes.use_inode_lock(ino, request.pid)
-        await self._of_old_inode(entry, inode, request)
-        entry.entry_timeout = 0.0 if ino in self._cache.watched else self._cache.name_timeout(dir_ino, name, generation)
+        try:
+            if self._cache.known(ino).lacks_access():
+                with suppress(ScoutfsError, trio.Cancelled):  # the link is made
+                    await self._cache.sizes.use_inode_lock(ino, request.pid)
+            await self._of_old_inode(entry, inode, request)
+        except BaseException:
+            self._cache.forget(ino, 1)
+            self._cache.named_unnoticed(dir_ino, name)
+            raise
+        self._cache.dentries.remove(dir_ino, name)
+        entry.entry_timeout = self._cache.name_timeout(dir_ino, name, ino, request.pid, generation)
         return entry
 
     async def _of_old_inode(self, entry: Entry, inode: InodeItem, request: Request) -> None:
@@ -268,9 +274,11 @@ class ReadWriteFiles(FileLookup):
 
     async def unlink(self, dir_ino: int, name: bytes, request: Request) -> None:
         self._unlinked(await _as_owner(request, _FOWNER, self._client.run, unlink, dir_ino, name))
+        self._cache.dentries.unlinked(dir_ino, name)
 
     async def rmdir(self, dir_ino: int, name: bytes, request: Request) -> None:
         self._unlinked(await _as_owner(request, _FOWNER, self._client.run, rmdir, dir_ino, name))
+        self._cache.dentries.unlinked(dir_ino, name)
 
     async def rename(self, names: Names, flags: int, request: Request) -> None:
         is_exchange = flags != 0 and flags & RenameFlag.EXCHANGE != 0
@@ -283,9 +291,13 @@ class ReadWriteFiles(FileLookup):
         if self.runner.lost_changes.has_names:
             for move in moves:
                 await before_rename(self._client, self.runner.lost_changes, move.old_dir, move.old_name)
-        self._unlinked(await _as_owner(request, _FOWNER, self._client.rename, names, flags, whiteout))
-        for move in moves:
-            self._cache.renamed(*move)
+        moving = {names[:2], names[2:]}
+        self._cache.dentries.moving.update(moving)
+        try:
+            self._unlinked(await _as_owner(request, _FOWNER, self._client.rename, names, flags, whiteout))
+        finally:
+            self._cache.dentries.moving.difference_update(moving)
+        self._cache.renamed(moves, request.pid)
         self._cache.directory_names.renamed(names[:2], names[2:], is_exchange=is_exchange)
 
     async def setxattr(self, ino: int, name: bytes, value: bytes, flags: int, request: Request) -> None:
@@ -311,7 +323,7 @@ class ReadWriteFiles(FileLookup):
                 if flags & os.O_EXCL:
                     raise
             else:
-                entry = self._created(dir_ino, name, inode)
+                entry = self._created(dir_ino, name, inode, request.pid)
                 self._cache.created(inode.ino)
                 file, info = self._opened(inode, flags, request)
                 return file, info, entry
@@ -481,11 +493,12 @@ class ReadWriteFiles(FileLookup):
         # The reply always sets keep_cache: the kernel's own invalidation would block on pages that wait for staging.
         return file, OpenReply(file.direct_io, True, not file.flushes)
 
-    def _created(self, dir_ino: int, name: bytes, inode: InodeItem) -> Entry:
+    def _created(self, dir_ino: int, name: bytes, inode: InodeItem, pid: int) -> Entry:
         """Return the reply for an inode that was just created under `name`."""
         if inode.is_directory:
             self._cache.directory_names.add(dir_ino, name, inode.ino)
-        return self._entry(inode, dir_ino, self._cache.name_timeout(dir_ino, name))
+        self._cache.dentries.remove(dir_ino, name)
+        return self._entry(inode, dir_ino, self._cache.name_timeout(dir_ino, name, inode.ino, pid))
 
     def _unlinked(self, inode: InodeItem | None) -> None:
         if inode is not None and not inode.nlink:

@@ -91,10 +91,11 @@ class FileLookup:
         if request.pid in moved.callers:
             await moved.move_dentry(request.pid)
         while True:
+            removals = self._cache.dentries.removals
             try:
                 ino = await client.ask(read_lock(parent_ino), entry_ino, parent_ino, name)
                 if ino is None:
-                    return Entry(self._cache.name_timeout(parent_ino, name))
+                    return Entry(self._cache.name_timeout(parent_ino, name, 0, request.pid))
                 generation = client.generation(parent_ino)
                 if ino in self._staging.watched:
                     await self._staging.looked_up(ino, request.pid)
@@ -108,11 +109,14 @@ class FileLookup:
             # The kernel looks up "." to open a file handle.  That must fail for an inode that may be half deleted.
             if inode is not None and (inode.nlink or name != b"."):
                 self._cache.entries_used(parent_ino)
-                timeout = self._cache.name_timeout(parent_ino, name, generation)
+                is_name = name not in (b".", b"..")
+                timeout = 0.0
+                if is_name and removals == self._cache.dentries.removals:
+                    timeout = self._cache.name_timeout(parent_ino, name, ino, request.pid, generation)
                 entry = self._entry(inode, parent_ino, timeout)
-                if inode.is_directory and name not in (b".", b".."):
+                if inode.is_directory and is_name:
                     self._cache.directory_names.add(parent_ino, name, ino)
-                    if ino in moved.inos:
+                    if ino in moved.inos and request.pid not in self._cache.forced_lookups.threads:
                         moved.looked_up(parent_ino, ino, request.pid)
                 if not entry.attr_timeout and self._cache.known(ino).lacks_access():
                     entry.entry_timeout = 0.0
@@ -155,6 +159,9 @@ class FileLookup:
         return entry
 
     async def getattr(self, ino: int, request: Request) -> Entry:
+        if request.pid in self._cache.forced_lookups.threads:
+            self._cache.forced_lookups.before_getattr(request.pid, ino)
+            return self._attributes(await self.inode(ino))
         if request.pid in self._cache.moved_directories.callers:
             await self._cache.moved_directories.move_dentry(request.pid)
         found = self._cache.known(ino)
@@ -182,8 +189,8 @@ class FileLookup:
             await self.inode(ino)
             raise _stale()
         inode = await self.inode(ino)
-        while self._cache.has_overdue_dentries(ino):
-            await self._cache.wait_for_dentries(ino)
+        if self._cache.dentries.is_unsafe(ino):
+            await self._cache.name_checks.admit(ino, request.pid)
             inode = await self.inode(ino)
         found = self._cache.known(ino)
         if found.opens and not self._cache.sizes.is_probe(request.pid):
@@ -274,7 +281,7 @@ class FileLookup:
             # Wait for the cluster lock here, where the caller can be interrupted.  A waiting READDIR would hold the
             # directory's inode lock, on which other callers block uninterruptibly.
             await self.inode(ino)
-        return OpenDirectory(self._lister, ino)
+        return OpenDirectory(self._lister, ino, request.pid)
 
     async def inode(self, ino: int) -> InodeItem:
         """Read an inode that the kernel knows.  Raises OSError (ESTALE) if it is gone or may be half deleted."""
@@ -316,8 +323,6 @@ class FileLookup:
             raise DamagedItem(f"inode number {ino} is out of range: it is reserved for control files of the mount")
         entry = attributes_of(inode, 0)
         entry.st_size, timeout = self._cache.remember_entry(inode)
-        if ino in self._cache.watched:
-            name_timeout = 0.0
         entry.attr_timeout = timeout
         entry.entry_timeout = name_timeout
         self._cache.introduced(dir_ino, ino, timeout > 0 and name_timeout > 0, inode.is_directory)
@@ -353,8 +358,10 @@ class FileLookup:
     async def _root_attributes(self, request: Request) -> Entry:
         waits = not self._cache.sizes.is_probe(request.pid)
         root, is_current = await self.root.for_reply(waits=waits)
-        while waits and self._cache.has_overdue_dentries(ROOT_INO):
-            await self._cache.wait_for_dentries(ROOT_INO)
+        if waits and is_current and self._cache.dentries.is_unsafe(ROOT_INO):
+            await self._cache.name_checks.admit(ROOT_INO, request.pid)
+            root, is_current = await self.root.for_reply()
+        if waits and not is_current and await self._cache.name_checks.admit_unread(ROOT_INO):
             root, is_current = await self.root.for_reply()
         return self._attributes(cast(InodeItem, root.inode)) if is_current else attributes_of(root.inode, 0)
 

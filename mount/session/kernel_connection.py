@@ -11,9 +11,11 @@ from collections.abc import Callable, Iterable, Iterator
 import pyfuse3
 
 from scoutfs.host.mount_table import mount_of, mount_table, mounted_at
+from scoutfs.mount.callers.threads import find_directory, has_own_proc
 from scoutfs.mount.control import tree as control
 from scoutfs.mount.fuse.notify import Notifications, Probed
 from scoutfs.mount.host import syscalls
+from scoutfs.mount.host.privileges import may_open_handles
 from scoutfs.mount.session.dispatch import Operations
 
 IDLE_TASKS = 32
@@ -48,7 +50,14 @@ class KernelConnection:
         self.is_fuseblk = is_fuseblk
         self.is_read_only = is_read_only
         self.notifications = Notifications(
-            fuse, self.drop_unused, self.probe_size, self.revalidate, self.walk, self.start_write_back
+            fuse,
+            self.drop_unused,
+            self.probe_size,
+            self.revalidate,
+            self.walk,
+            self.start_write_back,
+            self.look_up_in,
+            self.can_force_lookups,
         )
         self.was_found_lost = False
         """True once `is_lost` has returned True."""
@@ -133,17 +142,29 @@ class KernelConnection:
 
     def probe_size(self, name: bytes, locks_inode: bool, end: Callable[[], object]) -> Probed | None:
         """Return the size that the kernel uses for the file `name` in `.scoutfs`, see `syscalls.probe_size`."""
-        return syscalls.probe_size(self._shown_at(), control.NAME + b"/" + name, locks_inode, end)
+        return syscalls.probe_size(self._shown_at() or self.directory, control.NAME + b"/" + name, locks_inode, end)
 
     def start_write_back(self, name: bytes, ranges: Iterable[tuple[int, int]], end: Callable[[], object]) -> None:
         """Start the write-back of the file `name` in `.scoutfs`, see `syscalls.start_write_back`."""
-        syscalls.start_write_back(self._shown_at(), control.NAME + b"/" + name, ranges, end)
+        syscalls.start_write_back(self._shown_at() or self.directory, control.NAME + b"/" + name, ranges, end)
 
-    def _shown_at(self) -> str:
-        """Return a directory that shows the root of this mount: the mount point may have been moved or covered."""
+    def look_up_in(self, caller: int, node: int, path: list[bytes], name: bytes, opened: Callable[[], None]) -> int:
+        """Look up a name in a cached directory, see `syscalls.look_up_in`.
+
+        caller: a thread that uses the mount, and so leads to it even if it is covered or detached
+        """
+        directory = self._shown_at() or find_directory(caller, self.device)
+        return syscalls.look_up_in(directory, node, path, name, opened) if directory else errno.ENODEV
+
+    def can_force_lookups(self) -> bool:
+        """Return True if the node can open any directory by its file handle, and can watch its own threads."""
+        return may_open_handles() and has_own_proc() and self._shown_at() is not None
+
+    def _shown_at(self) -> str | None:
+        """Return a directory that shows the root of this mount, if any: it may have been moved or covered."""
         with contextlib.suppress(OSError):
             table = mount_table()
             for entry in table:
                 if entry.device == self.device and entry.root == "/" and mount_of(entry.target, table) is entry:
                     return entry.target
-        return self.directory
+        return None

@@ -42,7 +42,7 @@ class UntrackedCaches:
         pass
 
     def left_behind(self) -> CachedInodes:
-        return CachedInodes({}, {}, DirectoryNames())
+        return CachedInodes({}, {}, DirectoryNames(), {})
 
     def inherit(self, inodes: CachedInodes) -> None:
         pass

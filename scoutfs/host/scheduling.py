@@ -36,6 +36,14 @@ def is_blocked(tid: int) -> bool:
     return read_state(tid) == b"D"
 
 
+def is_blocked_in_lookup(tid: int) -> bool:
+    """Return True if /proc shows that a thread is waiting for the inode lock of a directory to look a name up.
+
+    The name of the kernel function depends on what the compiler has inlined.
+    """
+    return _read(tid, "wchan").startswith((b"lookup_slow", b"walk_component", b"path_lookupat", b"rwsem_down_read"))
+
+
 def read_state(tid: int) -> bytes:
     """Return the letter for a thread's state, such as R or D; empty if the thread has exited or is hidden."""
     return read_status(tid).partition(b"\nState:\t")[2][:1]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Iterable
 from contextlib import nullcontext
 
@@ -38,6 +39,12 @@ class Kernel:
 
     def watching(self, ino: int) -> nullcontext[list[int]]:
         return nullcontext([])
+
+    def can_force_lookups(self) -> bool:
+        return False
+
+    def look_up_in(self, *arguments: object) -> int:
+        return errno.ENODEV
 
     def knows(self, ino: int) -> bool:
         self.asked.append(ino)
@@ -87,7 +94,14 @@ class World:
         return self.cache.attribute_timeout(ino, self.client.generation(ino), named=named)
 
     def names(self, ino: int = DIRECTORY, name: bytes = b"a") -> float:
-        return self.cache.name_timeout(ino, name, self.client.generation(ino))
+        """Return the timeout of a negative dentry for a thread without an ID."""
+        self.cache.known(ino)
+        return self.cache.name_timeout(ino, name, 0, 0, self.client.generation(ino))
+
+    async def walk(self, ino: int = DIRECTORY) -> None:
+        """Wait as the GETATTR of a directory does."""
+        if self.cache.dentries.is_unsafe(ino):
+            await self.cache.name_checks.admit(ino, 0)
 
     async def lose(self, ino: int, mode: LockMode = LockMode.NULL) -> list[tuple[object, ...]]:
         self.kernel.told.clear()

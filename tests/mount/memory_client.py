@@ -18,7 +18,7 @@ from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.namespace.deletion import delete_some
 from scoutfs.files.namespace.links import parent
 from scoutfs.files.namespace.rename import Names, Whiteout, find_kinship, rename
-from scoutfs.files.store import CommitNeeded, LocksNeeded, OperationContext, inode_request
+from scoutfs.files.store import CommitNeeded, LocksNeeded, OperationContext
 from scoutfs.format.payloads import LockMode
 from scoutfs.locks.messages import serves
 from scoutfs.locks.ranges import LOCK_GROUP, inode_lock
@@ -57,7 +57,6 @@ class MemoryClient:
         self.users: dict[int, int] = {}
         self.changed = trio.Event()
         self.held_back = False
-        self.wanted: set[bytes] = set()
         self.questions = 0
         self.announced: list[dict[int, int]] = []
         self.open_elsewhere: set[int] = set()
@@ -69,10 +68,6 @@ class MemoryClient:
         """Return True if the lock is available."""
         mode = self.modes.get(_group(request), request.mode)
         return not self.held_back and serves(mode, request.mode)
-
-    def is_wanted(self, start: bytes) -> bool:
-        """Return True if a task waits for a lock."""
-        return start in self.wanted
 
     def generation(self, ino: int) -> int:
         """Return the generation of the lock grants."""
@@ -113,8 +108,6 @@ class MemoryClient:
     async def lose(self, ino: int, new_mode: LockMode = LockMode.NULL) -> None:
         """Revoke the lock of an inode, with notifications to the kernel; it stays revoked until it is granted again."""
         group = ino // LOCK_GROUP
-        if new_mode == LockMode.NULL:
-            await self.kernel.forget_names(inode_request(group, LockMode.READ).start)
         old_mode = self.modes.get(group, LockMode.WRITE)
         self.modes[group] = new_mode
         while self.users.get(group):

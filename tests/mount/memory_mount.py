@@ -62,7 +62,13 @@ async def serve(fuse: int) -> None:
     view = FakeMount()
     kind = OlderKernel if "older-kernel" in sys.argv else Notifications
     attached = KernelConnection(sys.argv[1], fuse, mounted_at(sys.argv[1]).device)
-    notifications = kind(fuse, attached.drop_unused, attached.probe_size)
+    notifications = kind(
+        fuse,
+        attached.drop_unused,
+        attached.probe_size,
+        look_up_in=attached.look_up_in,
+        can_force_lookups=attached.can_force_lookups,
+    )
     cache = KernelInodeCache(client, notifications, lambda *lock: files.runner.backed.end_under(*lock), attached.device)
     root = RootDirectory(client.world.inode(1))
 

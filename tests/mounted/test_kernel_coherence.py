@@ -18,6 +18,7 @@ from pathlib import Path
 
 import pytest
 
+from scoutfs.host.scheduling import is_blocked
 from scoutfs.mount.kernel_cache.file_size import PATIENCE
 from tests.conformance.coherence import syscalls
 from tests.mounted.cluster import wait_until
@@ -234,14 +235,16 @@ def test_names_created_and_removed_by_another_node(mount: MemoryMount):
 
 def test_a_name_that_was_moved_into_a_contended_directory_is_removed_by_another_node(mount: MemoryMount):
     """The dentry keeps the timeout that it had in its old directory."""
-    path, _ = make(mount, "file", "contents")
+    path, file_ino = make(mount, "file", "contents")
     os.link(path, path.with_name("link"))
     mount.tell("skip group")
     (spool := mount.directory / "spool").mkdir()
     ino = spool.stat().st_ino
     other_mount(mount, ino, "create", ino, "other")
     path = path.rename(spool / "file")
+    mount.tell("lose", file_ino, NULL)
     other_mount(mount, ino, "unlink", ino, "file")
+    mount.tell("grant", file_ino)
     assert not path.exists()
 
 
@@ -485,7 +488,7 @@ def test_a_create_that_waits_for_the_revoked_lock_leaves_no_stale_dentry(mount: 
         mount.tell("create", ino, "theirs")
         mount.tell("grant", ino, READ)
         finder = subprocess.Popen(["test", "-e", directory / "theirs"])
-        wait_until(lambda: finder.poll() is not None or f"thread {finder.pid}" in mount.control("requests"), "its walk")
+        wait_until(lambda: finder.poll() is not None or is_blocked(finder.pid), "its walk")
         mount.tell("grant", ino)
         assert (creator.wait(30), finder.wait(30)) == (0, 0)
         assert os.path.ismount(mount.directory / "below")

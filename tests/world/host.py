@@ -228,6 +228,27 @@ class _Kernel(KernelConnection):
         except Failed as failed:
             return failed.errno
 
+    def can_force_lookups(self) -> bool:
+        return self._mount.is_reachable and self._mount.opens_handles
+
+    def look_up_in(self, caller: int, node: int, path: list[bytes], name: bytes, opened: Callable[[], None]) -> int:
+        mount = self._mount
+        if not mount.is_reachable:
+            return errno.ENODEV
+        try:
+            with mount.open_handle(node) if mount.opens_handles else mount.walk(path) as directory:
+                opened()
+                try:
+                    with mount.walk([name], start=directory):
+                        return 0
+                except Failed as failed:
+                    if failed.errno != errno.ESTALE:
+                        raise
+                with mount.walk([name], start=directory, is_forced=True):
+                    return 0
+        except Failed as failed:
+            return failed.errno
+
     def open_control(self) -> None:
         if self._mount.is_attached:
             self.walk([NAME])

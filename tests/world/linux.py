@@ -16,7 +16,7 @@ import os
 import select
 import stat
 import struct
-from collections import deque
+from collections import Counter, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from dataclasses import dataclass
 from types import SimpleNamespace
@@ -78,6 +78,10 @@ class Connection(Descriptor, Requests):
         """By request number, the waiting thread, and a list for the errno and the payload of the reply."""
         self._latest: dict[int, int] = {}
         """By thread ID, the number of the thread's latest request."""
+        self.sent = Counter[int]()
+        """Numbers of requests, by opcode."""
+        self.starvation: Callable[[int], float] = lambda opcode: 0.0
+        """Function that returns the seconds for which a thread gets no processor after a reply has woken it."""
 
     def events(self) -> int:
         if self.has_ended:
@@ -89,6 +93,7 @@ class Connection(Descriptor, Requests):
         unique = unique or next(self._uniques)
         header = struct.pack("=IIQQIII4x", 40 + len(body), opcode, unique, requests.node_id(ino), 0, 0, pid)
         self._latest[pid] = unique
+        self.sent[opcode] += 1
         if not self.has_ended:
             self.queue.append(header + body)
             self.notify()
@@ -106,6 +111,8 @@ class Connection(Descriptor, Requests):
         answered, reply = WaitQueue(self.scheduler), []
         self._waiting[self.post(opcode, ino, body, who.pid or self.scheduler.current.tid)] = answered, reply
         answered.wait_for(lambda: reply)
+        if seconds := self.starvation(opcode):
+            self.scheduler.sleep(seconds, b"R")
         [(number, payload)] = reply
         if number:
             raise failure(number)
@@ -187,13 +194,20 @@ class KernelLock:
 
     @contextlib.contextmanager
     def shared(self) -> Iterator[None]:
+        def release() -> None:
+            self._readers -= 1
+            self._released.wake_all()
+
+        thread = self._scheduler.current
+        thread.is_in_lookup = True
         self._released.wait_for(lambda: self.value, state=b"D")
+        thread.is_in_lookup = False
         self._readers += 1
+        thread.process.at_exit[release] = release
         try:
             yield
         finally:
-            self._readers -= 1
-            self._released.wake_all()
+            thread.process.at_exit.pop(release)()
 
 
 class KernelThread:
@@ -331,6 +345,10 @@ class Mount:
         self.attribute_version = 0
         self.is_attached = True
         """True while the mount point shows this mount."""
+        self.is_covered = False
+        """True while another mount hides this one, and the node cannot reach it through /proc either."""
+        self.opens_handles = True
+        """False if the node lacks the privileges for open_by_handle_at(2)."""
         self.open_files = 0
         self.files_on_clones = 0
         """Number of `open_files` that were opened through a clone of the mount, and so do not keep it busy."""
@@ -349,6 +367,10 @@ class Mount:
         self._is_initialized = False
         self._initialized = WaitQueue(self.scheduler)
         self.in_background(self._initialize)
+
+    @property
+    def is_reachable(self) -> bool:
+        return self.is_attached and not self.is_covered
 
     def in_background(self, work: Callable[[], object]) -> None:
         """Run a function in a kernel thread; a failure of its requests is ignored."""
@@ -476,6 +498,8 @@ class Mount:
             return cached
         elif cached is not None and self._revalidate(directory, name, dentry):
             return cached
+        elif cached is None:
+            self.set_dentry(directory, name, None)
         with contextlib.nullcontext() if is_locked else directory.inode_lock.shared():
             sent_at = self.attribute_version
             try:
@@ -513,11 +537,23 @@ class Mount:
         return False
 
     @contextlib.contextmanager
-    def walk(self, names: list[bytes], *, is_forced: bool = False) -> Iterator[Inode]:
-        """Yield the inode at the end of a path from the root.  Raises Failed."""
+    def open_handle(self, node: int) -> Iterator[Inode]:
+        """Yield a cached inode, as open_by_handle_at(2) does after the root has been opened.  Raises Failed."""
+        self.refresh(self.root)
+        if (inode := self.inodes.get(requests.node_id(node))) is None:
+            raise failure(errno.ESTALE)
+        inode.users += 1
+        try:
+            yield inode
+        finally:
+            self.put(inode)
+
+    @contextlib.contextmanager
+    def walk(self, names: list[bytes], *, start: Inode | None = None, is_forced: bool = False) -> Iterator[Inode]:
+        """Yield the inode at the end of a path from `start` or the root.  Raises Failed."""
         self._initialized.wait_for(lambda: self._is_initialized)
         with contextlib.ExitStack() as stack:
-            inode = self.root
+            inode = start or self.root
             for name in names:
                 self.refresh(inode)
                 inode = self.lookup(inode, name, is_forced=is_forced)

@@ -499,6 +499,8 @@ class Machine:
                 fields = {"State": thread.state.decode(), "Tgid": process.pid, "PPid": 0, "Uid": "0\t0\t0\t0"}
                 fields |= {"Groups": "", "CapEff": "000001ffffffffff"}
                 return "Name:\tx\n" + "".join(f"{key}:\t{value}\n" for key, value in fields.items()) + "VmSize:\t1\n"
+            case "wchan" if thread.is_in_lookup:
+                return "lookup_slow"
             case "schedstat":
                 return "0 0 0\n"
             case "syscall":

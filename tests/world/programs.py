@@ -95,7 +95,7 @@ class Program:
         if not self._node.is_read_only:
             actions += [self.write_cells, self.store_to_mapping, self.append, self.replace_name, self.remove_name]
             actions += [self.sync_later, self.punch_hole, self.resize, self.change_attribute, self.exchange_name]
-            actions += [self.make_directory, self.remove_directory, self.use_directory]
+            actions += [self.make_directory, self.remove_directory, self.use_directory, self.label_directory]
             if locks:
                 actions.append(self.work_under_lock)
         # Each program has its own mix, so that rare combinations occur.
@@ -461,6 +461,10 @@ class Program:
         else:
             self._sometimes_idle()
             self._calls.unlink(path)
+
+    def label_directory(self) -> None:
+        """Make a call that locks a directory before it checks the permissions, and so blocks the expiry of dentries."""
+        self._calls.xattr(self._random.choice(("", *DIRECTORIES)), "setxattr", XATTR, b"label")
 
     def find_directory(self, path: str = "") -> None:
         path = path or self._random.choice(SUBDIRECTORIES)

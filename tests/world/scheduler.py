@@ -110,6 +110,8 @@ class Thread:
         self.process = process
         self.tid = tid
         self.state = b"R"
+        self.is_in_lookup = False
+        """True while it waits for a shared inode lock."""
         """State as /proc shows it."""
         self.turn = 0
         """Number of times that it has run.  It tells current entries of the agenda from outdated ones."""

@@ -18,6 +18,7 @@ from scoutfs.format.quorum import QuorumConfig, SlotAddress
 from scoutfs.member.orders import Order, Verb
 from scoutfs.metadata.btree import tree_of
 from scoutfs.metadata.mounts import node_addresses
+from scoutfs.mount.kernel_cache import inodes
 from tests.mount.requests import Failed
 from tests.world.commands import start_repair
 from tests.world.delays import Delays, TimedCalls
@@ -80,6 +81,9 @@ class Search:
         self._leader_rate = self.random.choice((0.0, 0.5, 0.8))
         """Fraction of the events that are aimed at the leader, rather than at any host."""
         world.scheduler.stall_rate = self.random.choice((0.0, 0.001, 0.02))
+        if self.random.random() < 0.5:
+            # Otherwise the programs keep their few locks contended, and Linux caches hardly any dentry.
+            inodes.CONTENDED = 1.0
         world.storage.latency *= self.random.choice((1, 1, 10))
         evict_timeout = self.random.choice((9, 15))
         world.options += f",evict_timeout_ms={evict_timeout * 1000}"
@@ -332,7 +336,11 @@ class Search:
         def keep_lock(calls: SystemCalls) -> None:
             self._program(calls, host).keep_lock(lambda: self._is_running)
 
-        self._start(host, lambda calls: TimedCalls(calls, host, self.delays).mount_on("b"))
+        def prepare(calls: SystemCalls) -> None:
+            calls.mount.opens_handles = self.random.random() < 0.8
+            TimedCalls(calls, host, self.delays).mount_on("b")
+
+        self._start(host, prepare)
         if self._keeps_locks:
             self._start(host, keep_lock)
         if host not in self._idle_hosts:

@@ -180,6 +180,8 @@ class SystemCalls:
             stack.callback(mount.put, replaced)
             if replaced is None and flags == RENAME_EXCHANGE:
                 raise failure(errno.ENOENT)
+            for directory in directories.values():
+                mount.refresh(directory)  # may_delete and may_create
             changed = sorted({existing, replaced or existing}, key=lambda inode: inode.ino)
             for inode in changed:
                 stack.enter_context(inode.inode_lock.exclusive())
@@ -197,10 +199,13 @@ class SystemCalls:
     def xattr(self, place: str | Inode, request: str, *arguments: bytes) -> Any:
         """Return the result of the request "getxattr", "setxattr" or "removexattr"."""
         with self._walk(place) as inode:
-            self.mount.refresh(inode)
+            if request == "getxattr" or inode.mode != stat.S_IFDIR:
+                self.mount.refresh(inode)
             if request == "getxattr":
                 return run(self._thread.request(request, inode.ino, *arguments))
             with inode.inode_lock.exclusive():
+                if inode.mode == stat.S_IFDIR:
+                    self.mount.refresh(inode)  # xattr_permission
                 run(self._thread.request(request, inode.ino, *arguments))
             inode.invalidate_attributes()
             return None
@@ -279,6 +284,7 @@ class SystemCalls:
             with directory.inode_lock.exclusive():
                 existing = self.mount.lookup(directory, last.encode(), is_forced=self._is_forced, is_locked=True)
                 try:
+                    self.mount.refresh(directory)  # may_create or may_delete
                     yield directory, last.encode(), existing
                 finally:
                     self.mount.put(existing)

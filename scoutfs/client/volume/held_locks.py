@@ -47,12 +47,6 @@ class KernelSide(Protocol):
     async def give_up(self, lock: RevokedLock) -> None:
         """Write back dirty pages and invalidate all cached inodes that a revoked lock covers."""
 
-    def has_names(self, start: bytes) -> bool:
-        """Return True if the kernel may have cached dentries that the lock named `start` covers."""
-
-    async def forget_names(self, start: bytes) -> None:
-        """Expire the dentries that the lock named `start` covers.  Called while requests can still use the lock."""
-
     def contended(self, start: bytes) -> None:
         """Record that the lock named `start` is contended: another node was using it until just now."""
 
@@ -73,12 +67,6 @@ class NoKernel:
     """No-op `KernelSide` for a client that has no FUSE mount, and therefore no kernel caches."""
 
     async def give_up(self, lock: RevokedLock) -> None:
-        pass
-
-    def has_names(self, start: bytes) -> bool:
-        return False
-
-    async def forget_names(self, start: bytes) -> None:
         pass
 
     def contended(self, start: bytes) -> None:

@@ -287,11 +287,6 @@ class LockClient:
         lock = self._locks.get(start)
         return lock is not None and bool(lock.users)
 
-    def is_wanted(self, start: bytes) -> bool:
-        """Return True if a task is waiting for the lock."""
-        lock = self._locks.get(start)
-        return lock is not None and bool(lock.waiters)
-
     def is_returning(self, start: bytes) -> bool:
         """Return True if this node is returning the lock of its own accord."""
         return start in self._releasing

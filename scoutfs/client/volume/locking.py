@@ -158,7 +158,7 @@ class Locking:
         self._act(self.locks.granted(message))
 
     def invalidate(self, request: PeerRequest, message: LockMessage) -> None:
-        """Process an invalidation.  It is deferred while the lock's tenure lasts or the kernel has dentries for it."""
+        """Process an invalidation.  It is deferred while the lock's tenure lasts."""
         self.revocations += 1
         self._count("lock_invalidate_request")
         start = message.key
@@ -169,9 +169,8 @@ class Locking:
         if is_kept and not self.locks.in_use(start) and self._tenures.has_stopped(start):
             self._tenures.paused(start, now)
             is_kept = False
-        has_names = not may_read(message.new_mode) and self.kernel.has_names(start)
-        if self.background is not None and (has_names or is_kept):
-            self.background.start_soon(self._invalidate_later, request, message, self._server_changes, is_kept)
+        if self.background is not None and is_kept:
+            self.background.start_soon(self._invalidate_later, request, message, self._server_changes)
         else:
             self._act(self.locks.invalidate(request, message))
 
@@ -201,17 +200,12 @@ class Locking:
             elif action.holder in self._waits:
                 self._waits[action.holder].set()
 
-    async def _invalidate_later(self, request: PeerRequest, message: LockMessage, server: int, is_kept: bool) -> None:
-        """Expire the kernel's dentries for a lock, and then process its invalidation.
+    async def _invalidate_later(self, request: PeerRequest, message: LockMessage, server: int) -> None:
+        """Process the invalidation of a lock once it goes idle or its tenure ends.
 
         server: value of `_server_changes` when the request arrived; a failover since then voids the request
-        is_kept: True to also wait until the lock goes idle or its tenure ends
         """
-        if not may_read(message.new_mode):
-            # Do this first, because it may take longer than the tenure.  The kernel caches no new dentries meanwhile.
-            await self.kernel.forget_names(message.key)
-        if is_kept:
-            await self._keep(message.key)
+        await self._keep(message.key)
         if server == self._server_changes:
             self._act(self.locks.invalidate(request, message))
 

@@ -257,10 +257,6 @@ class VolumeClient:
         """Return True if the lock can be taken without waiting."""
         return self.is_leased() and self.locks.is_free(request)
 
-    def is_wanted(self, start: bytes) -> bool:
-        """Return True if a task is waiting for the lock named `start`."""
-        return self.locks.is_wanted(start)
-
     # -- operations ------------------------------------------------------------------------------------------------
 
     def locked(self, request: LockRequest) -> Holding:

@@ -193,29 +193,6 @@ def test_a_lock_no_longer_in_use_is_released_immediately(world: World) -> None:
     host.inside.call(check)
 
 
-@pytest.mark.usefixtures("endless_tenures")
-@simulated
-def test_a_lock_in_use_is_kept_while_its_dentries_expire(world: World) -> None:
-    [host] = world.start(1)
-    files = host.inside.files
-    expiring = trio.Event()
-
-    class Kernel(NoKernel):
-        async def forget_names(self, start: bytes) -> None:
-            expiring.set()
-
-    async def check() -> None:
-        files.serve_kernel(Kernel())
-        async with files.locked(UNUSED):
-            pass
-        async with files.locked(UNUSED):
-            request_back(files, UNUSED)
-        await expiring.wait()
-        assert files.locks.is_free(UNUSED)
-
-    host.inside.call(check)
-
-
 @simulated
 def test_the_kernel_side_is_notified_that_a_lock_was_contended(world: World) -> None:
     user, other = (host.inside for host in world.start(1, 1))

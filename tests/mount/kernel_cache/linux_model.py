@@ -89,6 +89,7 @@ class Linux(FileInode):
     has_kernel = supports_expiry = supports_prune = maps_direct_io = True
     is_before_6_16 = False
     watching = Kernel.watching
+    can_force_lookups = Kernel.can_force_lookups
 
     def __init__(self, choices: random.Random, nursery: trio.Nursery) -> None:
         super().__init__()

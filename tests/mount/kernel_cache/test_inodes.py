@@ -6,14 +6,16 @@ import pytest
 import trio
 import trio.testing
 
-from scoutfs.files.store import index_request, inode_request
-from scoutfs.format.keys import InodeIndexType
+from scoutfs.files.caller import ROOT
+from scoutfs.files.namespace.create import create
+from scoutfs.files.namespace.rename import Names
 from scoutfs.format.payloads import LockMode
+from scoutfs.format.superblock import ROOT_INO
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.fuse.notify import LISTING_SIZE
 from scoutfs.mount.kernel_cache.follow_ups import FOLLOW_UPS
 from scoutfs.mount.kernel_cache.inode_state import MAPS
-from scoutfs.mount.kernel_cache.inodes import CONSUMED, CONTENDED, DENTRY_LEASE, KEPT
+from scoutfs.mount.kernel_cache.inodes import CONSUMED, CONTENDED, DENTRY_LEASE, KEPT, REACH_INTERVAL
 from tests.deadlines import until
 from tests.mount.kernel_world import DIRECTORY, INO, World
 
@@ -30,7 +32,7 @@ async def test_attributes_are_invalidated_when_their_lock_is_revoked(world):
     assert world.attributes() == world.attributes(INO + 5000) == KEPT
     assert world.names() == DENTRY_LEASE
     assert await world.lose(INO) == [("attributes", INO)]
-    assert await world.lose(DIRECTORY) == [("name", DIRECTORY, b"a")]
+    assert await world.lose(DIRECTORY) == []
     assert world.attributes() == world.names() == 0
 
 
@@ -40,7 +42,7 @@ async def test_a_reply_from_before_the_revocation_has_no_timeout(world):
     await world.lose(INO)
     world.client.grant(INO)
     assert world.cache.attribute_timeout(INO, before, named=True) == 0
-    assert world.cache.name_timeout(INO, b"a", before) == 0
+    assert world.cache.name_timeout(INO, b"a", 0, 0, before) == 0
     assert world.attributes() == KEPT
 
 
@@ -104,104 +106,65 @@ async def test_notifications_for_unknown_inodes_are_repeated(world, nursery, aut
     assert ("unused", INO) in world.kernel.told
 
 
-async def test_notifications_for_recent_dentries_are_repeated(world, nursery, monkeypatch, autojump_clock):
-    # threads send them, which the test clock does not wait for
-    monkeypatch.setattr("scoutfs.mount.kernel_cache.inodes.NAMES_TIMEOUT", float("inf"))
-    monkeypatch.setattr("scoutfs.mount.kernel_cache.follow_ups.NAMES_TIMEOUT", float("inf"))
+async def test_an_invalidation_is_repeated_until_the_kernel_knows_the_inode(world, nursery, autojump_clock):
     nursery.start_soon(world.cache.run)
     world.cache.remember(INO)
     assert world.attributes(named=False) == KEPT
-    assert world.names(INO) == DENTRY_LEASE
-    name = ("name", INO, b"a")
+    world.kernel.unknown.add(INO)
     await world.lose(INO)
+    await trio.sleep(10.5 * FOLLOW_UPS[-1])
+    world.kernel.unknown.clear()
+    world.kernel.told.clear()
+    await trio.sleep(10 * FOLLOW_UPS[-1])
+    assert world.kernel.told.count(("attributes", INO)) == 1
+
+
+async def create_elsewhere(world: World, *names: bytes) -> None:
+    """Revoke the lock of the root for another node, which creates files there; then grant it again."""
+    await world.lose(ROOT_INO)
+    for name in names:
+        world.client.world.run(create, ROOT_INO, name, world.client.world.new_ino(), 0o100644, ROOT)
+    world.client.grant(ROOT_INO)
+
+
+async def test_the_expiry_is_repeated_for_a_thread_that_cannot_be_watched(world, nursery, monkeypatch, autojump_clock):
+    # threads send them, which the test clock does not wait for
+    monkeypatch.setattr("scoutfs.mount.kernel_cache.follow_ups.NAMES_TIMEOUT", float("inf"))
+    nursery.start_soon(world.cache.run)
+    assert world.names(ROOT_INO) == DENTRY_LEASE
+    name = ("name", ROOT_INO, b"a")
+    await create_elsewhere(world, b"a")
+    await world.walk(ROOT_INO)
     await until(lambda: world.kernel.told.count(name) > len(FOLLOW_UPS), FOLLOW_UPS[-1])
     await trio.sleep(FOLLOW_UPS[-1])
-    told = sorted(told for told in world.kernel.told if told[0] != "unused")
-    assert told == [("attributes", INO)] + [name] * (1 + len(FOLLOW_UPS))
+    assert world.kernel.told == [name] * (1 + len(FOLLOW_UPS))
 
 
-async def test_dentries_stay_when_another_lock_is_revoked(world):
-    root = 1
-    assert world.names(root) == DENTRY_LEASE
-    await world.cache.forget_names(index_request(InodeIndexType.META_SEQ, 5).start)
-    assert world.names(root) == DENTRY_LEASE
-
-
-async def test_no_dentry_is_cached_under_a_lock_that_is_being_revoked(world):
-    """A CREATE that waits for the lock would keep it from expiring, until its lease ends."""
-    await world.cache.forget_names(inode_request(DIRECTORY // LOCK_GROUP).start)
-    assert world.names() == 0
-
-
-async def test_dentries_expire_one_by_one(world):
-    assert world.names(name=b"a") == world.names(name=b"b") == DENTRY_LEASE
-    assert await world.lose(DIRECTORY, LockMode.READ) == []
-    world.client.grant(DIRECTORY)
-    assert await world.lose(DIRECTORY) == [("name", DIRECTORY, b"a"), ("name", DIRECTORY, b"b")]
-    assert not world.cache.has_overdue_dentries(DIRECTORY)
-
-
-async def lose_while_locked(world: World) -> None:
-    """Revoke the lock of `DIRECTORY` while a request holds its inode lock and waits for a grant; then grant it."""
-    world.kernel.locked.add(DIRECTORY)
-    world.client.wanted.add(inode_request(DIRECTORY // LOCK_GROUP).start)
-    await world.lose(DIRECTORY)
-    world.client.grant(DIRECTORY)
-
-
-async def test_directory_attributes_are_not_cached_until_overdue_dentries_expire(world, monkeypatch):
-    monkeypatch.setattr("scoutfs.mount.kernel_cache.inodes.NAMES_TIMEOUT", float("inf"))
-    monkeypatch.setattr("scoutfs.mount.kernel_cache.inodes.CONSUMED", 1000.0)
-    for ino in (DIRECTORY, DIRECTORY + 1):
-        world.cache.remember(ino)
-    assert (world.attributes(DIRECTORY), world.names()) == (KEPT, DENTRY_LEASE)
-    await lose_while_locked(world)
-    assert world.kernel.told == [("attributes", DIRECTORY)]
-    assert (world.attributes(DIRECTORY), world.attributes(DIRECTORY + 1)) == (0, KEPT)
-    world.kernel.locked.clear()
-    await world.cache.wait_for_dentries(DIRECTORY)
-    assert ("name", DIRECTORY, b"a") in world.kernel.told
-    assert world.attributes(DIRECTORY) == KEPT
-
-
-async def test_an_overdue_dentry_that_is_renamed_expires_under_its_new_name(world, monkeypatch):
-    monkeypatch.setattr("scoutfs.mount.kernel_cache.inodes.CONSUMED", 1000.0)
-    world.names()
-    await lose_while_locked(world)
-    world.cache.renamed(DIRECTORY, b"a", DIRECTORY + 1, b"b")
-    world.kernel.locked.clear()
-    assert ("name", DIRECTORY + 1, b"b") in await world.lose(DIRECTORY)
-
-
-@pytest.mark.parametrize("name", [b"a", b"uncached"])
-async def test_a_dentry_that_is_renamed_during_its_expiry_expires_under_its_new_name(world, monkeypatch, name):
-    monkeypatch.setattr("scoutfs.mount.kernel_cache.inodes.CONSUMED", 1000.0)
-    monkeypatch.setattr("scoutfs.mount.kernel_cache.inodes.NAMES_TIMEOUT", float("inf"))
-    assert world.names() == DENTRY_LEASE
-    world.kernel.locked.add(DIRECTORY)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(world.lose, DIRECTORY)
-        await world.kernel.waits.wait()
-        # the next server may request the lock again meanwhile
-        assert world.cache.has_names(inode_request(DIRECTORY // LOCK_GROUP).start)
-        world.cache.renamed(DIRECTORY, name, DIRECTORY, b"b")
-        world.kernel.locked.clear()
-    assert world.cache.has_overdue_dentries(DIRECTORY) == (name == b"a")
-    if name == b"a":
-        await world.cache.wait_for_dentries(DIRECTORY)
-        assert ("name", DIRECTORY, b"b") in world.kernel.told
-
-
-async def test_a_rename_into_a_contended_directory_stops_caching_in_the_source(world, nursery):
+async def test_directory_attributes_are_not_cached_until_wrong_dentries_expire(world, nursery, mock_clock):
     nursery.start_soon(world.cache.run)
-    await world.lose(DIRECTORY)
-    world.client.grant(DIRECTORY)
-    assert world.names(INO, b"a") == world.names(INO, b"next") == DENTRY_LEASE
-    world.cache.renamed(INO, b"a", DIRECTORY, b"b")
-    assert world.names(INO) == 0
-    with trio.fail_after(30):
-        while not {("name", INO, b"next"), ("name", DIRECTORY, b"b")} <= set(world.kernel.told):
-            await trio.sleep(0.01)
+    world.cache.remember(ROOT_INO + 100)
+    assert world.attributes(ROOT_INO) == KEPT
+    assert world.names(ROOT_INO, b"a") == world.names(ROOT_INO, b"b") == DENTRY_LEASE
+    assert await world.lose(ROOT_INO, LockMode.READ) == []
+    assert world.attributes(ROOT_INO) == KEPT
+    await create_elsewhere(world, b"a")
+    assert (world.attributes(ROOT_INO), world.attributes(ROOT_INO + 100)) == (0, KEPT)
+    # the clock stands still
+    await world.walk(ROOT_INO)
+    told = [told for told in world.kernel.told if told[0] != "unused"]
+    assert told == [("attributes", ROOT_INO), ("name", ROOT_INO, b"a")]
+    assert world.attributes(ROOT_INO) == KEPT
+
+
+async def test_only_dentries_that_can_always_be_dropped_get_the_long_timeout(world, mock_clock):
+    def timeout(dir_ino: int, pid: int) -> float:
+        return world.cache.name_timeout(dir_ino, b"a", INO, pid)
+
+    assert timeout(DIRECTORY, 7) == DENTRY_LEASE
+    world.kernel.can_force_lookups = lambda: True
+    mock_clock.jump(REACH_INTERVAL)
+    assert timeout(DIRECTORY, 7) == KEPT
+    assert timeout(ROOT_INO, 7) == timeout(DIRECTORY, 0) == DENTRY_LEASE
 
 
 async def test_a_listing_is_invalidated_with_its_lock_and_again_if_it_was_recent(world, nursery, autojump_clock):
@@ -266,27 +229,20 @@ async def test_a_kernel_that_cannot_expire_dentries_caches_none(world):
     assert not world.cache.may_keep_listings
 
 
-async def test_dentries_have_a_lease_that_a_notification_ends(world, mock_clock):
-    assert world.names() == world.cache.listed(DIRECTORY, world.client.generation(DIRECTORY)) == DENTRY_LEASE
-    # the clock stands still
-    assert await world.lose(DIRECTORY) == [("name", DIRECTORY, b"a")]
-
-
 @pytest.mark.parametrize("is_renamed", [False, True])
-async def test_a_blocked_expiry_ends_when_the_last_lease_runs_out(world, autojump_clock, is_renamed):
-    world.names()
-    if is_renamed:
-        await world.lose(DIRECTORY)
-        world.client.grant(DIRECTORY)
+async def test_a_blocked_expiry_ends_when_the_last_lease_runs_out(world, nursery, autojump_clock, is_renamed):
+    nursery.start_soon(world.cache.run)
+    world.names(ROOT_INO)
     await trio.sleep(1)
     named_at = trio.current_time()
-    assert world.names(INO if is_renamed else DIRECTORY) == DENTRY_LEASE
+    assert world.names(INO if is_renamed else ROOT_INO) == DENTRY_LEASE
     await trio.sleep(0.5)
+    world.kernel.locked.add(ROOT_INO)
     if is_renamed:
-        world.cache.renamed(INO, b"a", DIRECTORY, b"b")
-    await lose_while_locked(world)
+        world.cache.renamed([Names(INO, b"a", ROOT_INO, b"b")], 0)
+    await create_elsewhere(world, b"a")
     assert trio.current_time() - named_at < CONSUMED, "the lock move does not wait"
-    await world.cache.wait_for_dentries(DIRECTORY)
+    await world.walk(ROOT_INO)
     world.kernel.locked.clear()
     assert trio.current_time() - named_at == pytest.approx(CONSUMED + DENTRY_LEASE)
 
@@ -329,4 +285,4 @@ async def test_a_forgotten_directory_has_no_dentries(world):
     world.cache.remember(DIRECTORY)
     assert world.names() > 0
     world.cache.forget(DIRECTORY, 1)
-    assert ("name", DIRECTORY, b"a") not in await world.lose(DIRECTORY)
+    assert world.cache.dentries_in(DIRECTORY) == []

@@ -69,7 +69,7 @@ async def test_the_archiver_finds_both_exchanged_inodes_in_the_index(mounted: Mo
 async def test_both_dentries_of_an_exchange_are_tracked(mounted: Mounted):
     with mock.patch.object(mounted.cache, "renamed") as renamed:
         await mounted.operations.rename(1, b"a", 1, b"b", EXCHANGE, CALLER)
-    assert renamed.mock_calls == [mock.call(1, b"a", 1, b"b"), mock.call(1, b"b", 1, b"a")]
+    assert renamed.mock_calls == [mock.call([(1, b"a", 1, b"b"), (1, b"b", 1, b"a")], CALLER.pid)]
 
 
 async def test_exchanged_files_keep_the_lost_changes_inherited_from_their_old_names(mounted: Mounted):

@@ -1,0 +1,183 @@
+"""Dentries that outlive the lock of their directory (spec 05 §10.5)."""
+
+from __future__ import annotations
+
+import pytest
+
+from scoutfs.mount.kernel_cache import inodes
+from scoutfs.mount.kernel_cache.name_checks import FEW
+from tests.mount.requests import LOOKUP
+from tests.world.linux import Mount
+from tests.world.machine import Machine
+from tests.world.system_calls import SystemCalls
+from tests.world.test_rejoining import fence
+from tests.world.world import World, simulated
+
+pytestmark = pytest.mark.long
+
+BEFORE = {"absent": None, "removed": 1, "replaced": 2, "moved": 3, "kept": 4}
+AFTER = {"absent": 5, "removed": None, "replaced": 3, "moved": None, "kept": 4}
+"""Sizes of files by name, before and after `change`."""
+
+
+def mount_of(host: Machine) -> Mount:
+    return host.run(lambda calls: calls.mount)
+
+
+def sizes(calls: SystemCalls, directory: str = "d") -> dict[str, int | None]:
+    paths = {name: f"{directory}/{name}" for name in BEFORE}
+    return {name: calls.size(path) if calls.exists(path) else None for name, path in paths.items()}
+
+
+def change(calls: SystemCalls, directory: str = "d") -> None:
+    calls.write_file(f"{directory}/absent", bytes(5))
+    calls.unlink(f"{directory}/removed")
+    calls.rename(f"{directory}/moved", "replaced")
+
+
+def label(calls: SystemCalls, directory: str = "d") -> None:
+    """Send a GETATTR under the inode lock of a directory."""
+    calls.xattr(directory, "setxattr", b"user.label", b"")
+
+
+def start(world: World, directory: str = "d", *, opens_handles: bool = True) -> tuple[Machine, Machine]:
+    """Return a host that has cached all names of `BEFORE`, and the leader."""
+    there, here = world.start(1, 1)
+    mount_of(here).opens_handles = opens_handles
+    mount_of(here).drop_unused = lambda *arguments: None  # as if programs were using all dentries
+    if directory:
+        here.run(SystemCalls.mkdir, directory)
+    for name, size in BEFORE.items():
+        if size:
+            here.run(SystemCalls.write_file, f"{directory}/{name}", bytes(size))
+    here.run(SystemCalls.syncfs)
+    assert here.run(sizes, directory) == BEFORE
+    return here, there
+
+
+def lookups(host: Machine) -> int:
+    """Return the number of LOOKUP requests for the names of `BEFORE`."""
+    host.run(SystemCalls.exists, "d")
+    sent = mount_of(host).connection.sent
+    before = sent[LOOKUP]
+    assert host.run(sizes) == BEFORE
+    return sent[LOOKUP] - before
+
+
+@simulated
+def test_names_stay_cached_for_ten_minutes_and_after_a_revocation(world: World) -> None:
+    here, there = start(world)
+    world.sleep(15)
+    dentries = mount_of(here).root.children[b"d"].inode.children.values()
+    assert min(dentry.valid_until for dentry in dentries) > world.now + 600
+    assert lookups(here) == 0
+    there.run(SystemCalls.write_file, "d/other", b"")
+    assert lookups(here) == 0
+
+
+@pytest.mark.parametrize("others", [0, 2 * FEW])
+@pytest.mark.parametrize("directory", ["d", ""], ids=["below", "root"])
+@pytest.mark.parametrize("kind", ["unblocked", "by handle", "by path"])
+@simulated
+def test_changes_are_seen_without_a_pause(world: World, kind: str, directory: str, others: int) -> None:
+    here, there = start(world, directory, opens_handles=kind != "by path")
+    here.run(lambda calls: [calls.exists(f"{directory}/{number}") for number in range(others)])
+    there.run(change, directory)
+    begun = world.now
+    if kind != "unblocked":
+        # The thread keeps the inode lock long after its GETATTR, so only forced lookups can have dropped the dentries.
+        def look_under_lock(calls: SystemCalls) -> None:
+            with calls.mount.walk(directory.encode().split()) as inode, inode.inode_lock.exclusive():
+                calls.mount.refresh(inode)
+                assert {name for name in BEFORE if name.encode() in inode.children} == {"kept"}
+
+        here.run(look_under_lock)
+    assert here.run(sizes, directory) == AFTER
+    assert world.now - begun < 0.5
+
+
+@simulated
+def test_an_unreachable_mount_stays_right_and_falls_back_to_short_timeouts(world: World) -> None:
+    here, there = start(world)
+    mount_of(here).is_covered = True
+    there.run(change)
+    finder = here.start(lambda calls: world.sleep(0.001) or sizes(calls))
+    here.run(label)
+    assert finder.result() == AFTER
+    world.sleep(inodes.REACH_INTERVAL + inodes.CONTENDED)
+    assert here.run(sizes) == AFTER
+    world.sleep(inodes.DENTRY_LEASE)
+    dentries = mount_of(here).root.children[b"d"].inode.children.values()
+    assert all(dentry.valid_until <= world.now for dentry in dentries)
+
+
+@simulated
+def test_a_late_reply_leaves_no_wrong_dentry(world: World) -> None:
+    here, there = start(world)
+    mount = mount_of(here)
+    directory = mount.root.children[b"d"].inode
+    delays = [8.0]
+    mount.connection.starvation = lambda opcode: delays.pop() if delays and opcode == LOOKUP else 0.0
+    late = here.start(lambda calls: mount.put(mount.lookup(directory, b"removed", is_forced=True)))
+    world.wait_until(lambda: not delays, "the reply")
+    there.run(change)
+    assert here.run(SystemCalls.exists, "d/absent")
+    late.result()
+    assert here.run(sizes) == AFTER
+
+
+@pytest.mark.parametrize("changer", ["leader", "fenced node"])
+@simulated
+def test_names_are_right_after_a_rejoin(world: World, changer: str) -> None:
+    here, there = start(world)
+    if changer == "fenced node":
+        here.run(change)
+        assert here.run(sizes) == AFTER
+    rid = fence(world, here)
+    if changer == "leader":
+        there.run(change)
+    world.await_rejoin(here, rid)
+    assert here.run(sizes) == there.run(sizes) == (AFTER if changer == "leader" else BEFORE)
+
+
+@simulated
+def test_no_name_is_used_without_a_lease(world: World) -> None:
+    here, there = start(world)
+    mount = mount_of(here)
+    directory = mount.root.children[b"d"].inode
+    here.cut()
+    there.run(change)
+
+    def walk_from_working_directory(calls: SystemCalls) -> None:
+        with (
+            pytest.raises(OSError, match=r"Input/output error|No such file"),
+            mount.walk([b"removed"], start=directory),
+        ):
+            pass
+
+    job = here.start(walk_from_working_directory)
+    here.heal()
+    job.result()
+
+
+@simulated
+def test_a_dentry_that_moves_into_the_root_loses_its_long_timeout(world: World) -> None:
+    here, _ = start(world)
+    here.run(SystemCalls.move, "d/kept", "kept")
+    world.sleep(inodes.DENTRY_LEASE)
+    assert mount_of(here).root.children[b"kept"].valid_until <= world.now
+
+
+@simulated
+def test_a_flood_of_names_is_bounded_and_spares_other_directories(world: World) -> None:
+    inodes.NAMES_MAX = 64
+    here, there = start(world)
+    here.run(SystemCalls.mkdir, "flood")
+    dentries = mount_of(here).root.children[b"flood"].inode.children.values()
+    for first in range(0, 600, 200):
+        here.run(lambda calls, first=first: [calls.exists(f"flood/{number}") for number in range(first, first + 200)])
+        assert 0 < sum(dentry.valid_until > world.now for dentry in dentries) <= inodes.NAMES_MAX
+        world.sleep(2)
+    assert lookups(here) == 0
+    there.run(SystemCalls.write_file, "flood/0", b"")
+    assert here.run(SystemCalls.exists, "flood/0")
