@@ -27,7 +27,7 @@ The server revokes a lock when another node needs it.  This node then takes thes
    Then end the block loans for these pages (`readwrite.backed_pages`).
 3. Invalidate the listings and the attributes.
 4. Commit the open transaction, drop the cached items, and respond to the server.
-5. In the background, prune unused inodes, and repeat notifications that may have arrived too early.
+5. In the background, expire suspect dentries, prune unused inodes, and repeat notifications that may have been early.
 
 After a downgrade from WRITE to READ, the kernel's caches stay valid, with one exception.  Step 2 still applies to files
 that are open for reading and writing, because a store to a mapped page sends no request.
@@ -37,7 +37,7 @@ locked while a LOOKUP or CREATE in it is pending.  Such a request may need the l
 then waits for the server, the server for our response, our response for the notification, and the notification for the
 request.  Two rules break this cycle:
 
-* Dentries: they outlive the lock, and the wrong ones are expired when their directory is next used.
+* Dentries: they outlive the lock, and only the next use of their directory waits for the wrong ones to expire.
 * Pages: the byte ranges of pending READs are skipped, since those pages hold no data yet.  A write whose pages block
   the invalidation runs under the old mode, which stays valid until the server has our response.
 

@@ -9,7 +9,7 @@ Cython compiles this module with the types in `dentries.pxd`: requests call it f
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Container, Sequence
 
 from scoutfs.files.namespace.rename import Names
 from scoutfs.format.superblock import ROOT_INO
@@ -17,6 +17,8 @@ from scoutfs.locks.ranges import LOCK_GROUP
 
 Dentries = dict[bytes, int]
 """Inode numbers by name, with 0 for a negative dentry."""
+AMBIGUOUS = -1
+"""Inode number of a suspect for which replies have given different inodes.  The kernel may have either of them."""
 
 
 class DirectoryDentries:
@@ -54,9 +56,10 @@ class DirectoryDentries:
 
     def suspect(self, dentries: Dentries, until: float) -> None:
         """Record that these dentries, which time out by the time `until`, may be wrong."""
-        for name in dentries:
+        for name, ino in dentries.items():
             self.trusted.pop(name, None)
-        self.suspects.update(dentries)
+            is_unique = self.suspects.get(name, ino) == self.expiring.get(name, ino) == ino
+            self.suspects[name] = ino if is_unique else AMBIGUOUS
         self.suspects_until = max(self.suspects_until, until)
         self._doubt()
 
@@ -141,26 +144,15 @@ class CachedDentries:
                 self.add(move.new_dir, move.new_name, ino, source.trusted_until)
             else:
                 until = max(source.trusted_until, source.suspects_until)
-                self._record(move.new_dir).suspect({move.new_name: ino}, until)
+                self._record(move.new_dir).suspect({move.new_name: ino if suspect is None else AMBIGUOUS}, until)
 
     def is_unsafe(self, dir_ino: int) -> bool:
         """Return True if a path walk through a directory could use a wrong dentry."""
         return dir_ino in self.directories and self._record(dir_ino).is_unsafe
 
-    def trust(self, dir_ino: int, names: Iterable[bytes], doubts: int) -> None:
-        """Record that these suspects were right in a comparison that began at this value of `doubts`.
-
-        They stay suspects if that result is outdated, or if they might outlast all trusted dentries.
-        """
-        record = self._record(dir_ino)
-        if record.doubts == doubts and self._generation(dir_ino) and record.suspects_until <= record.trusted_until:
-            for name in names:
-                if (ino := record.acquit(name)) is not None and name not in record.trusted:
-                    self.add(dir_ino, name, ino, record.trusted_until)
-
     def cached(self, dentries: Dentries) -> Dentries:
         """Return the dentries without those whose inodes the kernel has evicted."""
-        return {name: ino for name, ino in dentries.items() if not ino or ino in self._inodes}
+        return {name: ino for name, ino in dentries.items() if ino <= 0 or ino in self._inodes}
 
     def sweep(self, record: DirectoryDentries, now: float) -> None:
         """Forget the dentries in a directory that are known to be evicted or to have timed out."""

@@ -53,7 +53,7 @@ cdef class KernelInodeCache:
     cpdef double name_timeout(self, dir_ino, bytes name, ino, pid, generation=*) except -1
     @cython.locals(now=double, timeout=double)
     cpdef double keep_name(self, dir_ino, bytes name, ino, pid) except -1
-    cdef _replied(self, dir_ino, pid)
+    cdef _replied(self, dir_ino, bytes name, pid)
     cpdef bint keeps_dentries(self, dir_ino, generation) except -1
     cdef _Group _group(self, uint64_t ino)
     cdef bint _is_contended(self, double lost_at) except -1

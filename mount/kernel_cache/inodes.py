@@ -124,7 +124,7 @@ class KernelInodeCache:
         self._room_for_names = NAMES_MAX
         """Lower bound for the number of further dentries that may be recorded."""
         self._is_shrinking = False
-        self._recipients: dict[int, int] = {}
+        self._recipients: dict[int, tuple[int, bytes]] = {}
         self._can_force = False
         self._reach_due = NEVER
         self.directories = DirectoryCache(self._inodes)
@@ -351,10 +351,13 @@ class KernelInodeCache:
         pid: the thread that gets the reply
         generation: generation of the lock when the directory was read; None if there was no checkpoint since
         """
-        return self.keep_name(dir_ino, name, ino, pid) if self.keeps_dentries(dir_ino, generation) else 0.0
+        if not self.keeps_dentries(dir_ino, generation):
+            return 0.0
+        self._replied(dir_ino, name, pid)
+        return self.keep_name(dir_ino, name, ino, pid)
 
     def keep_name(self, dir_ino: int, name: bytes, ino: int, pid: int) -> float:
-        """Do the same as `name_timeout`, in a directory for which `keeps_dentries` has just returned True."""
+        """Do the same as `name_timeout`, for an entry of a listing for which `listed` has just returned True."""
         if ino in self.watched or (self.dentries.moving and (dir_ino, name) in self.dentries.moving):
             return 0.0
         if self._room_for_names < NAMES_MAX // 16 and not self._is_shrinking:
@@ -370,16 +373,15 @@ class KernelInodeCache:
         timeout = KEPT if self._can_force and dir_ino != ROOT_INO and pid else DENTRY_LEASE
         # A timeout begins only when the kernel processes the reply, so each gets the margin that the short one needs.
         self.dentries.add(dir_ino, name, ino, now + timeout * (1 + CONSUMED / DENTRY_LEASE))
-        self._replied(dir_ino, pid)
         return timeout
 
     def renamed(self, moves: Sequence[Names], pid: int) -> None:
         """Record a rename, or the two halves of an exchange.  Reply without a checkpoint."""
         self.dentries.move(moves)
         for move in moves:
-            self._replied(move.new_dir, pid)
+            self._replied(move.new_dir, move.new_name, pid)
             if self.dentries.is_unsafe(move.new_dir):
-                self.name_checks.expire_suspects(move.new_dir)
+                self.name_checks.expire_suspects([move.new_dir])
                 self.changed(move.new_dir)
 
     def named_unnoticed(self, dir_ino: int, name: bytes) -> None:
@@ -388,11 +390,11 @@ class KernelInodeCache:
             record.suspect({name: 0}, record.trusted_until)
             self.changed(dir_ino)
 
-    def _replied(self, dir_ino: int, pid: int) -> None:
+    def _replied(self, dir_ino: int, name: bytes, pid: int) -> None:
         recipients = self._recipients
         if recipients.pop(pid, None) is None and len(recipients) >= RECIPIENTS_MAX:
             del recipients[next(iter(recipients))]
-        recipients[pid] = dir_ino
+        recipients[pid] = dir_ino, name
 
     def _check_reach(self, now: float) -> None:
         """Find out if lookups can be forced.  If the mount has been covered or detached, expire all dentries."""
@@ -444,10 +446,11 @@ class KernelInodeCache:
             if self._listings.lacks_attributes(dir_ino):
                 self._follow_ups.wake()
 
-    def listed(self, dir_ino: int, generation: int) -> bool:
+    def listed(self, dir_ino: int, generation: int, pid: int = 0) -> bool:
         """Record a READDIRPLUS reply, and return True if the kernel may cache its dentries.
 
         generation: generation of the lock when the names were read
+        pid: the thread that gets the reply
 
         A reply cannot set a timeout for the listing itself.  So a listing that must not be cached is invalidated
         shortly afterwards.
@@ -457,6 +460,7 @@ class KernelInodeCache:
             self._follow_ups.wake()
         self._listings.hand_out(dir_ino, trio.current_time())
         if self.keeps_dentries(dir_ino, generation):
+            self._replied(dir_ino, b"", pid)
             return True
         self._follow_ups.repeat(listings=[dir_ino])
         return False
@@ -616,6 +620,7 @@ class KernelInodeCache:
         if listings:
             self._follow_ups.repeat(listings=listings)
         group.lost_at = now
+        self.name_checks.expire_suspects({each for ino, found in inodes for each in (ino, found.listed_in)})
         if self._can_force and now >= self._reach_due:
             self._check_reach(now)
 

@@ -1,17 +1,17 @@
 """Checks that keep path walks from using dentries that another node has made wrong (spec 05 §10.5).
 
-A revocation leaves dentries alone, because their expiry can block.  It invalidates the attributes of their directory,
-which Linux needs for the permission check of every path walk.  So the next walk sends a GETATTR, and the node answers
-it only when no wrong dentry is left.
+A revocation does not wait for the expiry of suspect dentries, which can block.  It invalidates the attributes of their
+directory, which Linux needs for the permission check of every path walk.  So the next walk sends a GETATTR, and the
+node answers it only when no wrong dentry is left.
 """
 
 from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Container, Iterable
+from dataclasses import dataclass, field
 from functools import partial
-from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 import trio
@@ -30,8 +30,8 @@ from scoutfs.mount.kernel_cache.dentries import CachedDentries, Dentries, Direct
 from scoutfs.mount.kernel_cache.follow_ups import NAMES_TIMEOUT, FollowUps
 from scoutfs.mount.kernel_cache.forced_lookups import ForcedLookups, sleep_between_checks
 
-FEW = 32
-"""Number of suspects up to which the right ones stay cached.  More would slow down each move of the lock."""
+SEARCH_PAUSE = 0.1
+"""Seconds between two searches for suspects after revocations.  Each takes time in proportion to its directories."""
 BATCH = 256
 """Number of dentries that are compared, or of directories that are swept, without letting other tasks run."""
 PATIENCE = 0.02
@@ -43,21 +43,25 @@ RETRY_TIMEOUT = 10.0
 """Seconds for which a request waits for a blocked expiry if it holds no lock, or if the dentries time out by then."""
 
 
-class _Expiry(NamedTuple):
+@dataclass(slots=True)
+class _Expiry:
     """Task that expires the suspects in one directory.
 
+    forced: names in its current batch whose lookups have been forced.  They stay in the batch, because a rename that
+        holds such a dentry puts it back into the cache with its old timeout.
     refused: threads that have got ESTALE, because it was blocked and their lookups could not be forced
     """
 
     begun: float
-    done: trio.Event
-    refused: set[int]
+    done: trio.Event = field(default_factory=trio.Event)
+    forced: set[bytes] = field(default_factory=set)
+    refused: set[int] = field(default_factory=set)
 
 
 class NameChecks:
     """Checks and expiry of suspect dentries.  Use it from a single event loop.
 
-    recipients: directory of the latest reply with a cacheable dentry, by thread ID
+    recipients: directory and name of the latest reply with a cacheable dentry, by thread ID; a listing has no name
     path_of: returns the names by which the kernel knows a directory
     defer: runs a function in a background task
     """
@@ -66,7 +70,7 @@ class NameChecks:
         self,
         client: VolumeClient,
         dentries: CachedDentries,
-        recipients: dict[int, int],
+        recipients: dict[int, tuple[int, bytes]],
         notifications: BlockingNotifications,
         forced_lookups: ForcedLookups,
         follow_ups: FollowUps,
@@ -82,6 +86,8 @@ class NameChecks:
         self._path_of = path_of
         self._defer = defer
         self._expiries: dict[DirectoryDentries, _Expiry] = {}
+        self._unsearched: set[int] = set()
+        self._is_searching = False
         self._turns = WeakValueDictionary[int, trio.Lock]()
 
     async def admit(self, dir_ino: int, pid: int) -> None:
@@ -120,9 +126,21 @@ class NameChecks:
             await _ends(self._expire(dir_ino, record), timeout)
         return timeout > 0
 
-    def expire_suspects(self, dir_ino: int) -> None:
-        """Start to expire the suspects in a directory."""
-        self._expire(dir_ino, self._dentries.directories[dir_ino])
+    def expire_suspects(self, dir_inos: Iterable[int]) -> None:
+        """Expire any suspects in these directories soon, without waiting for their next use."""
+        self._unsearched.update(ino for ino in dir_inos if ino in self._dentries.directories)
+        if self._unsearched and not self._is_searching:
+            self._is_searching = True
+            self._defer(self._search)
+
+    async def _search(self) -> None:
+        while self._unsearched:
+            dir_inos, self._unsearched = self._unsearched, set()
+            for dir_ino in dir_inos:
+                if self._dentries.is_unsafe(dir_ino):
+                    self._expire(dir_ino, self._dentries.directories[dir_ino])
+            await trio.sleep(SEARCH_PAUSE)
+        self._is_searching = False
 
     async def shrink(self, limit: int) -> None:
         """Expire dentries until at most `limit` are recorded, unless that blocks."""
@@ -143,21 +161,19 @@ class NameChecks:
 
     async def _check(self, dir_ino: int, record: DirectoryDentries, pid: int) -> bool:
         """Get rid of the wrong dentries among the suspects.  Return False if only their blocked expiry can do that."""
-        doubts = record.doubts
-        record.suspects = self._dentries.cached(record.suspects)
-        suspects = record.expiring | record.suspects
-        if len(suspects) > FEW and await self._expires_soon(dir_ino, record):
+        expiry = self._expire(dir_ino, record)
+        patience = PATIENCE + PATIENCE_PER_NAME * (len(record.suspects) + len(record.expiring))
+        if await _ends(expiry, expiry.begun + patience - trio.current_time()):
             return True
-        wrong = await self._find_wrong(dir_ino, suspects)
-        if len(suspects) <= FEW:
-            self._dentries.trust(dir_ino, [name for name in suspects if name not in wrong], doubts)
-        if wrong and not await self._expires_soon(dir_ino, record):
-            expiring = record.expiring
-            await self._await_recipients(dir_ino)
+        # The expiry is blocked, perhaps by the caller of a waiting GETATTR.
+        doubts = record.doubts
+        forced = expiry.forced
+        suspects = {name: ino for name, ino in record.expiring.items() if name not in forced} | record.suspects
+        if wrong := await self._find_wrong(dir_ino, self._dentries.cached(suspects)):
+            await self._await_recipients(dir_ino, {b"", *wrong})
             if not await self._forced_lookups.force(pid, dir_ino, self._path_of(dir_ino), wrong):
                 return False
-            for name in wrong:
-                expiring.pop(name, None)
+            forced.update(wrong)
         if record.doubts == doubts:
             record.is_unsafe = False
         return True
@@ -176,56 +192,48 @@ class NameChecks:
                 return wrong + [name for name, _ in dentries[at:]]
         return wrong
 
-    async def _expires_soon(self, dir_ino: int, record: DirectoryDentries) -> bool:
-        """Expire the suspects.  Return False if that is blocked, as it is if a waiting GETATTR holds the inode lock."""
-        expiry = self._expire(dir_ino, record)
-        patience = PATIENCE + PATIENCE_PER_NAME * (len(record.suspects) + len(record.expiring))
-        return await _ends(expiry, expiry.begun + patience - trio.current_time())
-
     def _expire(self, dir_ino: int, record: DirectoryDentries) -> _Expiry:
         """Return the task that expires the suspects in a directory, starting it if necessary."""
         if record not in self._expiries:
-            self._expiries[record] = _Expiry(trio.current_time(), trio.Event(), set())
+            self._expiries[record] = _Expiry(trio.current_time())
             self._defer(partial(self._run_expiry, dir_ino, record))
         return self._expiries[record]
 
     async def _run_expiry(self, dir_ino: int, record: DirectoryDentries) -> None:
         while record.suspects or record.expiring:
-            record.expiring = record.expiring | record.suspects
+            record.expiring = self._dentries.cached(record.expiring | record.suspects)
+            self._expiries[record].forced = set()
             record.suspects = {}
             names = [(dir_ino, name) for name in record.expiring]
-            if not await self._await_recipients(dir_ino):
+            # The other replies are processed under the inode lock, for which the expiry waits.
+            positive = {name for name, ino in record.expiring.items() if ino}
+            if not await self._await_recipients(dir_ino, positive):
                 self._follow_ups.repeat(names=names)
             await self._notifications.expire_dentries(names)
             record.expiring = {}
         record.suspects_expired()
         self._expiries.pop(record).done.set()
 
-    async def _await_recipients(self, dir_ino: int) -> bool:
-        """Wait until the kernel has processed the replies with dentries in a directory; return False if unsure.
+    async def _await_recipients(self, dir_ino: int, names: Container[bytes]) -> bool:
+        """Wait until the kernel has processed the replies for these names; return False if unsure.
 
         A reply that is processed after the expiry would make its dentry valid again.  The reply wakes its thread, which
         stays runnable until it has processed the reply, unless it has to wait for a page or for memory.
         """
-        is_sure = True
-        for tid in [tid for tid, ino in self._recipients.items() if ino == dir_ino]:
-            is_sure &= tid != 0 and await _has_run(tid)
-        return is_sure
-
-
-async def _has_run(tid: int) -> bool:
-    """Wait until a thread has slept, exited or run for `PROCESSED` seconds; return False if that cannot be told."""
-    begun = trio.current_time()
-    first = None
-    while (state := read_state(tid)) == b"R":
-        if (used := read_cpu_time(tid)) is None:
-            return False
-        if first is None:
-            first = used
-        elif used - first >= PROCESSED:
-            break
-        await sleep_between_checks(begun)
-    return state != b"D"
+        begun = trio.current_time()
+        threads = [tid for tid, (ino, name) in self._recipients.items() if ino == dir_ino and name in names]
+        is_sure = 0 not in self._recipients  # all threads without an ID share that entry
+        waiting = {tid: read_cpu_time(tid) for tid in threads if tid}
+        while True:
+            for tid, first in list(waiting.items()):
+                state = read_state(tid)
+                if state == b"D" or (state == b"R" and first is None):
+                    is_sure = False
+                if state != b"R" or first is None or (read_cpu_time(tid) or 0) - first >= PROCESSED:
+                    del waiting[tid]
+            if not waiting:
+                return is_sure
+            await sleep_between_checks(begun)
 
 
 async def _ends(expiry: _Expiry, timeout: float) -> bool:

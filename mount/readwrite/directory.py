@@ -69,7 +69,7 @@ class Lister:
         # A listing makes the kernel invalidate the directory's atime.
         self._cache.directories.outdate(dir_ino)
         # No checkpoint from here on, or a lock could be revoked before the kernel gets the reply.
-        if not self._cache.listed(dir_ino, part.generation):
+        if not self._cache.listed(dir_ino, part.generation, pid):
             attributes = {}
         fitted = self._fill(reply, dir_ino, pid, part, attributes)
         if fitted < len(part.encoded):

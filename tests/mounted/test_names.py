@@ -53,39 +53,34 @@ def change_elsewhere(mount: MemoryMount, directory: Path) -> dict[str, int]:
     return {"kept": kept} | {name: mount.tell("create", ino, name) for name in ("absent", "replaced")}
 
 
-def test_wrong_dentries_are_dropped_while_a_caller_holds_their_directory(mount: MemoryMount):
-    """fsetxattr(2) sends its GETATTR under the inode lock, and Linux would not repeat it after ESTALE."""
-    directory = mount.directory / "d"
-    ino = directory.stat().st_ino
-    (directory / "below").mkdir()
-    with mounted_on(directory / "below"), contextlib.ExitStack() as stack:
-        fd = os.open(directory, os.O_RDONLY)
+@pytest.mark.parametrize("is_covered", [False, True], ids=["visible", "covered"])
+def test_wrong_dentries_are_dropped_while_a_caller_holds_their_directory(mount: MemoryMount, is_covered: bool):
+    with contextlib.ExitStack() as stack:
+        (mount.directory / "d/below").mkdir()
+        stack.enter_context(mounted_on(mount.directory / "d/below"))
+        fd = os.open(mount.directory / "d", os.O_RDONLY)
         stack.callback(os.close, fd)
-        expected = change_elsewhere(mount, directory)
-        mount.tell("grant", ino, READ)
-        holder = stack.enter_context(ThreadPoolExecutor(1)).submit(os.setxattr, fd, "user.label", b"")
+        directory = Path(f"/proc/{os.getpid()}/fd/{fd}")
+        ino = directory.stat().st_ino
+        inos(directory)
+        mount.tell("lose", ino, READ)
+        threads = stack.enter_context(ThreadPoolExecutor(2))
         stack.callback(mount.tell, "grant", ino)
-        wait_until(lambda: holder.done() or "setxattr(" in mount.control("requests"), "the wait for the write lock")
+        holder = threads.submit(os.setxattr, fd, "user.label", b"")
+        wait_until(lambda: "setxattr(" in mount.control("requests"), "the wait for the write lock")
+        expected = change_elsewhere(mount, directory)
+        if is_covered:
+            stack.enter_context(mounted_on(mount.directory))
+        mount.tell("grant", ino, READ)
+        threads.submit(os.fstat, fd).result(30)  # Linux would not repeat this call after ESTALE
+        assert (directory / "kept").stat().st_ino == expected["kept"]
         finders = [subprocess.Popen(["test", "-e", directory / name]) for name in ("absent", "removed")]
         wait_until(lambda: all(each.poll() is not None or is_blocked(each.pid) for each in finders), "their walks")
         mount.tell("grant", ino)
-        holder.result(30)
         assert [each.wait(30) for each in finders] == [0, 1]
+        holder.result(30)
         assert inos(directory) == expected
-        assert os.path.ismount(directory / "below")
-
-
-def test_names_stay_right_on_a_covered_mount(mount: MemoryMount):
-    with contextlib.ExitStack() as stack:
-        fd = os.open(mount.directory / "d", os.O_RDONLY)
-        stack.callback(os.close, fd)
-        directory = Path(f"/proc/self/fd/{fd}")
-        ino = directory.stat().st_ino
-        expected = change_elsewhere(mount, directory)
-        stack.enter_context(mounted_on(mount.directory))
-        mount.tell("grant", ino)
-        os.setxattr(fd, "user.label", b"")
-        assert inos(directory) == expected
+        assert (directory / "below").stat().st_dev != directory.stat().st_dev
 
 
 def test_a_new_overlay_sees_changes_to_its_lower_layer(mount: MemoryMount, tmp_path: Path):

@@ -180,14 +180,15 @@ class SystemCalls:
             stack.callback(mount.put, replaced)
             if replaced is None and flags == RENAME_EXCHANGE:
                 raise failure(errno.ENOENT)
+            # The call holds these dentries, and d_move caches them again even if they are dropped meanwhile.
+            moved = source.children.get(name)
+            moved_back = target.children.get(new_name) if flags == RENAME_EXCHANGE else None
             for directory in directories.values():
                 mount.refresh(directory)  # may_delete and may_create
             changed = sorted({existing, replaced or existing}, key=lambda inode: inode.ino)
             for inode in changed:
                 stack.enter_context(inode.inode_lock.exclusive())
             run(self._thread.request("rename", source.ino, name, target.ino, new_name, flags))
-            moved = source.children.get(name)
-            moved_back = target.children.get(new_name) if flags == RENAME_EXCHANGE else None
             mount.set_dentry(target, new_name, moved and Dentry(existing, moved.valid_until))
             mount.set_dentry(source, name, moved_back and Dentry(replaced, moved_back.valid_until))
             for inode in changed:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Iterator
+
 import pytest
 
 from scoutfs.mount.kernel_cache import inodes
-from scoutfs.mount.kernel_cache.name_checks import FEW
+from scoutfs.mount.kernel_cache.name_checks import BATCH
 from tests.mount.requests import LOOKUP
-from tests.world.linux import Mount
+from tests.world.linux import Inode, Mount
 from tests.world.machine import Machine
 from tests.world.system_calls import SystemCalls
 from tests.world.test_rejoining import fence
@@ -35,9 +38,11 @@ def change(calls: SystemCalls, directory: str = "d") -> None:
     calls.rename(f"{directory}/moved", "replaced")
 
 
-def label(calls: SystemCalls, directory: str = "d") -> None:
-    """Send a GETATTR under the inode lock of a directory."""
-    calls.xattr(directory, "setxattr", b"user.label", b"")
+@contextlib.contextmanager
+def locked(calls: SystemCalls, directory: str = "d") -> Iterator[Inode]:
+    """Hold the inode lock of a directory, which blocks the expiry of its dentries."""
+    with calls.mount.walk(directory.encode().split()) as inode, inode.inode_lock.exclusive():
+        yield inode
 
 
 def start(world: World, directory: str = "d", *, opens_handles: bool = True) -> tuple[Machine, Machine]:
@@ -72,25 +77,27 @@ def test_names_stay_cached_for_ten_minutes_and_after_a_revocation(world: World) 
     assert min(dentry.valid_until for dentry in dentries) > world.now + 600
     assert lookups(here) == 0
     there.run(SystemCalls.write_file, "d/other", b"")
-    assert lookups(here) == 0
+    assert lookups(here) == 1, "only for the negative dentry"
 
 
-@pytest.mark.parametrize("others", [0, 2 * FEW])
+@pytest.mark.parametrize("others", [0, BATCH])
 @pytest.mark.parametrize("directory", ["d", ""], ids=["below", "root"])
 @pytest.mark.parametrize("kind", ["unblocked", "by handle", "by path"])
 @simulated
 def test_changes_are_seen_without_a_pause(world: World, kind: str, directory: str, others: int) -> None:
     here, there = start(world, directory, opens_handles=kind != "by path")
     here.run(lambda calls: [calls.exists(f"{directory}/{number}") for number in range(others)])
-    there.run(change, directory)
     begun = world.now
-    if kind != "unblocked":
-        # The thread keeps the inode lock long after its GETATTR, so only forced lookups can have dropped the dentries.
-        def look_under_lock(calls: SystemCalls) -> None:
-            with calls.mount.walk(directory.encode().split()) as inode, inode.inode_lock.exclusive():
-                calls.mount.refresh(inode)
-                assert {name for name in BEFORE if name.encode() in inode.children} == {"kept"}
 
+    def look_under_lock(calls: SystemCalls) -> None:
+        with locked(calls, directory) as inode:
+            there.run(change, directory)
+            calls.mount.refresh(inode)
+            assert {name for name in BEFORE if name.encode() in inode.children} == {"kept"}
+
+    if kind == "unblocked":
+        there.run(change, directory)
+    else:
         here.run(look_under_lock)
     assert here.run(sizes, directory) == AFTER
     assert world.now - begun < 0.5
@@ -100,12 +107,17 @@ def test_changes_are_seen_without_a_pause(world: World, kind: str, directory: st
 def test_an_unreachable_mount_stays_right_and_falls_back_to_short_timeouts(world: World) -> None:
     here, there = start(world)
     mount_of(here).is_covered = True
-    there.run(change)
-    finder = here.start(lambda calls: world.sleep(0.001) or sizes(calls))
-    here.run(label)
-    assert finder.result() == AFTER
+
+    def check_permissions_under_lock(calls: SystemCalls) -> None:
+        with locked(calls) as inode:
+            there.run(SystemCalls.write_file, "d/absent", b"")
+            with pytest.raises(OSError, match="Stale"):
+                calls.mount.refresh(inode)
+        assert calls.exists("d/absent")
+
+    here.run(check_permissions_under_lock)
     world.sleep(inodes.REACH_INTERVAL + inodes.CONTENDED)
-    assert here.run(sizes) == AFTER
+    assert here.run(sizes) == BEFORE | {"absent": 0}
     world.sleep(inodes.DENTRY_LEASE)
     dentries = mount_of(here).root.children[b"d"].inode.children.values()
     assert all(dentry.valid_until <= world.now for dentry in dentries)
@@ -181,3 +193,43 @@ def test_a_flood_of_names_is_bounded_and_spares_other_directories(world: World) 
     assert lookups(here) == 0
     there.run(SystemCalls.write_file, "flood/0", b"")
     assert here.run(SystemCalls.exists, "flood/0")
+
+
+@simulated
+def test_a_rename_does_not_revive_a_dentry_that_a_forced_lookup_has_dropped(world: World) -> None:
+    here, there = start(world)
+    mount = mount_of(here)
+    refresh = mount.refresh
+
+    def change_after_the_lookups(inode: Inode) -> None:
+        if not inode.inode_lock.value:
+            mount.refresh = refresh
+            there.run(change)
+        refresh(inode)
+
+    mount.refresh = change_after_the_lookups
+    here.run(SystemCalls.rename, "d/replaced", "new")
+    assert here.run(SystemCalls.size, "d/new") == AFTER["replaced"]
+
+
+@simulated
+def test_wrong_dentries_expire_even_if_their_directory_is_not_used(world: World) -> None:
+    """An overlay uses them without a permission check."""
+    here, there = start(world)
+    there.run(SystemCalls.write_file, "d/other", b"")
+    world.sleep(1)
+    there.run(change)
+    world.sleep(0.2)
+    dentries = mount_of(here).root.children[b"d"].inode.children.values()
+    assert all(dentry.valid_until <= world.now for dentry in dentries)
+
+
+@simulated
+def test_a_starved_thread_does_not_delay_the_expiry_of_other_names(world: World) -> None:
+    here, there = start(world)
+    here.start(lambda calls: calls.exists("d/absent2") or world.scheduler.sleep(60, b"R"))
+    world.sleep(1)
+    begun = world.now
+    there.run(change)
+    assert here.run(sizes) == AFTER
+    assert world.now - begun < 0.5

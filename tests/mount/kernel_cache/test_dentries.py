@@ -26,7 +26,6 @@ class Model:
         self.volume = dict.fromkeys(PLACES, 0)
         self.kernel: dict[tuple[int, bytes], int] = {}
         self.dentries = CachedDentries(lambda ino: self.generations[ino // LOCK_GROUP], self.kernel.values())
-        self.later = [lambda: None]
 
     def take(self, *inos: int) -> None:
         for ino in filter(None, inos):
@@ -43,6 +42,11 @@ class Model:
         self.kernel[place] = self.volume[place]
         self.dentries.add(*place, self.volume[place], math.inf)
 
+    def list_partly(self, place) -> None:
+        """Record a dentry that the kernel does not get, or not yet."""
+        self.take(place[0], self.volume[place])
+        self.dentries.add(*place, self.volume[place], math.inf)
+
     def change_elsewhere(self, place) -> None:
         new = self.random.choice((0, self.random.randrange(GROUPS) * LOCK_GROUP + next(self.serials)))
         self.lose(place[0], self.volume[place], new)
@@ -57,18 +61,6 @@ class Model:
         self.kernel.update(moved)
         self.dentries.move([Names(*place, *other), Names(*other, *place)])
 
-    def compare(self, place) -> None:
-        """Compare the suspects, and apply the result of the previous comparison."""
-        dir_ino = place[0]
-        self.take(dir_ino)
-        self.later.pop()()
-        self.later.append(lambda: None)
-        if self.dentries.is_unsafe(dir_ino):
-            record = self.dentries.directories[dir_ino]
-            right = [name for name, ino in record.suspects.items() if self.volume[dir_ino, name] == ino]
-            doubts = record.doubts
-            self.later = [lambda: self.dentries.trust(dir_ino, right, doubts)]
-
     def expire(self, place) -> None:
         if record := self.dentries.directories.get(place[0]):
             self.dentries.sweep(record, 0.0)
@@ -79,13 +71,13 @@ class Model:
     def check(self, place) -> None:
         if self.kernel.get(place, self.volume[place]) != self.volume[place]:
             assert self.dentries.is_unsafe(place[0])
-            assert place[1] in self.dentries.directories[place[0]].suspects
+            assert self.dentries.directories[place[0]].suspects[place[1]] != self.volume[place]
 
 
 def test_every_wrong_dentry_is_a_suspect() -> None:
     for seed in range(200):
         model = Model(seed)
-        steps = model.look_up, model.change_elsewhere, model.exchange, model.compare, model.expire, model.check
+        steps = model.look_up, model.change_elsewhere, model.exchange, model.list_partly, model.expire, model.check
         for _ in range(200):
             model.random.choice(steps)(model.random.choice(PLACES))
 

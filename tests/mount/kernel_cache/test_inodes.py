@@ -142,9 +142,10 @@ async def test_the_expiry_is_repeated_for_a_thread_that_cannot_be_watched(world,
 
 async def test_directory_attributes_are_not_cached_until_wrong_dentries_expire(world, nursery, mock_clock):
     nursery.start_soon(world.cache.run)
+    world.cache.remember(INO)
     world.cache.remember(ROOT_INO + 100)
     assert world.attributes(ROOT_INO) == KEPT
-    assert world.names(ROOT_INO, b"a") == world.names(ROOT_INO, b"b") == DENTRY_LEASE
+    assert world.names(ROOT_INO, b"a") == world.cache.name_timeout(ROOT_INO, b"b", INO, 0) == DENTRY_LEASE
     assert await world.lose(ROOT_INO, LockMode.READ) == []
     assert world.attributes(ROOT_INO) == KEPT
     await create_elsewhere(world, b"a")
