@@ -79,9 +79,6 @@ class Placement:
         if parent.thread != thread:
             parent = replace(parent, thread=thread, depth=0, rank=1, files=0, subdirectories=0, latest=0)
         self._remember(parent_ino, parent)
-        if not parent.subdirectories and parent.files > RANK_MAX:
-            # A directory that was filled with over a thousand files holds one application's data, and no homes.
-            parent.rank = RANK_MAX + 1
         parent.subdirectories += 1
         parent.all_subdirectories += 1
         # Thousands of mailboxes need only one lock each, even if a separate process creates each of them.

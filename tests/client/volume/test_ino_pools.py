@@ -168,12 +168,6 @@ async def test_the_interior_of_a_large_copy_needs_few_groups(inner_files: list[s
     assert len(groups(node.inos.values())) < len(node.inos) / (100 if inner_files else 40)
 
 
-async def test_the_subdirectories_of_a_directory_full_of_files_share_its_group() -> None:
-    node = Node()
-    await node.copy(f"data/{number}" for number in range(2000))
-    assert groups([await node.mkdir(node.inos["data/"]) for _ in range(10)]) == groups([node.inos["data/"]])
-
-
 async def test_a_repository_needs_few_groups_although_many_processes_fill_it() -> None:
     node = Node()
     for number in range(256):
