@@ -9,6 +9,8 @@ SENDFILE: int
 UTIMENSAT: int
 MSYNC: int
 IO_URING_ENTER: int
+LISTINGS: tuple[int, ...]
+"""The calls that read a directory."""
 TRUNCATES: tuple[int, ...]
 """The calls whose second argument is a new file size."""
 WRITES: tuple[int, ...]

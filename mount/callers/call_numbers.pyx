@@ -18,6 +18,11 @@ cdef extern from "<sys/syscall.h>":
     #define __NR__llseek NO_CALL
     #endif
 
+    /* Newer architectures have only getdents64. */
+    #ifndef __NR_getdents
+    #define __NR_getdents NO_CALL
+    #endif
+
     /* The headers may be older than Linux 5.2, although the running kernel is not. */
     #ifndef __NR_fsconfig
     #define __NR_fsconfig 431
@@ -33,6 +38,8 @@ cdef extern from "<sys/syscall.h>":
     const int fsconfig "NUMBER(fsconfig)"
     const int fsetxattr "NUMBER(fsetxattr)"
     const int ftruncate "NUMBER(ftruncate)"
+    const int getdents "NUMBER(getdents)"
+    const int getdents64 "NUMBER(getdents64)"
     const int io_submit "NUMBER(io_submit)"
     const int io_uring_enter "NUMBER(io_uring_enter)"
     const int lseek "NUMBER(lseek)"
@@ -61,6 +68,7 @@ SENDFILE = sendfile
 UTIMENSAT = utimensat
 MSYNC = msync
 IO_URING_ENTER = io_uring_enter
+LISTINGS = getdents, getdents64
 TRUNCATES = truncate, ftruncate
 WRITES = write, pwrite64, writev, pwritev, pwritev2, io_submit, sendfile, splice, copy_file_range
 SILENT_SYNCS = sync, mount, umount2, fsconfig

@@ -250,6 +250,13 @@ def is_populating(call: bytes) -> bool:
     return bool(call) and int(call.split()[0]) in call_numbers.POPULATING
 
 
+def sleeps_in_listing(tid: int) -> bool:
+    """Return True if a thread sleeps in getdents(2), other than for the directory's inode lock.  Blocks."""
+    call = _read(tid, "syscall")
+    is_listing = call[:1].isdigit() and int(call.split()[0]) in call_numbers.LISTINGS
+    return is_listing and not _read(tid, "wchan").startswith((b"iterate_dir", b"rwsem_down_read"))
+
+
 def is_msync(call: bytes) -> bool:
     """Return True if `call`, a result of `system_call`, is msync(2)."""
     return call[:1].isdigit() and int(call.split()[0]) == call_numbers.MSYNC

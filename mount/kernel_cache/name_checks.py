@@ -25,6 +25,7 @@ from scoutfs.format.payloads import LockMode
 from scoutfs.host.event_loop import next_turn
 from scoutfs.host.scheduling import read_cpu_time, read_state
 from scoutfs.locks.ranges import LOCK_GROUP
+from scoutfs.mount.callers.threads import in_own_thread, sleeps_in_listing
 from scoutfs.mount.fuse.notify import BlockingNotifications
 from scoutfs.mount.kernel_cache.dentries import CachedDentries, Dentries, DirectoryDentries
 from scoutfs.mount.kernel_cache.follow_ups import NAMES_TIMEOUT, FollowUps
@@ -171,12 +172,29 @@ class NameChecks:
         suspects = {name: ino for name, ino in record.expiring.items() if name not in forced} | record.suspects
         if wrong := await self._find_wrong(dir_ino, self._dentries.cached(suspects)):
             await self._await_recipients(dir_ino, {b"", *wrong})
+            if not await self._await_listings(dir_ino):
+                return False
             if not await self._forced_lookups.force(pid, dir_ino, self._path_of(dir_ino), wrong):
                 return False
             forced.update(wrong)
         if record.doubts == doubts:
             record.is_unsafe = False
         return True
+
+    async def _await_listings(self, dir_ino: int) -> bool:
+        """Wait until no thread is in the middle of a listing; return False after `RETRY_TIMEOUT`.
+
+        Linux caches the dentries of a reply while it fills the caller's buffer, where a page fault can take any time.
+        It would then undo a forced lookup.  Such a thread holds the inode lock itself, so it waits for no GETATTR.
+        """
+        begun = trio.current_time()
+        with trio.move_on_after(RETRY_TIMEOUT):
+            for tid in [tid for tid, latest in self._recipients.items() if tid and latest == (dir_ino, b"")]:
+                while read_state(tid) and await in_own_thread(partial(sleeps_in_listing, tid)):
+                    await sleep_between_checks(begun)
+                    await self._await_recipients(dir_ino, {b""})
+            return True
+        return False
 
     async def _find_wrong(self, dir_ino: int, suspects: Dentries) -> list[bytes]:
         lock = inode_request(dir_ino // LOCK_GROUP, LockMode.READ)

@@ -7,10 +7,11 @@ from collections.abc import Iterator
 
 import pytest
 
+from scoutfs.mount.callers.call_numbers import LISTINGS
 from scoutfs.mount.kernel_cache import inodes
 from scoutfs.mount.kernel_cache.name_checks import BATCH
 from tests.mount.requests import LOOKUP
-from tests.world.linux import Inode, Mount
+from tests.world.linux import Inode, Mount, run
 from tests.world.machine import Machine
 from tests.world.system_calls import SystemCalls
 from tests.world.test_rejoining import fence
@@ -233,3 +234,22 @@ def test_a_starved_thread_does_not_delay_the_expiry_of_other_names(world: World)
     there.run(change)
     assert here.run(sizes) == AFTER
     assert world.now - begun < 0.5
+
+
+@simulated
+def test_no_walk_overtakes_a_listing_that_sleeps_in_a_page_fault(world: World) -> None:
+    here, there = start(world)
+
+    def list_slowly(calls: SystemCalls) -> None:
+        with calls.mount.walk([b"d"]) as directory, directory.inode_lock.shared():
+            run(calls.mount.connection.readdir(directory.ino, 0, 4096, 0))
+            world.scheduler.current.system_call = b"%d 0x3\n" % LISTINGS[-1]
+            there.run(change)
+            walker = here.start(SystemCalls.size, "d")
+            world.sleep(3)
+            assert not walker.has_ended
+        world.scheduler.current.system_call = b"0 0x0\n"
+        walker.result()
+
+    here.run(list_slowly)
+    assert here.run(sizes) == AFTER
