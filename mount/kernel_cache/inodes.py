@@ -380,6 +380,9 @@ class KernelInodeCache:
         self.dentries.move(moves)
         for move in moves:
             self._replied(move.new_dir, move.new_name, pid)
+            record = self.dentries.directories.get(move.new_dir)
+            if record is not None and (found := self._inodes.get(record.trusted.get(move.new_name, 0))) is not None:
+                found.listed_in = move.new_dir
             if self.dentries.is_unsafe(move.new_dir):
                 self.name_checks.expire_suspects([move.new_dir])
                 self.changed(move.new_dir)

@@ -253,3 +253,15 @@ def test_no_walk_overtakes_a_listing_that_sleeps_in_a_page_fault(world: World) -
 
     here.run(list_slowly)
     assert here.run(sizes) == AFTER
+
+
+@simulated
+def test_a_renamed_dentry_expires_without_a_use_of_its_new_directory(world: World) -> None:
+    here, there = start(world)
+    here.run(SystemCalls.mkdir, "e")
+    here.run(SystemCalls.move, "d/kept", "e/kept")
+    there.run(SystemCalls.write_file, "e/other", b"")
+    world.sleep(1)
+    there.run(SystemCalls.unlink, "e/kept")
+    world.sleep(0.2)
+    assert mount_of(here).root.children[b"e"].inode.children[b"kept"].valid_until <= world.now
