@@ -33,7 +33,7 @@ from scoutfs.mount.kernel_cache.dentries import CachedDentries, DirectoryDentrie
 from scoutfs.mount.kernel_cache.directories import DirectoryCache
 from scoutfs.mount.kernel_cache.directory_names import DirectoryNames
 from scoutfs.mount.kernel_cache.file_size import FileSizes
-from scoutfs.mount.kernel_cache.follow_ups import NAMES_TIMEOUT, FollowUps
+from scoutfs.mount.kernel_cache.follow_ups import FOLLOW_UPS, NAMES_TIMEOUT, FollowUps
 from scoutfs.mount.kernel_cache.forced_lookups import ForcedLookups
 from scoutfs.mount.kernel_cache.growth import GrowthAnnouncer
 from scoutfs.mount.kernel_cache.inode_state import CachedInode
@@ -250,6 +250,17 @@ class KernelInodeCache:
     def watching(self, ino: int) -> AbstractContextManager[list[int]]:
         """Return a context that collects the invalidations of an inode; see `Notifications.watching`."""
         return self._notifications.watching(ino)
+
+    async def refresh_directory(self, ino: int, pid: int) -> bool:
+        """Give the kernel the attributes of a directory while a GETATTR of the thread `pid` waits; True on success."""
+        with trio.move_on_after(NAMES_TIMEOUT):
+            for _ in FOLLOW_UPS:  # each of them may overtake one attempt
+                self.uncached(ino)
+                with self.watching(ino) as invalidations:
+                    was_sent = await self.forced_lookups.force(pid, ino, self.directory_names.path(ino), [b"."])
+                if was_sent and not invalidations:
+                    return True
+        return False
 
     def written(self, ino: int) -> None:
         """Invalidate the attributes of a setuid or setgid file after a write, which may have cleared those bits.

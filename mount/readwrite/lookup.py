@@ -7,7 +7,7 @@ import errno
 import os
 from contextlib import suppress
 from functools import partial
-from stat import S_IFDIR
+from stat import S_IFDIR, S_ISDIR
 from typing import cast
 
 import trio
@@ -171,6 +171,8 @@ class FileLookup:
         with self._cache.watching(ino) as invalidations:
             entry = await self._current_attributes(ino, request)
         if invalidations and any(earlier) and found.permissions() != earlier:
+            if S_ISDIR(entry.st_mode) and await self._cache.refresh_directory(ino, request.pid):
+                return entry
             # An invalidation has overtaken this reply, so the kernel will ignore it and check permissions against the
             # old mode.  ESTALE makes it retry the call instead (spec 05 §10.5).
             raise _stale()

@@ -556,6 +556,8 @@ class Mount:
             inode = start or self.root
             for name in names:
                 self.refresh(inode)
+                if name == b".":
+                    continue
                 inode = self.lookup(inode, name, is_forced=is_forced)
                 if inode is None:
                     raise failure(errno.ENOENT)

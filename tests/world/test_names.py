@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
+from types import SimpleNamespace
 
 import pytest
 
@@ -265,3 +266,19 @@ def test_a_renamed_dentry_expires_without_a_use_of_its_new_directory(world: Worl
     there.run(SystemCalls.unlink, "e/kept")
     world.sleep(0.2)
     assert mount_of(here).root.children[b"e"].inode.children[b"kept"].valid_until <= world.now
+
+
+@simulated
+def test_an_overtaken_getattr_of_a_directory_succeeds_with_the_new_owner(world: World) -> None:
+    here, there = start(world)
+    directory = mount_of(here).root.children[b"d"].inode
+
+    def look_under_lock(calls: SystemCalls) -> None:
+        calls.listdir("d")  # the invalidation of a recent listing is repeated
+        with locked(calls):
+            there.run(SystemCalls.write_file, "d/absent", b"")
+            there.run(lambda calls: calls.chown(SimpleNamespace(inode=calls.mount.inodes[directory.ino], handle=0), 7))
+            calls.mount.refresh(directory)
+            assert directory.access[1] == 7
+
+    here.run(look_under_lock)
