@@ -89,6 +89,8 @@ class NameChecks:
         self._expiries: dict[DirectoryDentries, _Expiry] = {}
         self._unsearched: set[int] = set()
         self._is_searching = False
+        self._callers: set[int] = set()
+        """Threads that are waiting in `admit`.  Through an overlay, they can be in getdents(2) too."""
         self._turns = WeakValueDictionary[int, trio.Lock]()
 
     async def admit(self, dir_ino: int, pid: int) -> None:
@@ -96,6 +98,13 @@ class NameChecks:
 
         Raises OSError (ESTALE) if the thread `pid` may have to release the directory's inode lock first.
         """
+        self._callers.add(pid)
+        try:
+            await self._admit(dir_ino, pid)
+        finally:
+            self._callers.discard(pid)
+
+    async def _admit(self, dir_ino: int, pid: int) -> None:
         record = self._dentries.directories[dir_ino]
         until = record.suspects_until
         with trio.move_on_at(until):
@@ -189,8 +198,9 @@ class NameChecks:
         """
         begun = trio.current_time()
         with trio.move_on_after(RETRY_TIMEOUT):
-            for tid in [tid for tid, latest in self._recipients.items() if tid and latest == (dir_ino, b"")]:
-                while read_state(tid) and await in_own_thread(partial(sleeps_in_listing, tid)):
+            listers = [tid for tid, latest in self._recipients.items() if latest == (dir_ino, b"")]
+            for tid in filter(read_state, listers):
+                while tid not in self._callers and await in_own_thread(partial(sleeps_in_listing, tid)):
                     await sleep_between_checks(begun)
                     await self._await_recipients(dir_ino, {b""})
             return True
