@@ -32,6 +32,8 @@ Result = TypeVar("Result")
 
 FIRST_LISTED, MOST_LISTED = 24, 1024
 """Initial and maximum number of entries to read for one reply.  The initial number fits into the smallest reply."""
+LOCKS_MAX = 16
+"""Maximum number of locks that one reply acquires.  `ls` of many homes would otherwise disturb the host of each."""
 
 
 class _Attributes(NamedTuple):
@@ -119,11 +121,14 @@ class Lister:
     async def _attributes(self, part: Part, *, all: bool) -> dict[int, _Attributes]:
         """Read the attributes of the outdated inodes in `part`, by inode number.  Unreadable inodes are omitted.
 
-        all: acquire the locks that the node does not hold yet; if False, omit the inodes under those locks
+        all: acquire the locks that the node does not hold yet, if they are few; otherwise omit their inodes
         """
         inos = sorted(ino for ino in part.outdated if ino < tree.FIRST_INO)
+        groups = {ino // LOCK_GROUP for ino in inos}
+        if all and len(groups) > LOCKS_MAX:
+            all = sum(not self._client.generation(group * LOCK_GROUP) for group in groups) <= LOCKS_MAX
         if all:
-            self._client.lock_ahead({ino // LOCK_GROUP for ino in inos}, LockMode.READ)
+            self._client.lock_ahead(groups, LockMode.READ)
         found = {}
         for number, group in groupby(inos, lambda ino: ino // LOCK_GROUP):
             some = list(group)
