@@ -26,6 +26,8 @@ INNER_DEPTH, INNER_RANK = 2, 3
 """Least depth in a copy, and least rank, of a directory whose subdirectories are probably parts of one application."""
 COMPACT_RANK = 64
 """Rank above which a tree is compact at any depth."""
+REPOSITORIES = (b".git", b".hg", b".svn")
+"""Names of directories that belong to one application, although many processes create their subdirectories."""
 DIRECTORIES_MAX = 16_384
 """Maximum number of directories that are remembered.  A new copy begins in a directory that has been forgotten."""
 JOINED_MAX = 1024
@@ -46,7 +48,7 @@ class PlaceInCopy:
     beside: inode whose tree the directory joins, or 0 if it begins a tree
     is_compact: True if the files of that new tree share a lock with its directories.  This halves the number of locks,
         but writing a file then disturbs hosts that only pass through the directory.
-    is_hidden: True in and below a directory whose name begins with a dot.  Like `.git`, it belongs to one application.
+    is_private: True in and below one of `REPOSITORIES`
     files, subdirectories: numbers of entries that were created since the copy began
     all_subdirectories: number of subdirectories that any thread has created and not removed
     latest: inode number of the copy's latest subdirectory
@@ -59,7 +61,7 @@ class PlaceInCopy:
     rank: int = 1
     beside: int = 0
     is_compact: bool = False
-    is_hidden: bool = False
+    is_private: bool = False
     files: int = 0
     subdirectories: int = 0
     all_subdirectories: int = 0
@@ -86,13 +88,13 @@ class Placement:
         rank = min(parent.rank * (position + FILE_WEIGHT * min(parent.files, MANY_FILES)), RANK_MAX + 1)
         is_inner = parent.depth >= INNER_DEPTH and parent.rank >= INNER_RANK
         beside = 0
-        if parent.rank > RANK_MAX or parent.depth >= DEPTH_MAX or parent.is_hidden:
+        if parent.rank > RANK_MAX or parent.depth >= DEPTH_MAX or parent.is_private:
             beside = parent_ino
         elif is_inner and self._is_filled_leaf(parent.latest):
             beside = parent.latest  # siblings tend to be alike, and a home would have subdirectories
-        is_hidden = parent.is_hidden or name.startswith(b".")
+        is_private = parent.is_private or name in REPOSITORIES
         is_compact = is_inner or rank > COMPACT_RANK
-        return PlaceInCopy(parent_ino, parent.level + 1, thread, parent.depth + 1, rank, beside, is_compact, is_hidden)
+        return PlaceInCopy(parent_ino, parent.level + 1, thread, parent.depth + 1, rank, beside, is_compact, is_private)
 
     def directory_added(self, ino: int, place: PlaceInCopy) -> None:
         """Record the inode number of the directory for which `choose` has returned `place`."""

@@ -193,3 +193,10 @@ async def test_users_have_separate_allowances_and_a_common_limit(monkeypatch: py
     node = Node()
     made = [[await node.mkdir(1, uid=uid) for _ in range(50)] for uid in range(4)]
     assert [len(groups(inos)) for inos in made] == [11, 11, 1, 1]
+
+
+async def test_applications_that_are_copied_under_a_temporary_name_share_no_group() -> None:
+    node = Node()
+    homes = [f".new/app{number}/" for number in range(6)]
+    await node.copy(map("".join, product(homes, MAILBOX)))
+    node.assert_separate(homes)
