@@ -117,7 +117,7 @@ def _set_directory(path: str, mount: str | None, limits: Mapping[QuotaOp, int]) 
             print(f"{path} has no limit of its own.")
             return root
         if not project and ino % LOCK_GROUP:
-            print(f"{path} shares a cluster lock with other directories.  One that this command creates has its own.")
+            print(f"{path} may share a cluster lock with other directories.  One that this command creates does not.")
         project = project or projects.new_project()
         if project not in projects.limited_projects(volume):
             is_mixed = is_mixed or directory.inode.proj == project

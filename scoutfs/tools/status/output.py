@@ -38,7 +38,7 @@ def text(report: StatusReport) -> str:
     if report.problems:
         sections.append(["Problems:", *(f"  {problem.text}" for problem in report.problems)])
     contended = [mount.directory for mount in report.mounts if mount.metrics.get("locks", {}).get("contended")]
-    sections.append([f"Hosts contend for files in {each}: 'scoutfs locks' names them." for each in contended])
+    sections.append([f"Hosts contend for files in {each}: 'scoutfs locks' as root names them." for each in contended])
     sections.append([f"Not checked: {note}" for note in report.notes])
     return "\n\n".join("\n".join(lines) for lines in sections if lines) + "\n"
 
