@@ -41,7 +41,7 @@ class Node:
             if path not in self.inos:
                 parent = path[: path.rfind("/", 0, -1) + 1]
                 await self.copy([parent], thread)
-                name = path.removeprefix(parent).encode()
+                name = path.removeprefix(parent).rstrip("/").encode()
                 self.inos[path] = await self.pools.new(path.endswith("/"), self.inos[parent], thread=thread, name=name)
 
     def assert_separate(self, homes: list[str]) -> None:
