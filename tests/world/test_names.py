@@ -201,15 +201,15 @@ def test_a_flood_of_names_is_bounded_and_spares_other_directories(world: World) 
 def test_a_rename_does_not_revive_a_dentry_that_a_forced_lookup_has_dropped(world: World) -> None:
     here, there = start(world)
     mount = mount_of(here)
-    refresh = mount.refresh
+    lookup = mount.lookup
 
-    def change_after_the_lookups(inode: Inode) -> None:
-        if not inode.inode_lock.value:
-            mount.refresh = refresh
+    def change_between_the_lookups(directory: Inode, name: bytes, **how: bool) -> Inode | None:
+        if name == b"new":
+            mount.lookup = lookup
             there.run(change)
-        refresh(inode)
+        return lookup(directory, name, **how)
 
-    mount.refresh = change_after_the_lookups
+    mount.lookup = change_between_the_lookups
     here.run(SystemCalls.rename, "d/replaced", "new")
     assert here.run(SystemCalls.size, "d/new") == AFTER["replaced"]
 
