@@ -142,7 +142,7 @@ async def test_a_listing_is_not_given_up_while_its_invalidation_waits_for_a_thre
     notifications = notify.BlockingNotifications(kernel)
 
     async def release_lock() -> None:
-        await FollowUps(notifications, ReaddirCache(1.0)).drop_listings([2])
+        await FollowUps(notifications, ReaddirCache(1.0), ()).drop_listings([2])
         assert 2 in kernel.invalidated
 
     async with trio.open_nursery() as nursery:
