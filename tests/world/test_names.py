@@ -290,6 +290,6 @@ def test_a_listing_of_many_homes_takes_few_of_their_locks(world: World) -> None:
     there.run(lambda calls: [calls.mkdir(f"home{number}") for number in range(200)])
     here.run(SystemCalls.size, "")
     world.sleep(inodes.CONTENDED + 1)
-    before = int(there.control("counters/lock_invalidate_request"))
+    before = int(here.control("counters/lock_grant_request"))
     assert len(here.run(SystemCalls.listdir, "")) == 201
-    assert int(there.control("counters/lock_invalidate_request")) - before < 25
+    assert int(here.control("counters/lock_grant_request")) - before < 25
