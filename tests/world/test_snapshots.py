@@ -89,6 +89,7 @@ def test_snapshot_that_lacks_uncommitted_syncs_is_refused_after_a_crash(
     leader, client = steps.start(world, 1, 1)
     writer = leader if is_leader else client
     steps.write(writer, "file")
+    writer.run(SystemCalls.syncfs)  # an overwrite opens the version only of a committed file
     writer.run(change, 0)
     writer.run(SystemCalls.syncfs)
     world.sleep(2 * generations.STEP_INTERVAL)
