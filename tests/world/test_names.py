@@ -282,14 +282,3 @@ def test_an_overtaken_getattr_of_a_directory_succeeds_with_the_new_owner(world: 
             assert directory.access[1] == 7
 
     here.run(look_under_lock)
-
-
-@simulated
-def test_a_listing_of_many_homes_takes_few_of_their_locks(world: World) -> None:
-    here, there = start(world)
-    there.run(lambda calls: [calls.mkdir(f"home{number}") for number in range(200)])
-    here.run(SystemCalls.size, "")
-    world.sleep(inodes.CONTENDED + 1)
-    before = int(here.control("counters/lock_grant_request"))
-    assert len(here.run(SystemCalls.listdir, "")) == 201
-    assert int(here.control("counters/lock_grant_request")) - before < 25

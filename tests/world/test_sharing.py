@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from scoutfs.client.volume import locking
+from scoutfs.mount.readwrite.directory import LOCKS_MAX
 from tests.world import steps
 from tests.world.system_calls import SystemCalls
 from tests.world.world import World, simulated
@@ -44,10 +45,19 @@ def test_only_hosts_that_share_a_directory_contend(world: World) -> None:
 
 
 @simulated
+def test_a_listing_of_many_homes_takes_few_of_their_locks(world: World) -> None:
+    _, creator, reader = steps.start(world, 1, 2)
+    creator.run(copy_applications, 100)
+    steps.unmount(world, creator)
+    assert len(reader.run(SystemCalls.listdir, "d/srv/apps")) == 100
+    assert int(reader.control("counters/lock_grant_request")) < 25
+
+
+@simulated
 def test_a_listing_requests_its_locks_together(world: World) -> None:
     _, creator, reader = steps.start(world, 1, 2)
-    creator.run(copy_applications, 40)
+    creator.run(copy_applications, LOCKS_MAX)
     steps.unmount(world, creator)
-    assert len(reader.run(SystemCalls.listdir, "d/srv/apps")) == 40
-    assert int(reader.control("counters/lock_grant_request")) > 40
-    assert int(reader.control("counters/lock_wait")) < 20
+    assert len(reader.run(SystemCalls.listdir, "d/srv/apps")) == LOCKS_MAX
+    assert int(reader.control("counters/lock_grant_request")) > LOCKS_MAX
+    assert int(reader.control("counters/lock_wait")) < LOCKS_MAX
