@@ -2,7 +2,7 @@
 
 The journal has the tree before and after each operation.  It is written ahead: an operation in progress when a mount
 died may or may not have been done.  An fsync covers the last change of
-its path, and all operations that had returned before that one.
+its file, and all operations that had returned before that one.
 """
 
 from __future__ import annotations
@@ -41,6 +41,15 @@ def found_tree(top: Path) -> dict[str, bytes | None]:
         found |= {str(below / name): None for name in directories}
         found |= {str(below / name): Path(directory, name).read_bytes() for name in files}
     return found
+
+
+def _own_state(tree: Tree, number: int) -> tuple[File, File | None, str] | None:
+    """Return a file with its parent and its name there.  The rename of an ancestor changes none of them."""
+    for path, file in tree.items():
+        if file.number == number:
+            parent, name = os.path.split(path)
+            return file, tree.get(parent), name
+    return None
 
 
 def _fail(error: OSError) -> None:
@@ -213,8 +222,12 @@ class Program(Worker):
         finally:
             os.close(fd)
         # a path without uncommitted changes need not commit those of others
-        changed = [nr for nr in range(1, last + 1) if self.states[nr].get(path) != self.states[nr - 1].get(path)]
-        self.synced = max([self.synced, *changed[-1:]])
+        if path:
+            number = self.states[last][path].number
+            current = _own_state(self.states[last], number)
+            while last > self.synced and _own_state(self.states[last - 1], number) == current:
+                last -= 1
+            self.synced = max(self.synced, last)
         self.syncs += 1
 
     def _next(self, changed: Tree, without: set[str] = frozenset()) -> None:
