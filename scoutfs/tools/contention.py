@@ -1,7 +1,7 @@
 """The part of `scoutfs locks` that names the files for whose cluster locks hosts compete.
 
-A node only knows which locks it keeps losing.  A lock moves because somebody changes an inode under it, so the inodes
-that have changed last are the cause.  They are read from the committed trees, which adds nothing to the contention.
+A node counts revocations by lock, not by file.  A lock moves when a writer changes an inode under it, so the most
+recently changed inodes are the likely cause.  They are read from the committed trees, which adds no contention.
 """
 
 from __future__ import annotations
