@@ -8,6 +8,7 @@ The modules:
     snapshot, point_reads          the main tree merged with all log trees, and fast lookups in it
     forest                         reading while other nodes write
     totals, free_space             totals of extended attributes, and the figures for statfs(2)
+    capacity                       the number of files that a metadata area holds
     stable_seq, mounts             the seq up to which all is committed, and the mounted nodes
 
     writer                         dirty copy-on-write blocks
