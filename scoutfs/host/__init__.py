@@ -13,6 +13,6 @@ The modules:
     addresses                          this host's IP addresses
     sockets, lines                     Unix sockets, and the messages sent over them
     standard_streams, background_log   standard streams, and a log that never blocks
-    quoting                            quoting of file names
+    quoting, sizes                     file names and byte counts in messages
     sorter                             external sort
 """

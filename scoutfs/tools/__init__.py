@@ -18,5 +18,5 @@ The modules:
     contention                     the paths for whose cluster locks hosts compete
     host_names, quorum_slots       addresses and slots on the command line
     wrong_paths                    errors for a device given in place of a mount, or the reverse
-    json_output, progress, sizes   JSON, progress bars and byte counts in the output
+    json_output, progress          JSON and progress bars in the output
 """

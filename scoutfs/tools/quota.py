@@ -19,13 +19,13 @@ from scoutfs.archive.files.volume import ArchivedVolume
 from scoutfs.archive.jobs import projects
 from scoutfs.archive.jobs.status import read_status
 from scoutfs.errors import ScoutfsError, UsageError
+from scoutfs.host.sizes import size_text
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.tools.archive.mounts import Actions, as_root, mount_point, opened, split_at_mount
 from scoutfs.tools.json_output import json_line
 from scoutfs.tools.progress import shown_progress
 from scoutfs.tools.quorum.report import Table, plain_lines
 from scoutfs.tools.reading.arguments import add_json
-from scoutfs.tools.sizes import size_text
 from scoutfs.tools.wrong_paths import refuse_device
 
 _DESCRIPTION = """\

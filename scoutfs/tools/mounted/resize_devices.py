@@ -9,9 +9,9 @@ from collections.abc import Sequence
 from scoutfs.errors import ScoutfsError
 from scoutfs.format import ioctl as abi
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE
+from scoutfs.host.sizes import size_text
 from scoutfs.ioctl.client import MountedPath
 from scoutfs.tools.mounted.arguments import add_mount, mount_parser, size
-from scoutfs.tools.sizes import size_text
 
 _DESCRIPTION = """\
 Grow a mounted volume.  Without a size it takes all space on its devices.  Requires root.  Rescan the devices on all

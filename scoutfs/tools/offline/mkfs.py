@@ -18,6 +18,7 @@ from scoutfs.errors import ScoutfsError, UsageError
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.format.superblock import FORMAT_VERSION_MAX
+from scoutfs.host.sizes import size_text
 from scoutfs.host.standard_streams import open_missing_streams
 from scoutfs.storage import Device, DeviceError, Sharing, SystemIO
 from scoutfs.storage.creation import DATA_BLOCKS_MIN, META_BLOCKS_MIN, NewVolume, single_device_split, write_volume
@@ -40,7 +41,6 @@ from scoutfs.tools.offline.fencing_method import AUTO, DAEMON, RESERVATIONS, bac
 from scoutfs.tools.offline.live_mounts import refuse_mounted
 from scoutfs.tools.offline.super_blocks import parse_format_version
 from scoutfs.tools.quorum_slots import add_slot, resolve_slots, slot_lines, slot_warnings
-from scoutfs.tools.sizes import size_text
 from scoutfs.tools.wrong_paths import refuse_directory
 
 SIZE_MIN = 64 << 30

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from scoutfs.errors import ScoutfsError, UsageError
 from scoutfs.format.block import DATA_START_BLKNO, LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE, build, seal
 from scoutfs.format.superblock import SuperBlock, SuperBlockStruct, SuperFlag
+from scoutfs.host.sizes import size_text
 from scoutfs.storage import Device, SystemIO
 from scoutfs.storage.identity import intact_super_block, metadata_fsid
 from scoutfs.storage.reservations.reservation_rules import Reserved
@@ -27,7 +28,6 @@ from scoutfs.tools.offline.super_blocks import (
     read_meta_super,
     run_offline_command,
 )
-from scoutfs.tools.sizes import size_text
 
 _COMMAND = "prepare-empty-data-device"
 

@@ -16,6 +16,7 @@ from scoutfs.format.extent import Extent, free_extent
 from scoutfs.format.keys import Key, Zone
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.fsck.check import Evidence, Progress, check_volume
+from scoutfs.host.sizes import size_text
 from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.btree import Btree, Root
 from scoutfs.repair.transaction import count_write
@@ -29,7 +30,6 @@ from scoutfs.tools.fsck.output import ProgressBar
 from scoutfs.tools.json_output import json_line, json_name
 from scoutfs.tools.offline.super_blocks import check_unused, is_dead_here
 from scoutfs.tools.parser import CommandParser
-from scoutfs.tools.sizes import size_text
 from scoutfs.tools.wrong_paths import refuse_directory
 
 _DESCRIPTION = """\

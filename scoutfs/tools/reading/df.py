@@ -7,12 +7,12 @@ from collections.abc import Sequence
 
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE
 from scoutfs.format.ioctl import GET_SPACE, RESERVED_META_BLOCKS
+from scoutfs.host.sizes import size_text
 from scoutfs.ioctl.client import MountedPath
 from scoutfs.metadata.free_space import Statfs
 from scoutfs.tools.arguments import run_command
 from scoutfs.tools.json_output import json_line
 from scoutfs.tools.reading.arguments import Parser, add_path_option, mount_to_ask, open_volume
-from scoutfs.tools.sizes import size_text
 
 _DESCRIPTION = """\
 Show the total, used and free metadata and data blocks of a volume.  Metadata blocks that are reserved for the server

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from scoutfs.archive.jobs.status import NAMED_MAX, ArchiveStatus, age_text
-from scoutfs.tools.sizes import size_text
+from scoutfs.host.sizes import size_text
 
 
 def archive_rows(found: ArchiveStatus) -> list[tuple[str, str]]:

@@ -6,10 +6,10 @@ import uuid
 from collections.abc import Sequence
 from typing import Any
 
+from scoutfs.host.sizes import size_text
 from scoutfs.tools.json_output import json_id, json_name
 from scoutfs.tools.quorum.as_json import fence_fields
 from scoutfs.tools.quorum.report import Table, plain_lines
-from scoutfs.tools.sizes import size_text
 from scoutfs.tools.status.archive import archive_rows
 from scoutfs.tools.status.faults import fence_text, reported_fences, reported_stalls
 from scoutfs.tools.status.keys import key_fields, keys_text

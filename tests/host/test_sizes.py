@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from scoutfs.tools.sizes import size_text
+from scoutfs.host.sizes import size_text
 
 
 @pytest.mark.parametrize(
