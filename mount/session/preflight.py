@@ -22,6 +22,7 @@ from scoutfs.format.quorum import QuorumBlock
 from scoutfs.host.addresses import is_local
 from scoutfs.host.mount_table import mount_of, mount_table, mounted_at
 from scoutfs.host.paths import mounts_directory
+from scoutfs.host.sizes import size_text
 from scoutfs.host.threads import start_thread
 from scoutfs.keys.files import has_usual_key, unused_key_text
 from scoutfs.keys.ring import KeyRing
@@ -170,7 +171,7 @@ def check_platform(options: MountOptions, page_size: int, say: Callable[[str], N
     page_size: in bytes
     """
     if page_size != TESTED_PAGE_SIZE and not options.norecovery:
-        text = f"this kernel has pages of {page_size // 1024} KiB, and clusters have been tested only with 4 KiB"
+        text = f"this kernel has pages of {size_text(page_size)}, and clusters have been tested only with 4 KiB"
         raise ScoutfsError(f"{text}: boot a kernel with 4 KiB pages, or mount with ro,norecovery", errno.EOPNOTSUPP)
     if not call_numbers.ARE_KNOWN:
         say(

@@ -1,21 +1,16 @@
-"""Human-readable formatting of byte counts, matching the kernel module's tools."""
+"""The one style in which output and messages show a size."""
 
 from __future__ import annotations
 
-import struct
-
-_UNITS = ("B", "KB", "MB", "GB", "TB", "PB", "EB", "ZB", "YB")
+_UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB")
 _STEP = 1024
 
 
-def size_text(size: int, separator: str = "") -> str:
-    """Format a byte count with two decimals in the largest binary unit that keeps it at least 1, as in `128.00MB`.
-
-    Like the kernel module's tools, this first rounds to single precision, which affects the last digit of large sizes.
-    """
-    value: float = struct.unpack("<f", struct.pack("<f", float(size)))[0]
+def size_text(size: int) -> str:
+    """Format a byte count in IEC units with at most two decimals, as in `512 B`, `1.5 GiB` or `9.54 MiB`."""
+    value = float(size)
     unit = 0
-    while value >= _STEP and unit < len(_UNITS) - 1:
+    while round(value, 2) >= _STEP and unit < len(_UNITS) - 1:
         value /= _STEP
         unit += 1
-    return f"{value:.2f}{separator}{_UNITS[unit]}"
+    return f"{round(value, 2):g} {_UNITS[unit]}"

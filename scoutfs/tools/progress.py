@@ -6,6 +6,8 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+from scoutfs.host.sizes import size_text
+
 Advance = Callable[[int, int], None]
 """A callback that takes the number of files and of bytes completed since its previous call."""
 
@@ -17,7 +19,7 @@ def shown_progress(expected: Callable[[], int | None], *, wanted: bool = True) -
         yield lambda count, size: None
         return
     try:
-        from rich import console, filesize, progress
+        from rich import console, progress
     except ImportError:
         yield lambda count, size: None
         return
@@ -37,6 +39,6 @@ def shown_progress(expected: Callable[[], int | None], *, wanted: bool = True) -
         def advance(count: int, size: int) -> None:
             nonlocal done
             done += size
-            bar.update(task, advance=count, size=filesize.decimal(done))
+            bar.update(task, advance=count, size=size_text(done))
 
         yield advance

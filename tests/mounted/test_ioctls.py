@@ -484,7 +484,7 @@ def test_a_mounted_volume_can_grow(cluster: Cluster):
     assert int(scoutfs(*blocks)) == (40 << 30) // 4096
     for device in devices:
         os.truncate(device, 80 << 30)
-    grown = "metadata: 80.00GB, was 30.00GB\ndata: 80.00GB, was 40.00GB\n"
+    grown = "metadata: 80 GiB, was 30 GiB\ndata: 80 GiB, was 40 GiB\n"
     assert scoutfs("resize-devices", "-p", mount.directory) == grown
     assert "already uses the whole device" in scoutfs("resize-devices", "-p", mount.directory)
     assert int(scoutfs(*blocks)) == (80 << 30) // 4096

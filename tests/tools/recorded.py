@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -25,12 +26,18 @@ def transcripts(command: str) -> list[Any]:
     """Return pytest parameters (number, entry) of the recorded runs of `command`."""
     import pytest
 
-    entries = json.loads((DIRECTORY / "cli.json").read_text())
+    entries = json.loads(in_iec_units((DIRECTORY / "cli.json").read_text()))
     return [
         pytest.param(number, entry, id=f"{number}-{' '.join(entry['args'][1:]) or 'nothing'}")
         for number, entry in enumerate(entries)
         if entry["args"][0] == command
     ]
+
+
+def in_iec_units(recorded: str) -> str:
+    """Respell the sizes in the original's output, and keep their figures: `1.50GB` becomes `1.5 GiB`."""
+    recorded = re.sub(r"(\d+)KB (\w+ blocks:)  ", r"\1 KiB \2", recorded).replace("4KiB blocks", "blocks of 4 KiB")
+    return re.sub(r"(\d+\.\d\d) ?([KMGT])B", lambda match: f"{float(match[1]):g} {match[2]}iB", recorded)
 
 
 def without_our_warnings(stderr: str) -> str:

@@ -31,6 +31,7 @@ from scoutfs.archive.jobs.expiry import CollectionPlan, FullRound, RoundLog
 from scoutfs.archive.jobs.reconcile import reconcile
 from scoutfs.archive.targets import packs
 from scoutfs.archive.targets.targets import ColdObject, ObjectExists, Target, TargetError, UnreadableObject
+from scoutfs.host.sizes import size_text
 
 _DAMAGE_NAMED_MAX = 3
 
@@ -80,7 +81,7 @@ def summary(collected: Collected, *, dry_run: bool = False) -> str:
     """Return a one-line, human-readable summary of a round."""
     done = "would be " if dry_run else ""
     parts = [
-        f"{collected.deleted} {done}deleted with {collected.deleted_bytes} bytes",
+        f"{collected.deleted} {done}deleted with {size_text(collected.deleted_bytes)}",
         f"{collected.condemned} to be deleted in a later round",
         f"{collected.repacked} {done}repacked",
         f"{collected.missing} missing",

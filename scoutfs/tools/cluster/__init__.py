@@ -15,6 +15,7 @@ from typing import NoReturn
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import QUORUM_MAX_SLOTS
+from scoutfs.host.sizes import size_text
 from scoutfs.tools.cluster.hosts import SeparateHost
 from scoutfs.tools.cluster.local import CLIENTS_MAX, IMAGE_SIZE, LocalCluster, reported
 from scoutfs.tools.cluster.status import leader_of, read_state, state_fields, state_text
@@ -294,7 +295,7 @@ def _count(text: str) -> int:
 def _data_size(text: str) -> int:
     found = size(text)
     if not 1 << 20 <= found <= IMAGE_SIZE:
-        raise argparse.ArgumentTypeError(f"'{text}' is not between 1M and {IMAGE_SIZE >> 30}G")
+        raise argparse.ArgumentTypeError(f"'{text}' is not between 1 MiB and {size_text(IMAGE_SIZE)}")
     return found
 
 

@@ -467,8 +467,8 @@ def _summary(new: NewVolume, meta: Device, data: Device) -> str:
             f"  uuid:                   {uuid.UUID(bytes=new.uuid)}",
             f"  format version:         {new.fmt_vers}",
             *(["  intent log:             on"] if new.has_intent_log else []),
-            f"  64KB metadata blocks:   {_blocks(new.meta_blocks, LARGE_BLOCK_SIZE)}",
-            f"  4KB data blocks:        {_blocks(new.data_blocks, SMALL_BLOCK_SIZE)}",
+            f"  64 KiB metadata blocks: {_blocks(new.meta_blocks, LARGE_BLOCK_SIZE)}",
+            f"  4 KiB data blocks:      {_blocks(new.data_blocks, SMALL_BLOCK_SIZE)}",
             f"  quorum config version:  {new.quorum_config.version}",
             slot_lines(new.slots),
         )
@@ -476,7 +476,7 @@ def _summary(new: NewVolume, meta: Device, data: Device) -> str:
 
 
 def _blocks(count: int, size: int) -> str:
-    return f"{count} ({size_text(count * size, ' ')})"
+    return f"{count} ({size_text(count * size)})"
 
 
 def _as_json(new: NewVolume, meta: Device, data: Device) -> dict[str, Any]:

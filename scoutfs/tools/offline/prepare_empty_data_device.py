@@ -112,7 +112,7 @@ def _prepare(request: _Request, io: SystemIO, is_dead: IsDead) -> None:
         check_unused(meta, super_block, "determine if the data device is empty.", is_dead)
         used = super_block.total_data_blocks - DATA_START_BLKNO - super_block.raw.data_alloc.total_len
         if used:
-            text = f"shows {used} ({size_text(used * SMALL_BLOCK_SIZE, ' ')}) data blocks used by files"
+            text = f"shows {used} ({size_text(used * SMALL_BLOCK_SIZE)}) data blocks used by files"
             what_to_do = "They must be removed, truncated, or released before a new empty data device can be used."
             raise ScoutfsError(f"Data block allocator metadata {text}.  {what_to_do}", errno.EINVAL)
         if len(request.paths) == 2:
@@ -146,8 +146,8 @@ def _check_new(meta: Device, data: Device, super_block: SuperBlock, request: _Re
     """Raise ScoutfsError if the new device is too small, or has contents that must not be overwritten."""
     total = super_block.total_data_blocks
     if not data.reaches(total * SMALL_BLOCK_SIZE):
-        blocks = f"{data.size // SMALL_BLOCK_SIZE} 4KiB blocks"
-        needed = f"{total} ({size_text(total * SMALL_BLOCK_SIZE, ' ')}) blocks"
+        blocks = f"{data.size // SMALL_BLOCK_SIZE} blocks of 4 KiB"
+        needed = f"{total} ({size_text(total * SMALL_BLOCK_SIZE)}) blocks"
         text = f"new data device {data.path} of size {size_text(data.size)} has {blocks}, it needs at least {needed}."
         raise ScoutfsError(text, errno.EINVAL)
     refuse_signatures(data)
@@ -191,7 +191,7 @@ def _summary(meta: Device, data: Device, super_block: SuperBlock) -> str:
             f"  fsid:                   {super_block.fsid:x}",
             f"  uuid:                   {uuid.UUID(bytes=super_block.uuid)}",
             f"  format version:         {super_block.fmt_vers}",
-            f"  64KB metadata blocks:   {meta_blocks} ({size_text(meta_blocks * LARGE_BLOCK_SIZE, ' ')})",
-            f"  4KB data blocks:        {data_blocks} ({size_text(data_blocks * SMALL_BLOCK_SIZE, ' ')})",
+            f"  64 KiB metadata blocks: {meta_blocks} ({size_text(meta_blocks * LARGE_BLOCK_SIZE)})",
+            f"  4 KiB data blocks:      {data_blocks} ({size_text(data_blocks * SMALL_BLOCK_SIZE)})",
         )
     )

@@ -64,8 +64,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         ):
             used = total - unused
             numbers = (total, used, unused)
-            cells = [size_text(number * block_size) if args.human_readable else str(number) for number in numbers]
-            rows.append([name, size, *cells, str(used * 100 // total if total else 0)])
+            if args.human_readable:
+                cells = [size_text(number * block_size) for number in (1, *numbers)]
+            else:
+                cells = [size, *map(str, numbers)]  # scripts split these columns at spaces
+            rows.append([name, *cells, str(used * 100 // total if total else 0)])
         widths = [max(map(len, column)) for column in zip(*rows)]
         for row in rows:
             print("".join(f"{cell:>{width}}  " for cell, width in zip(row, widths)))

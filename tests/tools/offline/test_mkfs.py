@@ -25,7 +25,7 @@ from tests.images import DIRECTORY, load, manifest
 from tests.loops import loop_device, needs_loop_devices
 from tests.memory import Image
 from tests.tools.offline.test_contents import EMPTY_DOS_TABLE, make_ext4, needs_blkid
-from tests.tools.recorded import FSID, UUID, run, set_identity, sparse, transcripts, without_our_warnings
+from tests.tools.recorded import FSID, UUID, in_iec_units, run, set_identity, sparse, transcripts, without_our_warnings
 
 pytestmark = needs_blkid
 
@@ -62,8 +62,8 @@ def test_blocks_and_output_match_the_upstream_tools(name, capsys):
     sparse("m", entry["meta_device_bytes"])
     sparse("d", entry["data_device_bytes"])
     out, err = mkfs_runs(capsys, *entry["args"][1:])
-    assert out == (DIRECTORY / f"{name}.mkfs.txt").read_text()
-    assert without_our_warnings(err) == entry["mkfs_stderr"]
+    assert out == in_iec_units((DIRECTORY / f"{name}.mkfs.txt").read_text())
+    assert without_our_warnings(err) == in_iec_units(entry["mkfs_stderr"])
     for path, role in (("m", "meta"), ("d", "data")):
         ours, original = Image.of_file(Path(path)), load(name, role)
         if name == "v2-raw-slot-bytes":
@@ -106,7 +106,7 @@ def _setup_files(setup: str) -> None:
 
 
 HINT = "Try `mkfs --help' or `mkfs --usage' for more information.\n"
-TOO_SMALL = "64.00MB too small for min 64.00GB meta device\n"
+TOO_SMALL = "64 MiB too small for min 64 GiB meta device\n"
 DIFFERENT = {
     2: (
         "one device is enough for a volume",
@@ -190,8 +190,8 @@ def test_one_device(capsys):
         "  fsid:                   123456789abcdef\n"
         "  uuid:                   00112233-4455-6677-8899-aabbccddeeff\n"
         "  format version:         2\n"
-        "  64KB metadata blocks:   1048576 (64.00 GB)\n"
-        "  4KB data blocks:        25165824 (96.00 GB)\n"
+        "  64 KiB metadata blocks: 1048576 (64 GiB)\n"
+        "  4 KiB data blocks:      25165824 (96 GiB)\n"
         "  quorum config version:  1\n"
         "  quorum slots:           0: 127.0.0.1:12345\n"
     )
@@ -257,17 +257,17 @@ def test_invalid_owners(owner, capsys):
 @pytest.mark.parametrize(
     ("options", "status", "text"),
     [
-        (("--metadata-size", "1G", "v"), 1, "v: 1.00GB of metadata leaves no data on a device of 1.00GB\n"),
-        (("--metadata-size", "2G", "v"), 1, "v: 2.00GB of metadata leaves no data on a device of 1.00GB\n"),
+        (("--metadata-size", "1G", "v"), 1, "v: 1 GiB of metadata leaves no data on a device of 1 GiB\n"),
+        (("--metadata-size", "2G", "v"), 1, "v: 2 GiB of metadata leaves no data on a device of 1 GiB\n"),
         (
             ("--metadata-size", "64M", "v"),
             1,
-            "64.00MB too small for any meta device, even with -A: the minimum is 67698688",
+            "64 MiB too small for any meta device, even with -A: the minimum is 67698688",
         ),
         (
             ("--metadata-size", "1073676288", "v"),
             1,
-            "64.00KB too small for any data device, even with -A: the minimum is 26",
+            "64 KiB too small for any data device, even with -A: the minimum is 26",
         ),
         (("--metadata-size", "1000", "v"), 64, "mkfs: Metadata size 1000 is less than 65536 bytes\nTry "),
         (("--metadata-size", "100M", "v", "d"), 64, "mkfs: --metadata-size is only valid for a volume on one device\n"),
@@ -335,7 +335,7 @@ def test_a_limit_below_one_block(capsys):
 
 
 NOT_FOR_THE_KERNEL = (
-    "too small for the kernel module, which needs about 6.29GB and 2.24GB more for each node after the "
+    "too small for the kernel module, which needs about 6.29 GiB and 2.24 GiB more for each node after the "
     "first: with less, every create fails with ENOSPC\n"
 )
 
@@ -345,7 +345,7 @@ NOT_FOR_THE_KERNEL = (
     [
         (
             256 * MIB - 65536,
-            "too small: user-space servers need 256.00MB, the kernel module about 6.29GB\n",
+            "too small: user-space servers need 256 MiB, the kernel module about 6.29 GiB\n",
         ),
         (256 * MIB, NOT_FOR_THE_KERNEL),
         (KERNEL_META_SIZE_MIN - 65536, NOT_FOR_THE_KERNEL),
@@ -420,7 +420,7 @@ def test_json(capsys):
             {"slot": 3, "address": "10.0.0.3", "port": 4003},
         ],
     }
-    assert err == "Limiting use of 96.00GB data device to 64.00GB\n"
+    assert err == "Limiting use of 96 GiB data device to 64 GiB\n"
 
 
 @pytest.mark.parametrize("option", ["--help", "-h", "--usage", "--version", "-V"])

@@ -318,7 +318,7 @@ class TestOutput:
             str(numbers["usable_meta_blocks"]),
         ]
         assert rows[2][4] == str(numbers["free_data_blocks"])
-        assert rich.query("df", "-h").out.decode().splitlines()[1].split()[2] == "8.00GB"
+        assert rich.query("df", "-h").out.decode().splitlines()[1].split()[1:5] == ["64", "KiB", "8", "GiB"]
 
 
 class TestQueries:
