@@ -116,7 +116,7 @@ test-preempt: $(ready) ## Check coherence on a preemptible kernel, emulated by Q
 test-kernels: $(ready) ## Run the tests that mount on the kernels of Debian 12 and 13 (root, many hours); RELEASES=trixie selects one, ARGS go to pytest
 	@scripts/test-kernels $(ARGS)
 
-test-apps: $(ready) ## Run databases and other applications under faults (root, 30 minutes); ARGS="sqlite --intent-log" selects tests and options
+test-apps: $(ready) ## Run databases and other applications under faults (root, 30 minutes); ARGS="sqlite --no-intent-log" selects tests and options
 	@scripts/test-apps $(ARGS)
 
 test-kubernetes: $(ready) ## Run the Kubernetes guide on a real cluster with two kubelets (root, micromamba); ARGS go to pytest

@@ -36,7 +36,9 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1, help="seed of the faults (1)")
     parser.add_argument("--faults", type=int, default=5, metavar="N", help="least number of faults in each run (5)")
     parser.add_argument("--seconds", type=float, default=0, metavar="S", help="least duration of each run (0)")
-    parser.add_argument("--intent-log", action="store_true", help="use volumes with intent logs")
+    parser.add_argument(
+        "--no-intent-log", dest="intent_log", action="store_false", help="use volumes without intent logs"
+    )
     parser.add_argument("--idle", action="store_true", help="do not keep the processors busy")
     parser.add_argument("--verbose", "-v", action="store_true", help="print the timelines")
     parser.add_argument("--packages", action="store_true", help="only print the Debian packages that they need")

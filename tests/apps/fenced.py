@@ -31,7 +31,7 @@ _TOKENS = 5
 _TIMEOUT = 240.0
 
 
-def run(name: str, outputs: Sequence[TextIO], *, has_intent_log: bool = False) -> tuple[str, list[str]]:
+def run(name: str, outputs: Sequence[TextIO], *, has_intent_log: bool = True) -> tuple[str, list[str]]:
     """Do one of `RUNS` on new hosts, and return its summary and its violations.  The logs stay after a violation."""
     directory = Path(tempfile.mkdtemp(prefix=f"scoutfs-{name}.")).resolve()
     directory.chmod(0o755)  # servers do not run as root

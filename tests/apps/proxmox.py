@@ -42,7 +42,7 @@ _OFFSETS = range(0, 32_000 * _MIB, 320 * _MIB)
 """Offsets in bytes of the 100 scattered clusters that hold data in `_DISK`."""
 
 
-def follow_the_page(*, has_intent_log: bool = False) -> int:
+def follow_the_page(*, has_intent_log: bool = True) -> int:
     """Run all steps, and return their number.  Raises Failed at the first difference; the logs then stay."""
     (options,) = re.findall(r"^    /dev/\S+ \S+ scoutfs (\S+) 0 0$", _PAGE.read_text(), re.MULTILINE)
     steps = (_thin_image, _snapshot, _template, _clones, _preallocation, _container_disk, _fence, _failover)

@@ -33,7 +33,7 @@ def run(
     *,
     faults: int = 1,
     seconds: float = 0.0,
-    has_intent_log: bool = False,
+    has_intent_log: bool = True,
 ) -> Summary:
     """Run an application on new hosts, with the arguments of `Nemesis`.  The logs stay after a violation."""
     directory = Path(tempfile.mkdtemp(prefix=f"scoutfs-{name}.")).resolve()

@@ -46,7 +46,7 @@ class Tool(NamedTuple):
     packages: tuple[str, ...]
 
 
-def try_tool(name: str, *, has_intent_log: bool = False) -> None:
+def try_tool(name: str, *, has_intent_log: bool = True) -> None:
     """Run a check of `TOOLS` on a new volume, and then fsck.  Raises Failed; the logs then stay."""
     directory = Path(tempfile.mkdtemp(prefix="scoutfs-tool.")).resolve()
     with contextlib.contextmanager(cluster_in)(directory) as cluster:

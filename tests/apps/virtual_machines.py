@@ -30,7 +30,7 @@ _REFUSALS = ('Failed to get "write" lock', "Migration without shared storage is 
 _TIMEOUT = 240.0
 
 
-def follow_the_page(*, has_intent_log: bool = False) -> int:
+def follow_the_page(*, has_intent_log: bool = True) -> int:
     """Run all commands, and return their number.  Raises Failed at the first difference; the logs then stay."""
     page = _PAGE.read_text()
     (option,) = re.findall(r"Mount the volume with `(.*?)`", page)

@@ -311,15 +311,15 @@ class Cluster:
         return {slot: f"{self._network}.{slot + 1},{self._port + slot}" for slot in range(count)}
 
     def volume(
-        self, slots: int | dict[int, str] = 3, *, loop: bool = True, devices: int = 1, has_intent_log: bool = False
+        self, slots: int | dict[int, str] = 3, *, loop: bool = True, devices: int = 1, has_intent_log: bool = True
     ) -> Volume:
         """Make a volume with quorum slots, given by number or list, on one sparse device of 160 GiB or on two."""
         addresses = self.slot_addresses(slots) if isinstance(slots, int) else slots
         images = [self.image(f"v{nr}.img", 160 << 30) for nr in range(devices)]
         paths = [self.loop(image) if loop else str(image) for image in images]
         config = [word for slot, address in addresses.items() for word in ("-Q", f"{slot},{address}")]
-        if has_intent_log:
-            config.append("--intent-log")
+        if not has_intent_log:
+            config.append("--no-intent-log")
         self.run("mkfs.scoutfs", *config, *paths)
         return Volume(paths[-1], addresses, paths[0] if devices == 2 else None)
 

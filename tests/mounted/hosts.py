@@ -55,7 +55,7 @@ class Hosts:
         self.mounts: dict[int, Mount] = {}
         self._slots = separate_slots(network, members)
 
-    def create(self, *, fence_daemons: bool, has_intent_log: bool = False) -> None:
+    def create(self, *, fence_daemons: bool, has_intent_log: bool = True) -> None:
         """Make the volume, and boot the hosts."""
         self.directory.mkdir(exist_ok=True)
         slots = {nr: f"{slot.address},{slot.port}" for nr, slot in self._slots.items()}
@@ -168,7 +168,7 @@ def hosts_in(
     fence_daemons: bool = True,
     ipv6: bool = False,
     devices: int = 2,
-    has_intent_log: bool = False,
+    has_intent_log: bool = True,
 ) -> Iterator[Hosts]:
     """Yield booted hosts without mounts."""
     with contextlib.closing(Hosts(directory, members, clients, options, ipv6=ipv6, devices=devices)) as hosts:
@@ -180,8 +180,8 @@ def _make_volume_on_one_image(image: Path, slots: Mapping[int, str], *, has_inte
     commands = Cluster(image.parent)
     commands.image(image.name, 160 << 30)
     options = [word for nr, address in slots.items() for word in ("-Q", f"{nr},{address}")]
-    if has_intent_log:
-        options.append("--intent-log")
+    if not has_intent_log:
+        options.append("--no-intent-log")
     commands.run("mkfs.scoutfs", *options, str(image))
 
 

@@ -34,7 +34,7 @@ def test_a_symbolic_link_is_read_once_until_it_is_replaced(cluster: Cluster):
 
 def test_an_insert_into_sqlite_causes_no_commit(cluster: Cluster):
     cluster.constants |= NO_COMMITS
-    mount = cluster.mount(cluster.volume(1, loop=False, has_intent_log=True), 0, "wait=30")
+    mount = cluster.mount(cluster.volume(1, loop=False), 0, "wait=30")
     with closing(sqlite3.connect(mount.directory / "db", isolation_level=None)) as database:
         database.execute("create table t(x)")
         cluster.run("scoutfs", "sync", str(mount.directory))

@@ -237,7 +237,7 @@ def _terminated_by_exception() -> Iterator[None]:
 def _parser() -> CommandParser:
     parser = CommandParser(
         prog="scoutfs cluster",
-        usage="scoutfs cluster up [--isolated | --one-host] [--ipv6] [--clients N] [--intent-log]\n"
+        usage="scoutfs cluster up [--isolated | --one-host] [--ipv6] [--clients N] [--no-intent-log]\n"
         "                          [-o OPTIONS] [--json] N DIR\n"
         "       scoutfs cluster add|status [--json] DIR\n"
         "       scoutfs cluster run DIR N PROGRAM [ARGUMENT...]\n"
@@ -257,7 +257,9 @@ def _parser() -> CommandParser:
             hosts.add_argument("--isolated", action="store_true", help="fail if separate hosts are not possible")
             hosts.add_argument("--one-host", action="store_true", help="put all members on this host")
             action.add_argument("--ipv6", action="store_true", help="give the members IPv6 addresses")
-            action.add_argument("--intent-log", action="store_true", help="create the volume with intent logs")
+            action.add_argument(
+                "--intent-log", action=argparse.BooleanOptionalAction, default=True, help="give the nodes intent logs"
+            )
             action.add_argument(
                 "--clients", metavar="N", type=_clients, default=0, help="add N nodes that have no quorum slot"
             )

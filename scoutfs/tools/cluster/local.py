@@ -148,7 +148,7 @@ class LocalCluster:
             return {host.nr: slot for host in hosts for slot in present if slot[1].address == host.address}
         return {nr: slot for nr, address in self._first_slots.items() for slot in present if slot[1] == address}
 
-    def create(self, data_size: int = IMAGE_SIZE, *, has_intent_log: bool = False) -> None:
+    def create(self, data_size: int = IMAGE_SIZE, *, has_intent_log: bool = True) -> None:
         """Create the volume, with `data_size` bytes of data space, and any simulated hosts.  Raises ScoutfsError."""
         with reported(self.directory):
             make_volume(self.meta_image, self.data_image, self._first_slots, data_size, has_intent_log=has_intent_log)
@@ -340,7 +340,7 @@ def make_volume(
     slots: Mapping[int, SlotAddress],
     data_size: int = IMAGE_SIZE,
     *,
-    has_intent_log: bool = False,
+    has_intent_log: bool = True,
 ) -> None:
     """Create a volume in two new sparse files.  Raises ScoutfsError or OSError."""
     for image in (meta_image, data_image):

@@ -77,6 +77,7 @@ _OPTIONS = (
     Option("fencing", takes_value=True),
     Option("kernel-hosts"),
     Option("intent-log"),
+    Option("no-intent-log"),
     Option("quiet", "q"),
     Option("json"),
     Option("version"),
@@ -108,9 +109,9 @@ As in the other commands, two devices can also be given as -m META-DEVICE DATA-D
                                      NVMe devices; daemon: by scoutfs-fenced; auto (default):
                                      reservations if they work
       --kernel-hosts                 hosts with the kernel module will mount the volume too; implies
-                                     --fencing daemon, and needs two devices
-      --intent-log                   make fsync faster with a log for each node; the kernel module and
-                                     version 0.2.0 of this program then refuse the volume
+                                     --no-intent-log and --fencing daemon, and needs two devices
+      --intent-log                   give each node a log that makes fsync fast (default)
+      --no-intent-log                make each fsync a commit; version 0.2.0 needs this
   -q, --quiet                        print only errors and warnings
       --json                         print the result as JSON
   -h, --help                         print this help
@@ -144,9 +145,14 @@ class _Request:
     root_owner: tuple[int, int] | None = None
     fencing: str = AUTO
     kernel_hosts: bool = False
-    intent_log: bool = False
+    intent_log: bool | None = None
     quiet: bool = False
     json: bool = False
+
+    @property
+    def has_intent_log(self) -> bool:
+        """True if the volume gets intent logs, which is the default unless the kernel module has to mount it."""
+        return not self.kernel_hosts if self.intent_log is None else self.intent_log
 
     def note(self, text: str) -> None:
         """Print an informational message, unless --quiet was given.  With --json it goes to standard error."""
@@ -224,8 +230,8 @@ def _take(request: _Request, name: str, value: str, program: str) -> None:
             request.fencing = value
         case "kernel-hosts":
             request.kernel_hosts = True
-        case "intent-log":
-            request.intent_log = True
+        case "intent-log" | "no-intent-log":
+            request.intent_log = name == "intent-log"
         case "quiet":
             request.quiet = True
         case "json":
@@ -290,7 +296,7 @@ def _make(request: _Request, io: SystemIO, environment: Mapping[str, str]) -> No
         data_size = _usable_size("data", data.size, request.data_limit, DATA_BLOCKS_MIN * SMALL_BLOCK_SIZE, request)
         data_blocks = data_size // SMALL_BLOCK_SIZE
         _check_zone(request.zone_blocks, data_blocks)
-        warnings += _size_warnings(meta_size, len(request.slots), admits_module=not request.intent_log)
+        warnings += _size_warnings(meta_size, len(request.slots), admits_module=not request.has_intent_log)
         warnings += slot_warnings(request.slots)
         warnings += backstore_warnings(whole)
         if request.root_owner is None and os.geteuid():
@@ -315,7 +321,7 @@ def _make(request: _Request, io: SystemIO, environment: Mapping[str, str]) -> No
             request.root_owner or (0, 0),
             method == RESERVATIONS,
             request.kernel_hosts,
-            request.intent_log,
+            request.has_intent_log,
         )
         write_volume(meta, data, new)
         if request.force:

@@ -25,7 +25,7 @@ examples:
   python -m tests.mounted.nemesis --seed 7 --faults 1000 --seconds 10800
   python -m tests.mounted.nemesis --seed 7 --round 212         only that round
   python -m tests.mounted.nemesis --kinds reboot,cut --faults 20
-  python -m tests.mounted.nemesis --intent-log --faults 20
+  python -m tests.mounted.nemesis --no-intent-log --faults 20
 """
 
 
@@ -44,7 +44,9 @@ def main() -> int:
     parser.add_argument("--kinds", type=_kinds, default=possible_kinds(), help=f"some of {','.join(Kind)}")
     text = f"share of the rounds with a second fault at a step of rejoining ({REJOINS})"
     parser.add_argument("--rejoins", type=float, default=REJOINS, metavar="SHARE", help=text)
-    parser.add_argument("--intent-log", action="store_true", help="use a volume with intent logs")
+    parser.add_argument(
+        "--no-intent-log", dest="intent_log", action="store_false", help="use a volume without intent logs"
+    )
     args = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     directory = Path(tempfile.mkdtemp(prefix="scoutfs-nemesis.")).resolve()
@@ -82,7 +84,7 @@ def run_in(
     seconds: float = 0.0,
     replays: int = 0,
     load: Callable[[Hosts], Load] = Files,
-    has_intent_log: bool = False,
+    has_intent_log: bool = True,
 ) -> Summary:
     """Make hosts in a directory, and run the nemesis on them; the other arguments are those of `Nemesis`."""
     with (

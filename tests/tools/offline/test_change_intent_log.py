@@ -35,6 +35,12 @@ def small_blocks() -> list[bytes]:
     return found
 
 
+@pytest.mark.parametrize(("options", "bit"), [([], INTENT_LOG), (["--no-intent-log"], 0), (["--kernel-hosts"], 0)])
+def test_a_new_volume_has_logs_by_default(options: list[str], bit: int) -> None:
+    assert cli.main(["mkfs", "-A", *SLOTS, *options, "m", "d"]) == 0
+    assert versions() == (2 | bit, 2)
+
+
 def test_a_change_gives_the_blocks_that_mkfs_would_have_written(monkeypatch: pytest.MonkeyPatch) -> None:
     """The recordings of the kernel module's mkfs check the blocks of a volume without the option."""
     monkeypatch.setenv("SCOUTFS_MKFS_TIME", "1700000000")
@@ -129,7 +135,7 @@ def test_the_option_is_shown(capsys: pytest.CaptureFixture[str]) -> None:
         cli.main(command.split())
         return "".join(capsys.readouterr())
 
-    made = output(f"mkfs -A --intent-log {SLOTS[0]} m d")
+    made = output(f"mkfs -A {SLOTS[0]} m d")
     assert "\n  intent log:             on\n" in made
     assert "kernel module" not in made
     assert "  fmt_vers 2 (intent log) uuid " in output("print m")

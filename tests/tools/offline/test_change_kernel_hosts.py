@@ -31,7 +31,8 @@ def devices(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def mkfs(*words: str) -> int:
-    return cli.main(["mkfs", "-q", "-A", *words, "m", "d"])
+    """Make a volume that the kernel module accepts, unless `words` say otherwise."""
+    return cli.main(["mkfs", "-q", "-A", "--no-intent-log", *words, "m", "d"])
 
 
 def field(path: str, offset: int) -> int:
@@ -105,7 +106,7 @@ def test_mkfs_refuses_kernel_hosts_on_two_loop_devices_over_one(capsys: pytest.C
 
 @pytest.mark.long
 def test_a_volume_on_one_device_gets_kernel_hosts_through_two_mappings(capsys: pytest.CaptureFixture[str]) -> None:
-    assert cli.main(["mkfs", "-q", "-A", *SLOTS, "--metadata-size=80M", "m"]) == 0
+    assert cli.main(["mkfs", "-q", "-A", *SLOTS, "--no-intent-log", "--metadata-size=80M", "m"]) == 0
     whole = Path("m").read_bytes()
     capsys.readouterr()
     assert cli.main(["change-kernel-hosts", "yes", "m"]) == 1

@@ -61,7 +61,7 @@ def test_blocks_and_output_match_the_upstream_tools(name, capsys):
     entry = manifest()[name]
     sparse("m", entry["meta_device_bytes"])
     sparse("d", entry["data_device_bytes"])
-    out, err = mkfs_runs(capsys, *entry["args"][1:])
+    out, err = mkfs_runs(capsys, "--no-intent-log", *entry["args"][1:])
     assert out == in_iec_units((DIRECTORY / f"{name}.mkfs.txt").read_text())
     assert without_our_warnings(err) == in_iec_units(entry["mkfs_stderr"])
     for path, role in (("m", "meta"), ("d", "data")):
@@ -148,6 +148,7 @@ def test_transcripts(number, entry, capsys, names):
         message = WRONG_VALUES[number] or (entry["stdout"] + entry["stderr"]).splitlines()[0].removeprefix("mkfs: ")
         expected["stdout"], expected["stderr"] = "", f"mkfs: {message}\n{HINT}"
     before = {path: Image.of_file(Path(path)) for path in os.listdir()}
+    entry = {"args": ["mkfs", "--no-intent-log", *entry["args"][1:]]}
     assert run(mkfs.main, entry, capsys) == (expected["rc"], expected["stdout"], expected["stderr"])
     if expected["rc"]:
         assert before == {path: Image.of_file(Path(path)) for path in os.listdir()}, "a refusal changes nothing"
@@ -413,7 +414,7 @@ def test_json(capsys):
         "data_alloc_zone_blocks": 0,
         "fencing": "daemon",
         "kernel_hosts": False,
-        "intent_log": False,
+        "intent_log": True,
         "quorum_config_version": 1,
         "slots": [
             {"slot": 0, "address": "127.0.0.1", "port": 12345},
