@@ -59,9 +59,10 @@ WRITTEN_BLOCKS = (_FS_ROOT, _SERVER_LIST, _DATA_ALLOC, *_META_ALLOCS)
 
 SINGLE_ROUNDING = 1 << 20
 """Bytes of which the default size of the metadata part of a single device is a multiple."""
+SINGLE_META_LEAST = 384 << 20
+"""Bytes of metadata in which the server admits three members and several clients."""
 
-_SINGLE_META_SIZE = 64 << 30
-_SINGLE_META_SHARE = 8
+_SINGLE_META_PERCENT = 4
 _SEQ = 1
 _ROOT_MODE = 0o040755
 _ZERO_INODE_FIELDS = (
@@ -228,7 +229,7 @@ class NewVolume:
 
 def single_device_split(size: int) -> int:
     """Return the default size in bytes of the metadata part of a single device that has `size` bytes."""
-    wanted = max(_SINGLE_META_SIZE, size // _SINGLE_META_SHARE)
+    wanted = max(SINGLE_META_LEAST, size * _SINGLE_META_PERCENT // 100)
     return min(wanted, size // 2) // SINGLE_ROUNDING * SINGLE_ROUNDING
 
 

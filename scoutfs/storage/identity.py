@@ -26,7 +26,7 @@ from scoutfs.format.block import (
 )
 from scoutfs.format.superblock import SuperBlock, SuperBlockStruct
 from scoutfs.storage.backup import Backup
-from scoutfs.storage.creation import SINGLE_ROUNDING, WRITTEN_BLOCKS, single_device_split
+from scoutfs.storage.creation import SINGLE_ROUNDING, WRITTEN_BLOCKS
 from scoutfs.storage.device import Device, DeviceError
 from scoutfs.storage.overlay import Overlay
 from scoutfs.storage.volume import (
@@ -242,7 +242,11 @@ def _splits(device: Device, meta_super: SuperBlock | None, backup: Backup | None
     if meta_super is not None:
         yield meta_super.total_meta_blocks
         return
-    usual = device.blocks_with_data(SINGLE_ROUNDING, 1, single_device_split(device.size) // SINGLE_ROUNDING + 1)
+    # No version of mkfs chooses more by default than 0.3.0 does.
+    last = min(max(64 << 30, device.size // 8), device.size // 2)
+    if backup is not None:
+        last = min(last, backup.super_block.total_meta_blocks * LARGE_BLOCK_SIZE)
+    usual = device.blocks_with_data(SINGLE_ROUNDING, 1, last // SINGLE_ROUNDING + 1)
     others = device.blocks_with_data(LARGE_BLOCK_SIZE, META_START_BLKNO, backup.blocks.start if backup else None)
     offsets = (number * SINGLE_ROUNDING + SUPER_OFFSET for number in usual)
     for offset in chain(offsets, (blkno * LARGE_BLOCK_SIZE for blkno in others)):

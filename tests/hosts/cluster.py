@@ -17,6 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
+from scoutfs.storage.creation import single_device_split
 from tests.hosts.guests import NETWORKS, Guest, eventually
 
 README = Path(__file__).parents[2] / "README.md"
@@ -169,7 +170,7 @@ class Cluster:
     @property
     def raw_write(self) -> str:
         """Command that writes to a block at the start of the data, which the format does not use."""
-        data_offset = _PART_SIZE if self.data == self.meta else 0
+        data_offset = single_device_split(2 * _PART_SIZE) if self.data == self.meta else 0
         return f"dd if=/dev/zero of={self.data} bs=4K seek={data_offset // 4096 + 63} count=1 oflag=direct"
 
     def mount_command(self, options: str, directory: str) -> str:

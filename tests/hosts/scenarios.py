@@ -433,8 +433,8 @@ def test_lun_grows(cluster: Cluster) -> None:
         go_on(writers)
         cluster.run_on_all("iscsiadm -m session --rescan")
         first.run("scoutfs resize-devices /mnt")
-        # more than the 64 GiB that there were for data
-        second.run("fallocate -l 70G /mnt/large; rm /mnt/large")
+        # more than the whole LUN had before
+        second.run("fallocate -l 130G /mnt/large; rm /mnt/large")
         go_on(writers)
 
 

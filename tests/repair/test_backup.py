@@ -250,7 +250,7 @@ def test_a_backup_that_a_user_has_forged_in_a_file_is_not_used(aged, capsys) -> 
     raw = real.super_block.raw
     place = next(place for place in places(1 << 30) if place << 16 > split + MIB)
     raw.total_meta_blocks = place + 16
-    os.truncate("meta", raw.total_meta_blocks << 17)  # so that the forged layout is the default one
+    os.truncate("meta", raw.total_meta_blocks << 17)  # so that the forged layout is a usual one
     _overwrite("meta", SuperBlock(Container(raw | {"flags": 0})).build(), (raw.total_meta_blocks + 1) << 16)
     for blkno in (place, place + 1):
         _overwrite("meta", replace(real.page, blkno=blkno, super_block=SuperBlock(raw).build()).build(), blkno << 16)

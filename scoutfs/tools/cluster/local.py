@@ -37,7 +37,7 @@ from scoutfs.tools.cluster.hosts import POLL, SeparateHost, SeparateHosts, mount
 from scoutfs.tools.cluster.network import IsolatedNetwork
 
 IMAGE_SIZE = 64 << 30
-"""Size in bytes of each of the two sparse images, which is the smallest that mkfs.scoutfs accepts without -A."""
+"""Size in bytes of each of the two sparse images, which is the smallest that the kernel module's mkfs accepts."""
 START_TIMEOUT = 60
 """Seconds allowed for all nodes of a new cluster to become usable.  This can take several seconds on a busy machine."""
 CLIENTS_MAX = 200

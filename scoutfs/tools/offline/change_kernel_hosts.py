@@ -6,14 +6,16 @@ The answer is stored in the superblock, as the flag KERNEL_HOSTS and the format 
 from __future__ import annotations
 
 import errno
+import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from types import MappingProxyType
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.format.block import SMALL_BLOCK_SIZE
+from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.format.superblock import EXCLUDES_MODULE, INTENT_LOG, SuperBlock, SuperFlag
+from scoutfs.host.sizes import size_text
 from scoutfs.storage import Device, SystemIO, read_quorum_block
 from scoutfs.storage.backup import write_super_block
 from scoutfs.storage.volume import QUORUM_OFFSET
@@ -33,6 +35,15 @@ MODULE_CANNOT_REPLAY = "the kernel module cannot replay an intent log, and would
 
 MODULE_NEEDS_TWO_DEVICES = "the kernel module needs two devices, and loop devices over a shared one return stale data"
 """The reason why a volume on one device cannot have kernel hosts."""
+
+KERNEL_META_SIZE_MIN = (1031 + 2 * (34681 + 2 * 8185)) * LARGE_BLOCK_SIZE
+"""Minimum metadata size in bytes that the kernel module's server needs, about 6.3 GiB.
+
+Each half of the free blocks must hold the server's reserve for one client, plus two full allocator lists (spec 04).
+"""
+
+KERNEL_META_SIZE_PER_MOUNT = 2 * 18311 * LARGE_BLOCK_SIZE
+"""Bytes of metadata that the kernel module's server reserves for each additional node, about 2.24 GiB (spec 03 §7)."""
 
 _SECTOR_SIZE = 512
 
@@ -61,6 +72,10 @@ _RESULTS = MappingProxyType(
         "never": "the kernel module refuses the volume now, and so does version 0.2.0 of this program",
     }
 )
+_MORE_METADATA = (
+    "enlarge a separate metadata device and run 'scoutfs resize-devices',"
+    " or give no quorum slot to a host with the module"
+)
 _NO_WITH_INTENT_LOG = (
     "no hosts with the kernel module share the volume now, and the module refuses it while the intent log is on"
 )
@@ -74,6 +89,10 @@ def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None) -> in
         old = read_meta_super(meta)
         identify_for_writing([meta])
         config = old.quorum_config
+        if belong:
+            # Warn before any refusal, whose remedy would be wasted on a volume that cannot get more metadata.
+            for line in module_size_warnings(old.total_meta_blocks * LARGE_BLOCK_SIZE, len(config.slots)):
+                print(f"{line}; {_MORE_METADATA}", file=sys.stderr)
         if belong and old.has_intent_log:
             remedy = "first run 'scoutfs change-intent-log off META-DEVICE'"
             raise ScoutfsError(f"{meta.path}: {MODULE_CANNOT_REPLAY}: {remedy}", errno.EINVAL)
@@ -106,6 +125,16 @@ def module_obstacle(slots: Mapping[int, SlotAddress], *, uses_reservations: bool
     if any(":" in slot.address for slot in slots.values()):
         return "the kernel module cannot use IPv6: give the quorum slots IPv4 addresses"
     return ""
+
+
+def module_size_warnings(meta_size: int, nodes: int) -> list[str]:
+    """Return a warning if `meta_size` bytes of metadata are too few for the kernel module to lead `nodes` nodes."""
+    if meta_size >= KERNEL_META_SIZE_MIN + (nodes - 1) * KERNEL_META_SIZE_PER_MOUNT:
+        return []
+    first, further = size_text(KERNEL_META_SIZE_MIN), size_text(KERNEL_META_SIZE_PER_MOUNT)
+    needed = f"about {first} and {further} more for each node after the first"
+    text = f"too small for the kernel module, which needs {needed}"
+    return [f"warning: {size_text(meta_size)} of metadata is {text}: with less, every create fails with ENOSPC"]
 
 
 def _mapping_advice(data: Device) -> str:

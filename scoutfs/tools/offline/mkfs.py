@@ -20,8 +20,17 @@ from scoutfs.format.quorum import SlotAddress
 from scoutfs.format.superblock import FORMAT_VERSION_MAX
 from scoutfs.host.sizes import size_text
 from scoutfs.host.standard_streams import open_missing_streams
+from scoutfs.metadata.capacity import files_in, total_blocks_for, usable_blocks
 from scoutfs.storage import Device, DeviceError, Sharing, SystemIO
-from scoutfs.storage.creation import DATA_BLOCKS_MIN, META_BLOCKS_MIN, NewVolume, single_device_split, write_volume
+from scoutfs.storage.creation import (
+    DATA_BLOCKS_MIN,
+    META_BLOCKS_MIN,
+    SINGLE_META_LEAST,
+    SINGLE_ROUNDING,
+    NewVolume,
+    single_device_split,
+    write_volume,
+)
 from scoutfs.storage.signatures import probe
 from scoutfs.tools.arguments import (
     BadValue,
@@ -35,7 +44,13 @@ from scoutfs.tools.arguments import (
     version,
 )
 from scoutfs.tools.json_output import json_address, json_id, json_line, json_name
-from scoutfs.tools.offline.change_kernel_hosts import MODULE_CANNOT_REPLAY, MODULE_NEEDS_TWO_DEVICES, module_obstacle
+from scoutfs.tools.offline.change_kernel_hosts import (
+    KERNEL_META_SIZE_MIN,
+    MODULE_CANNOT_REPLAY,
+    MODULE_NEEDS_TWO_DEVICES,
+    module_obstacle,
+    module_size_warnings,
+)
 from scoutfs.tools.offline.contents import refuse_contents, running_node_warnings, wipe_signatures
 from scoutfs.tools.offline.fencing_method import AUTO, DAEMON, RESERVATIONS, backstore_warnings, choose_method
 from scoutfs.tools.offline.live_mounts import refuse_mounted
@@ -43,26 +58,19 @@ from scoutfs.tools.offline.super_blocks import parse_format_version
 from scoutfs.tools.quorum_slots import add_slot, resolve_slots, slot_lines, slot_warnings
 from scoutfs.tools.wrong_paths import refuse_directory
 
-SIZE_MIN = 64 << 30
-"""Minimum size of each device in bytes, unless -A is given."""
+SIZE_MIN = 256 << 20
+"""Minimum bytes of metadata and of data, unless -A is given.  A server needs this much metadata for three nodes."""
 
-SERVER_META_SIZE_MIN = 256 << 20
-"""Minimum metadata size in bytes that a user-space server needs; see docs/design.md#free-space."""
-
-KERNEL_META_SIZE_MIN = (1031 + 2 * (34681 + 2 * 8185)) * LARGE_BLOCK_SIZE
-"""Minimum metadata size in bytes that the kernel module's server needs, about 6.3 GiB.
-
-Each half of the free blocks must hold the server's reserve for one client, plus two full allocator lists (spec 04).
-"""
-
-KERNEL_META_SIZE_PER_MOUNT = 2 * 18311 * LARGE_BLOCK_SIZE
-"""Bytes of metadata that the kernel module's server reserves for each additional node, about 2.24 GiB (spec 03 §7)."""
+KERNEL_SIZE_MIN = 64 << 30
+"""The same minimum with --kernel-hosts, which is that of the kernel module's mkfs."""
 
 _ZONE_BLOCKS_MIN = 1 << 20
 _ZONES_MAX = 1024
 _ID_MAX = 2**32 - 2
 
 _MAP_TWO_DEVICES = f"{MODULE_NEEDS_TWO_DEVICES}: give two, such as two linear mappings of dmsetup(8)"
+
+_CANNOT_GROW = "On one device, the metadata cannot grow later.  For more files, run mkfs again with -f --files NUMBER."
 
 _OPTIONS = (
     Option("quorum-slot", "Q", takes_value=True),
@@ -73,6 +81,7 @@ _OPTIONS = (
     Option("data-alloc-zone-blocks", "z", takes_value=True),
     Option("format-version", "V", takes_value=True),
     Option("metadata-size", takes_value=True),
+    Option("files", "N", takes_value=True),
     Option("root-owner", takes_value=True),
     Option("fencing", takes_value=True),
     Option("kernel-hosts"),
@@ -87,7 +96,7 @@ _OPTIONS = (
 
 _USAGE = """\
 usage: {program} [OPTION...] -Q NR,ADDRESS,PORT... META-DEVICE DATA-DEVICE
-       {program} [OPTION...] -Q NR,ADDRESS,PORT... [--metadata-size SIZE] DEVICE"""
+       {program} [OPTION...] -Q NR,ADDRESS,PORT... [--files NUMBER] DEVICE"""
 
 _HELP = """\
 
@@ -98,9 +107,12 @@ As in the other commands, two devices can also be given as -m META-DEVICE DATA-D
                                      at least one; use three or five to tolerate failures
   -f, --force                        overwrite existing contents; twice: even a volume that other hosts
                                      may have mounted; a device that is in use on this host is refused
-  -A, --allow-small-size             allow less than 64 GiB of metadata or data, with a warning
+  -A, --allow-small-size             allow less than 256 MiB of metadata or data, or less than 64 GiB
+                                     with --kernel-hosts
   -m, --max-meta-size SIZE           use at most SIZE for metadata, rounded down to 64 KiB
   -d, --max-data-size SIZE           use at most SIZE for data, rounded down to 4 KiB
+  -N, --files NUMBER                 on one device: size the metadata for NUMBER files, such as 500K
+                                     or 20M; on two: check that it holds them
       --metadata-size SIZE           on one device: SIZE for metadata, rounded down to 64 KiB
   -z, --data-alloc-zone-blocks NR    size of the zones in which nodes allocate data, in 4 KiB blocks
   -V, --format-version 1|2           format version (default 2)
@@ -109,7 +121,7 @@ As in the other commands, two devices can also be given as -m META-DEVICE DATA-D
                                      NVMe devices; daemon: by scoutfs-fenced; auto (default):
                                      reservations if they work
       --kernel-hosts                 hosts with the kernel module will mount the volume too; implies
-                                     --no-intent-log and --fencing daemon, and needs two devices
+                                     --no-intent-log and --fencing daemon; needs two devices of 64 GiB
       --intent-log                   give each node a log that makes fsync fast (default)
       --no-intent-log                make each fsync a commit; version 0.2.0 needs this
   -q, --quiet                        print only errors and warnings
@@ -120,13 +132,13 @@ As in the other commands, two devices can also be given as -m META-DEVICE DATA-D
 ADDRESS is an IPv4 or IPv6 address, or a host name that is resolved now.  All slots use the same family.
 SIZE is in bytes, or has a suffix K, M, G, T or P (powers of 1024).
 
-On one device, the metadata is at the start and the data follows.  The size of the metadata is 64 GiB or
-an eighth of the device, whichever is greater, but at most half of the device, rounded down to 1 MiB.
+On one device, the metadata is at the start and the data follows.  The metadata cannot grow later.
+It gets 4% and at least 384 MiB, but at most half of the device, rounded down to 1 MiB.
 
 examples:
   {program} -Q 0,10.0.0.1,23450 -Q 1,10.0.0.2,23450 -Q 2,10.0.0.3,23450 /dev/lun
   {program} -Q 0,fd00::1,23450 -Q 1,host-b,23450 -Q 2,host-c,23450 /dev/meta /dev/data
-  truncate -s 160G image; {program} -Q 0,127.0.0.1,23450 --root-owner $(id -u):$(id -g) image"""
+  truncate -s 10G image; {program} -Q 0,127.0.0.1,23450 --root-owner $(id -u):$(id -g) image"""
 
 
 @dataclass
@@ -140,6 +152,7 @@ class _Request:
     meta_limit: int = 0
     data_limit: int = 0
     metadata_size: int = 0
+    files: int = 0
     zone_blocks: int = 0
     fmt_vers: int = FORMAT_VERSION_MAX
     root_owner: tuple[int, int] | None = None
@@ -190,6 +203,8 @@ def _parse(arguments: Sequence[str], program: str) -> _Request:
         raise UsageError("no metadata device argument given")
     if request.metadata_size and len(request.paths) == 2:
         raise UsageError("--metadata-size is only valid for a volume on one device")
+    if request.metadata_size and request.files:
+        raise UsageError("--files and --metadata-size both set the size of the metadata: give only one of them")
     if request.kernel_hosts:
         if request.intent_log:
             raise UsageError(f"{MODULE_CANNOT_REPLAY}: give either --kernel-hosts or --intent-log")
@@ -216,6 +231,8 @@ def _take(request: _Request, name: str, value: str, program: str) -> None:
             request.data_limit = _rounded(value, "Data dev size", SMALL_BLOCK_SIZE)
         case "metadata-size":
             request.metadata_size = _rounded(value, "Metadata size", LARGE_BLOCK_SIZE)
+        case "files":
+            request.files = _file_count(value)
         case "data-alloc-zone-blocks":
             request.zone_blocks = parse_number(value)
             if not request.zone_blocks:
@@ -255,6 +272,13 @@ def _owner(value: str) -> tuple[int, int]:
     return int(uid), int(gid)
 
 
+def _file_count(value: str) -> int:
+    match = re.fullmatch("([1-9][0-9]{0,14})([KMG]?)", value.upper())
+    if not match:
+        raise BadValue(f"files '{value}' is not a whole number such as 300000, 500K or 20M")
+    return int(match[1]) * {"": 1, "K": 10**3, "M": 10**6, "G": 10**9}[match[2]]
+
+
 def _rounded(value: str, what: str, unit: int) -> int:
     size = parse_size(value)
     rounded = size // unit * unit
@@ -265,21 +289,13 @@ def _rounded(value: str, what: str, unit: int) -> int:
     return rounded
 
 
-def _size_warnings(meta_size: int, members: int, *, admits_module: bool) -> list[str]:
-    """Return a warning if the metadata is too small for our server, or for the kernel module's with `members` nodes.
-
-    admits_module: False if the kernel module will refuse the volume, so that its needs do not matter
-    """
-    prefix = f"warning: {size_text(meta_size)} of metadata is"
-    kernel_min = size_text(KERNEL_META_SIZE_MIN)
-    if meta_size < SERVER_META_SIZE_MIN:
-        module = f", the kernel module about {kernel_min}" if admits_module else ""
-        return [f"{prefix} too small: user-space servers need {size_text(SERVER_META_SIZE_MIN)}{module}"]
-    if admits_module and meta_size < KERNEL_META_SIZE_MIN + (members - 1) * KERNEL_META_SIZE_PER_MOUNT:
-        needed = f"about {kernel_min} and {size_text(KERNEL_META_SIZE_PER_MOUNT)} more for each node after the first"
-        text = f"too small for the kernel module, which needs {needed}"
-        return [f"{prefix} {text}: with less, every create fails with ENOSPC"]
-    return []
+def _size_warnings(meta_size: int, request: _Request) -> list[str]:
+    """Return a warning if the metadata is too small for our server, or for that of the hosts with the kernel module."""
+    if meta_size < SIZE_MIN:
+        module = f", the kernel module about {size_text(KERNEL_META_SIZE_MIN)}" if request.kernel_hosts else ""
+        text = f"too small: user-space servers need {size_text(SIZE_MIN)}{module}"
+        return [f"warning: {size_text(meta_size)} of metadata is {text}"]
+    return module_size_warnings(meta_size, len(request.slots)) if request.kernel_hosts else []
 
 
 def _make(request: _Request, io: SystemIO, environment: Mapping[str, str]) -> None:
@@ -296,7 +312,8 @@ def _make(request: _Request, io: SystemIO, environment: Mapping[str, str]) -> No
         data_size = _usable_size("data", data.size, request.data_limit, DATA_BLOCKS_MIN * SMALL_BLOCK_SIZE, request)
         data_blocks = data_size // SMALL_BLOCK_SIZE
         _check_zone(request.zone_blocks, data_blocks)
-        warnings += _size_warnings(meta_size, len(request.slots), admits_module=not request.has_intent_log)
+        _check_files(request.files, meta_size)
+        warnings += _size_warnings(meta_size, request)
         warnings += slot_warnings(request.slots)
         warnings += backstore_warnings(whole)
         if request.root_owner is None and os.geteuid():
@@ -332,6 +349,8 @@ def _make(request: _Request, io: SystemIO, environment: Mapping[str, str]) -> No
             print(json_line(_as_json(new, meta, data)), end="")
         elif not request.quiet:
             print(_summary(new, meta, data))
+            if len(request.paths) == 1:
+                print(_CANNOT_GROW)
         if note:
             request.note(note)
 
@@ -391,19 +410,34 @@ def _open(name: str, path: str, io: SystemIO) -> Device:
         if error.errno in (errno.EBUSY, errno.ENOTBLK):
             text += f": {str(error).removeprefix(f'{path}: ')}"
         if error.errno == errno.ENOENT and not path.startswith("/dev/"):
-            text += f"\nhint: 'truncate -s 160G {path}' creates a sparse image file"
+            text += f"\nhint: 'truncate -s 10G {path}' creates a sparse image file"
         raise ScoutfsError(text, error.errno) from error
 
 
 def _split(device: Device, request: _Request) -> tuple[Device, Device]:
     """Return the metadata and data parts of a single device."""
     meta_size = request.metadata_size or single_device_split(device.size)
+    if request.files:
+        meta_size = max(_size_for(request.files), SINGLE_META_LEAST)
     if request.meta_limit:
         meta_size = min(meta_size, request.meta_limit)
     if meta_size >= device.size:
         text = f"{size_text(meta_size)} of metadata leaves no data on a device of {size_text(device.size)}"
-        raise ScoutfsError(f"{device.path}: {text}", errno.EINVAL)
+        remedy = ": use a larger device, or give a lower --files" if request.files else ""
+        raise ScoutfsError(f"{device.path}: {text}{remedy}", errno.EINVAL)
     return device.part(0, meta_size), device.part(meta_size, device.size - meta_size)
+
+
+def _size_for(files: int) -> int:
+    """Return the bytes of metadata for `files` files, rounded up to a size that a rescue tries first."""
+    return -(-total_blocks_for(files) * LARGE_BLOCK_SIZE // SINGLE_ROUNDING) * SINGLE_ROUNDING
+
+
+def _check_files(files: int, meta_size: int) -> None:
+    """Raise ScoutfsError if `meta_size` bytes of metadata do not hold the number of --files."""
+    if meta_size // LARGE_BLOCK_SIZE < total_blocks_for(files):
+        text = f"{files:,} files need {size_text(_size_for(files))} of metadata, but there is {size_text(meta_size)}"
+        raise ScoutfsError(f"{text}: provide more, or give a lower --files", errno.EINVAL)
 
 
 def _usable_size(kind: str, size: int, limit: int, least: int, request: _Request) -> int:
@@ -416,12 +450,14 @@ def _usable_size(kind: str, size: int, limit: int, least: int, request: _Request
     elif limit and limit < size:
         request.note(f"Limiting use of {size_text(size)} {kind} device to {size_text(limit)}")
         size = limit
-    if size < SIZE_MIN:
-        text = f"{size_text(size)} too small for min {size_text(SIZE_MIN)} {kind} device"
+    size_min = KERNEL_SIZE_MIN if request.kernel_hosts else SIZE_MIN
+    if size < size_min:
+        text = f"{size_text(size)} too small for min {size_text(size_min)} {kind} device"
         if not request.allow_small:
-            hint = "hint: -A allows smaller devices for tests, and a sparse file needs no space: truncate -s 160G FILE"
+            hint = "hint: -A allows smaller devices for tests, and a sparse file needs no space: truncate -s 64G FILE"
             if len(request.paths) == 1:
-                hint = f"hint: one device for both metadata and data needs at least {2 * SIZE_MIN >> 30} GiB\n{hint}"
+                needed = size_text(2 * SIZE_MIN)
+                hint = f"hint: one device for both metadata and data needs at least {needed}\n{hint}"
             raise ScoutfsError(f"{text}\n{hint}", errno.EINVAL)
         print(f"{text}, allowing with -A", file=sys.stderr)
     if size < least:
@@ -464,6 +500,7 @@ def _remaining_signatures(meta: Device, data: Device) -> list[str]:
 
 def _summary(new: NewVolume, meta: Device, data: Device) -> str:
     where = f" (from byte {data.start})" if data.start else ""
+    files = f"  metadata holds:         about {files_in(usable_blocks(new.meta_blocks)):,} files"
     return "\n".join(
         (
             "Created scoutfs filesystem:",
@@ -475,6 +512,7 @@ def _summary(new: NewVolume, meta: Device, data: Device) -> str:
             *(["  intent log:             on"] if new.has_intent_log else []),
             f"  64 KiB metadata blocks: {_blocks(new.meta_blocks, LARGE_BLOCK_SIZE)}",
             f"  4 KiB data blocks:      {_blocks(new.data_blocks, SMALL_BLOCK_SIZE)}",
+            *([] if new.has_kernel_hosts else [files]),  # the module has reserves of its own
             f"  quorum config version:  {new.quorum_config.version}",
             slot_lines(new.slots),
         )
@@ -494,6 +532,7 @@ def _as_json(new: NewVolume, meta: Device, data: Device) -> dict[str, Any]:
         "format_version": new.fmt_vers,
         "total_meta_blocks": new.meta_blocks,
         "total_data_blocks": new.data_blocks,
+        "files": files_in(usable_blocks(new.meta_blocks)),
         "data_alloc_zone_blocks": new.zone_blocks,
         "fencing": RESERVATIONS if new.uses_reservations else DAEMON,
         "kernel_hosts": new.has_kernel_hosts,

@@ -16,11 +16,12 @@ import pytest
 
 from scoutfs import cli
 from scoutfs.files.filesystem import Filesystem
+from scoutfs.format.block import seal
 from scoutfs.format.quorum import QuorumBlock, SlotAddress
 from scoutfs.storage import Volume
 from scoutfs.storage.creation import single_device_split
 from scoutfs.tools.offline import mkfs
-from scoutfs.tools.offline.mkfs import KERNEL_META_SIZE_MIN
+from scoutfs.tools.offline.change_kernel_hosts import KERNEL_META_SIZE_MIN
 from tests.images import DIRECTORY, load, manifest
 from tests.loops import loop_device, needs_loop_devices
 from tests.memory import Image
@@ -31,6 +32,8 @@ pytestmark = needs_blkid
 
 MIB, GIB = 1 << 20, 1 << 30
 SLOT = ("-Q", "0,127.0.0.1,12345")
+FILES_IN_4_GIB = 29491 * 65536 // 1024
+"""45% of the blocks, and the bytes for each file that docs/how-to/space.md states."""
 VOLUMES = sorted(name for name, entry in manifest().items() if entry.get("args", [""])[0] == "mkfs")
 
 
@@ -61,16 +64,24 @@ def test_blocks_and_output_match_the_upstream_tools(name, capsys):
     entry = manifest()[name]
     sparse("m", entry["meta_device_bytes"])
     sparse("d", entry["data_device_bytes"])
-    out, err = mkfs_runs(capsys, "--no-intent-log", *entry["args"][1:])
+    out, err = mkfs_runs(capsys, "--kernel-hosts", *entry["args"][1:])
     assert out == in_iec_units((DIRECTORY / f"{name}.mkfs.txt").read_text())
     assert without_our_warnings(err) == in_iec_units(entry["mkfs_stderr"])
     for path, role in (("m", "meta"), ("d", "data")):
         ours, original = Image.of_file(Path(path)), load(name, role)
+        if role == "meta":
+            _set_kernel_hosts(original)
         if name == "v2-raw-slot-bytes":
             for image in (ours, original):
                 _mask_slot_bytes(image, entry)
         assert ours == original
     Volume.open("d", "m").close()
+
+
+def _set_kernel_hosts(image: Image) -> None:
+    """Set bit 62 of the superblock's flags, which the original ignores (spec 07 §2.1)."""
+    image.write(65536 + 55, b"\x40")
+    image.write(65536, seal(image.read(65536, 4096), 4096))
 
 
 def _mask_slot_bytes(image: Image, entry) -> None:
@@ -106,7 +117,7 @@ def _setup_files(setup: str) -> None:
 
 
 HINT = "Try `mkfs --help' or `mkfs --usage' for more information.\n"
-TOO_SMALL = "64 MiB too small for min 64 GiB meta device\n"
+TOO_SMALL = "64 MiB too small for min 256 MiB meta device\n"
 DIFFERENT = {
     2: (
         "one device is enough for a volume",
@@ -148,7 +159,7 @@ def test_transcripts(number, entry, capsys, names):
         message = WRONG_VALUES[number] or (entry["stdout"] + entry["stderr"]).splitlines()[0].removeprefix("mkfs: ")
         expected["stdout"], expected["stderr"] = "", f"mkfs: {message}\n{HINT}"
     before = {path: Image.of_file(Path(path)) for path in os.listdir()}
-    entry = {"args": ["mkfs", "--no-intent-log", *entry["args"][1:]]}
+    entry = {"args": ["mkfs", "--no-intent-log" if number == 2 else "--kernel-hosts", *entry["args"][1:]]}
     assert run(mkfs.main, entry, capsys) == (expected["rc"], expected["stdout"], expected["stderr"])
     if expected["rc"]:
         assert before == {path: Image.of_file(Path(path)) for path in os.listdir()}, "a refusal changes nothing"
@@ -164,12 +175,12 @@ def test_all_transcripts_are_tested():
 @pytest.mark.parametrize(
     ("size", "split"),
     [
-        (160 * GIB, 64 * GIB),
-        (128 * GIB, 64 * GIB),
-        (127 * GIB + 5 * MIB // 2, 63 * GIB + 513 * MIB),
-        (512 * GIB, 64 * GIB),
-        (512 * GIB + 8 * MIB, 64 * GIB + MIB),
-        (1 << 43, 1 << 40),
+        (1000 * GIB, 40 * GIB),
+        (20 * GIB, 819 * MIB),
+        (10 * GIB, 409 * MIB),
+        (9 * GIB, 384 * MIB),
+        (GIB, 384 * MIB),
+        (600 * MIB, 300 * MIB),
         (200 * MIB + 1, 100 * MIB),
         (3 * MIB - 1, MIB),
         (MIB, 0),
@@ -181,31 +192,34 @@ def test_split(size, split):
 
 
 def test_one_device(capsys):
-    sparse("v", 160 * GIB)
+    sparse("v", 100 * GIB)
     out, err = mkfs_runs(capsys, *SLOT, "v")
     assert err == ""
     assert out == (
         "Created scoutfs filesystem:\n"
         "  meta device path:       v\n"
-        "  data device path:       v (from byte 68719476736)\n"
+        "  data device path:       v (from byte 4294967296)\n"
         "  fsid:                   123456789abcdef\n"
         "  uuid:                   00112233-4455-6677-8899-aabbccddeeff\n"
         "  format version:         2\n"
-        "  64 KiB metadata blocks: 1048576 (64 GiB)\n"
+        "  intent log:             on\n"
+        "  64 KiB metadata blocks: 65536 (4 GiB)\n"
         "  4 KiB data blocks:      25165824 (96 GiB)\n"
+        f"  metadata holds:         about {FILES_IN_4_GIB:,} files\n"
         "  quorum config version:  1\n"
         "  quorum slots:           0: 127.0.0.1:12345\n"
+        "On one device, the metadata cannot grow later.  For more files, run mkfs again with -f --files NUMBER.\n"
     )
     with Volume.open("v") as volume:
         assert volume.single_device
-        assert (volume.meta.size, volume.data.size) == (64 * GIB, 96 * GIB)
+        assert (volume.meta.size, volume.data.size) == (4 * GIB, 96 * GIB)
         assert volume.super.total_data_blocks == 96 * GIB // 4096
 
 
 def test_the_parts_of_one_device_equal_two_devices(capsys):
     """The two parts equal the devices of the original, block for block."""
     sparse("v", 128 * GIB)
-    mkfs_runs(capsys, *SLOT, "v")
+    mkfs_runs(capsys, "--no-intent-log", "--metadata-size=64G", *SLOT, "v")
     whole = Image.of_file(Path("v"))
     expected = load("v2-64G", "meta")
     expected.size = whole.size
@@ -226,8 +240,9 @@ def test_the_parts_of_one_device_equal_two_devices(capsys):
         ),
         (("-m", "80M"), 80 * MIB, 944 * MIB, ""),
         (("-m", "80M", "--metadata-size", "100M"), 80 * MIB, 944 * MIB, ""),
-        (("-m", "800M"), 512 * MIB, 512 * MIB, ""),
-        (("-d", "100M"), 512 * MIB, 100 * MIB, ""),
+        (("-m", "800M"), 384 * MIB, 640 * MIB, ""),
+        (("-d", "100M"), 384 * MIB, 100 * MIB, ""),
+        (("-N", "1"), 384 * MIB, 640 * MIB, ""),
     ],
 )
 def test_sizes_on_one_device(options, meta, data, noted, capsys):
@@ -270,6 +285,10 @@ def test_invalid_owners(owner, capsys):
             1,
             "64 KiB too small for any data device, even with -A: the minimum is 26",
         ),
+        (("--files", "1M", "v"), 1, "on a device of 1 GiB: use a larger device, or give a lower --files\n"),
+        (("--files", "1M", "-m", "500M", "v"), 1, "of metadata, but there is 500 MiB: provide more"),
+        (("--files", "1.5M", "v"), 64, "mkfs: files '1.5M' is not a whole number"),
+        (("--files", "1", "--metadata-size", "500M", "v"), 64, "give only one of them"),
         (("--metadata-size", "1000", "v"), 64, "mkfs: Metadata size 1000 is less than 65536 bytes\nTry "),
         (("--metadata-size", "100M", "v", "d"), 64, "mkfs: --metadata-size is only valid for a volume on one device\n"),
     ],
@@ -282,11 +301,27 @@ def test_sizes_that_are_refused_on_one_device(options, status, text, capsys):
 
 
 def test_the_refusal_of_one_small_device_names_the_size_that_works(capsys):
-    sparse("v", 128 * GIB - 512)
+    sparse("v", 512 * MIB - 512)
     _, err = mkfs_runs(capsys, *SLOT, "v", status=1)
-    assert "one device for both metadata and data needs at least 128 GiB" in err
-    sparse("v", 128 * GIB)
+    assert "one device for both metadata and data needs at least 512 MiB" in err
+    sparse("v", 512 * MIB)
     mkfs_runs(capsys, *SLOT, "v")
+
+
+@pytest.mark.parametrize("words", ["m", "m d", "--no-intent-log m d"])
+def test_devices_of_1_gib_need_no_option_and_cause_no_warning(words, capsys):
+    sparse("m", GIB)
+    sparse("d", GIB)
+    out, err = mkfs_runs(capsys, *SLOT, *words.split())
+    assert (err, "cannot grow" in out) == ("", words == "m")
+
+
+@pytest.mark.parametrize(("text", "files"), [("1234567", 1234567), ("500k", 500_000), ("20M", 20_000_000)])
+def test_the_metadata_is_sized_for_a_number_of_files(text, files, capsys):
+    sparse("v", 100 * GIB)
+    made = json.loads(mkfs_runs(capsys, "--json", "--files", text, *SLOT, "v").out)
+    assert files <= made["files"] < files + 1000
+    assert made["data_start"] % MIB == 0
 
 
 @needs_loop_devices
@@ -356,7 +391,7 @@ NOT_FOR_THE_KERNEL = (
 def test_warnings_about_small_metadata(size, warning, capsys):
     sparse("m", size)
     sparse("d", 64 * MIB)
-    _, err = mkfs_runs(capsys, "-A", *SLOT, "m", "d")
+    _, err = mkfs_runs(capsys, "-A", "--kernel-hosts", *SLOT, "m", "d")
     assert err.endswith(warning)
     assert err.count("of metadata is") == bool(warning)
 
@@ -367,7 +402,7 @@ def test_a_kernel_server_needs_more_metadata_for_more_members(size, warned, caps
     sparse("m", size)
     sparse("d", 64 * MIB)
     members = ("-Q", "1,127.0.0.2,12345", "-Q", "2,127.0.0.3,12345")
-    out, err = mkfs_runs(capsys, "-q", "-A", *SLOT, *members, "m", "d")
+    out, err = mkfs_runs(capsys, "-q", "-A", "--kernel-hosts", *SLOT, *members, "m", "d")
     assert out == ""
     assert err.endswith(NOT_FOR_THE_KERNEL) == warned
 
@@ -400,16 +435,17 @@ def test_quiet(capsys):
 
 
 def test_json(capsys):
-    sparse("v", 160 * GIB)
+    sparse("v", 100 * GIB)
     out, err = mkfs_runs(capsys, "--json", "-d", "64G", "-Q", "3,10.0.0.3,4003", *SLOT, "v")
     assert json.loads(out) == {
         "meta_device": "v",
         "data_device": "v",
-        "data_start": 64 * GIB,
+        "data_start": 4 * GIB,
         "fsid": FSID,
         "uuid": UUID,
         "format_version": 2,
-        "total_meta_blocks": 1048576,
+        "total_meta_blocks": 65536,
+        "files": FILES_IN_4_GIB,
         "total_data_blocks": 16777216,
         "data_alloc_zone_blocks": 0,
         "fencing": "daemon",
@@ -521,7 +557,7 @@ def test_errno_of_a_missing_device(capsys):
     _, err = mkfs_runs(capsys, *SLOT, "nonexist", status=1)
     assert err == (
         f"failed to open device 'nonexist': {os.strerror(errno.ENOENT)} (2)\n"
-        "hint: 'truncate -s 160G nonexist' creates a sparse image file\n"
+        "hint: 'truncate -s 10G nonexist' creates a sparse image file\n"
         "scoutfs: mkfs failed: No such file or directory (2)\n"
     )
 
