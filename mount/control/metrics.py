@@ -83,7 +83,7 @@ class NodeMetrics:
         requests = self._requests
         blocked = self._blocked
         found: dict[str, Any] = {
-            "space": None if self._space is None else asdict(self._space),
+            "space": asdict(self._space) if self._space and self._space.is_counted else None,
             "blocked_requests": {"count": len(blocked), "longest_secs": round(max(blocked, default=0.0), 3)},
             "errors": {"damage": requests.errors.damage_count, "internal": requests.errors.unexpected_count},
             "requests": requests.latencies(),

@@ -3,23 +3,34 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Protocol
 
 import trio
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.mount.fuse.statfs import ReportedSpace
+from scoutfs.metadata.free_space import Statfs
 
 FRESH = 0.2
 """Seconds for which the server's figures are reused without asking again."""
 SOON = 0.2
 """Seconds to wait for the server's reply before falling back on the last known figures."""
+_KEPT_MAX = 2048
+"""Data blocks that stay free at most when a node runs out: a recall leaves up to 32 with each of 64 nodes."""
+
+
+class UncountedSpace(Statfs):
+    """The sizes of a volume that is too damaged for its free space to be counted."""
 
 
 @dataclass(frozen=True, slots=True)
 class SpaceNow:
-    """Free space as this node sees it.  `writable_data_blocks` counts the free data blocks that this node can use."""
+    """Free space as this node sees it.
+
+    writable_data_blocks: the free data blocks that this node can use
+    is_out_of_metadata: the node refuses all changes that need more metadata
+    is_counted: False if the free space is unknown because of damage
+    """
 
     free_meta_blocks: int
     total_meta_blocks: int
@@ -27,6 +38,8 @@ class SpaceNow:
     total_data_blocks: int
     inode_count: int
     writable_data_blocks: int
+    is_out_of_metadata: bool = False
+    is_counted: bool = True
 
 
 class OwnSpace(Protocol):
@@ -35,7 +48,10 @@ class OwnSpace(Protocol):
     commits: number of committed transactions
     freed_data_blocks: data blocks freed minus data blocks allocated since the node mounted
     committed_data_blocks: the same figure for committed transactions only
+    created_inodes, committed_inodes: likewise, inodes created minus inodes deleted
     writable_data_blocks: data blocks that the node can still write, or None if the server can give it more
+    is_out_of_metadata: see `SpaceNow`
+    is_open: False during a commit
     """
 
     @property
@@ -46,6 +62,14 @@ class OwnSpace(Protocol):
     def committed_data_blocks(self) -> int: ...
     @property
     def writable_data_blocks(self) -> int | None: ...
+    @property
+    def created_inodes(self) -> int: ...
+    @property
+    def committed_inodes(self) -> int: ...
+    @property
+    def is_out_of_metadata(self) -> bool: ...
+    @property
+    def is_open(self) -> bool: ...
 
 
 class NoChanges:
@@ -55,6 +79,10 @@ class NoChanges:
     freed_data_blocks = 0
     committed_data_blocks = 0
     writable_data_blocks = None
+    created_inodes = 0
+    committed_inodes = 0
+    is_out_of_metadata = False
+    is_open = True
 
 
 class FreeSpace:
@@ -67,8 +95,8 @@ class FreeSpace:
 
     def __init__(
         self,
-        ask: Callable[[], Awaitable[ReportedSpace]],
-        read: Callable[[], Awaitable[ReportedSpace]],
+        ask: Callable[[], Awaitable[Statfs]],
+        read: Callable[[], Awaitable[Statfs]],
         is_connected: Callable[[], bool],
         own: OwnSpace,
     ) -> None:
@@ -76,9 +104,9 @@ class FreeSpace:
         self._read = read
         self._is_connected = is_connected
         self._own = own
-        self._known: ReportedSpace | None = None
-        self._freed_before = 0
-        """The part of `OwnSpace.freed_data_blocks` that the cached figures already include."""
+        self._known: Statfs | None = None
+        self._included = (0, 0)
+        """The parts of `OwnSpace.freed_data_blocks` and `created_inodes` that the cached figures already include."""
         self._asked_at = float("-inf")
         """Time at which the cached figures were requested from the server."""
         self._wanted = trio.Event()
@@ -97,23 +125,35 @@ class FreeSpace:
                 with trio.move_on_after(SOON):
                     await answered.wait()
         await self._found.wait()
-        known = self._known
-        assert known is not None
-        freed_since = self._own.freed_data_blocks - self._freed_before
-        free = min(max(known.free_data_blocks + freed_since, 0), known.total_data_blocks)
+        assert self._known is not None
+        known = self._with_own_changes(self._known, self._included)
+        free = known.free_data_blocks
         writable = self._own.writable_data_blocks
+        # With more free blocks, another node has freed some since this one ran out, and the next write will get them.
+        if writable is None or free - writable > _KEPT_MAX:
+            writable = free
         return SpaceNow(
             known.free_meta_blocks,
             known.total_meta_blocks,
             free,
             known.total_data_blocks,
             known.inode_count,
-            free if writable is None else min(free, writable),
+            min(free, writable),
+            self._own.is_out_of_metadata,
+            is_counted=not isinstance(known, UncountedSpace),
         )
+
+    async def current(self) -> Statfs:
+        """Return the free space like `statfs`, but wait for the server for as long as it takes."""
+        commits = self._own.commits
+        found = await self._ask()
+        if commits != self._own.commits or not self._own.is_open:
+            return found  # the reply may include the commit, which must not count twice
+        return self._with_own_changes(found, self._committed())
 
     async def run(self) -> None:
         """Read the initial figures from the devices, then refresh them from the server whenever `statfs` asks."""
-        self._learn(await self._read(), 0)
+        self._learn(await self._read(), (0, 0))
         while True:
             await self._wanted.wait()
             self._wanted = trio.Event()
@@ -131,14 +171,22 @@ class FreeSpace:
             asked_at = trio.current_time()
             commits = self._own.commits
             found = await self._ask()
-            freed = self._own.committed_data_blocks
             if commits == self._own.commits:
                 break
             # We committed during the request, and cannot tell whether the reply includes that commit.  Ask again.
-        self._learn(found, freed)
+        self._learn(found, self._committed())
         self._asked_at = asked_at
 
-    def _learn(self, found: ReportedSpace, freed: int) -> None:
+    def _committed(self) -> tuple[int, int]:
+        return self._own.committed_data_blocks, self._own.committed_inodes
+
+    def _with_own_changes(self, found: Statfs, included: tuple[int, int]) -> Statfs:
+        freed, created = included
+        free = found.free_data_blocks + self._own.freed_data_blocks - freed
+        inodes = found.inode_count + self._own.created_inodes - created
+        return replace(found, free_data_blocks=min(max(free, 0), found.total_data_blocks), inode_count=inodes % 2**64)
+
+    def _learn(self, found: Statfs, included: tuple[int, int]) -> None:
         self._known = found
-        self._freed_before = freed
+        self._included = included
         self._found.set()

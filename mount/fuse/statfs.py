@@ -3,55 +3,37 @@
 from __future__ import annotations
 
 import struct
-from typing import Protocol
 
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.files.quota_ledger import INODE_BYTES, METADATA, Account
 from scoutfs.format.quota import QuotaOp
+from scoutfs.metadata.usage import free_files
+from scoutfs.mount.fuse.free_space import SpaceNow
 
 NAME_MAX = 255
+_U64_MAX = (1 << 64) - 1
 
 
-class ReportedSpace(Protocol):
-    """Free space of the volume as the server reports it (spec 03 §5.4)."""
+def statvfs_of(space: SpaceNow, project: Account | None = None) -> bytes:
+    """Return the struct fuse_kstatfs for statfs(2).  Blocks stand for data, and inodes for metadata (spec 01 §8.8).
 
-    @property
-    def free_meta_blocks(self) -> int: ...
-    @property
-    def total_meta_blocks(self) -> int: ...
-    @property
-    def free_data_blocks(self) -> int: ...
-    @property
-    def total_data_blocks(self) -> int: ...
-    @property
-    def inode_count(self) -> int: ...
-    @property
-    def writable_data_blocks(self) -> int: ...
-
-
-def statvfs_of(answer: ReportedSpace, project: Account | None = None) -> bytes:
-    """Return the struct fuse_kstatfs for statfs(2).  One metadata block counts as 16 data blocks (spec 01 §8.8).
-
-    Free metadata blocks do not count as available, because they cannot hold file data.
-
-    project: a project whose quota limits replace the volume's size.  Available space is still capped by the volume's.
+    project: a project whose usage and limits replace the volume's.  It never has more room than the volume.
     """
-    blocks = answer.total_meta_blocks * 16 + answer.total_data_blocks
-    free = answer.free_meta_blocks * 16 + answer.free_data_blocks
-    inodes = answer.total_meta_blocks * 32
-    available = answer.writable_data_blocks
-    free_inodes = max(0, inodes - answer.inode_count)
+    blocks = space.total_data_blocks
+    free = space.free_data_blocks
+    inodes = space.inode_count
+    free_inodes = 0 if space.is_out_of_metadata else free_files(space.free_meta_blocks, space.total_meta_blocks)
     if project is not None and QuotaOp.DATA in project.rules:
-        blocks = project.rules[QuotaOp.DATA].limit // BLOCK_SIZE
-        free = max(0, blocks - project.used.bytes // BLOCK_SIZE)
-        available = min(available, free)
-    if project is not None and QuotaOp.INODE in project.rules:
-        inodes = project.rules[QuotaOp.INODE].limit
-        free_inodes = max(0, inodes - project.used.inodes)
-    if project is not None and QuotaOp.DATA in project.rules:
+        used = project.used.bytes // BLOCK_SIZE
+        blocks = min(project.rules[QuotaOp.DATA].limit // BLOCK_SIZE, used + free)
+        free = max(0, blocks - used)
         # The limit on metadata may run out first.  `df -i` then shows why no file can be created.
-        room = max(0, project.limit(METADATA) - project.used.metadata) // INODE_BYTES
-        if room < free_inodes:
-            inodes = project.used.inodes + room
-            free_inodes = room
-    return struct.pack("=5Q3I28x", blocks, free, available, inodes, free_inodes, BLOCK_SIZE, NAME_MAX, BLOCK_SIZE)
+        inodes = project.used.inodes
+        free_inodes = min(free_inodes, max(0, project.limit(METADATA) - project.used.metadata) // INODE_BYTES)
+    if project is not None and QuotaOp.INODE in project.rules:
+        limit = project.rules[QuotaOp.INODE].limit
+        inodes = min(project.used.inodes, limit)
+        free_inodes = min(free_inodes, limit - inodes)
+    available = min(free, space.writable_data_blocks)
+    files = min(inodes + free_inodes, _U64_MAX)  # a damaged volume can have any inode count
+    return struct.pack("=5Q3I28x", blocks, free, available, files, free_inodes, BLOCK_SIZE, NAME_MAX, BLOCK_SIZE)

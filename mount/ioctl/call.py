@@ -51,6 +51,7 @@ class IoctlNodeParts(NamedTuple):
     reader: reads the committed trees
     is_synced: the kernel forwards sync(2) to this node
     is_read_only: returns True if the filesystem is currently mounted with `ro`
+    free_space: returns the free space, including this node's uncommitted changes
     """
 
     runner: OperationRunner | None
@@ -61,6 +62,7 @@ class IoctlNodeParts(NamedTuple):
     is_read_only: Callable[[], bool]
     options: MountOptions
     relay: RecallRelay
+    free_space: Callable[[], Awaitable[Statfs]]
 
 
 class Call:

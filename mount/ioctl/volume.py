@@ -30,7 +30,7 @@ async def statfs_more(call: Call) -> int:
 
 async def space(call: Call) -> int:
     """Report the volume's total and free block counts, and its number of inodes."""
-    call.output = abi.GET_SPACE.build(asdict(await call.mount.cluster.statfs()))
+    call.output = abi.GET_SPACE.build(asdict(await call.mount.free_space()))
     return 0
 
 

@@ -24,12 +24,13 @@ from scoutfs.mount.control.handlers import ControlFile, ControlHandlers
 from scoutfs.mount.file_locks.handlers import LockHandlers
 from scoutfs.mount.fuse.backlog import Backlog
 from scoutfs.mount.fuse.dispatcher import Dispatcher
+from scoutfs.mount.fuse.free_space import SpaceNow
 from scoutfs.mount.fuse.handlers import Files, Ioctl, OpenedDirectory, OpenedFile
 from scoutfs.mount.fuse.init_flags import DIRECT_IO_ALLOW_MMAP, HAS_EXPIRE_ONLY, MAX_WRITE, MINOR_OF_6_16, init_reply
 from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.fuse.protocol import DirectoryReply, Entry, OpenReply, Request
 from scoutfs.mount.fuse.spool import Spool, Spooled
-from scoutfs.mount.fuse.statfs import ReportedSpace, statvfs_of
+from scoutfs.mount.fuse.statfs import statvfs_of
 from scoutfs.mount.host.direct_replies import DirectReplies
 from scoutfs.mount.readwrite.lost_changes import VOLUME, LostChanges
 from scoutfs.mount.session.inflight import InflightRequests
@@ -150,7 +151,7 @@ class Operations:
         fuse: int,
         files: Files,
         tree: control.ControlTree,
-        statfs: Callable[[], Awaitable[ReportedSpace]],
+        statfs: Callable[[], Awaitable[SpaceNow]],
         errors: RequestErrors,
         log: Log,
         *,

@@ -20,7 +20,7 @@ from scoutfs.mount.control.control_dentry import ControlDentry
 from scoutfs.mount.control.state import NodeView, ShownRequests
 from scoutfs.mount.control.tree import control_directory
 from scoutfs.mount.fuse.backlog import Backlog
-from scoutfs.mount.fuse.free_space import FreeSpace
+from scoutfs.mount.fuse.free_space import FreeSpace, UncountedSpace
 from scoutfs.mount.fuse.spool import Spool
 from scoutfs.mount.host.malloc import return_freed_memory
 from scoutfs.mount.ioctl.call import Cluster, IoctlNodeParts
@@ -105,11 +105,19 @@ def build_node(
     callers = Callers(kernel.fuse, kernel.device, log)
     cluster = cast(Cluster, client)  # a mount without a cluster asks its client only for the free space
     relay = RecallRelay(access.waiters, cluster, unanswered.pending, log)
-    ioctl_parts = IoctlNodeParts(
-        access.runner, cluster, reader, resources.rid, kernel.is_fuseblk, kernel.is_read_only, options, relay
-    )
     read_space = partial(run_in_thread, _stored_space, volume)
     free_space = FreeSpace(client.statfs, read_space, lambda: client.connected, access.space)
+    ioctl_parts = IoctlNodeParts(
+        access.runner,
+        cluster,
+        reader,
+        resources.rid,
+        kernel.is_fuseblk,
+        kernel.is_read_only,
+        options,
+        relay,
+        free_space.current,
+    )
     control = ControlDentry(kernel.open_control, kernel.is_mounted, client)
     retirement = Retirement(kernel.probe_size, access.cache.remember)
     leaving = Leaving(
@@ -196,9 +204,9 @@ def build_node(
 
 
 def _stored_space(volume: Volume) -> Statfs:
-    """Read the free space from the devices.  A damaged volume is reported as full until a server answers."""
+    """Read the free space from the devices.  That of a damaged volume is unknown until a server answers."""
     try:
         return read_statfs(volume)
     except ScoutfsError:
         found = volume.super
-        return Statfs(found.uuid, 0, found.total_meta_blocks, 0, found.total_data_blocks, found.raw.inode_count)
+        return UncountedSpace(found.uuid, 0, found.total_meta_blocks, 0, found.total_data_blocks, found.raw.inode_count)

@@ -124,7 +124,7 @@ class MountedVolume:
         self._mount.commit()
 
     def data_space(self) -> tuple[int, int]:
-        """Return (free bytes, total bytes) of the data device, as of each node's last commit."""
+        """Return (free bytes, total bytes) of the data device, as `df` shows them."""
         fields = self._call(abi.GET_SPACE).fields
         return fields["free_data_blocks"] * BLOCK_SIZE, fields["total_data_blocks"] * BLOCK_SIZE
 

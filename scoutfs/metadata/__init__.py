@@ -9,6 +9,7 @@ The modules:
     forest                         reading while other nodes write
     totals, free_space             totals of extended attributes, and the figures for statfs(2)
     capacity                       the number of files that a metadata area holds
+    usage                          used and available space, as all tools show it
     stable_seq, mounts             the seq up to which all is committed, and the mounted nodes
 
     writer                         dirty copy-on-write blocks

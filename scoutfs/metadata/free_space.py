@@ -16,6 +16,7 @@ from scoutfs.format.superblock import SuperBlock
 from scoutfs.metadata.blocks import BlockReader, DamagedBlock, StaleBlockError
 from scoutfs.metadata.btree import Btree, Root, TreeItem
 from scoutfs.metadata.log_trees import wrong_size
+from scoutfs.metadata.usage import free_files
 from scoutfs.storage.volume import Volume
 
 _MERGES: dict[int, Any] = {Zone.LOG_MERGE_REQUEST: LogMergeRequest, Zone.LOG_MERGE_COMPLETE: LogMergeComplete}
@@ -94,9 +95,9 @@ class Statfs:
     inode_count: int
 
     @property
-    def writable_data_blocks(self) -> int:
-        """Number of data blocks that can be written, as far as the server knows."""
-        return self.free_data_blocks
+    def free_files(self) -> int:
+        """Number of further files that fit, as `df -i` shows it."""
+        return free_files(self.free_meta_blocks, self.total_meta_blocks)
 
     def build(self) -> bytes:
         """Encode the 56-byte STATFS payload.  Counts are truncated to 64 bits, which a damaged volume may exceed."""

@@ -278,6 +278,7 @@ class MemoryClient:
             writable_data_blocks=free,
             total_data_blocks=self.total_data_blocks,
             inode_count=self.world.inode_count,
+            is_out_of_metadata=False,
         )
 
 

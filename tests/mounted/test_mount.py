@@ -27,6 +27,7 @@ FAST = "quorum_heartbeat_timeout_ms=2000"
 @pytest.mark.smoke
 def test_three_members_from_one_shell_elect_a_leader(cluster: Cluster):
     volume = cluster.volume()
+    data_blocks = int(cluster.run("scoutfs", "df", volume.device).stdout.splitlines()[2].split()[2])
     first = cluster.mount(volume, 0, FAST)
     # one of three members cannot lead, but its status is readable
     assert first.status["quorum_slot_nr"] == "0"
@@ -45,7 +46,7 @@ def test_three_members_from_one_shell_elect_a_leader(cluster: Cluster):
         ]
         found = os.statvfs(mount.directory)
         assert (found.f_bsize, found.f_namemax) == (4096, 255)
-        assert 0 < found.f_bfree < found.f_blocks == (160 << 30) // 4096
+        assert 0 < found.f_bavail == found.f_bfree < found.f_blocks == data_blocks
     assert "server ready" in leader.log()
     cluster.umount_all(members)
     assert cluster.records() == []
@@ -432,7 +433,7 @@ def test_state_and_free_space_can_be_read_while_a_create_waits_for_a_server(clus
     wait_until(lambda: "role 1" in cluster.run("cat", status, timeout=10).stdout, "the candidacy")
     space = within(10.0, lambda: "{0.f_bavail} {0.f_bfree} {0.f_blocks}".format(os.statvfs(mount.directory)))
     available, free, total = map(int, space.split())
-    assert 0 < available < free < total
+    assert 0 < available == free < total
     process.send_signal(signal.SIGINT)
     process.wait(timeout=5)
     mount.umount()

@@ -36,7 +36,7 @@ RULE_TESTS = ROOT / "tests" / "data" / "monitoring"
 MONITORING = ROOT / "docs" / "monitoring"
 
 METRICS: dict[str, Any] = {
-    "space": {"free_meta_blocks": 1, "total_meta_blocks": 2, "free_data_blocks": 3, "total_data_blocks": 4},
+    "space": {"free_meta_blocks": 56, "total_meta_blocks": 100, "free_data_blocks": 3, "total_data_blocks": 4},
     "commits": {"count": 5, "total_secs": 0.25, "age_secs": 10.0, "intent_log_records": 7},
     "blocked_requests": {"count": 1, "longest_secs": 2.0},
     "event_loop": {"longest_stall_secs": 1.5},

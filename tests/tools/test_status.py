@@ -279,6 +279,9 @@ FENCE = FenceRequest(7, "10.0.0.2", "client_reconnect", 12, fenced=False, error=
             ProblemSeverity.DOWN,
             "/mnt/a: no space is left for writing",
         ),
+        ([mounted(space=SPACE | {"is_out_of_metadata": True})], ProblemSeverity.DOWN, "/mnt/a: no space is left"),
+        ([mounted(space=SPACE | {"free_data_blocks": 0})], ProblemSeverity.DOWN, "100 % of the space for data"),
+        ([mounted(space=SPACE | {"free_meta_blocks": 400})], ProblemSeverity.DEGRADED, "100 % of the space for meta"),
     ],
 )
 def test_problems_of_mounts(mounts: list[LocalNodeState], severity: ProblemSeverity, problem: str) -> None:
@@ -320,7 +323,7 @@ def test_a_line_for_a_monitoring_system() -> None:
     fine = judge(1, None, (mounted(),), thresholds)
     line = plugin_line([fine], thresholds)
     said, _, numbers = line.partition(" | ")
-    assert said == "SCOUTFS OK - 10.0.0.1:1 leads, 40 % of metadata used, 95 % of data used"
+    assert said == "SCOUTFS OK - 10.0.0.1:1 leads, 88 % of metadata used, 95 % of data used"
     assert line.count("\n") == 1
     assert all(PERFORMANCE.fullmatch(item) for item in numbers.split())
     assert f"'data_used'={950 * 4096}B;{960 * 4096};{980 * 4096};0;{1000 * 4096}" in numbers.split()

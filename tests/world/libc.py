@@ -122,7 +122,7 @@ class _Libc:
 
     def statvfs(self, path: Any) -> os.statvfs_result:
         """Return only `f_bfree` and `f_flag`."""
-        free = self._call(self._resolve(path), DescriptorCalls.free_blocks)
+        free = self._call(self._resolve(path), DescriptorCalls.statfs).f_bfree
         flags = os.ST_RDONLY if self._machine.command.is_read_only else 0
         return os.statvfs_result((0, 0, 0, free, 0, 0, 0, 0, flags, 0))
 

@@ -244,7 +244,7 @@ class Search:
 
         def df(calls: SystemCalls) -> None:
             started = self.world.now
-            calls.free_blocks()
+            calls.statfs()
             calls.read_file(".scoutfs/waiting")
             is_excused = host.resumed_at > started or host.node is None or host.node.fails_since < self.world.now
             assert is_excused or self.world.now - started < STATE_TIMEOUT, f"df has blocked on {host}"

@@ -233,10 +233,10 @@ class SystemCalls:
             directory.is_mount_point = True
             directory.users += 1
 
-    def free_blocks(self) -> int:
-        """Return `f_bfree` of statfs(2) for the mount point."""
+    def statfs(self) -> Any:
+        """Return the reply to statfs(2) for the mount point."""
         with self._walk(""):
-            return run(self._thread.request("statfs")).f_bfree
+            return run(self._thread.request("statfs"))
 
     def _read_listing(self, directory: Inode, handle: int) -> list[bytes]:
         """Read a directory; without a handle, Linux caches the result."""

@@ -55,7 +55,7 @@ def test_killed_follower_is_mounted_again_without_an_election(world: World) -> N
     killed.kill()
     world.wait_until(lambda: not killed.has_mount, "the end of the processes")
     with pytest.raises(Failed) as failure:
-        killed.run(SystemCalls.free_blocks)
+        killed.run(SystemCalls.statfs)
     assert failure.value.errno == errno.ENOTCONN
     assert steps.quorum_block(world, killed.nr).may_be_running
     killed.mount(f"wait=20,quorum_slot_nr={killed.nr}")

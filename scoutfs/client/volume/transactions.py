@@ -10,7 +10,6 @@ from typing import Protocol
 
 import trio
 
-from scoutfs.client.volume.data_space import DataAllocator
 from scoutfs.client.volume.dirty_data import DirtyData, InflightReads
 from scoutfs.client.volume.item_cache import ItemCache
 from scoutfs.client.volume.mutex import MetadataMutex
@@ -119,12 +118,14 @@ class Transactions:
         """Time at which the node last committed or found that it had no need to; at first, the time of its start."""
         self.committed_data_blocks = 0
         """Net number of data blocks freed by committed transactions; negative if they allocated more."""
+        self.committed_inodes = 0
+        """Net number of inodes created by committed transactions."""
         self.received_data_blocks = 0
         """Total number of free data blocks that servers have given to this node."""
         self.is_refused = False
         """True while the server refuses this node's first transaction for lack of metadata space."""
-        self._open_space: DataAllocator | None = None
-        """Data block allocator of the uncommitted transaction; None while the next one is being opened."""
+        self._uncommitted: NodeTransaction | None = None
+        """The uncommitted transaction; None while the next one is being opened."""
         self.failing = ""
         """Error message of the step that is being retried; empty if nothing is failing."""
         self.data = DirtyData(volume.data)
@@ -191,14 +192,22 @@ class Transactions:
     @property
     def freed_data_blocks(self) -> int:
         """Net number of data blocks freed by all of this node's transactions, including the uncommitted one."""
-        return self.committed_data_blocks + (0 if self._open_space is None else self._open_space.freed_blocks)
+        return self.committed_data_blocks + (0 if self._uncommitted is None else self._uncommitted.space.freed_blocks)
+
+    @property
+    def created_inodes(self) -> int:
+        """Net number of inodes created by all of this node's transactions, including the uncommitted one."""
+        return self.committed_inodes + (0 if self._uncommitted is None else self._uncommitted.inodes)
+
+    @property
+    def is_out_of_metadata(self) -> bool:
+        """True if the server allows only changes that free metadata."""
+        return self.current is not None and self.current.low
 
     @property
     def writable_data_blocks(self) -> int | None:
         """Number of data blocks that can still be written on a full volume; None if the server may supply more."""
-        if self.current is None:
-            return None
-        return 0 if self.current.low else self.current.space.writable_blocks
+        return None if self.current is None else self.current.space.writable_blocks
 
     @property
     def only_waits(self) -> bool:
@@ -326,7 +335,7 @@ class Transactions:
 
         A node that is short of space keeps committing, because only a new transaction shows it what others have freed.
         """
-        has_space = self.writable_data_blocks is None
+        has_space = self.writable_data_blocks is None and not self.is_out_of_metadata
         return self._server.asks_for_commits() and self._trim is None and has_space and self._is_unchanged()
 
     def _wake_committers(self) -> None:
@@ -362,7 +371,8 @@ class Transactions:
             self.committed_at = trio.current_time()
             self.commit_secs += self.committed_at - begun
             self.committed_data_blocks = self.freed_data_blocks
-            self._open_space = None
+            self.committed_inodes = self.created_inodes
+            self._uncommitted = None
         self._committing = False
         self._wake_committers()
         # Let fsync reply first, so that the calling program runs while the next transaction is being opened.
@@ -488,7 +498,7 @@ class Transactions:
             self.current = NodeTransaction(
                 self._volume, self.data, self._writer, opened, self._own_log, self._versions.may_overwrite
             )
-            self._open_space = self.current.space
+            self._uncommitted = self.current
             self._mutex.space = self.current.space
             self._cache.transaction_seq = self.current.seq
             self.received_data_blocks += max(self.current.space.available - available_before, 0)

@@ -108,8 +108,8 @@ def _add_volume(found: Families, report: StatusReport) -> None:
     labels = {"fsid": _fsid(report)}
     for part in report.space:
         on = labels | {"device": part.title}
-        found.gauge("scoutfs_size_bytes", "Size of the metadata or data device.", on, part.total)
-        found.gauge("scoutfs_free_bytes", "Free space on the metadata or data device.", on, part.total - part.used)
+        found.gauge("scoutfs_size_bytes", "Space for files on the metadata or data device.", on, part.total)
+        found.gauge("scoutfs_free_bytes", "Space that is left for files on that device.", on, part.available)
     if report.leader is not None:
         found.gauge("scoutfs_quorum_term", "Election term of the leader.", labels, report.leader.term)
     if report.volume is not None:

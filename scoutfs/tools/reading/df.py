@@ -6,17 +6,18 @@ import argparse
 from collections.abc import Sequence
 
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE
-from scoutfs.format.ioctl import GET_SPACE, RESERVED_META_BLOCKS
+from scoutfs.format.ioctl import GET_SPACE
 from scoutfs.host.sizes import size_text
 from scoutfs.ioctl.client import MountedPath
 from scoutfs.metadata.free_space import Statfs
+from scoutfs.metadata.usage import SpaceUsage
 from scoutfs.tools.arguments import run_command
 from scoutfs.tools.json_output import json_line
 from scoutfs.tools.reading.arguments import Parser, add_path_option, mount_to_ask, open_volume
 
 _DESCRIPTION = """\
-Show the total, used and free metadata and data blocks of a volume.  Metadata blocks that are reserved for the server
-and its clients count as used, as in the kernel module.
+Show the total, used and free metadata and data blocks of a volume.  The metadata figures leave out the room that a
+repair needs, as in 'scoutfs status'.
 """
 _EXAMPLES = """\
   scoutfs df /mnt/scoutfs
@@ -43,32 +44,30 @@ def main(argv: Sequence[str] | None = None) -> int:
 
     def body() -> int:
         free = _count(args)
-        usable = max(0, free.free_meta_blocks - RESERVED_META_BLOCKS)
+        meta = SpaceUsage.of_metadata(free.free_meta_blocks, free.total_meta_blocks)
+        data = SpaceUsage.of_data(free.free_data_blocks, free.total_data_blocks)
         if args.json:
             found = {
                 "meta_block_size": LARGE_BLOCK_SIZE,
                 "total_meta_blocks": free.total_meta_blocks,
                 "free_meta_blocks": free.free_meta_blocks,
-                "usable_meta_blocks": usable,
+                "usable_meta_blocks": meta.available_blocks,
                 "data_block_size": SMALL_BLOCK_SIZE,
                 "total_data_blocks": free.total_data_blocks,
                 "free_data_blocks": free.free_data_blocks,
                 "inode_count": free.inode_count,
+                "free_files": free.free_files,
             }
             print(json_line(found), end="")
             return 0
         rows = [["Type", "Size", "Total", "Used", "Free", "Use%"]]
-        for name, size, block_size, total, unused in (
-            ("MetaData", "64KB", LARGE_BLOCK_SIZE, free.total_meta_blocks, usable),
-            ("Data", "4KB", SMALL_BLOCK_SIZE, free.total_data_blocks, free.free_data_blocks),
-        ):
-            used = total - unused
-            numbers = (total, used, unused)
+        for name, block_size, part in ("MetaData", "64KB", meta), ("Data", "4KB", data):
+            sizes = (part.total, part.used, part.available)
             if args.human_readable:
-                cells = [size_text(number * block_size) for number in (1, *numbers)]
+                cells = [size_text(size) for size in (part.block_size, *sizes)]
             else:
-                cells = [size, *map(str, numbers)]  # scripts split these columns at spaces
-            rows.append([name, *cells, str(used * 100 // total if total else 0)])
+                cells = [block_size, *(str(size // part.block_size) for size in sizes)]  # scripts split at spaces
+            rows.append([name, *cells, str(part.whole_percent)])
         widths = [max(map(len, column)) for column in zip(*rows)]
         for row in rows:
             print("".join(f"{cell:>{width}}  " for cell, width in zip(row, widths)))

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from scoutfs.host.sizes import size_text
+from scoutfs.metadata.usage import SpaceUsage
 from scoutfs.tools.json_output import json_id, json_name
 from scoutfs.tools.quorum.as_json import fence_fields
 from scoutfs.tools.quorum.report import Table, plain_lines
@@ -17,7 +18,6 @@ from scoutfs.tools.status.mounts import LocalNodeState
 from scoutfs.tools.status.report import (
     LeaderStatus,
     ProblemSeverity,
-    SpaceUsage,
     StatusReport,
     Thresholds,
     votes_needed,
@@ -147,7 +147,7 @@ def _summary(report: StatusReport) -> str:
     parts = [] if report.leader is None else [f"{_leader(report.leader)} leads"]
     if report.slots:
         parts.append(f"{len(report.slots)} of {len(report.slots)} slots have members")
-    return ", ".join([*parts, *(f"{part.percent:.0f} % of {part.title} used" for part in report.space)])
+    return ", ".join([*parts, *(f"{part.whole_percent} % of {part.title} used" for part in report.space)])
 
 
 def _volume_lines(report: StatusReport) -> list[str]:
@@ -171,7 +171,7 @@ def _volume_lines(report: StatusReport) -> list[str]:
     if keys := keys_text(report):
         rows.append(("Keys", keys))
     rows += [
-        (part.title.capitalize(), f"{size_text(part.used)} of {size_text(part.total)} used, {part.percent:.0f} %")
+        (part.title.capitalize(), f"{size_text(part.used)} of {size_text(part.total)} used, {part.whole_percent} %")
         for part in report.space
     ]
     if report.volume is not None and report.volume.trees is not None:

@@ -9,10 +9,10 @@ from enum import IntEnum
 
 from scoutfs.advice import confirm_dead_advice, discard_log_advice
 from scoutfs.archive.jobs.status import ArchiveStatus
-from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE
 from scoutfs.format.faults import NodeFaultKind
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.keys.files import unused_key_text
+from scoutfs.metadata.usage import SpaceUsage
 from scoutfs.quorum.overview import SlotState, SlotView
 from scoutfs.tools.quorum.live import FenceRequest
 from scoutfs.tools.status.faults import reported_fences, stall_descriptions
@@ -62,41 +62,6 @@ class Problem:
 
     severity: ProblemSeverity
     text: str
-
-
-@dataclass(frozen=True, slots=True)
-class SpaceUsage:
-    """The usage of a volume's metadata or data space, in blocks of `block_size` bytes.  `name` is "meta" or "data"."""
-
-    name: str
-    block_size: int
-    free_blocks: int
-    total_blocks: int
-
-    @property
-    def title(self) -> str:
-        """The name to show to users: "metadata" or "data"."""
-        return "metadata" if self.name == "meta" else self.name
-
-    @property
-    def blocks(self) -> dict[str, int]:
-        """The block counts, under the keys "total" and "free"."""
-        return {"total": self.total_blocks, "free": self.free_blocks}
-
-    @property
-    def used(self) -> int:
-        """The used space in bytes."""
-        return (self.total_blocks - self.free_blocks) * self.block_size
-
-    @property
-    def total(self) -> int:
-        """The total size in bytes."""
-        return self.total_blocks * self.block_size
-
-    @property
-    def percent(self) -> float:
-        """The used space as a percentage of the total."""
-        return 100 * self.used / self.total if self.total else 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -414,10 +379,7 @@ def _space(volume: VolumeState | None, mounts: tuple[LocalNodeState, ...]) -> tu
             return ()
         numbers = [getattr(volume.trees.space, name) for name in _SPACE_FIELDS]
     free_meta, total_meta, free_data, total_data = map(int, numbers)
-    return (
-        SpaceUsage("meta", LARGE_BLOCK_SIZE, free_meta, total_meta),
-        SpaceUsage("data", SMALL_BLOCK_SIZE, free_data, total_data),
-    )
+    return SpaceUsage.of_metadata(free_meta, total_meta), SpaceUsage.of_data(free_data, total_data)
 
 
 _SPACE_FIELDS = ("free_meta_blocks", "total_meta_blocks", "free_data_blocks", "total_data_blocks")
@@ -428,11 +390,16 @@ def _problems_of_space(
 ) -> Iterator[Problem]:
     for part in space:
         if part.percent >= min(thresholds.warning, thresholds.critical):
-            severity = ProblemSeverity.DOWN if part.percent >= thresholds.critical else ProblemSeverity.DEGRADED
-            yield Problem(severity, f"{part.percent:.0f} % of the space for {part.title} is used")
+            # A large volume stays writable with 100 % of its metadata used.  The nodes report when writes fail.
+            is_critical = part.percent >= thresholds.critical and (thresholds.critical < 100 or not part.free_blocks)
+            severity = ProblemSeverity.DOWN if is_critical else ProblemSeverity.DEGRADED
+            yield Problem(severity, f"{part.whole_percent} % of the space for {part.title} is used")
     for mount in mounts:
         if mount.number("space", "writable_data_blocks") == 0:
             text = f"{mount.directory}: no space is left for writing: delete files, or grow the volume"
+            yield Problem(ProblemSeverity.DOWN, text)
+        if mount.number("space", "is_out_of_metadata"):
+            text = f"{mount.directory}: no space is left for writing, because the metadata is full: delete files"
             yield Problem(ProblemSeverity.DOWN, text)
 
 

@@ -65,3 +65,12 @@ async def test_a_device_that_hangs_does_not_block_the_reader(autojump_clock: tri
     await metrics.refresh()
     assert trio.current_time() - begun == pytest.approx(ANSWER_TIMEOUT)
     assert json.loads(metrics.text())["space"] is None
+
+
+async def test_space_that_could_not_be_counted_is_not_published_as_full():
+    async def statfs() -> SpaceNow:
+        return SpaceNow(0, 2, 0, 4, 5, 0, is_counted=False)
+
+    metrics = NodeMetrics(statfs, requests(), dict, trio.lowlevel.checkpoint, dict)
+    await metrics.refresh()
+    assert json.loads(metrics.text())["space"] is None

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import struct
 from dataclasses import dataclass, replace
+from unittest.mock import Mock
 
 import pytest
 import trio
 
+from scoutfs.files.quota_ledger import Account, Usage
+from scoutfs.format.quota import QuotaOp
 from scoutfs.metadata.free_space import Statfs
-from scoutfs.mount.fuse.free_space import FRESH, SOON, FreeSpace
+from scoutfs.mount.fuse.free_space import FRESH, SOON, FreeSpace, SpaceNow, UncountedSpace
+from scoutfs.mount.fuse.statfs import statvfs_of
 
 STORED = Statfs(bytes(16), 10, 100, 500, 1000, 7)
 
@@ -19,6 +24,10 @@ class Own:
     committed_data_blocks: int = 0
     freed_data_blocks: int = 0
     writable_data_blocks: int | None = None
+    created_inodes: int = 0
+    committed_inodes: int = 0
+    is_out_of_metadata: bool = False
+    is_open: bool = True
 
 
 class Server:
@@ -90,3 +99,36 @@ async def test_space_that_this_node_cannot_get_is_not_writable(world):
     own.writable_data_blocks = 3
     found = await space.statfs()
     assert (found.free_data_blocks, found.writable_data_blocks) == (500, 3)
+
+
+async def test_a_commit_that_the_server_has_already_applied_does_not_count_twice(world):
+    server, own, space = world
+    own.freed_data_blocks = -100
+    assert (await space.current()).free_data_blocks == 400
+    own.is_open, server.free = False, 400
+    assert (await space.current()).free_data_blocks == 400
+
+
+async def test_the_space_of_a_damaged_volume_is_unknown_until_a_server_answers(autojump_clock, nursery):
+    async def damaged() -> Statfs:
+        return UncountedSpace(bytes(16), 0, 100, 0, 1000, 7)
+
+    server = Server()
+    server.delay = 5
+    space = FreeSpace(server.ask, damaged, lambda: True, Own())
+    nursery.start_soon(space.run)
+    assert not (await space.statfs()).is_counted
+    await trio.sleep(5)
+    assert (await space.statfs()).is_counted
+
+
+@pytest.mark.parametrize(
+    ("limit", "shown"),
+    [(40, (40, 10, 10, 40, 20)), (10, (10, 0, 0, 10, 0)), (10**6, (530, 500, 500, 84, 64))],
+    ids=["below the limit", "over the limit", "limit beyond the volume"],
+)
+def test_a_tree_has_no_more_room_than_its_limit_or_the_volume(limit, shown):
+    tree = Account(Mock())
+    tree.rules = {QuotaOp.DATA: Mock(limit=limit * 4096), QuotaOp.INODE: Mock(limit=limit)}
+    tree.counted = Usage(bytes=30 * 4096, inodes=20, metadata=20 * 2048)
+    assert struct.unpack_from("=5Q", statvfs_of(SpaceNow(56, 100, 500, 1000, 700, 500), tree)) == shown

@@ -79,7 +79,9 @@ class Served:
         volume = SimpleNamespace(fsid=0x0123456789ABCDEF, fmt_vers=2, data=data)
         reader = SimpleNamespace(files=SimpleNamespace(volume=volume))
         relay = RecallRelay(self.runner.staging.waiters, self.server, list, print)
-        parts = IoctlNodeParts(self.runner, self.server, reader, 7, True, lambda: False, parse_options(options), relay)
+        parts = IoctlNodeParts(
+            self.runner, self.server, reader, 7, True, lambda: False, parse_options(options), relay, self.server.statfs
+        )
         self._serve = handlers(parts, self)[abi.ENVELOPE]
 
     @contextlib.asynccontextmanager

@@ -26,12 +26,13 @@ CALLER = SimpleNamespace(pid=0, uid=0, gid=0, umask=0)
 
 @dataclass
 class Space:
-    free_meta_blocks: int = 100
+    free_meta_blocks: int = 131000
     total_meta_blocks: int = 131072
     free_data_blocks: int = 5
     total_data_blocks: int = 2097152
     inode_count: int = 7
     writable_data_blocks: int = 4
+    is_out_of_metadata: bool = False
 
 
 async def answer():
@@ -223,15 +224,15 @@ async def test_no_extended_attributes():
     await refused(errno.ENODATA, operations.getxattr(1, b"user.x", CALLER))
 
 
-async def test_statfs_matches_the_kernel_module_except_for_available_blocks():
-    # spec 01 §8.8: 16 blocks of 4 KiB for each of metadata, 32 inodes for each block of metadata
+async def test_statfs_shows_data_as_blocks_and_metadata_as_inodes():
+    # spec 01 §8.8: 45% of the metadata is for files, 64 of them in each block
     _, operations = make()
     data = await operations.statfs(CALLER)
     assert (data.f_bsize, data.f_frsize, data.f_namemax) == (4096, 4096, 255)
-    assert data.f_blocks == 131072 * 16 + 2097152
-    assert (data.f_bfree, data.f_bavail) == (100 * 16 + 5, 4)
-    assert data.f_files == 131072 * 32
-    assert data.f_ffree == 131072 * 32 - 7
+    assert data.f_blocks == 2097152
+    assert (data.f_bfree, data.f_bavail) == (5, 4)
+    assert data.f_files == data.f_ffree + 7
+    assert data.f_ffree == (58982 - 72) * 64
 
 
 async def test_statfs_ends_when_the_connection_is_lost(autojump_clock):

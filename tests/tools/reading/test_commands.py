@@ -313,12 +313,13 @@ class TestOutput:
         numbers = json.loads(rich.query("df", "--json").out)
         rows = [line.split() for line in rich.query("df").out.decode().splitlines()]
         assert rows[1][2:5] == [
-            str(numbers["total_meta_blocks"]),
-            str(numbers["total_meta_blocks"] - numbers["usable_meta_blocks"]),
+            str(numbers["total_meta_blocks"] * 45 // 100),
+            str(numbers["total_meta_blocks"] - numbers["free_meta_blocks"]),
             str(numbers["usable_meta_blocks"]),
         ]
         assert rows[2][4] == str(numbers["free_data_blocks"])
-        assert rich.query("df", "-h").out.decode().splitlines()[1].split()[1:5] == ["64", "KiB", "8", "GiB"]
+        assert rich.query("df", "-h").out.decode().splitlines()[1].split()[1:5] == ["64", "KiB", "3.6", "GiB"]
+        assert numbers["free_files"] == numbers["usable_meta_blocks"] * 64
 
 
 class TestQueries:

@@ -187,9 +187,10 @@ def test_attribute_queries_print_the_recorded_output(on_volume: On, name: str) -
 def test_df_shows_the_recorded_totals(on_volume: On, name: str) -> None:
     """Blocks reserved by a mount count as free, so the totals differ only slightly after its unmount.
 
-    A server with several clients reserves 18311 blocks of metadata for each of them.
+    The original counts its reserve of metadata as used: 16370 blocks, and 18311 for each client.  We leave the
+    reserve out of the total instead.
     """
-    other_clients = 1 if name == "multi3-final" else 0
+    clients = 2 if name == "multi3-final" else 1
     recorded = re.search(
         r"^ +Type +Size .*\n(.*)\n(.*)\n", kernel_images.recording(name, "df-statfs.txt").decode(), re.M
     )
@@ -199,8 +200,9 @@ def test_df_shows_the_recorded_totals(on_volume: On, name: str) -> None:
     assert header.split() == ["Type", "Size", "Total", "Used", "Free", "Use%"]
     for row, line in zip(rows, recorded.groups(), strict=True):
         (kind, size, total, used, free, percent), expected = row.split(), line.split()
-        assert [kind, size, total] == expected[:3]
-        reserved = other_clients * 18311 if kind == "MetaData" else 0
+        assert [kind, size] == expected[:2]
+        assert int(total) == int(expected[2]) * (45 if kind == "MetaData" else 100) // 100
+        reserved = 16370 + clients * 18311 if kind == "MetaData" else 0
         assert abs(int(used) + reserved - int(expected[3])) <= 64
         assert int(used) + int(free) == int(total)
         assert int(percent) == int(used) * 100 // int(total)
