@@ -64,6 +64,19 @@ RecordExtent = FixedStruct("start" / Int64ul, "length" / Int64ul)
 RecordEntry = FixedStruct("hash" / Int64ul, "ino" / Int64ul, "id" / Int64ul)
 """A search entry in a record (24 bytes)."""
 
+RecordTrailer = FixedStruct("nr_records" / Int16ul, "nr_locks" / Int16ul)
+"""End of a record (4 bytes), which is followed by the locks of the `nr_records` records before it."""
+
+LOCK_SIZE = 9
+"""Bytes of a lock's name that a record stores: the zone and the first field, in sort form.  The rest is zero."""
+
+
+class EarlierLocks(NamedTuple):
+    """The names of the exclusive locks under which the `records` records before a record have changed items."""
+
+    records: int = 0
+    names: tuple[bytes, ...] = ()
+
 
 class Record(NamedTuple):
     """The changes that a transaction has made since its previous record.
@@ -72,6 +85,7 @@ class Record(NamedTuple):
     allocated, freed: data blocks
     entries: entries for the srch log
     inodes: number of inodes that the whole transaction has created so far, minus the number that it has deleted
+    earlier: tells which files are affected if one of the preceding records is damaged
     """
 
     items: Leaf
@@ -79,6 +93,7 @@ class Record(NamedTuple):
     freed: Sequence[Extent]
     entries: Sequence[SearchEntry]
     inodes: int
+    earlier: EarlierLocks = EarlierLocks()
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,10 +127,14 @@ class ParsedLog(NamedTuple):
 
     records: the records up to the end of the log, or up to the first damaged one
     damage: description of that record, or empty if the log is intact
+    later: (number, record) of the intact records after the damage
+    end: position of the page after the last intact record; None if the log may continue there
     """
 
     records: list[Record]
-    damage: str = ""
+    damage: str
+    later: list[tuple[int, Record]]
+    end: int | None
 
 
 def log_blocks(first_nr: int) -> int:
@@ -139,28 +158,41 @@ def build_pages(area: LogArea, position: int, number: int, record: Record) -> li
     return pages
 
 
-def parse_log(area: LogArea, data: bytes) -> ParsedLog:
-    """Decode a log from the contents of all its blocks.
+def parse_log(area: LogArea, pages: Sequence[bytes | None]) -> ParsedLog:
+    """Decode a log from all its pages, where None stands for a page that cannot be read.
 
     A node writes a record only when the previous one is on stable storage.  So an incomplete record is the end of the
-    log, unless a page of a later record exists.
+    log, unless a page of a later record exists, or an unreadable page is near enough to be part of the log.
     """
-    pages = [data[at : at + SMALL_BLOCK_SIZE] for at in range(0, len(data), SMALL_BLOCK_SIZE)]
-    headers = [_header(area, position, page) for position, page in enumerate(pages)]
+    headers = [None if page is None else _header(area, position, page) for position, page in enumerate(pages)]
+    found = [(position, header) for position, header in enumerate(headers) if header is not None]
     records: list[Record] = []
-    position = 0
-    while parts := _complete_parts(headers, position, len(records)):
-        body = b"".join(page[PageHeader.sizeof() :] for page in pages[position : position + parts])
+    later: list[tuple[int, Record]] = []
+    damage = ""
+    gap = end = 0  # the positions after `records`, and after `later`
+    for position, header in found:
+        if not (parts := _complete_parts(headers, position, header)):
+            continue
+        body = b"".join(page[PageHeader.sizeof() :] for page in pages[position : position + parts] if page)
         try:
-            records.append(_parse_record(body))
+            record = _parse_record(body)
         except FormatError as error:
-            return ParsedLog(records, f"record {len(records)} is invalid: {error}")
-        position += parts
-    last = max((header.record for header in headers[position:] if header is not None), default=0)
-    if last > len(records):
-        place = f"record {len(records)}, at byte {area.page_nr(position) * SMALL_BLOCK_SIZE},"
-        return ParsedLog(records, f"{place} is damaged, and the log continues to record {last}")
-    return ParsedLog(records)
+            damage = damage or f"record {header.record} is invalid: {error}"
+            continue
+        end = position + parts
+        if (position, header.record) == (gap, len(records)):
+            records.append(record)
+            gap = end
+        else:
+            later.append((header.record, record))
+    used = found[-1][0] + 1 if found else 0
+    may_continue = None in pages[end : used + PAGES_PER_BLOCK]
+    last = max((header.record for _, header in found), default=0)
+    if not damage and (last > len(records) or may_continue):
+        place = f"record {len(records)}, at byte {area.page_nr(gap) * SMALL_BLOCK_SIZE},"
+        reason = "may exist" if last <= len(records) else f"is damaged, and the log continues to record {last}"
+        damage = f"{place} {reason}"
+    return ParsedLog(records, damage, later, None if may_continue or used > end else end)
 
 
 def _header(area: LogArea, position: int, page: bytes) -> Any | None:
@@ -174,14 +206,11 @@ def _header(area: LogArea, position: int, page: bytes) -> Any | None:
     return header if (header.rid, header.trans_seq) == (area.rid, area.trans_seq) else None
 
 
-def _complete_parts(headers: Sequence[Any | None], position: int, number: int) -> int:
-    """Return the number of pages of record `number` if all of them are present from `position` on, otherwise 0."""
-    first = headers[position] if position < len(headers) else None
-    if first is None:
-        return 0
+def _complete_parts(headers: Sequence[Any | None], position: int, first: Any) -> int:
+    """Return the number of pages of the record whose `first` page is at `position`, or 0 unless all are present."""
     parts: int = first.parts
     found = [(each.record, each.part, each.parts) for each in headers[position : position + parts] if each is not None]
-    return parts if found == [(number, part, parts) for part in range(parts)] else 0
+    return parts if found == [(first.record, part, parts) for part in range(parts)] else 0
 
 
 def _build_record(record: Record) -> bytes:
@@ -197,6 +226,8 @@ def _build_record(record: Record) -> bytes:
         parts += RecordItem.build({"key": key, "flags": flags, "val_len": len(value), "seq": seq}), value
     parts += (RecordExtent.build(extent._asdict()) for extent in (*record.allocated, *record.freed))
     parts += (RecordEntry.build(entry._asdict()) for entry in record.entries)
+    parts.append(RecordTrailer.build({"nr_records": record.earlier.records, "nr_locks": len(record.earlier.names)}))
+    parts += (name[:LOCK_SIZE] for name in record.earlier.names)
     return b"".join(parts)
 
 
@@ -230,4 +261,9 @@ def _parse_record(body: bytes) -> Record:
     if not all(extent.length for extent in (*allocated, *freed)):
         raise FormatError("an extent is empty")
     entries = [SearchEntry(each.hash, each.ino, each.id) for each in take_all(RecordEntry, header.nr_entries)]
-    return Record(Leaf(keys, seqs, flags, values), allocated, freed, entries, header.inode_count_delta)
+    earlier = EarlierLocks()
+    if at + RecordTrailer.sizeof() <= len(body):  # version 0.3.0 writes none, and may fill its last page
+        [trailer] = take_all(RecordTrailer, 1)
+        names = tuple(take(LOCK_SIZE).ljust(SORT_SIZE, b"\0") for _ in range(trailer.nr_locks))
+        earlier = EarlierLocks(trailer.nr_records, names)
+    return Record(Leaf(keys, seqs, flags, values), allocated, freed, entries, header.inode_count_delta, earlier)

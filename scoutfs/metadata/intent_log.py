@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from scoutfs.format.block import DATA_START_BLKNO, LARGE_BLOCK_SIZE
+from scoutfs.format.block import DATA_START_BLKNO, LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE
 from scoutfs.format.btree_columns import NO_ITEMS, Leaf
 from scoutfs.format.intent_log import LogArea, ParsedLog, Record, log_blocks, parse_log
 from scoutfs.format.keys import Key
@@ -32,22 +32,34 @@ def find_log(writer: BlockWriter, trees: Any) -> LogArea:
 
 
 def read_log(device: Device, area: LogArea, *, is_strict: bool = False) -> ParsedLog:
-    """Read and decode a log.  A block that cannot be read counts as damage, because it may hold records.
+    """Read and decode a log.
 
     is_strict: raise DeviceError or DamagedBlock instead of returning a damaged log
     """
-    blocks = []
+    pages: list[bytes | None] = []
+    failure = None
+    offsets = range(0, LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE)
     for blkno in area.blknos:
+        start = blkno * LARGE_BLOCK_SIZE
         try:
-            blocks.append(device.read(blkno * LARGE_BLOCK_SIZE, LARGE_BLOCK_SIZE))
+            block = device.read(start, LARGE_BLOCK_SIZE)
+            pages += (block[at : at + SMALL_BLOCK_SIZE] for at in offsets)
         except DeviceError as error:
-            if is_strict:
-                raise
-            return ParsedLog(parse_log(area, b"".join(blocks)).records, str(error))
-    log = parse_log(area, b"".join(blocks))
+            if failure is not None:
+                break  # this is more than a bad sector, and each failure may take long
+            failure = error
+            pages += (_read_page(device, start + at) for at in offsets)
+    log = parse_log(area, pages + [None] * (area.pages - len(pages)))
     if log.damage and is_strict:
-        raise DamagedBlock(f"{device.path}: {log.damage}")
-    return log
+        raise failure or DamagedBlock(f"{device.path}: {log.damage}")
+    return log._replace(damage=str(failure)) if log.damage and failure else log
+
+
+def _read_page(device: Device, offset: int) -> bytes | None:
+    try:
+        return device.read(offset, SMALL_BLOCK_SIZE)
+    except DeviceError:
+        return None
 
 
 def prepare_commit(

@@ -448,7 +448,7 @@ class Service:
 
     def _clients_changed(self) -> None:
         """Resume any work that was waiting for a client to connect, recover its locks or leave."""
-        if not self.clients.recorded:
+        if not self._locks.awaits_greetings:
             self._locks.all_greeted()
             self._wake_all()
         if not self._locks.locks.recovering:
@@ -543,8 +543,8 @@ class Service:
             if not request.replay_error:
                 self._history.fenced(request, trio.current_time(), is_member=node is None or node.member)
             if not await self._replays.attempt(request):
-                self._locks.leave(rid, keeps_write_locks=True)
-                self._wake_all()
+                self._locks.leave(rid, await self._replays.needed_locks(rid))
+                self._clients_changed()
                 continue
             if await self._reclaim(rid):
                 self._log(logging.INFO, f"successfully reclaimed resources for fenced rid {rid:016x}")

@@ -80,7 +80,7 @@ class LogReader:
         for area, numbers in self.areas(cut).items():
             pages = tuple(cut.page("meta", number) for number in numbers)
             if (area, pages) not in self._records:
-                log = parse_log(area, b"".join(pages))
+                log = parse_log(area, pages)
                 assert not log.damage, f"cut at {cut.place}: {log.damage}"
                 self._records[area, pages] = len(log.records)
             counts.append(self._records[area, pages])

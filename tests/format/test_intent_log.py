@@ -11,7 +11,7 @@ from scoutfs.format.block import seal
 from scoutfs.format.btree_columns import Leaf
 from scoutfs.format.checksum import checksum
 from scoutfs.format.extent import Extent
-from scoutfs.format.intent_log import LogArea, Record, build_pages, log_blocks, parse_log
+from scoutfs.format.intent_log import EarlierLocks, LogArea, Record, build_pages, log_blocks, parse_log
 from scoutfs.format.srch import SearchEntry
 
 PAGE = 4096
@@ -31,7 +31,7 @@ def pages_of(*records: Record, area: LogArea = AREA) -> list[bytes]:
 
 
 def parsed(pages: list[bytes]) -> tuple[list[Record], str]:
-    return parse_log(AREA, b"".join(pages))
+    return parse_log(AREA, pages)[:2]
 
 
 def test_a_page_has_the_layout_of_the_specification() -> None:
@@ -99,3 +99,24 @@ def test_an_invalid_record_with_a_valid_checksum_is_damage(offset: int, value: b
     records, damage = parsed(pages)
     assert not records
     assert damage.startswith("record 0 is invalid")
+
+
+def test_the_earlier_locks_follow_the_entries() -> None:
+    record = SMALL._replace(earlier=EarlierLocks(3, (KEY[:9] + bytes(18),)))
+    pages = pages_of(record)
+    assert pages[0][181:].rstrip(b"\0") == struct.pack("<HH", 3, 1) + KEY[:9]
+    assert parsed(pages) == ([record], "")
+
+
+@pytest.mark.parametrize("padding", range(4))
+def test_a_record_of_version_0_3_may_have_no_room_for_a_trailer(padding: int) -> None:
+    record = Record(Leaf([KEY] * 5, [5] * 5, [0] * 5, [b"x" * 896] * 4 + [b"y" * (232 - padding)]), [], [], [], 0)
+    first, _ = build_pages(AREA, 0, 0, record)
+    assert parsed([seal(first[:54] + b"\1" + first[55:], PAGE), *pages_of()[1:]]) == ([record], "")
+
+
+@pytest.mark.parametrize(("position", "is_damage"), [(0, True), (2, True), (4, True), (19, True), (20, False)])
+def test_an_unreadable_page_is_damage_unless_it_is_far_beyond_the_end(position: int, is_damage: bool) -> None:
+    pages = pages_of(SMALL, LARGE)
+    pages[position] = None
+    assert bool(parsed(pages)[1]) == is_damage

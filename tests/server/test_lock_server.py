@@ -220,7 +220,7 @@ def test_a_client_with_an_unreplayed_log_keeps_its_write_locks(held: LockMode, i
     driver.ask(A, held)
     if is_revoked:
         driver.ask(B, WRITE)
-    driver.server.leave(A, keeps_write_locks=True)
+    driver.server.leave(A, kept=None)
     if not is_revoked:
         driver.ask(B, WRITE)
     assert driver.lists()["granted"] == ([] if is_kept else [(B, WRITE)])

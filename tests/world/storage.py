@@ -136,6 +136,8 @@ class Adapter(MemoryIO):
 
         A failed flush destroys this host's writes since its previous flush.  Durable writes fail with the flushes.
         """
+        self.bad_sectors: set[tuple[str, int]] = set()
+        """Pairs of a path and a byte offset.  A read that includes one fails with EIO."""
         self.failures = 0
         """Number of commands that `failing` has failed."""
         self._unflushed: dict[str, list[tuple[int, int]]] = {}
@@ -237,6 +239,8 @@ class Adapter(MemoryIO):
         image = self.images[path]
         size = len(buffer)
         self._fail_if_wanted(path, "read")
+        if any(name == path and offset <= at < offset + size for name, at in self.bad_sectors):
+            raise OSError(errno.EIO, "medium error")
         data = self._command(lambda: image.read(offset, size), self._delay("read", path), (path, "read"))
         buffer[: len(data)] = data
         return len(data)

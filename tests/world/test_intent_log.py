@@ -24,6 +24,7 @@ from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.format import intent_log as log_format
 from scoutfs.format.intent_log import LogArea
+from scoutfs.format.net import Command
 from scoutfs.member.orders import Order, Verb
 from scoutfs.server.trees import replay as replay_module
 from scoutfs.server.trees.items import Declined
@@ -32,9 +33,10 @@ from scoutfs.server.trees.replay import replay
 from scoutfs.server.trees.replay_view import replay_in_memory
 from scoutfs.storage.volume import Volume, read_super_block
 from tests.mount.requests import Failed
+from tests.world.clients import grow
 from tests.world.machine import Machine
 from tests.world.operations import Operations
-from tests.world.steps import AUTO, DEADLINE, carry_out, count_in_logs, finish, read, start, write
+from tests.world.steps import AUTO, DEADLINE, carry_out, count_in_logs, finish, read, start, unmount, write
 from tests.world.storage import DATA, META
 from tests.world.system_calls import SystemCalls
 from tests.world.world import World, simulated
@@ -495,3 +497,105 @@ def test_a_replay_is_retried_until_the_log_can_be_read(world: World) -> None:
     world.await_log(leader, NOT_REPLAYED)
     image.write(area.page_nr(0) * 4096, page)
     assert reader.result(DEADLINE) == b"abc"
+
+
+def crash_with_records_in_three_directories(host: Machine) -> tuple[str, LogArea]:
+    """Log an append in each of the directories a, b and c, and lose power.  The host also holds the lock of "idle"."""
+    for name in ("a", "b", "c", "idle"):
+        host.run(SystemCalls.mkdir, name)
+        host.run(SystemCalls.write_file, f"{name}/log", b"old")
+    host.run(SystemCalls.syncfs)
+    for name in "abc":
+        host.run(append, f"{name}/log", b"+")
+    found = host.rid, area_of(host)
+    host.power_off()
+    return found
+
+
+def await_failed_replay(world: World, *hosts: Machine) -> Machine:
+    world.wait_until(lambda: count_in_logs(NOT_REPLAYED, *hosts), "a failed replay", 120.0)
+    return next(host for host in hosts if count_in_logs(NOT_REPLAYED, host))
+
+
+@pytest.mark.parametrize("victim", [0, 2], ids=["leader", "follower"])
+@pytest.mark.parametrize("damage", ["checksum", "bad sector"])
+@simulated
+def test_a_damaged_log_stops_only_the_files_that_it_has_changed(world: World, victim: int, damage: str) -> None:
+    hosts = started(world, 3, 1)
+    rid, area = crash_with_records_in_three_directories(hosts.pop(victim))
+    if damage == "checksum":
+        world.storage.images[META].write(area.page_nr(1) * 4096, b"\xdd" * 4096)
+    else:
+        for host in hosts:
+            host.adapter.bad_sectors.add((META, area.page_nr(1) * 4096))
+    leader = await_failed_replay(world, *hosts)
+    readers = [hosts[0].start(SystemCalls.read_file, f"{name}/log") for name in "abc"]
+    for host in hosts:
+        host.start(append, "idle/log", b"+").result(DEADLINE)
+        write(host, "idle/new")
+        host.start(SystemCalls.unlink, "idle/new").result(DEADLINE)
+        host.inside.call(host.inside.client.ask, Command.OPEN_INO_MAP, bytes(16))
+    unmount(world, hosts[-1])
+    hosts[-1].mount()
+    assert read(hosts[-1], "idle/log") == b"old+++"
+    world.sleep(25.0)
+    assert not any(reader.has_ended for reader in readers)
+    discard(leader, rid)
+    for host in hosts:
+        host.adapter.bad_sectors.clear()
+    assert [reader.result(DEADLINE) for reader in readers] == [b"old+", b"old", b"old"]
+    world.await_log(leader, "successfully reclaimed")
+    world.check()
+
+
+@simulated
+def test_all_locks_wait_after_a_failover_if_the_end_of_the_log_is_unreadable(world: World) -> None:
+    victim, *hosts = started(world, 3, 0)
+    _, area = crash_with_records_in_three_directories(victim)
+    for host in hosts:
+        host.adapter.bad_sectors.add((META, area.page_nr(2) * 4096))
+    reader = await_failed_replay(world, *hosts).start(SystemCalls.read_file, "c/log")
+    world.sleep(15.0)
+    for host in hosts:
+        host.adapter.bad_sectors.clear()
+    assert reader.result(30.0) == b"old+"
+
+
+@simulated
+def test_a_bad_sector_in_the_unused_part_of_a_log_stops_nothing(world: World) -> None:
+    leader, host = started(world)
+    _, area = crash_with_records_in_three_directories(host)
+    leader.adapter.bad_sectors.add((META, area.page_nr(100) * 4096))
+    assert read(leader, "c/log", 60.0) == b"old+"
+
+
+@simulated
+def test_no_record_is_replayed_under_a_lock_that_was_released(world: World) -> None:
+    """The first and the last record are misread for a while.  The last one looks as if it was never written."""
+    leader, host = started(world)
+    _, area = crash_with_records_in_three_directories(host)
+    first, last = area.page_nr(0), area.page_nr(2)
+    image = world.storage.images[META]
+    misread = {number: image.pages.pop(number) for number in (first, last)}
+    log = world.storage.start_log()
+    assert read(leader, "c/log", 60.0) == b"old"
+    for number in misread.keys() - {getattr(entry, "offset", 0) // 4096 for entry in log}:
+        image.pages[number] = misread[number]
+    assert read(leader, "a/log", 30.0) == b"old+"
+    host.heal()
+    host.mount()
+    assert read(host, "c/log") == b"old"
+    world.check()
+
+
+@pytest.mark.parametrize("victim", [0, 2], ids=["leader", "follower"])
+@simulated
+def test_a_log_from_before_a_resize_is_replayed(world: World, victim: int) -> None:
+    hosts = started(world, 3, 0)
+    hosts[victim].run(append, "log", b"a")
+    grow(world, hosts[1], meta_factor=2, data_factor=2)
+    hosts[victim].run(append, "log", b"b")
+    hosts[victim].power_off()
+    assert read(hosts[1], "log", 120.0) == b"ab"
+    assert count_in_logs(REPLAYED, *hosts) == 1
+    world.check()

@@ -17,6 +17,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import SMALL_BLOCK_SIZE
 from scoutfs.format.checksum import Buffer
 from scoutfs.format.intent_log import LogArea, build_pages
+from scoutfs.locks.logged import RecentLocks
 from scoutfs.log import Log, RepeatFilter
 from scoutfs.storage.transfers import Transfers
 from scoutfs.storage.volume import Volume
@@ -31,6 +32,7 @@ class _OpenLog:
     def __init__(self, transaction: NodeTransaction, area: LogArea) -> None:
         self.transaction = transaction
         self.area = area
+        self.locks = RecentLocks()
         self.records = 0
         """Number of records on stable storage."""
         self.position = 0
@@ -121,7 +123,7 @@ class IntentLog:
             times_dropped = data.times_dropped
         # Operations continue from here on.  If one frees a block before its data is on stable storage, that data is
         # never written, and after a replay the file would show the data of the block's previous owner.
-        pages = build_pages(log.area, log.position, log.records, record)
+        pages = build_pages(log.area, log.position, log.records, log.locks.add(log.records, record))
         if pages is None or not await self._writeback.sync() or data.times_dropped != times_dropped:
             return False
         return await self._append(log, pages)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from functools import partial
 
 import trio
@@ -12,7 +13,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.requests import FenceRequests, FenceView
 from scoutfs.log import Log, RepeatFilter
 from scoutfs.server.trees.group_commit import GroupCommit
-from scoutfs.server.trees.replay import discard, replay
+from scoutfs.server.trees.replay import confine, discard, replay
 
 RETRY_INTERVAL = 10.0
 """Seconds until a failed replay is tried again."""
@@ -28,6 +29,8 @@ class Replays:
         self._repeats = RepeatFilter(log)
         self._failures: dict[int, tuple[float, bool]] = {}
         """By rid, the time of the last failure, and whether that attempt was allowed to discard records."""
+        self._locks: dict[int, frozenset[bytes] | None] = {}
+        """By rid, the last result of `needed_locks`."""
 
     def delay(self, request: FenceView) -> float:
         """Return the seconds until the next attempt for a fenced node is due."""
@@ -51,8 +54,16 @@ class Replays:
             self._repeats.changed(rid, logging.ERROR, _failure_text(rid, error))
             return False
         self._failures.pop(rid, None)
+        self._locks.pop(rid, None)
         self._repeats.clear(rid)
         return True
+
+    async def needed_locks(self, rid: int) -> frozenset[bytes] | None:
+        """Return the names of the locks that a node has to keep after a failed attempt, or None if they are unknown."""
+        if self._locks.get(rid) is None:
+            with suppress(ScoutfsError):  # the attempt has reported it
+                self._locks[rid] = await self._volume.change(partial(confine, rid=rid))
+        return self._locks.get(rid)
 
     async def _replay(self, rid: int, may_discard: bool) -> None:
         log_name = f"the intent log of node {rid:016x}"

@@ -47,6 +47,7 @@ class LockAndOmapService:
         self._resume_due = trio.Event()
         self._streams: dict[int, Stream] = {}
         self._recovering = recovering
+        self._lost: set[int] = set()  # those of `recovering` that will send no greeting
         self._maps = {command: OpenInoMaps(command) for command in (Command.OPEN_INO_MAP, Command.GROWTH)}
         self._session = session
         self._requests: dict[tuple[int, Command, int], tuple[ServerSession, PeerRequest]] = {}
@@ -54,6 +55,11 @@ class LockAndOmapService:
         """Outstanding revocations, by (rid, request id)."""
         self._revoked_since: dict[tuple[int, int], float] = {}  # when `newly_late` first saw each revocation
         self._late: set[int] = set()  # nodes that `newly_late` has already reported
+
+    @property
+    def awaits_greetings(self) -> bool:
+        """True while a node of the previous server may still reconnect, and may have inodes open."""
+        return not self._lost.issuperset(self._recovering)
 
     def greeted(self, rid: int, address: str | None = None, *, offers_growth: bool = False) -> None:
         """Register a node after its first greeting to this server.
@@ -94,7 +100,7 @@ class LockAndOmapService:
     def open_ino_map(self, rid: int, session: ServerSession, request: PeerRequest) -> None:
         """Handle OPEN_INO_MAP or GROWTH.  On FormatError, the caller must close the connection."""
         if self._keep(rid, session, request):
-            sends = self._maps[request.command].request(rid, request.id, request.payload, defer=bool(self._recovering))
+            sends = self._maps[request.command].request(rid, request.id, request.payload, defer=self.awaits_greetings)
             self._send_maps(request.command, sends)
 
     def _keep(self, rid: int, session: ServerSession, request: PeerRequest) -> bool:
@@ -132,9 +138,11 @@ class LockAndOmapService:
         """Ask a node to commit its transaction; ignored if the node has no session."""
         self._ask(rid, Command.SYNC_LOG_TREES, b"")
 
-    def leave(self, rid: int, *, keeps_write_locks: bool = False) -> None:
+    def leave(self, rid: int, kept: Collection[bytes] | None = ()) -> None:
         """Drop the locks and requests of a node that can no longer send messages; see `LockServer.leave`."""
-        self._send_locks(self.locks.leave(rid, keeps_write_locks=keeps_write_locks))
+        if rid in self._recovering:
+            self._lost.add(rid)
+        self._send_locks(self.locks.leave(rid, kept))
         self._streams.pop(rid, None)
         self.file_locks.leave(rid)
         self._send_file_locks()

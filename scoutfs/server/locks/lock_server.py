@@ -7,7 +7,7 @@ All state is in memory: a new server recovers it from the clients, and grants no
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -178,23 +178,27 @@ class LockServer:
             self._raise_seq(message.write_seq)
         return [Recover(rid, self._recovering[rid])]
 
-    def leave(self, rid: int, *, keeps_write_locks: bool = False) -> list[Send]:
+    def leave(self, rid: int, kept: Collection[bytes] | None = ()) -> list[Send]:
         """Release the locks of a client that is gone, and drop its requests.
 
-        keeps_write_locks: keep the locks under which the client may have changed items, until another call.  If it has
-            not reported its locks, that can be any lock, so its recovery does not end.
+        kept: names of the WRITE locks that protect the client's intent log, which it keeps until another call.  If
+            they are unknown (None), it keeps all locks that allow writing.  If it has not reported its locks, that can
+            be any lock, so its recovery does not end.
         """
+        if rid in self._recovering:
+            for key in kept or ():
+                self._locks.setdefault(key, _Lock()).granted[rid] = _Held(LockMode.WRITE, 0)
         sends: list[Send] = []
         for key, lock in sorted(self._locks.items()):
             before = len(lock.granted), len(lock.requested), len(lock.invalidated)
             held = lock.invalidated[rid].held if rid in lock.invalidated else lock.granted.get(rid)
-            if not (keeps_write_locks and held is not None and may_write(held.mode)):
+            if held is not None and not (may_write(held.mode) if kept is None else key in kept):
                 lock.granted.pop(rid, None)
                 lock.invalidated.pop(rid, None)
             lock.requested = [request for request in lock.requested if request.rid != rid]
             if before != (len(lock.granted), len(lock.requested), len(lock.invalidated)):
                 sends += self._process(key, lock)
-        if rid in self._recovering and not keeps_write_locks:
+        if rid in self._recovering and kept is not None:
             sends += self._recovery_ended(rid)
         return sends
 

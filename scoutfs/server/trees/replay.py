@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from scoutfs.format.block import SMALL_BLOCK_SIZE
 from scoutfs.format.logs import LogTrees
+from scoutfs.locks.logged import logged_locks
 from scoutfs.metadata.intent_log import find_log, prepare_commit, read_log
 from scoutfs.server.trees.log_trees import (
     commit_transaction,
@@ -35,6 +37,24 @@ def replay(volume: ServerVolume, rid: int, *, accepts_loss: bool = False) -> int
     # Even an empty log is ended.  Other nodes are about to get the locks, so no later server may find records in it.
     _revoke(volume, rid)
     return len(records)
+
+
+def confine(volume: ServerVolume, rid: int) -> frozenset[bytes] | None:
+    """Return the names of the locks that any later replay of a node's log needs, or None if they are unknown.
+
+    The node must no longer be able to write.  Raises DamagedBlock or DeviceError.
+    """
+    trees = _open_trees(volume, rid)
+    if trees is None:
+        return None
+    device = volume.writer.reader.device
+    area = find_log(volume.writer, trees)
+    log = read_log(device, area)
+    locks = logged_locks(log)
+    if locks is not None and log.end is not None and log.end < area.pages:
+        # Other nodes are about to get the remaining locks, so no later server may find a longer log.
+        device.write(area.page_nr(log.end) * SMALL_BLOCK_SIZE, bytes(SMALL_BLOCK_SIZE), durable=True)
+    return locks
 
 
 def discard(volume: ServerVolume, rid: int) -> None:
