@@ -125,6 +125,7 @@ class ReadWriteAccess:
             "count": transactions.commits,
             "total_secs": round(transactions.commit_secs, 6),
             "intent_log_records": self._client.intent_log.records,
+            "intent_log_problem": self._client.intent_log.problem or None,
             "age_secs": round(trio.current_time() - transactions.committed_at, 3),
         }
         groups = self._client.metrics()

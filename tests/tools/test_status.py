@@ -268,6 +268,11 @@ FENCE = FenceRequest(7, "10.0.0.2", "client_reconnect", 12, fenced=False, error=
         ([DEAD_READER, mounted()], ProblemSeverity.DEGRADED, "/mnt/d: killed"),
         ([DEAD_READER], ProblemSeverity.DOWN, "/mnt/d: killed"),
         ([mounted(commits={"age_secs": 99.0})], ProblemSeverity.DEGRADED, "/mnt/a: the last commit was 99 s ago"),
+        (
+            [mounted(commits={"intent_log_problem": "no room"})],
+            ProblemSeverity.DEGRADED,
+            "/mnt/a: fsync is slow, because",
+        ),
         ([mounted(errors={"damage": 2})], ProblemSeverity.DEGRADED, "/mnt/a: 2 requests have failed because of damage"),
         (
             [mounted(fences=(FENCE,))],

@@ -129,6 +129,29 @@ def test_a_volume_without_the_option_has_no_records(world: World) -> None:
 
 
 @simulated
+def test_a_node_says_that_it_has_no_room_for_a_log(world: World) -> None:
+    log_format.BLOCKS_LEFT = 1 << 16
+    _, host = started(world)
+    host.run(append, "log", b"first")
+    assert (commits(host), records(host)) == (1, 0)
+    assert "too little free metadata" in host.metrics["commits"]["intent_log_problem"]
+
+
+@simulated
+def test_a_node_says_that_its_log_has_failed_until_it_works_again(world: World) -> None:
+    _, host = started(world)
+    node = Operations(host)
+    ino = node.make(b"file")
+    host.adapter.failing.add((META, "write"))
+    assert not node.inside.call(node.files.intent_log.sync)
+    host.adapter.failing.clear()
+    fsync(node, ino)
+    assert "check this host's storage" in host.metrics["commits"]["intent_log_problem"]
+    fsync(node, node.make(b"next"))
+    assert host.metrics["commits"]["intent_log_problem"] is None
+
+
+@simulated
 def test_concurrent_syncs_share_a_record(world: World) -> None:
     _, host = started(world)
     node = Operations(host)

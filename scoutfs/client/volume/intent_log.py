@@ -69,6 +69,7 @@ class IntentLog:
         self._mutex = mutex
         self._writeback = writeback
         self._failures = RepeatFilter(log)
+        self._failure = ""
         self._transfers = Transfers(volume.meta)
         self._open: _OpenLog | None = None
         self._scope = trio.CancelScope()
@@ -76,6 +77,18 @@ class IntentLog:
         """Callers for which a record is being written."""
         self._next = SharedSync()
         """Callers that have arrived since."""
+
+    @property
+    def problem(self) -> str:
+        """The reason why the open transaction cannot use its log, with a remedy; empty if it can, or needs none."""
+        transaction = self._transactions.current
+        if transaction is None or not self._volume.has_intent_log:
+            return ""
+        if not transaction.log_blocks:
+            return "there is too little free metadata for this many nodes: delete files, or unmount some nodes"
+        if self._failure:
+            return f"its last record failed ({self._failure}): check this host's storage; the next fsync tries again"
+        return ""
 
     async def sync(self) -> bool:
         """Make all changes so far durable.  Returns False if the caller has to fall back to a commit."""
@@ -103,6 +116,7 @@ class IntentLog:
                     sync.has_succeeded = await self._log_changes()
                 except ScoutfsError as error:
                     await trio.lowlevel.checkpoint_if_cancelled()  # after `stop`, I/O is expected to fail
+                    self._failure = str(error)
                     self._failures.once("log", logging.WARNING, f"committing, because the intent log failed: {error}")
                 finally:
                     sync.ended.set()
@@ -152,6 +166,7 @@ class IntentLog:
         log.records += 1
         log.has_gap = False
         self.records += 1
+        self._failure = ""
         self._failures.clear("log")
         async with self._mutex.lock():
             self._cache.record_written()

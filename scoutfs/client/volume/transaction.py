@@ -91,8 +91,9 @@ class NodeTransaction:
         self._writer = writer
         self._volume = volume
         self._data = data
-        reserved = log_blocks(parsed.meta_avail.first_nr) if volume.has_intent_log else 0
-        self._trees = LogTreeWriter(writer, parsed, volume.total_meta_blocks, reserved)
+        self.log_blocks = log_blocks(parsed.meta_avail.first_nr) if volume.has_intent_log else 0
+        """Number of metadata blocks that are set aside for the intent log."""
+        self._trees = LogTreeWriter(writer, parsed, volume.total_meta_blocks, self.log_blocks)
         self.allocator = self._trees.allocator
         self.space = DataAllocator(data, volume.data.size // BLOCK_SIZE, self._trees.data_avail, self._trees.data_freed)
         self.seq: int = parsed.get_trans_seq

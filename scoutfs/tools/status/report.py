@@ -328,6 +328,9 @@ def _problems_of_mounts(mounts: tuple[LocalNodeState, ...]) -> Iterator[Problem]
         age = mount.number("commits", "age_secs")
         if age is not None and age > LATE_COMMIT:
             yield Problem(ProblemSeverity.DEGRADED, f"{mount.directory}: the last commit was {age:.0f} s ago")
+        if reason := (mount.metrics.get("commits") or {}).get("intent_log_problem"):
+            text = f"fsync is slow, because the node cannot use its intent log: {reason}"
+            yield Problem(ProblemSeverity.DEGRADED, f"{mount.directory}: {text}")
         for name, what in (("lock_secs", "a cluster lock"), ("transaction_secs", "a step of its transaction")):
             waited = mount.number("waits", name) or 0
             if mount.is_usable and waited >= LONG_WAIT:
