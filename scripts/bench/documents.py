@@ -115,7 +115,7 @@ def _side_by_side(on_loop: list[Row], on_array: list[Row]) -> str:
 def _syncs(rows: list[Row]) -> str:
     fields = "without_log", "ours", "other", "commits"
     cells = [[row["what"].partition(" : ")[0], *(_number(row[name]) for name in fields)] for row in rows]
-    return _table(["Per second", "Default", "Intent log", "ext4", "Commits each, with the log"], cells)
+    return _table(["Per second", "Without the log", "Default", "ext4", "Commits each, with the log"], cells)
 
 
 def _images(rows: list[Row]) -> str:

@@ -22,9 +22,10 @@ SHORT = Round(1, (Fault(Kind.REBOOT, LEADER, 0.0, 0.0),), unfences=False)
 @pytest.mark.slow
 @pytest.mark.timeout(budget(300, 8 * 3600))
 @soak
-def test_a_cluster_survives_the_nemesis(tmp_path: Path):
+@pytest.mark.parametrize("has_intent_log", budget([True, False], [False]))
+def test_a_cluster_survives_the_nemesis(tmp_path: Path, has_intent_log: bool):
     plan = budget([SHORT], rounds(SEED, possible_kinds(), rejoins=REJOINS))
-    summary = run_in(tmp_path, SEED, plan, [], faults=budget(len(SHORT.faults), 1000))
+    summary = run_in(tmp_path, SEED, plan, [], faults=budget(len(SHORT.faults), 500), has_intent_log=has_intent_log)
     print(summary)
     assert not summary.violations, f"{summary}\nlogs: {tmp_path}"
     assert summary.counts["fsck"]
@@ -33,10 +34,10 @@ def test_a_cluster_survives_the_nemesis(tmp_path: Path):
 @pytest.mark.timeout(8 * 3600)
 @only_soak
 def test_a_cluster_with_intent_logs_survives_the_nemesis(tmp_path: Path):
-    faults = budget(30, 500)
+    faults = budget(30, 1000)
     # The plan is finite, so that the test fails in time if no log is ever replayed.
     plan = itertools.islice(rounds(SEED, possible_kinds(), rejoins=REJOINS), faults + 50)
-    summary = run_in(tmp_path, SEED, plan, [], faults=faults, replays=1, has_intent_log=True)
+    summary = run_in(tmp_path, SEED, plan, [], faults=faults, replays=1)
     print(summary)
     assert not summary.violations, f"{summary}\nlogs: {tmp_path}"
     assert summary.counts["fsck"]
