@@ -261,6 +261,21 @@ def test_a_backup_that_a_user_has_forged_in_a_file_is_not_used(aged, capsys) -> 
         assert (found.backup, found.meta.size) == (None, split)
 
 
+def test_a_data_superblock_that_a_user_has_forged_beyond_the_backup_is_not_used(aged) -> None:
+    images = aged("unmount")
+    _store(images, is_single=True)
+    split = images["meta"].size
+    with Device.open("meta") as device:
+        raw = read_super_block(device).raw
+    os.truncate("meta", 25 * split)
+    forged = SuperBlock(Container(raw | {"flags": 0, "total_meta_blocks": 2 * split >> 16}))
+    _overwrite("meta", forged.build(), 2 * split + (1 << 16))
+    for start in (0, split):
+        _overwrite("meta", bytes(MIB), start)
+    with Device.open("meta") as device:
+        assert identify([device]).meta.size == split
+
+
 def test_a_write_after_the_accident_hides_no_erased_file(aged, capsys) -> None:
     devices = _store(aged("unmount"))
     _, early = _files(devices)

@@ -50,6 +50,24 @@ async def test_a_merge_starts_with_fragmented_free_data(pieces, autojump_clock):
         assert merged
 
 
+def _take(volume: ServerVolume, blocks: int) -> None:
+    """Use metadata blocks, evenly from both trees."""
+    for tree in (volume.allocator.meta_avail, volume.allocator.meta_freed):
+        left = tree.total_len - blocks // 2
+        while tree.total_len > left:
+            tree.allocate(tree.total_len - left)
+
+
+@pytest.mark.parametrize(("gib", "percent", "is_full"), [(1, 44, False), (1, 46, True), (64, 80, False)])
+async def test_the_room_for_a_repair_is_kept_below_64_gib(gib, percent, is_full, autojump_clock):
+    async with Server(new_images(gib * GIB, GIB)).running() as server:
+        mount = await server.mounted(1)
+        await server.volume.change(partial(_take, blocks=(gib * GIB >> 16) * percent // 100))
+        await mount.begin()
+        assert bool(mount.trees.meta_avail.flags) == is_full
+        assert mount.trees.meta_avail.first_nr >= 128, "a complete intent log"
+
+
 def _fill_freed_lists(volume: ServerVolume) -> None:
     """Leave 7000 entries in the first block of each freed list, like servers of the original."""
     allocator = volume.allocator

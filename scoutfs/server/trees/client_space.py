@@ -6,12 +6,17 @@ from collections.abc import Sequence
 from typing import Any
 
 from scoutfs.format.alloc import AllocFlag
+from scoutfs.format.btree_columns import Parent
 from scoutfs.format.extent import Extent
-from scoutfs.format.logs import MAX_ZONES
-from scoutfs.metadata.allocator import DATA_COMMIT_LOW
+from scoutfs.format.logs import MAX_ZONES, LogTrees
+from scoutfs.metadata.allocator import DATA_COMMIT_LOW, MERGE_BUDGET_BLOCKS
 from scoutfs.metadata.block_lists import BlockList, ListHead
+from scoutfs.metadata.btree import NO_ROOT, Btree, Root
+from scoutfs.metadata.capacity import available_blocks
 from scoutfs.metadata.free_extents import NO_ZONES, AllocatorRoot, FreeExtents, Moved, Stop, Zones, move_extents
+from scoutfs.metadata.free_space import count_free
 from scoutfs.metadata.writer import NoBlocks
+from scoutfs.server.trees.items import log_trees_key, parsed
 from scoutfs.server.trees.volume import ServerVolume
 from scoutfs.server.trees.watermarks import MOVED_EXTENTS, POOL_EXTENTS
 
@@ -53,6 +58,7 @@ class Space(Lists):
 
     def __init__(self, volume: ServerVolume, item: Any) -> None:
         super().__init__(item)
+        self._item = item
         self.data_avail = _extents(volume, item.data_avail)
         self.data_freed = _extents(volume, item.data_freed)
 
@@ -68,14 +74,16 @@ class Space(Lists):
         clients: number of nodes that are writing to the volume
         """
         targets = volume.targets
-        each = targets.shared_by(clients)
-        if self.meta_avail.head.total_nr > 2 * each.client:
+        limit = targets.log_limit(clients, volume.allocator.free_blocks)
+        leaves = MERGE_BUDGET_BLOCKS if limit is None else min(log_leaves(volume, self._item), limit)
+        low, target = targets.shared_by(clients).client_refill(leaves)
+        if self.meta_avail.head.total_nr > 2 * target:
             volume.allocator.take_back(self.meta_avail)  # the list was filled when there were fewer nodes
-        give_metadata(volume, self, each.client_low, each.client)
+        give_metadata(volume, self, low, target)
         # Judge by the larger tree, since a commit can swap the two.
         most = max(volume.allocator.meta_avail.total_len, volume.allocator.meta_freed.total_len)
         is_low = most <= targets.reserved(clients) or volume.allocator.free_blocks <= targets.merging(clients)
-        self.meta_avail.head = self.meta_avail.head._replace(flags=_low_flag(is_low))
+        self.meta_avail.head = self.meta_avail.head._replace(flags=_low_flag(is_low or _has_only_repair_room(volume)))
 
     def give_data(self, volume: ServerVolume, zones: Zones, others: int, *, needs_reserve: bool) -> None:
         """Refill the data extents for a transaction, and update the low-space flag.
@@ -125,6 +133,20 @@ class Space(Lists):
         return _return(volume, self.data_avail) and _return(volume, self.data_freed)
 
 
+def log_leaves(volume: ServerVolume, trees: Any) -> int:
+    """Return the number of leaves of a log tree, or `MERGE_BUDGET_BLOCKS` if it has more than two levels.
+
+    The count is as of the last server commit, because our own node may still be writing the blocks of a later state.
+    """
+    item = Btree(volume.writer.reader, Root.of(volume.stable.raw.logs_root)).lookup(log_trees_key(trees.rid, trees.nr))
+    root = NO_ROOT if item is None else Root.of(parsed(LogTrees, item, volume).item_root)
+    if root.height != 2:
+        return root.height if root.height < 2 else MERGE_BUDGET_BLOCKS
+    top = volume.writer.btree_block(root.ref, 1)
+    assert isinstance(top, Parent)
+    return len(top.refs)
+
+
 def zones_of(extents: FreeExtents, zone_blocks: int) -> int:
     """Return a bit mask of the data zones that the extents overlap; bit n stands for zone n."""
     mask = 0
@@ -137,6 +159,16 @@ def zones_of(extents: FreeExtents, zone_blocks: int) -> int:
             mask |= (2 << last) - (1 << first)
         zone = last + 1
     return mask
+
+
+def _has_only_repair_room(volume: ServerVolume) -> bool:
+    """Return True if a repair would need all the metadata blocks that are still free."""
+    total = volume.total_meta_blocks
+    if not volume.targets.keeps_repair_room or available_blocks(total, volume.allocator.free_blocks):
+        return False
+    # The blocks in lists are free too, but counting them takes reads.
+    found = count_free(volume.writer.reader, volume.stable)
+    return not available_blocks(found.total_meta_blocks, found.free_meta_blocks)
 
 
 def _extents(volume: ServerVolume, root: Any) -> FreeExtents:
@@ -174,4 +206,4 @@ def _low_flag(is_low: bool) -> int:
     return int(AllocFlag.LOW) if is_low else 0
 
 
-__all__ = ["NO_ZONES", "Lists", "Space", "give_metadata", "take_back_lists", "zones_of"]
+__all__ = ["NO_ZONES", "Lists", "Space", "give_metadata", "log_leaves", "take_back_lists", "zones_of"]

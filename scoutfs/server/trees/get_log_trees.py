@@ -12,10 +12,10 @@ from enum import Enum, auto
 from typing import Any
 
 from scoutfs.format.alloc import AllocFlag
-from scoutfs.format.btree_columns import Parent
 from scoutfs.format.logs import LogTrees
 from scoutfs.metadata.btree import Root
 from scoutfs.metadata.writer import NoBlocks
+from scoutfs.server.trees.client_space import log_leaves
 from scoutfs.server.trees.data_recall import holders, kept_blocks
 from scoutfs.server.trees.items import Declined
 from scoutfs.server.trees.log_merge import read_status, start_merge
@@ -223,8 +223,4 @@ def _is_large(volume: ServerVolume, trees: Any, clients: int) -> bool:
     if root.height > LEVELS_OF_LARGE_TREE or trees.meta_avail.flags & AllocFlag.LOW:
         return True
     limit = volume.targets.log_limit(clients, volume.allocator.free_blocks)
-    if root.height < 2 or limit is None:
-        return False
-    top = volume.writer.btree_block(root.ref, root.height - 1)
-    assert isinstance(top, Parent)
-    return len(top.refs) > limit
+    return limit is not None and log_leaves(volume, trees) > limit

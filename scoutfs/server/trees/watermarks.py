@@ -3,13 +3,14 @@
 The kernel module gives every node 8185 metadata blocks and 4 GiB of data space, regardless of volume size.  This server
 does the same when there are few nodes and at least 64 GiB of metadata.  On smaller volumes, or with more nodes, it
 gives less; clients accept any amount.  All watermarks must shrink together, and the low-space flag must be set only
-when the server has nothing left to give.
+when the server has nothing left to give but its reserves.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from scoutfs.format.intent_log import BLOCKS_LEFT, BLOCKS_MAX
 from scoutfs.metadata.allocator import (
     DATA_COMMIT_LOW,
     DATA_FILL_LOW,
@@ -20,6 +21,7 @@ from scoutfs.metadata.allocator import (
     META_FILL_TARGET,
     reserved_blocks,
 )
+from scoutfs.metadata.capacity import available_blocks
 from scoutfs.metadata.free_extents import MOVE_RESERVE, blocks_of_change
 
 FULL_META_BLOCKS = 1 << 20
@@ -50,7 +52,10 @@ _DATA_SHARE = 8
 _GATHERED_SHARE = 8
 """Divisor for batching frees: the server drains a freed list once it holds 1/_GATHERED_SHARE of the target size."""
 _SERVER_LEAST = 512
-_CLIENT_LEAST = 128
+_CLIENT_LEAST = BLOCKS_LEFT + BLOCKS_MAX
+"""Number of blocks in the shortest list that has a complete intent log (spec 07 §13.1)."""
+_REFILL_SHARE = 4
+"""Divisor for a client's list: a refill exceeds the low watermark by 1/_REFILL_SHARE, so most commits need none."""
 _MERGE_LEAST = 96
 _LOG_LEAST = 64
 _CHANGE_LEAST = 20 + MOVE_RESERVE + 2 * blocks_of_change(2)
@@ -137,6 +142,23 @@ class AllocatorWatermarks:
         """Number of blocks below which a client's list is refilled."""
         return _low(self.client)
 
+    @property
+    def keeps_repair_room(self) -> bool:
+        """True if the volume counts as full once files have their share of it; see `scoutfs.metadata.capacity`.
+
+        A volume of the kernel module's size may already hold more than that, and has to stay writable.
+        """
+        return self.meta_blocks < FULL_META_BLOCKS
+
+    def client_refill(self, leaves: int) -> tuple[int, int]:
+        """Return (low, target) for the list of a client whose log tree has `leaves` leaves.
+
+        A node commits as soon as its list might not suffice to copy the leaves that it has changed.  Unless the list
+        covers the whole log tree, that happens after every few files.
+        """
+        low = max(self.client_low, _CLIENT_LEAST, BLOCKS_LEFT + leaves)
+        return low, max(self.client, low + low // _REFILL_SHARE)
+
     def reserved(self, clients: int) -> int:
         """Return the number of metadata blocks that are reserved for deletions when space runs out."""
         return reserved_blocks(min(clients, self.full_clients)) * self.meta_blocks // FULL_META_BLOCKS
@@ -166,6 +188,8 @@ class AllocatorWatermarks:
         clients: number of nodes with a log tree
         free: number of free metadata blocks
         """
+        if self.keeps_repair_room:
+            free = available_blocks(self.meta_blocks, free)
         limit = max(self.shared_by(clients).log, free // (_MERGED_SHARE * max(1, clients)))
         return limit if limit < MERGE_BUDGET_BLOCKS else None
 

@@ -1,0 +1,153 @@
+"""Volumes with the sizes that mkfs chooses for small devices, from empty to full."""
+
+from __future__ import annotations
+
+import itertools
+from unittest.mock import patch
+
+import pytest
+
+from scoutfs.files.acl import set_attribute
+from scoutfs.files.caller import ROOT
+from scoutfs.files.errors import NoSpace
+from scoutfs.metadata.capacity import available_blocks, usable_blocks
+from scoutfs.metadata.free_space import read_statfs
+from scoutfs.server import requests
+from scoutfs.storage.creation import single_device_split
+from tests.budget import budget, soak
+from tests.client.test_many_nodes import GIB, fill_volume
+from tests.world import steps
+from tests.world.commands import start_repair
+from tests.world.machine import Machine
+from tests.world.operations import AsyncOperations, Operations
+from tests.world.storage import META
+from tests.world.system_calls import SystemCalls
+from tests.world.test_intent_log import REPLAYED, area_of, commits, fsync, records
+from tests.world.world import World, simulated
+
+LOG_BLOCKS = 32
+"""Size of a complete intent log (spec 07 §13.1)."""
+
+
+def start(world: World, device_size: int, members: int, clients: int = 0) -> list[Machine]:
+    world.has_intent_log = True
+    split = single_device_split(device_size)
+    return world.start(members, clients, meta_blocks=split >> 16, data_blocks=(device_size - split) >> 12)
+
+
+def next_log_blocks(host: Machine) -> int:
+    """Commit, and return the size of the next transaction's log."""
+    host.inside.call(host.inside.files.commit)
+    host.inside.call(host.inside.files.transactions.wait_open)
+    return len(area_of(host).blknos)
+
+
+def percent_used(world: World) -> float:
+    found = read_statfs(world.volume())
+    total = found.total_meta_blocks
+    return 100 - 100 * available_blocks(total, found.free_meta_blocks) / usable_blocks(total)
+
+
+async def add_metadata(node: AsyncOperations, name: bytes, attributes: int) -> None:
+    """Create a file with attributes that take at least one block each."""
+    ino = await node.make(name)
+    for number in range(attributes):
+        await node.files.run(set_attribute, ino, b"user.%d" % number, bytes(60_000), ROOT)
+
+
+def fill_metadata(world: World, host: Machine) -> None:
+    """Create the files 0, 1 and so on, until no merge makes room for more."""
+    for number in itertools.count():
+        try:
+            host.inside.call(add_metadata, Operations(host).asynchronous, b"%d" % number, 50)
+        except NoSpace:
+            world.sleep(30)
+            if host.inside.files.transactions.current.low:
+                return
+
+
+@simulated
+def test_eight_nodes_on_1_gib_have_a_complete_log_in_every_transaction(world: World) -> None:
+    hosts = start(world, GIB, 3, 5)
+    for host in [*hosts, *[hosts[-1]] * 20]:
+        host.run(SystemCalls.write_file, f"{host.nr}-{commits(host)}", b"data")
+        assert next_log_blocks(host) == LOG_BLOCKS
+    steps.finish(world)
+
+
+@simulated
+def test_transactions_stay_large_while_the_log_tree_grows(world: World) -> None:
+    [host] = start(world, 10 * GIB, 1)
+    node = Operations(host)
+    host.inside.call(add_metadata, node.asynchronous, b"large", 150)
+    for _ in range(2):  # the server sees the size of a log tree one commit later
+        next_log_blocks(host)
+    before = commits(host)
+    for number in range(100):
+        node.make(b"%d" % number)
+    assert commits(host) - before <= 1
+
+
+@simulated
+def test_the_leader_gets_its_next_transaction_with_each_commit(world: World) -> None:
+    """The server prepares such a commit before the log tree is on the device."""
+    [host] = start(world, GIB, 1)
+    node = Operations(host)
+    host.inside.call(add_metadata, node.asynchronous, b"large", 3)
+    next_log_blocks(host)
+    with patch.object(requests, "get_log_trees", wraps=requests.get_log_trees) as asked:
+        for number in range(10):
+            node.make(b"%d" % number, b"data")
+            next_log_blocks(host)
+    assert not asked.called
+
+
+@simulated
+def test_a_small_file_takes_about_the_metadata_that_mkfs_counts(world: World) -> None:
+    async def create(node: AsyncOperations) -> None:
+        for number in range(2000):
+            await node.make(b"file-%07d.txt" % number, b"x")
+        await node.files.sync()
+
+    [host] = start(world, 20 * GIB, 1)
+    steps.write(host, "first")
+    next_log_blocks(host)
+    before = read_statfs(world.volume()).free_files
+    host.inside.call(create, Operations(host).asynchronous)
+    assert 1400 < before - read_statfs(world.volume()).free_files <= 2000
+
+
+@soak
+@pytest.mark.parametrize("full", budget(["data"], ["data", "metadata"]))
+@simulated
+def test_a_full_volume_is_replayed_repaired_and_emptied(world: World, full: str) -> None:
+    leader, client = start(world, GIB, 1, 1)
+    steps.write(client, "doomed", b"")
+    if full == "data":
+        leader.inside.call(fill_volume, Operations(leader).asynchronous, b"0")
+    else:
+        fill_metadata(world, leader)
+        assert percent_used(world) > 95
+
+    node = Operations(client)
+    assert next_log_blocks(client) == LOG_BLOCKS
+    before = records(client)
+    node.remove(b"doomed")
+    fsync(node, 1)
+    assert records(client) == before + 1
+    client.power_off()
+    names = leader.run(SystemCalls.listdir, "")
+    assert "doomed" not in names
+    assert steps.count_in_logs(REPLAYED, leader) == 1
+
+    steps.unmount(world, leader)
+    world.storage.images[META].write(world.volume().super.raw.meta_alloc[0].root.ref.blkno << 16, b"damage")
+    assert start_repair(world.add_host(), "--offline").result() == 1
+    steps.mount_all(leader)
+    assert leader.run(SystemCalls.listdir, "") == names
+
+    for name in names[:8]:
+        Operations(leader).remove(name.encode())
+    world.sleep(60)
+    steps.write(leader, "new", bytes(1 << 20))
+    world.check()
