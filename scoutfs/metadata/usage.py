@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE
@@ -65,8 +66,8 @@ class SpaceUsage:
 
     @property
     def whole_percent(self) -> int:
-        """The percentage to print.  It is rounded down, so that 100 means full (spec 01 §8.6)."""
-        return int(self.percent)
+        """The percentage to print.  It is rounded up, as by df(1)."""
+        return math.ceil(self.percent)
 
 
 def free_files(free_meta_blocks: int, total_meta_blocks: int) -> int:

@@ -328,7 +328,7 @@ def test_a_line_for_a_monitoring_system() -> None:
     fine = judge(1, None, (mounted(),), thresholds)
     line = plugin_line([fine], thresholds)
     said, _, numbers = line.partition(" | ")
-    assert said == "SCOUTFS OK - 10.0.0.1:1 leads, 88 % of metadata used, 95 % of data used"
+    assert said == "SCOUTFS OK - 10.0.0.1:1 leads, 89 % of metadata used, 95 % of data used"
     assert line.count("\n") == 1
     assert all(PERFORMANCE.fullmatch(item) for item in numbers.split())
     assert f"'data_used'={950 * 4096}B;{960 * 4096};{980 * 4096};0;{1000 * 4096}" in numbers.split()

@@ -205,7 +205,7 @@ def test_df_shows_the_recorded_totals(on_volume: On, name: str) -> None:
         reserved = 16370 + clients * 18311 if kind == "MetaData" else 0
         assert abs(int(used) + reserved - int(expected[3])) <= 64
         assert int(used) + int(free) == int(total)
-        assert int(percent) == int(used) * 100 // int(total)
+        assert int(percent) == -(-int(used) * 100 // int(total)), "rounded up, as by df(1)"
 
 
 @pytest.mark.parametrize("name", [name for name in VOLUMES if name.startswith(("rich", "multi3-final"))])
