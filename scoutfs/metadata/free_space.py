@@ -17,7 +17,8 @@ from scoutfs.metadata.blocks import BlockReader, DamagedBlock, StaleBlockError
 from scoutfs.metadata.btree import Btree, Root, TreeItem
 from scoutfs.metadata.log_trees import wrong_size
 from scoutfs.metadata.usage import free_files
-from scoutfs.storage.volume import Volume
+from scoutfs.storage.damaged import RootlessVolume
+from scoutfs.storage.volume import Volume, VolumeError
 
 _MERGES: dict[int, Any] = {Zone.LOG_MERGE_REQUEST: LogMergeRequest, Zone.LOG_MERGE_COMPLETE: LogMergeComplete}
 
@@ -36,6 +37,8 @@ def read_statfs(volume: Volume) -> Statfs:
     If a node reuses blocks in the meantime, the count restarts from the newest superblock.  Raises VolumeError,
     DeviceError or DamagedBlock.  A block that is stale even though the roots have not changed counts as damaged.
     """
+    if isinstance(volume, RootlessVolume):
+        raise VolumeError(f"{volume.damage}, so the free space is unknown: run 'fsck.scoutfs DEVICES'")
     previous: tuple[Any, ...] | None = None
     while True:
         super_block = volume.read_super()

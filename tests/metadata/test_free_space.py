@@ -17,8 +17,9 @@ from scoutfs.format.superblock import SuperBlock
 from scoutfs.metadata.blocks import DamagedBlock, StaleBlockError
 from scoutfs.metadata.btree import after, before, tree_of
 from scoutfs.metadata.free_space import Statfs, read_statfs
+from scoutfs.storage.damaged import open_readable
 from scoutfs.storage.device import Device
-from scoutfs.storage.volume import Volume
+from scoutfs.storage.volume import Volume, VolumeError
 from tests import images
 from tests.memory import Image, MemoryIO
 from tests.network.capture import messages, tcp_streams
@@ -181,3 +182,11 @@ def test_a_block_with_the_wrong_magic_is_rejected_as_a_btree_block(synthetic: Me
     root.ref.blkno, root.ref.seq, root.height = 1110, 21, 1
     with pytest.raises(StaleBlockError, match=f"magic is {int(Magic.ALLOC_LIST):#x}"):
         list(tree_of(synthetic, root).items())
+
+
+def test_a_volume_without_a_superblock_does_not_count_as_full() -> None:
+    devices = {role: images.load("v2-1slot", role).copy() for role in ("meta", "data")}
+    devices["meta"].write(65536, bytes(4096))
+    volume = open_readable("data", "meta", report=print, io=MemoryIO(devices))
+    with volume, pytest.raises(VolumeError, match="free space is unknown"):
+        read_statfs(volume)
