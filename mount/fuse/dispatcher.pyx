@@ -16,7 +16,7 @@ from cpython.memoryview cimport PyMemoryView_FromMemory
 from cpython.ref cimport Py_DECREF, PyObject
 from libc cimport errno
 from libc.stdlib cimport free
-from libc.string cimport memchr, memcpy
+from libc.string cimport memchr, memcpy, memset
 from posix.fcntl cimport O_DSYNC
 from posix.stdlib cimport posix_memalign
 from posix.time cimport CLOCK_MONOTONIC, clock_gettime, timespec
@@ -53,6 +53,22 @@ cdef extern from "Python.h":
 cdef extern from "<fcntl.h>":
     int O_DIRECT
 
+cdef extern from "<linux/stat.h>":
+    enum:
+        STATX_BASIC_STATS, STATX_BTIME
+    struct statx_timestamp:
+        int64_t tv_sec
+        uint32_t tv_nsec
+    struct statx:
+        uint64_t stx_ino, stx_size, stx_blocks
+        uint32_t stx_mask, stx_blksize, stx_nlink, stx_uid, stx_gid, stx_rdev_major, stx_rdev_minor
+        unsigned short stx_mode
+        statx_timestamp stx_atime, stx_btime, stx_ctime, stx_mtime
+
+cdef extern from "<sys/sysmacros.h>":
+    uint32_t major(uint64_t device)
+    uint32_t minor(uint64_t device)
+
 cdef extern from "<poll.h>" nogil:
     struct pollfd:
         int fd
@@ -66,6 +82,7 @@ cdef extern from "<sched.h>" nogil:
 cdef enum:
     ROOT = 1
     TMPFILE = 51  # FUSE_TMPFILE, which the headers of Linux before 6.1 lack
+    STATX = 52  # FUSE_STATX of Linux 6.6
     INIT_EXT = 1 << 30  # FUSE_INIT_EXT: 32 more flags follow
     FSYNC_FDATASYNC = 1
     PAGE = 4096
@@ -81,6 +98,12 @@ cdef double BACKOFF_MAX = 0.1  # maximum seconds for which parking is disabled a
 cdef double LOOK_INTERVAL = 0.05  # seconds between checks for requests piling up in the kernel's queue
 cdef double WRITE_LOOK_DELAY = 0.2  # additional seconds for writes, which the backlog slows down by a third
 cdef double DRAIN = 0.02  # seconds for which writes are moved to the backlog before other tasks run
+
+cdef struct StatxOut:  # struct fuse_statx_out, which the headers of Linux before 6.6 lack
+    uint64_t attr_valid
+    uint32_t attr_valid_nsec, flags
+    uint64_t[2] spare
+    statx stat
 
 cdef enum Result:  # what a handler returns
     NO_REPLY
@@ -105,6 +128,7 @@ TABLE = {
     FUSE_FORGET: ("forget", NO_REPLY),
     FUSE_BATCH_FORGET: ("forget", NO_REPLY),
     FUSE_GETATTR: ("getattr", ATTRIBUTES),
+    STATX: ("getattr", ATTRIBUTES),
     FUSE_SETATTR: ("setattr", ATTRIBUTES),
     FUSE_READLINK: ("readlink", DATA),
     FUSE_CREATE: ("create", CREATED),
@@ -561,6 +585,9 @@ cdef class Dispatcher:
             return names, rename.flags if opcode == FUSE_RENAME2 else 0
         elif opcode == FUSE_SETATTR:
             return _decode_setattr(<fuse_setattr_in*>self._take(sizeof(fuse_setattr_in)), request)
+        elif opcode == STATX:
+            request.wants_birth_time = True
+            return (ino,)
         elif opcode == FUSE_OPEN:
             opening = <fuse_open_in*>self._take(sizeof(fuse_open_in))
             request.kills_set_ids = opening.open_flags & FUSE_OPEN_KILL_SUIDGID != 0
@@ -675,6 +702,7 @@ cdef class Dispatcher:
     cdef int _reply(self, Result kind, Request request, result) except -1:
         cdef fuse_entry_out* entry
         cdef fuse_attr_out attributes
+        cdef StatxOut extended
         cdef fuse_write_out count  # struct fuse_getxattr_out is the same
         cdef fuse_ioctl_out returned
         cdef uint64_t offset
@@ -683,6 +711,9 @@ cdef class Dispatcher:
             self._send(request, 0)
         elif kind == ENTRY:
             self._send(request, 0, (<Entry?>result).encoded(), sizeof(fuse_entry_out))
+        elif kind == ATTRIBUTES and request.wants_birth_time:
+            _encode_statx(<Entry?>result, &extended)
+            self._send(request, 0, &extended, sizeof(extended))
         elif kind == ATTRIBUTES:
             entry = (<Entry?>result).encoded()
             attributes = fuse_attr_out(entry.attr_valid, entry.attr_valid_nsec, 0, entry.attr)
@@ -807,6 +838,23 @@ cdef tuple _decode_setattr(fuse_setattr_in* new, Request request):
         <int64_t>new.mtime * NANOSECONDS + new.mtimensec if new.valid & FATTR_MTIME and not resizes else None,
     )
     return request.ino, new_tuple(NewAttributes, values), new.size if resizes else None
+
+
+cdef void _encode_statx(Entry entry, StatxOut* out) noexcept:
+    """Fill in the reply to STATX: the attributes that GETATTR would get, and the birth time."""
+    cdef fuse_entry_out* basic = entry.encoded()
+    cdef fuse_attr* attr = &basic.attr
+    cdef statx* stat = &out.stat
+    memset(out, 0, sizeof(StatxOut))
+    out.attr_valid, out.attr_valid_nsec = basic.attr_valid, basic.attr_valid_nsec
+    stat.stx_mask = STATX_BASIC_STATS | (STATX_BTIME if entry.has_birth_time else 0)
+    stat.stx_ino, stat.stx_size, stat.stx_blocks, stat.stx_blksize = attr.ino, attr.size, attr.blocks, attr.blksize
+    stat.stx_mode, stat.stx_nlink, stat.stx_uid, stat.stx_gid = attr.mode, attr.nlink, attr.uid, attr.gid
+    stat.stx_rdev_major, stat.stx_rdev_minor = major(attr.rdev), minor(attr.rdev)
+    stat.stx_atime.tv_sec, stat.stx_atime.tv_nsec = attr.atime, attr.atimensec
+    stat.stx_mtime.tv_sec, stat.stx_mtime.tv_nsec = attr.mtime, attr.mtimensec
+    stat.stx_ctime.tv_sec, stat.stx_ctime.tv_nsec = attr.ctime, attr.ctimensec
+    stat.stx_btime.tv_sec, stat.stx_btime.tv_nsec = entry.birth_seconds, entry.birth_nanoseconds
 
 
 cdef object _call(handler, Request request):

@@ -97,7 +97,7 @@ cdef extern from "<linux/fuse.h>":
 cdef class Request:
     cdef readonly uint64_t unique, ino
     cdef readonly uint32_t uid, gid, pid, umask, flags
-    cdef readonly bint pages, kills_set_ids
+    cdef readonly bint pages, kills_set_ids, wants_birth_time
     cdef readonly str name
     cdef readonly tuple arguments
     cdef public object scope, interruptible
@@ -109,6 +109,9 @@ cdef class Request:
 cdef class Entry:
     cdef fuse_entry_out out
     cdef public double entry_timeout, attr_timeout
+    cdef public bint has_birth_time
+    cdef int64_t birth_seconds
+    cdef uint32_t birth_nanoseconds
 
     cdef fuse_entry_out* encoded(self) noexcept
 

@@ -27,6 +27,7 @@ class Request:
         really bypasses the page cache.
     pages: the READ fills the page cache, or the WRITE writes back dirty mapped pages (and so has no caller or flags)
     kills_set_ids: the caller of a write or truncate lacks CAP_FSETID
+    wants_birth_time: the GETATTR has arrived as a STATX, whose reply also carries the birth time
     name, arguments: the name of the handler, and the arguments that it receives before the request itself
     scope: once the request has suspended, this is cancelled if the caller is killed or the connection ends
     interruptible: a scope that any signal cancels, used for waits such as for a file lock
@@ -41,6 +42,7 @@ class Request:
     flags: int
     pages: bool
     kills_set_ids: bool
+    wants_birth_time: bool
     name: str
     arguments: tuple[Any, ...]
     scope: trio.CancelScope
@@ -53,6 +55,8 @@ class Entry:
     """A reply with an inode's attributes, plus its dentry if the request carries a name.  Inode 0 means "not found".
 
     Timeouts are in seconds, times in nanoseconds, and blocks in 512-byte units.  Raises OverflowError.
+
+    has_birth_time: a STATX reply reports `birth_time`.  Control files and inodes with a crtime of 0 have none.
     """
 
     entry_timeout: float
@@ -62,6 +66,8 @@ class Entry:
     st_uid: int
     st_size: int
     generation: int
+    birth_time: int
+    has_birth_time: bool
     def __init__(
         self, timeout: float, ino: int = 0, mode: int = 0, nlink: int = 1, uid: int = 0, gid: int = 0, rdev: int = 0,
         size: int = 0, blocks: int = 0, atime: int = 0, mtime: int = 0, ctime: int = 0,

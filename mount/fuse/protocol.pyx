@@ -77,6 +77,10 @@ cdef class Entry:
         self.out.attr.size = size
 
     @property
+    def birth_time(self):
+        return self.birth_seconds * NANOSECONDS + self.birth_nanoseconds
+
+    @property
     def generation(self):
         return self.out.generation
 
@@ -107,6 +111,8 @@ cpdef Entry attributes_of(found, double timeout):
     attr.atime, attr.atimensec = inode.access_time.seconds, inode.access_time.nanoseconds
     attr.mtime, attr.mtimensec = inode.modification_time.seconds, inode.modification_time.nanoseconds
     attr.ctime, attr.ctimensec = inode.change_time.seconds, inode.change_time.nanoseconds
+    entry.birth_seconds, entry.birth_nanoseconds = inode.creation_time.seconds, inode.creation_time.nanoseconds
+    entry.has_birth_time = entry.birth_seconds != 0 or entry.birth_nanoseconds != 0
     # Libraries size their buffers by st_blksize, and each write costs a request.  But a larger read than the program
     # has asked for could wait for offline data.  The value is modest, because cp(1) and fallocate(1) find no smaller
     # holes, and GDBM makes it the size of its buckets.

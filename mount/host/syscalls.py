@@ -43,8 +43,11 @@ _FSPICK_CLOEXEC = 1
 _FSCONFIG_CMD_CREATE = 6
 _FSCONFIG_CMD_RECONFIGURE = 7
 _HELPER_SECONDS = 30
+_AT_EMPTY_PATH = 0x1000
+_AT_STATX_FORCE_SYNC = 0x2000
 _AT_STATX_DONT_SYNC = 0x4000
 _SYNC_FILE_RANGE_WRITE = 2
+_STATX_BTIME = 0x800
 _STATX_WANTED = 0x21E
 """The statx(2) mask that requests the mode, link count, owner, group and size."""
 _STATX_LENGTH = 256
@@ -182,6 +185,21 @@ def look_up_in(directory: str, node: int, path: list[bytes], name: bytes, opened
     except OSError as error:
         return error.errno or errno.EIO
     return 0
+
+
+def refresh_birth_time(directory: str, node: int) -> int:
+    """Force a STATX request for FUSE node ID `node` in the mount at `directory`, and block until it is answered.
+
+    Returns the birth time that the kernel then has cached, in nanoseconds, or 0 if it has none.  Raises OSError.
+    """
+    attributes = ctypes.create_string_buffer(_STATX_LENGTH)
+    with contextlib.ExitStack() as stack:
+        _, file = _open_node(_open_path(directory, []), node, stack)
+        for flag in (_AT_STATX_FORCE_SYNC, _AT_STATX_DONT_SYNC):
+            if _libc().statx(file, b"", _AT_EMPTY_PATH | flag, _STATX_BTIME, attributes) != 0:
+                raise OSError(ctypes.get_errno(), "statx")
+    seconds, nanoseconds = struct.unpack_from("=80xqI", attributes)
+    return int(seconds * 1_000_000_000 + nanoseconds)
 
 
 def _open_node(start: int, node: int, stack: contextlib.ExitStack) -> tuple[int, int]:

@@ -60,6 +60,8 @@ async def change(call: Call, mask: int, flags: int, **values: int) -> int:
     runner.cache.changed(call.ino)
     if new.size:
         await runner.cache.growth.resized(call.ino)
+    if new.crtime is not None:
+        await runner.cache.birth_times.refresh(call.ino)
     return 0
 
 

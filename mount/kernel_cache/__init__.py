@@ -59,6 +59,7 @@ Request handlers report events to this package, and never assign its fields.  Th
     kernel_size          decisions about file sizes
     file_size            threads and waits that carry out these decisions
     growth               announcements of new sizes to other nodes
+    birth_times          replacement of birth times that have changed
     follow_ups           repeated and deferred notifications
     pruning              eviction of unused inodes, which would keep other nodes from deleting files
     moved_directories    dentries of directories that another node has moved

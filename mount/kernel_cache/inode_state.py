@@ -42,6 +42,8 @@ class CachedInode:
     flushers: number of handles for which the kernel sends a FLUSH at each close(2)
     latest: the inode as of its most recent open; None while the file is closed
     moves: number of times that blocks were moved to or from the file, which may leave the inode item unchanged
+    birth_time: the birth time that the kernel may have cached, in nanoseconds; None if it has never requested one
+    has_old_birth_time: the inode in the last reply had another one
     """
 
     def __init__(self) -> None:
@@ -60,6 +62,8 @@ class CachedInode:
         self.writers = 0
         self.flushers = 0
         self.moves = 0
+        self.birth_time: int | None = None
+        self.has_old_birth_time = False
         # Attributes in the last reply.  `_size` takes over once the file is opened or its size changes.
         self._first_size = -1
         self._mode = 0
@@ -95,6 +99,7 @@ class CachedInode:
     def inherit(self, earlier: CachedInode) -> None:
         """Copy an inode's state from before a fence.  The inode starts out closed, with nothing cached."""
         self.lookups, self.listed_in = earlier.lookups, earlier.listed_in
+        self.birth_time = earlier.birth_time
         if earlier.is_file:
             self.may_be_deleted = True
             self._size = earlier.size_state().successor()
@@ -109,6 +114,7 @@ class CachedInode:
         self.unlinked = not inode.nlink
         self.may_be_deleted = self.may_be_deleted and self.unlinked
         self.set_ids = inode.is_regular and inode.mode & _SET_IDS != 0
+        self.has_old_birth_time = self.birth_time is not None and self.birth_time != inode.crtime
         present = inode.size
         if not inode.is_regular or (self._size is None and self._first_size in (-1, present)):
             self._first_size = present

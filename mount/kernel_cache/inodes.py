@@ -29,6 +29,7 @@ from scoutfs.locks.messages import may_read
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.fuse.notify import BlockingNotifications, Notifications
 from scoutfs.mount.host.malloc import return_freed_memory
+from scoutfs.mount.kernel_cache.birth_times import BirthTimes
 from scoutfs.mount.kernel_cache.dentries import CachedDentries, DirectoryDentries
 from scoutfs.mount.kernel_cache.directories import DirectoryCache
 from scoutfs.mount.kernel_cache.directory_names import DirectoryNames
@@ -136,6 +137,7 @@ class KernelInodeCache:
         self.pages = PageCacheInvalidator(client, self.known, self._inodes, self._blocking_notifications, end_loans)
         self.sizes = FileSizes(client, self.known, self.pages, self._blocking_notifications, device)
         self.growth = GrowthAnnouncer(client, self._inodes, self.sizes)
+        self.birth_times = BirthTimes(self._inodes, notifications, self.pages.defer)
         self.watched: set[int] = set()
         """Files whose dentries the kernel must not cache, because requests are waiting for their offline data."""
         self._changed_root: bytes | None = None
@@ -313,6 +315,9 @@ class KernelInodeCache:
         if found is None or not current or generation not in (None, current):
             return 0.0
         if self.dentries.is_unsafe(ino):
+            return 0.0
+        if found.has_old_birth_time:
+            self.birth_times.refresh_soon(ino)
             return 0.0
         found.proved |= named
         if not found.proved and self._is_contended(self._group(ino).lost_at):

@@ -159,6 +159,12 @@ class FileLookup:
         return entry
 
     async def getattr(self, ino: int, request: Request) -> Entry:
+        entry = await self._getattr(ino, request)
+        if request.wants_birth_time:
+            self._cache.birth_times.replying(entry)
+        return entry
+
+    async def _getattr(self, ino: int, request: Request) -> Entry:
         if request.pid in self._cache.forced_lookups.threads:
             self._cache.forced_lookups.before_getattr(request.pid, ino)
             return self._attributes(await self.inode(ino))

@@ -58,6 +58,7 @@ class KernelConnection:
             self.start_write_back,
             self.look_up_in,
             self.can_force_lookups,
+            self.refresh_birth_time,
         )
         self.was_found_lost = False
         """True once `is_lost` has returned True."""
@@ -159,6 +160,13 @@ class KernelConnection:
     def can_force_lookups(self) -> bool:
         """Return True if the node can open any directory by its file handle, and can watch its own threads."""
         return may_open_handles() and has_own_proc() and self._shown_at() is not None
+
+    def refresh_birth_time(self, node: int) -> int | None:
+        """Return the result of `syscalls.refresh_birth_time`, or None if the inode cannot be reached."""
+        with contextlib.suppress(OSError):
+            if may_open_handles() and (directory := self._shown_at()):
+                return syscalls.refresh_birth_time(directory, node)
+        return None
 
     def _shown_at(self) -> str | None:
         """Return a directory that shows the root of this mount, if any: it may have been moved or covered."""

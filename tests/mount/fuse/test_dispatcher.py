@@ -117,6 +117,16 @@ async def test_a_request_is_decoded_only_if_it_is_complete(opcode, body, call):
     assert (recorder.calls, recorder.errors.unexpected_count) == ([], len(body))
 
 
+async def test_statx_is_a_getattr_with_a_longer_reply():
+    recorder = Recorder(ENTRY)
+    basic = struct.pack("=II8xIIIH2xQQQ8x", 0x7FF, 4096, 2, 1000, 100, 0o100644, 9, 12345, 24)
+    times = struct.pack("=" + "qI4x" * 4, -1, 999_999_999, 0, 0, 0, 4, 2, 3)
+    expected = struct.pack("=QI20x", 1, 500_000_000) + basic + times + struct.pack("=II120x", 8, 1)
+    for ino in (7, CONTROL):
+        assert await recorder.send(op.STATX, ino, bytes(24)) == expected
+    assert recorder.calls == [("getattr", 7), ("control getattr", CONTROL)]
+
+
 @given(st.integers(0, 2**64 - 1))
 @example(1)
 @example(2**32)
@@ -214,7 +224,7 @@ async def test_replies(opcode, body, result, reply, suspends):
 
 async def test_a_value_that_does_not_fit_and_unknown_requests():
     await refused(errno.ERANGE, Recorder(b"abc").send(op.GETXATTR, 7, struct.pack("=II", 2, 0) + b"n\0"))
-    for opcode in (52, 4096):
+    for opcode in (53, 4096):
         await refused(errno.ENOSYS, Recorder().send(opcode, 7))
 
 
