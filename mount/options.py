@@ -385,7 +385,7 @@ class MountOptions:
     numbers: a value for every name in `NUMBERS`
     finds_slot: take the quorum slot that has one of this host's addresses, even if it is added later; see `with_slot`
     metadev_path: path of the metadata device, or None for a single-device volume
-    wait: seconds that the mount command waits for the filesystem to become usable (None: no wait; infinity: no limit)
+    wait: seconds that the mount command waits for the filesystem to become usable (None: not set; infinity: no limit)
     log: path of the log file, or None for syslog or standard error
     key_file: path of the file with the shared keys, or None if the cluster uses no keys
     local_fencing: fence nodes on this host directly, instead of leaving that to a fence agent

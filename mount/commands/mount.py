@@ -51,7 +51,7 @@ Mount a ScoutFS volume.  DEVICE is its data device, or its only one; image files
 
 examples:
   mount.scoutfs -o quorum_slot_nr=0 /dev/lun /mnt/scoutfs
-  mount.scoutfs -o quorum_slot_nr=0,wait=10 volume.img /mnt/scoutfs
+  mount.scoutfs -o quorum_slot_nr=0 volume.img /mnt/scoutfs
   mount -t scoutfs -o metadev_path=/dev/meta /dev/data /mnt/scoutfs
 
 exit status: 0 mounted, 1 usage error or not permitted, 2 system error, 4 internal error, 8 interrupted,

@@ -34,7 +34,7 @@ import logging
 import os
 import stat
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Literal, NoReturn, Protocol, TypeAlias
 
 from scoutfs.client.volume.ino_pools import INO_MAX
@@ -329,7 +329,11 @@ def _mount_options(node: ShownNode) -> Directory:
 
 def _quorum(node: ShownNode, member: ShownMember) -> Directory:
     def status() -> str:
-        return "" if member.status is None else format_status(member.status, node.now())
+        if member.status is None:
+            return ""
+        now = node.now()
+        # The member restarts its timer more often than it reports, so a deadline in the past is not overdue.
+        return format_status(replace(member.status, timeout=max(member.status.timeout, now)), now)
 
     return _fixed(
         {"status": _text_file(status), "is_leader": _text_file(lambda: "1" if member.is_leader else "0")},

@@ -11,12 +11,14 @@ from typing import Any, Protocol
 
 import trio
 
+from scoutfs.advice import confirm_dead_advice
 from scoutfs.client.connection.client import FENCED, Client
 from scoutfs.client.connection.proofs import Proofs
 from scoutfs.client.connection.renewals import Renewals
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import LocalFencer
+from scoutfs.fencing.requests import FenceReason
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.host.paths import mount_name
 from scoutfs.host.workers import offload
@@ -62,6 +64,13 @@ class Participation(ShownParticipation, Protocol):
     def wants_slot(self) -> bool:
         """True if the node is a member, or its successor is to become one."""
 
+    @property
+    def is_only_member(self) -> bool:
+        """True if the node has the only quorum slot, so that its election depends on no other host."""
+
+    async def wait_for_obstacle(self) -> str:
+        """Wait until the member reports something that keeps its server from starting, and return a description."""
+
     def waits(self) -> Waits:
         """Return the waits of the member, its server and the connection."""
 
@@ -97,10 +106,14 @@ class NoParticipation:
 
     member = None
     wants_slot = False
+    is_only_member = False
 
     def __init__(self, volume: Volume) -> None:
         self.client = OfflineClient(volume)
         self.volume_options = LiveVolumeOptions(volume, None)
+
+    async def wait_for_obstacle(self) -> str:
+        return "a norecovery mount runs no server"
 
     def waits(self) -> Waits:
         return {}
@@ -211,6 +224,20 @@ class ClusterParticipation:
     @property
     def wants_slot(self) -> bool:
         return self._membership.wants_slot
+
+    @property
+    def is_only_member(self) -> bool:
+        return self.member is not None and len(self._volume.quorum_config.slots) == 1
+
+    async def wait_for_obstacle(self) -> str:
+        while not self._handle.last_error:
+            # The member publishes an open request only if it cannot fence the node by itself.
+            for fence in self._handle.fences:
+                if fence.reason == FenceReason.QUORUM_BLOCK_LEADER and not fence.fenced:
+                    text = f"node {fence.rid:016x} at {fence.address} led before, and scoutfs-fenced must fence it"
+                    return f"{text}; {confirm_dead_advice([fence.rid], 'the host of that node')}"
+            await self._handle.changed()
+        return self._handle.last_error
 
     def waits(self) -> Waits:
         key_check = {what: trio.current_time() - began for what, began in self._key_check.items()}

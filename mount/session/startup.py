@@ -5,8 +5,9 @@ from __future__ import annotations
 import logging
 import math
 import re
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 
 import trio
 
@@ -18,6 +19,7 @@ from scoutfs.mount.host.daemonize import ExitCode
 from scoutfs.mount.session.access import VolumeAccess
 from scoutfs.mount.session.participation import Participation
 from scoutfs.mount.session.steps import StepRunner, cancel_on
+from scoutfs.waits import LONG_WAIT, Waits, waits_text
 
 WAIT_TIMEOUT = 1.5
 """Seconds between checks of why the mount command is still waiting.  The reason is printed when it changes."""
@@ -25,13 +27,15 @@ CONTROL_TIMEOUT = 1.0
 """Seconds by which a lookup of `.scoutfs` may delay the readiness of the mount."""
 ADMISSION_TIMEOUT = 5.0
 """Seconds for which a mount command without `wait` waits for a connected server to admit the node."""
+OWN_SERVER_TIMEOUT = LONG_WAIT + 5.0
+"""Seconds for which such a command waits for the server of the only member.  By then, a hung device has been named."""
 
 
 @dataclass(frozen=True, slots=True)
 class MountCommand:
     """Command that is waiting for the mount.
 
-    wait: value of the option `wait` in seconds; None reports readiness without waiting for a server
+    wait: value of the option `wait` in seconds; with None, only the member of a single slot waits for a server
     say: prints the reason for a delay
     ready: lets the command return with success
     """
@@ -49,10 +53,14 @@ class MountFailure:
     text: str
 
 
+_INTERRUPTED = MountFailure(ExitCode.INTERRUPTED, "interrupted while waiting for a server; unmounted again")
+
+
 class Startup:
     """Startup sequence of one node.
 
     waiting_text: returns the reason why the volume is not usable
+    waits: returns the current waits of the node and its member
     """
 
     def __init__(
@@ -62,6 +70,7 @@ class Startup:
         access: VolumeAccess,
         control: ControlDentry,
         waiting_text: Callable[[], str],
+        waits: Callable[[], Waits],
         log: Log,
     ) -> None:
         self._steps = steps
@@ -70,6 +79,7 @@ class Startup:
         self._access = access
         self._control = control
         self._waiting_text = waiting_text
+        self._waits = waits
         self._log = log
 
     async def run(self, command: MountCommand | None) -> MountFailure | None:
@@ -84,8 +94,13 @@ class Startup:
         with trio.move_on_after(CONTROL_TIMEOUT):
             await self._control.cached.wait()
         try:
-            if command.wait is not None and not await self._is_usable_within(command.wait, command.say):
-                return self._time_out(command.wait)
+            if command.wait is not None:
+                if not await self._is_usable_before(partial(self._explain_wait, command.wait, command.say)):
+                    return self._time_out(command.wait)
+            elif self._participation.is_only_member:
+                is_usable = await self._is_usable_before(partial(self._report_obstacle, command.say))
+                if not is_usable and self._steps.ending.is_set():
+                    return _INTERRUPTED
         except NodeEnded as error:
             return self._give_up(f"stopped while waiting for a server: {error}")
         if refusal := await self._refusal_within(command.wait or ADMISSION_TIMEOUT):
@@ -98,7 +113,7 @@ class Startup:
 
     def _time_out(self, seconds: float) -> MountFailure:
         if self._steps.ending.is_set():
-            return MountFailure(ExitCode.INTERRUPTED, "interrupted while waiting for a server; unmounted again")
+            return _INTERRUPTED
         reason = self._waiting_text().strip() or "no server is responding"
         return self._give_up(f"not usable within {seconds:.0f} s: {reason}")
 
@@ -125,38 +140,51 @@ class Startup:
             nursery.cancel_scope.cancel()
         return self._client.refusal or refusal
 
-    async def _is_usable_within(self, seconds: float, say: Callable[[str], None]) -> bool:
-        """Return True if the node connects to a server within `seconds`, and before it is asked to leave.
+    async def _is_usable_before(self, limit: Callable[[], Awaitable[None]]) -> bool:
+        """Return True if the node connects to a server before `limit` returns, and before it is asked to leave.
 
         Raises NodeEnded if it is fenced first.
         """
+
+        async def cancel_at_limit(scope: trio.CancelScope) -> None:
+            await limit()
+            scope.cancel()
+
         is_usable = False
         ended = None
-        with trio.move_on_after(seconds):
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(cancel_on, self._steps.ending, nursery.cancel_scope)
-                nursery.start_soon(self._explain_wait, say)
-                try:
-                    await self._client.wait_usable()
-                    is_usable = True
-                except NodeEnded as error:
-                    ended = error  # the nursery would wrap it in an exception group
-                nursery.cancel_scope.cancel()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(cancel_on, self._steps.ending, nursery.cancel_scope)
+            nursery.start_soon(cancel_at_limit, nursery.cancel_scope)
+            try:
+                await self._client.wait_usable()
+                is_usable = True
+            except NodeEnded as error:
+                ended = error  # the nursery would wrap it in an exception group
+            nursery.cancel_scope.cancel()
         if ended is not None:
             raise ended
         return is_usable
 
-    async def _explain_wait(self, say: Callable[[str], None]) -> None:
-        """Report what the node is waiting for, and again whenever the reason changes.
+    async def _explain_wait(self, seconds: float, say: Callable[[str], None]) -> None:
+        """Report what the node is waiting for, and again whenever the reason changes.  Return after `seconds`.
 
         A change in the numbers of the message alone does not count.
         """
         reported = ""
-        while True:
-            await trio.sleep(WAIT_TIMEOUT)
-            text = self._waiting_text().strip()
-            without_numbers = re.sub("[0-9]+", "", text)
-            if text and without_numbers != reported:
-                reported = without_numbers
-                self._log(logging.INFO, text)
-                say(text)
+        with trio.move_on_after(seconds):
+            while True:
+                await trio.sleep(WAIT_TIMEOUT)
+                text = self._waiting_text().strip()
+                without_numbers = re.sub("[0-9]+", "", text)
+                if text and without_numbers != reported:
+                    reported = without_numbers
+                    self._log(logging.INFO, text)
+                    say(text)
+
+    async def _report_obstacle(self, say: Callable[[str], None]) -> None:
+        """Wait until the node's own server cannot start, or is overdue, and report the reason."""
+        reason = ""
+        with trio.move_on_after(OWN_SERVER_TIMEOUT):
+            reason = await self._participation.wait_for_obstacle()
+        reason = reason or waits_text(self._waits()) or self._waiting_text().strip()
+        say(f"mounted, but file operations will block until the server has started: {reason}")

@@ -193,7 +193,7 @@ def build_node(
         control_directory=control_directory(view),
         listening=listening,
         steps=steps,
-        startup=Startup(steps, participation, access, control, view.outage_text, log),
+        startup=Startup(steps, participation, access, control, view.outage_text, waits, log),
         leaving=leaving,
         rejoining=rejoining,
         frontend=frontend,

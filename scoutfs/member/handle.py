@@ -118,6 +118,8 @@ class MemberHandle:
         """True while a member process is running and has reported `started`."""
         self.left: str | None = None
         """The reason why the last member process exited; None if it is still running or left cleanly."""
+        self.last_error = ""
+        """The latest error that a member process has logged, such as a failure of its server."""
         self.found_fenced = trio.Event()
         """Event set when the member learns from the quorum blocks that this node has been fenced."""
         self.counters: dict[str, int] = {}
@@ -362,6 +364,8 @@ class MemberHandle:
                 self.waits = payload
             case LinkMessage("log", payload):
                 level, text = decode_pair(payload, int, str)
+                if level >= logging.ERROR:
+                    self.last_error = text
                 self._log(level, text)
                 return
             case LinkMessage("keys", str(refusal)):

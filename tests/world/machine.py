@@ -107,12 +107,14 @@ class MountCommand:
         self.is_leaving = False
         self.refusal = ""
         self.exit_status = 0
+        self.said: list[str] = []
         self._machine = machine
         self._returned = WaitQueue(machine.scheduler)
         self.process.at_exit["command"] = self._returned.wake_all
         self.process.start(lambda: run_mount(request, self, self.host))
 
     def say(self, text: str) -> None:
+        self.said.append(text)
         self._machine.note(f"mount.scoutfs: {text}")
 
     def ready(self, code: int = 0, text: str = "") -> None:

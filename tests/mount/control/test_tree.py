@@ -147,7 +147,7 @@ def test_status_is_relative_to_the_time_of_the_read():
     file = control_directory(mount).entries()["quorum"].entries()["status"]
     assert b"timeout_in_secs 9.900000000\n" in file.read()
     mount.time = 1010.3
-    assert b"timeout_in_secs -1.600000000\n" in file.read()
+    assert b"timeout_in_secs 0.000000000\n" in file.read()
 
 
 def test_fence_request_without_newlines():
