@@ -114,13 +114,22 @@ groups:
           description: "Report the contents of {{ $labels.mountpoint }}/.scoutfs/errors and log."
 
       - alert: ScoutfsSpaceLow
-        expr: min by (fsid, device) (scoutfs_free_bytes / scoutfs_size_bytes) < 0.1
+        expr: min by (fsid, device) (scoutfs_free_bytes{device="data"} / scoutfs_size_bytes) < 0.1
         for: 15m
         labels:
           severity: warning
         annotations:
           summary: "{{ $value | humanizePercentage }} of the {{ $labels.device }} device of ScoutFS volume {{ $labels.fsid }} is free"
           description: "Delete or release files, or grow the volume with scoutfs resize-devices."
+
+      - alert: ScoutfsMetadataLow
+        expr: min by (fsid) (scoutfs_free_bytes{device="metadata"} / scoutfs_size_bytes) < 0.25
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the metadata space of ScoutFS volume {{ $labels.fsid }} is free"
+          description: "Delete files; releasing them does not help. Metadata can grow only on a device of its own: see mkfs.scoutfs(8)."
 
       - alert: ScoutfsFullInThreeDays
         expr: min by (fsid, device) (predict_linear(scoutfs_free_bytes[6h], 3 * 86400)) < 0

@@ -56,7 +56,8 @@ async def resize(call: Call, meta_blocks: int, data_blocks: int) -> int:
         if error.errno != errno.EINVAL:
             raise
         text = "the server refused the size: a volume cannot shrink, and cannot exceed its devices"
-        raise Refused(f"{text} as the leader's host sees them: rescan them there") from error
+        text += " as the leader's host sees them: rescan them there"
+        raise Refused(f"{text}; on one device, the metadata cannot grow" if meta_blocks else text) from error
     return 0
 
 

@@ -28,6 +28,7 @@ from scoutfs.tools.status.volume import VolumeState, read_volume
 from tests import kernel_images
 from tests.quorum.test_overview import ADDRESSES, seen
 from tests.tools.control_directories import LEADER, add_fence, recreate
+from tests.tools.recorded import sparse
 
 Status = Callable[..., tuple[int, Any]]
 
@@ -317,6 +318,19 @@ def test_a_failed_replay_is_critical_and_needs_no_fence() -> None:
 )
 def test_thresholds_for_space(warning: float, critical: float, severity: ProblemSeverity) -> None:
     assert judge(1, None, (mounted(),), Thresholds(warning, critical)).severity is severity
+
+
+@pytest.mark.parametrize(("devices", "free", "is_warned"), [("m", 670, False), ("m", 660, True), ("md", 660, False)])
+def test_metadata_that_cannot_grow_causes_an_early_warning(
+    tmp_path: Path, devices: str, free: int, is_warned: bool
+) -> None:
+    paths = [str(tmp_path / name) for name in devices]
+    for path in paths:
+        sparse(path, 1 << 30)
+    assert cli.main(["mkfs", "-q", "-Q0,127.0.0.1,6000", *paths]) == 0
+    report = judge(1, read_volume(paths[0]), (mounted(space=SPACE | {"free_meta_blocks": free}),), Thresholds())
+    warnings = [problem.text for problem in report.problems if "space for metadata" in problem.text]
+    assert ["move to two devices" in warning for warning in warnings] == [True] * is_warned
 
 
 PERFORMANCE = re.compile(r"'[^'=]+'=\d+(c|s|B|%)?(;\d*){0,4}")

@@ -68,7 +68,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser = _parser()
     parser.is_plugin = "--check" in arguments
     args = parser.parse(arguments)
-    thresholds = Thresholds(args.warning, args.critical)
+    thresholds = Thresholds(critical=args.critical)
+    if args.warning is not None:
+        thresholds = Thresholds(args.warning, args.critical, early_warning=args.warning)
     if thresholds.warning > thresholds.critical:
         parser.error("the warning threshold is above the critical one")
     try:
@@ -99,9 +101,8 @@ def _parser() -> _Parser:
         "-w",
         "--warning",
         type=_percent,
-        default=90.0,
         metavar="PERCENT",
-        help="warning threshold for used space (default 90)",
+        help="warning threshold for used space (default 90; 75 for metadata that cannot grow)",
     )
     parser.add_argument(
         "-c",

@@ -108,7 +108,7 @@ def plugin_line(reports: Sequence[StatusReport], thresholds: Thresholds, failure
 
 def _performance(report: StatusReport, thresholds: Thresholds) -> list[tuple[str, str]]:
     """Return a plugin's performance data as (label, `VALUE[UNIT];WARNING;CRITICAL;MINIMUM;MAXIMUM`) pairs."""
-    found = [(f"{part.title}_used", _limited(part, thresholds)) for part in report.space]
+    found = [(f"{part.title}_used", _limited(part, report, thresholds)) for part in report.space]
     if report.slots:
         present = sum(not slot.missing for slot in report.slots)
         found.append(("members", f"{present};;;0;{len(report.slots)}"))
@@ -123,8 +123,9 @@ def _performance(report: StatusReport, thresholds: Thresholds) -> list[tuple[str
     return found
 
 
-def _limited(part: SpaceUsage, thresholds: Thresholds) -> str:
-    warning, critical = (int(part.total * percent / 100) for percent in (thresholds.warning, thresholds.critical))
+def _limited(part: SpaceUsage, report: StatusReport, thresholds: Thresholds) -> str:
+    percents = thresholds.warning_for(part, report.volume), thresholds.critical
+    warning, critical = (int(part.total * percent / 100) for percent in percents)
     return f"{part.used}B;{warning};{critical};0;{part.total}"
 
 

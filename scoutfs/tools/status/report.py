@@ -70,6 +70,12 @@ class Thresholds:
 
     warning: float = 90.0
     critical: float = 100.0
+    early_warning: float = 75.0
+    """The warning threshold for space that cannot grow, because moving a volume takes planning."""
+
+    def warning_for(self, part: SpaceUsage, volume: VolumeState | None) -> float:
+        """Return the warning threshold for the metadata or the data of a volume."""
+        return self.warning if _can_grow(part, volume) else self.early_warning
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,7 +179,7 @@ def judge(
         *_problems_of_mounts(mounts),
         *_problems_of_nodes(mounts),
         *_problems_of_keys(volume, mounts),
-        *_problems_of_space(space, mounts, thresholds),
+        *_problems_of_space(space, volume, mounts, thresholds),
         *_problems_of_fencing(fences),
         *_problems_of_replays(volume, mounts),
         *_problems_of_the_cluster(volume, mounts),
@@ -388,15 +394,27 @@ def _space(volume: VolumeState | None, mounts: tuple[LocalNodeState, ...]) -> tu
 _SPACE_FIELDS = ("free_meta_blocks", "total_meta_blocks", "free_data_blocks", "total_data_blocks")
 
 
+def _can_grow(part: SpaceUsage, volume: VolumeState | None) -> bool:
+    return part.name != "meta" or volume is None or not volume.is_single_device
+
+
 def _problems_of_space(
-    space: tuple[SpaceUsage, ...], mounts: tuple[LocalNodeState, ...], thresholds: Thresholds
+    space: tuple[SpaceUsage, ...],
+    volume: VolumeState | None,
+    mounts: tuple[LocalNodeState, ...],
+    thresholds: Thresholds,
 ) -> Iterator[Problem]:
     for part in space:
-        if part.percent >= min(thresholds.warning, thresholds.critical):
+        if part.percent >= min(thresholds.warning_for(part, volume), thresholds.critical):
             # A large volume stays writable with 100 % of its metadata used.  The nodes report when writes fail.
             is_critical = part.percent >= thresholds.critical and (thresholds.critical < 100 or not part.free_blocks)
             severity = ProblemSeverity.DOWN if is_critical else ProblemSeverity.DEGRADED
-            yield Problem(severity, f"{part.whole_percent} % of the space for {part.title} is used")
+            text = f"{part.whole_percent} % of the space for {part.title} is used"
+            if not _can_grow(part, volume):
+                text += ", and it cannot grow on one device: delete files, or move to two devices; see mkfs.scoutfs(8)"
+            elif part.name == "meta" and volume is not None:
+                text += ": delete files, or enlarge the metadata device and run 'scoutfs resize-devices'"
+            yield Problem(severity, text)
     for mount in mounts:
         if mount.number("space", "writable_data_blocks") == 0:
             text = f"{mount.directory}: no space is left for writing: delete files, or grow the volume"

@@ -15,6 +15,7 @@ from scoutfs.metadata.mounts import node_addresses
 from scoutfs.quorum.overview import Overview
 from scoutfs.storage.device import Device
 from scoutfs.storage.volume import read_super_block
+from scoutfs.tools.offline.super_blocks import data_part
 from scoutfs.tools.quorum.volume import read_overview
 
 _NO_RID = 0
@@ -46,6 +47,7 @@ class VolumeState:
     dead: the rids of recorded members on this host whose processes are known to have exited
     trees: None if they were not read; if that is because of an error, `damage` describes it
     has_intent_log, has_kernel_hosts: see `SuperBlock`; False if only the quorum was read
+    is_single_device: True if the data follows the metadata on the same device
     """
 
     path: str
@@ -55,6 +57,7 @@ class VolumeState:
     damage: str = ""
     has_intent_log: bool = False
     has_kernel_hosts: bool = False
+    is_single_device: bool = False
 
 
 def identify(path: str) -> tuple[int, bool]:
@@ -86,8 +89,10 @@ def read_volume(path: str) -> VolumeState:
         super_block = read_super_block(device)
         trees = None
         damage = ""
+        is_single = False
         try:
             trees = _read_trees(device)
+            is_single = data_part(device, super_block) is not None
         except ScoutfsError as error:
             damage = str(error)
     fencer = LocalFencer(fsid=quorum.fsid, own_rid=_NO_RID)
@@ -95,7 +100,9 @@ def read_volume(path: str) -> VolumeState:
     if quorum.server is not None:
         recorded.add(quorum.server.rid)
     dead = frozenset(rid for rid in recorded if fencer.look(rid).dead)
-    return VolumeState(path, quorum, dead, trees, damage, super_block.has_intent_log, super_block.has_kernel_hosts)
+    return VolumeState(
+        path, quorum, dead, trees, damage, super_block.has_intent_log, super_block.has_kernel_hosts, is_single
+    )
 
 
 def _read_trees(device: Device) -> Trees:
