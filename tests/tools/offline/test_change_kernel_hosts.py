@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import os
 import re
 from pathlib import Path
@@ -12,7 +13,10 @@ from scoutfs import cli
 from scoutfs.format.quorum import Event
 from scoutfs.quorum.blocks import update_block
 from scoutfs.storage.volume import Volume
+from scoutfs.tools.offline.mkfs import main as make_volume
+from tests.guides import commands_under
 from tests.loops import loop_device, needs_loop_devices
+from tests.reservation_model import Initiator, Target
 
 SLOTS = ("-Q0,127.0.0.1,6000", "-Q1,127.0.0.2,6000")
 META, DATA = 1, 0
@@ -66,6 +70,36 @@ def test_the_flag_is_set_and_cleared() -> None:
     for answer, expected in (("no", META), ("yes", META | KERNEL_HOSTS)):
         assert cli.main(["change-kernel-hosts", answer, "m"]) == 0
         assert flags() == expected
+
+
+def test_the_commands_of_the_guide_convert_a_default_volume_in_both_directions() -> None:
+    target = Target()
+
+    def follow(title: str) -> None:
+        for line in commands_under("how-to/kernel-module.md", title):
+            _, command, *words = line.replace("/dev/meta", "m").replace("/dev/data", "d").split()
+            tool = importlib.import_module(f"scoutfs.tools.offline.{command.replace('-', '_')}")
+            assert tool.main(words, io=Initiator(target, "tool")) == 0
+        assert cli.main(["fsck", "-n", "m", "d"]) == 0
+
+    for name in "md":
+        os.truncate(name, 10 << 30)
+    assert make_volume(["-Q0,10.0.0.1,6000", "-Q1,10.0.0.2,6000", "m", "d"], io=Initiator(target, "tool")) == 0
+    default = (META | 1 << 63, 1 << 63, (2 | 1 << 62, 2))  # reservations and an intent log
+    assert (flags(), flags("d"), versions()) == default
+    follow("Admit the module to an existing volume")
+    assert (flags(), flags("d"), versions()) == (META | KERNEL_HOSTS, DATA, (2, 2))
+    follow("Return to the defaults")
+    assert (flags(), flags("d"), versions()) == default
+
+
+@pytest.mark.parametrize(("gib", "is_warned"), [(8, True), (9, False)])
+def test_too_little_metadata_for_the_module_causes_a_warning(gib: int, is_warned: bool, capsys) -> None:
+    """Two nodes need 6.3 + 2.24 GiB (spec 03 §7)."""
+    os.truncate("m", gib << 30)
+    assert mkfs(*SLOTS, "--no-intent-log") == 0
+    assert cli.main(["change-kernel-hosts", "yes", "m"]) == 0
+    assert capsys.readouterr().err.count("too small for the kernel module") == is_warned
 
 
 def test_a_repair_keeps_the_flag() -> None:

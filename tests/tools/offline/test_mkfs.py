@@ -18,8 +18,9 @@ from scoutfs import cli
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.format.block import seal
 from scoutfs.format.quorum import QuorumBlock, SlotAddress
-from scoutfs.storage import Volume
+from scoutfs.storage import Device, Volume
 from scoutfs.storage.creation import single_device_split
+from scoutfs.storage.identity import identify
 from scoutfs.tools.offline import mkfs
 from scoutfs.tools.offline.change_kernel_hosts import KERNEL_META_SIZE_MIN
 from tests.images import DIRECTORY, load, manifest
@@ -214,6 +215,15 @@ def test_one_device(capsys):
         assert volume.single_device
         assert (volume.meta.size, volume.data.size) == (4 * GIB, 96 * GIB)
         assert volume.super.total_data_blocks == 96 * GIB // 4096
+
+
+@pytest.mark.parametrize("options", [(), ("--files=10M",), ("--metadata-size=64G",)], ids=["default", "files", "0.3.0"])
+def test_the_split_is_found_without_the_superblock(options, capsys):
+    sparse("v", 160 * GIB)
+    split = json.loads(mkfs_runs(capsys, "--json", *options, *SLOT, "v").out)["data_start"]
+    with Device.open("v", writable=True) as device:
+        device.write(0, bytes(MIB))
+        assert identify([device]).data.start == split
 
 
 def test_the_parts_of_one_device_equal_two_devices(capsys):
