@@ -43,10 +43,10 @@ def test_through_mount_and_fstab(cluster: Cluster, installed: list[str]):
     directory = cluster.directory / "m"
     directory.mkdir()
     fstab = cluster.directory / "fstab"
-    fstab.write_text(f"{volume.device} {directory} scoutfs _netdev,noauto,nosuid,{volume.options(0, 'wait=20')} 0 0\n")
+    fstab.write_text(f"{volume.device} {directory} scoutfs _netdev,noauto,nosuid,{volume.options(0)} 0 0\n")
     script = f"""
         set -ex
-        mount -t scoutfs -o {volume.options(0, "wait=20,x-hello=1")} {volume.device} {directory}
+        mount -t scoutfs -o {volume.options(0, "x-hello=1")} {volume.device} {directory}
         cat {directory}/.scoutfs/quorum/is_leader; echo
         mount | grep {directory}
         findmnt --noheadings --mtab -o SOURCE,FSTYPE,OPTIONS {directory}
