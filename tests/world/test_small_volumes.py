@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-from unittest.mock import patch
 
 import pytest
 
@@ -12,7 +11,6 @@ from scoutfs.files.caller import ROOT
 from scoutfs.files.errors import NoSpace
 from scoutfs.metadata.capacity import available_blocks, usable_blocks
 from scoutfs.metadata.free_space import read_statfs
-from scoutfs.server import requests
 from scoutfs.storage.creation import single_device_split
 from tests.budget import budget, soak
 from tests.client.test_many_nodes import GIB, fill_volume
@@ -80,26 +78,11 @@ def test_transactions_stay_large_while_the_log_tree_grows(world: World) -> None:
     [host] = start(world, 10 * GIB, 1)
     node = Operations(host)
     host.inside.call(add_metadata, node.asynchronous, b"large", 150)
-    for _ in range(2):  # the server sees the size of a log tree one commit later
-        next_log_blocks(host)
+    next_log_blocks(host)
     before = commits(host)
     for number in range(100):
         node.make(b"%d" % number)
     assert commits(host) - before <= 1
-
-
-@simulated
-def test_the_leader_gets_its_next_transaction_with_each_commit(world: World) -> None:
-    """The server prepares such a commit before the log tree is on the device."""
-    [host] = start(world, GIB, 1)
-    node = Operations(host)
-    host.inside.call(add_metadata, node.asynchronous, b"large", 3)
-    next_log_blocks(host)
-    with patch.object(requests, "get_log_trees", wraps=requests.get_log_trees) as asked:
-        for number in range(10):
-            node.make(b"%d" % number, b"data")
-            next_log_blocks(host)
-    assert not asked.called
 
 
 @simulated

@@ -8,15 +8,14 @@ from typing import Any
 from scoutfs.format.alloc import AllocFlag
 from scoutfs.format.btree_columns import Parent
 from scoutfs.format.extent import Extent
-from scoutfs.format.logs import MAX_ZONES, LogTrees
+from scoutfs.format.logs import MAX_ZONES
 from scoutfs.metadata.allocator import DATA_COMMIT_LOW, MERGE_BUDGET_BLOCKS
 from scoutfs.metadata.block_lists import BlockList, ListHead
-from scoutfs.metadata.btree import NO_ROOT, Btree, Root
+from scoutfs.metadata.btree import Root
 from scoutfs.metadata.capacity import available_blocks
 from scoutfs.metadata.free_extents import NO_ZONES, AllocatorRoot, FreeExtents, Moved, Stop, Zones, move_extents
 from scoutfs.metadata.free_space import count_free
 from scoutfs.metadata.writer import NoBlocks
-from scoutfs.server.trees.items import log_trees_key, parsed
 from scoutfs.server.trees.volume import ServerVolume
 from scoutfs.server.trees.watermarks import MOVED_EXTENTS, POOL_EXTENTS
 
@@ -134,12 +133,8 @@ class Space(Lists):
 
 
 def log_leaves(volume: ServerVolume, trees: Any) -> int:
-    """Return the number of leaves of a log tree, or `MERGE_BUDGET_BLOCKS` if it has more than two levels.
-
-    The count is as of the last server commit, because our own node may still be writing the blocks of a later state.
-    """
-    item = Btree(volume.writer.reader, Root.of(volume.stable.raw.logs_root)).lookup(log_trees_key(trees.rid, trees.nr))
-    root = NO_ROOT if item is None else Root.of(parsed(LogTrees, item, volume).item_root)
+    """Return the number of leaves of a log tree, or `MERGE_BUDGET_BLOCKS` if it has more than two levels."""
+    root = Root.of(trees.item_root)
     if root.height != 2:
         return root.height if root.height < 2 else MERGE_BUDGET_BLOCKS
     top = volume.writer.btree_block(root.ref, 1)
