@@ -64,7 +64,7 @@ class World:
         self.options = "quorum_heartbeat_timeout_ms=2000"
         """Mount options of all hosts."""
         self.has_intent_log = False
-        """True if `create` makes a volume with intent logs."""
+        """True if `create` makes a volume with intent logs.  Most scenarios rely on fsync to cause a commit."""
         self.history = history
         self._directory = directory
         self._lines_taken = 0

@@ -27,7 +27,7 @@ Turn the intent logs of a volume on or off.  The volume must be cleanly unmounte
 
 settings:
   on   fsync writes a small record to the node's log instead of a commit.  The kernel module and version 0.2.0 of
-       this program cannot replay a log, and refuse the volume, so upgrade all hosts first.  New volumes have this setting.
+       this program cannot replay a log, and refuse the volume, so upgrade all hosts first.  This is the default.
   off  fsync commits, which is several times slower.
 
 After a crash, first mount and unmount the volume.  If the crashed member still counts as running, and only if its
