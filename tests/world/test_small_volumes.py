@@ -100,6 +100,20 @@ def test_a_small_file_takes_about_the_metadata_that_mkfs_counts(world: World) ->
     assert 1400 < before - read_statfs(world.volume()).free_files <= 2000
 
 
+@simulated
+def test_a_writer_that_outruns_the_merges_leaves_room_for_them(world: World) -> None:
+    async def fill(node: AsyncOperations) -> None:
+        for number in itertools.count():
+            await add_metadata(node, b"%d" % number, 50)
+
+    [host] = world.start(1, meta_blocks=2560)
+    with pytest.raises(NoSpace):
+        host.inside.call(fill, Operations(host).asynchronous)
+    world.sleep(30)
+    assert not steps.count_in_logs("merging log trees failed", host)
+    assert host.server.commits.stable.raw.fs_root.height > 1
+
+
 @soak
 @pytest.mark.parametrize("full", budget(["data"], ["data", "metadata"]))
 @simulated

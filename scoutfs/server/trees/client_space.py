@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 from scoutfs.format.alloc import AllocFlag
 from scoutfs.format.btree_columns import Parent
 from scoutfs.format.extent import Extent
-from scoutfs.format.logs import MAX_ZONES
+from scoutfs.format.logs import MAX_ZONES, LogTrees
 from scoutfs.metadata.allocator import DATA_COMMIT_LOW, MERGE_BUDGET_BLOCKS
 from scoutfs.metadata.block_lists import BlockList, ListHead
+from scoutfs.metadata.blocks import DamagedBlock
 from scoutfs.metadata.btree import Root
 from scoutfs.metadata.capacity import available_blocks
 from scoutfs.metadata.free_extents import NO_ZONES, AllocatorRoot, FreeExtents, Moved, Stop, Zones, move_extents
 from scoutfs.metadata.free_space import count_free
 from scoutfs.metadata.writer import NoBlocks
+from scoutfs.server.trees.items import parsed
 from scoutfs.server.trees.volume import ServerVolume
 from scoutfs.server.trees.watermarks import MOVED_EXTENTS, POOL_EXTENTS
 
@@ -82,6 +85,7 @@ class Space(Lists):
         # Judge by the larger tree, since a commit can swap the two.
         most = max(volume.allocator.meta_avail.total_len, volume.allocator.meta_freed.total_len)
         is_low = most <= targets.reserved(clients) or volume.allocator.free_blocks <= targets.merging(clients)
+        is_low = is_low or (limit is not None and _has_only_merge_room(volume, clients))
         self.meta_avail.head = self.meta_avail.head._replace(flags=_low_flag(is_low or _has_only_repair_room(volume)))
 
     def give_data(self, volume: ServerVolume, zones: Zones, others: int, *, needs_reserve: bool) -> None:
@@ -133,13 +137,13 @@ class Space(Lists):
 
 
 def log_leaves(volume: ServerVolume, trees: Any) -> int:
-    """Return the number of leaves of a log tree, or `MERGE_BUDGET_BLOCKS` if it has more than two levels."""
+    """Return the number of leaves of a log tree, without reading any.  Raises DamagedBlock or DeviceError."""
     root = Root.of(trees.item_root)
-    if root.height != 2:
-        return root.height if root.height < 2 else MERGE_BUDGET_BLOCKS
-    top = volume.writer.btree_block(root.ref, 1)
-    assert isinstance(top, Parent)
-    return len(top.refs)
+    refs = [root.ref] if root.height else []
+    for level in range(root.height - 1, 0, -1):
+        parents = [volume.writer.btree_block(ref, level) for ref in refs]
+        refs = [ref for parent in parents if isinstance(parent, Parent) for ref in parent.refs]
+    return len(refs)
 
 
 def zones_of(extents: FreeExtents, zone_blocks: int) -> int:
@@ -154,6 +158,22 @@ def zones_of(extents: FreeExtents, zone_blocks: int) -> int:
             mask |= (2 << last) - (1 << first)
         zone = last + 1
     return mask
+
+
+def _has_only_merge_room(volume: ServerVolume, clients: int) -> bool:
+    """Return True if merging the present log trees would need all the metadata blocks that are still free.
+
+    Log trees outgrow their limit while a merge is running or held up.  A merge frees its inputs only at its end, so if
+    it ran out of blocks, no deletion could ever free one.
+    """
+    free = volume.allocator.free_blocks
+    if free > volume.targets.merging(clients, volume.total_meta_blocks - free):
+        return False
+    leaves = 0
+    for item in volume.logs_root.items():
+        with suppress(DamagedBlock):  # damage in another node's tree must not keep this one from writing
+            leaves += log_leaves(volume, parsed(LogTrees, item, volume))
+    return free <= volume.targets.merging(clients, leaves)
 
 
 def _has_only_repair_room(volume: ServerVolume) -> bool:

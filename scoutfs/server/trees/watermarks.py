@@ -163,14 +163,17 @@ class AllocatorWatermarks:
         """Return the number of metadata blocks that are reserved for deletions when space runs out."""
         return reserved_blocks(min(clients, self.full_clients)) * self.meta_blocks // FULL_META_BLOCKS
 
-    def merging(self, clients: int) -> int:
+    def merging(self, clients: int, leaves: int = 0) -> int:
         """Return the free metadata blocks needed to merge the log trees of `clients` nodes.
 
         Items exist twice until their merge completes.  Without room for that, even deletions fail.
+
+        leaves: number of leaves that all log trees have; it matters if that is more than they are always allowed
         """
         each = self.shared_by(clients)
         clients = max(1, clients)
-        return self.server + clients * (each.client + each.log) + min(clients, PARTS_MAX) * self.merge
+        copied = max(leaves, clients * each.log)
+        return self.server + clients * each.client + copied + min(clients, PARTS_MAX) * self.merge
 
     def needed_to_join(self, clients: int) -> int:
         """Return the number of free metadata blocks needed to admit another node.
