@@ -543,7 +543,7 @@ class Service:
             if not request.replay_error:
                 self._history.fenced(request, trio.current_time(), is_member=node is None or node.member)
             if not await self._replays.attempt(request):
-                self._locks.leave(rid, await self._replays.needed_locks(rid))
+                self._locks.leave(rid, self._replays.needed_locks(rid))
                 self._clients_changed()
                 continue
             if await self._reclaim(rid):

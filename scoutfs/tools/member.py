@@ -78,6 +78,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         elif args.action == "discard-log":
             _send(_leader_mount(report), Order(Verb.DISCARD_LOG, timeout=args.timeout, rid=args.rid))
             text = f"the locks of node {args.rid:016x} are released; the leader's log says which records were lost"
+            text += "; run fsck.scoutfs(8), since damage outside the records still needs a repair"
             print(f"scoutfs member: {text}", file=sys.stderr)
         elif args.action != "list":
             slots, added = _wanted(report, args)

@@ -557,3 +557,11 @@ def test_a_cluster_that_cannot_survive_the_loss_of_one_host_is_degraded(
     report = judge(view.fsid, volume, (), Thresholds())
     assert [each.text.partition(", so the other hosts")[0] for each in report.problems] == [problem] * bool(problem)
     assert report.severity is (ProblemSeverity.DEGRADED if problem else ProblemSeverity.UNKNOWN)
+
+
+def test_the_leader_reports_a_node_that_stays_recorded_after_its_fence_request(busy: Path) -> None:
+    volume = read_volume(str(busy))
+    volume = replace(volume, trees=replace(volume.trees, clients=volume.trees.clients | {0x17: "10.0.0.9"}))
+    leader = member(0, Role.LEADER, {1: 0.1}, faults=[NodeFault(NodeFaultKind.EVICTED, 0x17, "10.0.0.9", 30).fields()])
+    leader = replace(leader, view=replace(leader.view, is_leader=True))
+    assert "has not reclaimed it; see this host's log" in text(judge(BUSY_FSID, volume, (leader,), Thresholds()))

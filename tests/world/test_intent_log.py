@@ -579,6 +579,7 @@ def test_all_locks_wait_after_a_failover_if_the_end_of_the_log_is_unreadable(wor
         host.adapter.bad_sectors.add((META, area.page_nr(2) * 4096))
     reader = await_failed_replay(world, *hosts).start(SystemCalls.read_file, "c/log")
     world.sleep(15.0)
+    assert count_in_logs("blocks all locks", *hosts) == 1
     for host in hosts:
         host.adapter.bad_sectors.clear()
     assert reader.result(30.0) == b"old+"

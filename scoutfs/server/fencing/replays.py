@@ -18,6 +18,8 @@ from scoutfs.server.trees.replay import confine, discard, replay
 RETRY_INTERVAL = 10.0
 """Seconds until a failed replay is tried again."""
 
+_UNKNOWN_LOCKS = "the damage hides which files it changed, so after a failover it blocks all locks of the volume"
+
 
 class Replays:
     """The replays of one server.  On a volume without intent logs, each succeeds without doing anything."""
@@ -30,7 +32,7 @@ class Replays:
         self._failures: dict[int, tuple[float, bool]] = {}
         """By rid, the time of the last failure, and whether that attempt was allowed to discard records."""
         self._locks: dict[int, frozenset[bytes] | None] = {}
-        """By rid, the last result of `needed_locks`."""
+        """By rid, the result of `confine`."""
 
     def delay(self, request: FenceView) -> float:
         """Return the seconds until the next attempt for a fenced node is due."""
@@ -50,19 +52,20 @@ class Replays:
             await self._replay(rid, request.may_discard_log)
         except ScoutfsError as error:
             self._failures[rid] = trio.current_time(), request.may_discard_log
-            self._fences.mark_unreplayed(rid, str(error))
-            self._repeats.changed(rid, logging.ERROR, _failure_text(rid, error))
+            if self.needed_locks(rid) is None:
+                with suppress(ScoutfsError):  # most likely the same error again
+                    self._locks[rid] = await self._volume.change(partial(confine, rid=rid))
+            reason = f"{error}; {_UNKNOWN_LOCKS}" if self.needed_locks(rid) is None else str(error)
+            self._fences.mark_unreplayed(rid, reason)
+            self._repeats.changed(rid, logging.ERROR, _failure_text(rid, reason))
             return False
         self._failures.pop(rid, None)
         self._locks.pop(rid, None)
         self._repeats.clear(rid)
         return True
 
-    async def needed_locks(self, rid: int) -> frozenset[bytes] | None:
+    def needed_locks(self, rid: int) -> frozenset[bytes] | None:
         """Return the names of the locks that a node has to keep after a failed attempt, or None if they are unknown."""
-        if self._locks.get(rid) is None:
-            with suppress(ScoutfsError):  # the attempt has reported it
-                self._locks[rid] = await self._volume.change(partial(confine, rid=rid))
         return self._locks.get(rid)
 
     async def _replay(self, rid: int, may_discard: bool) -> None:
@@ -88,6 +91,6 @@ class Replays:
             return 0
 
 
-def _failure_text(rid: int, error: ScoutfsError) -> str:
+def _failure_text(rid: int, reason: str) -> str:
     effect = f"programs that need its locks wait, and the replay is retried every {RETRY_INTERVAL:.0f} s"
-    return f"cannot replay the intent log of node {rid:016x}: {error}; {effect}: {discard_log_advice(rid)}"
+    return f"cannot replay the intent log of node {rid:016x}: {reason}; {effect}: {discard_log_advice(rid)}"

@@ -434,7 +434,7 @@ def _problems_of_fencing(fences: tuple[FenceRequest, ...]) -> Iterator[Problem]:
 
 
 def _problems_of_replays(volume: VolumeState | None, mounts: tuple[LocalNodeState, ...]) -> Iterator[Problem]:
-    """Yield a problem for each intent log that the leader cannot replay.
+    """Yield a problem for each intent log that the leader cannot replay, and each node that it cannot reclaim.
 
     Only the leader's host knows of the failure.  Other hosts see a fenced node that is still recorded.
     """
@@ -445,12 +445,15 @@ def _problems_of_replays(volume: VolumeState | None, mounts: tuple[LocalNodeStat
                 advice = discard_log_advice(fence.rid)
                 yield Problem(ProblemSeverity.DOWN, f"{text}; programs that need its locks wait: {advice}")
     is_leader_here = any(mount.view and mount.view.is_leader for mount in mounts)
-    if is_leader_here or volume is None or volume.trees is None or not volume.has_intent_log:
+    if volume is None or volume.trees is None or not (is_leader_here or volume.has_intent_log):
         return
+    requested = {fence.rid for mount in mounts if mount.view for fence in mount.view.fences}
     for fault in reported_fences(mounts):
-        if fault.rid in volume.trees.clients and fault.seconds >= LONG_WAIT:
+        if fault.rid in volume.trees.clients.keys() - requested and fault.seconds >= LONG_WAIT:
             text = f"node {fault.rid:016x} at {fault.address} is fenced, but the leader has not reclaimed it"
             advice = "the replay of its intent log may have failed: run 'scoutfs status' on the leader's host"
+            if is_leader_here:
+                advice = "see this host's log, and repair the volume with fsck.scoutfs(8) if it names a damaged block"
             yield Problem(ProblemSeverity.DEGRADED, f"{text}; {advice}")
 
 
