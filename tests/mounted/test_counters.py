@@ -13,7 +13,7 @@ def count(mount: Mount, name: str) -> int:
 
 
 def test_counters_follow_requests_locks_commits_and_the_server(cluster: Cluster):
-    volume = cluster.volume(1, loop=False)
+    volume = cluster.volume(1, loop=False, has_intent_log=False)
     leader, client = (
         cluster.mount(volume, 0, "wait=30,orphan_scan_delay_ms=100"),
         cluster.mount(volume, None, "wait=30"),
