@@ -11,11 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from scoutfs.format.superblock import INTENT_LOG
 from scoutfs.mount.host import fuseblk, loop_devices
 from scoutfs.mount.session.writable import COMMIT_INTERVAL
-from scoutfs.storage.device import Device
-from scoutfs.storage.volume import SUPER_OFFSET, read_super_block
 from tests.mounted.cluster import Cluster, Mount, Scenarios, in_mount_namespace, no_copies_of_mounts, wait_until
 
 needs_fuseblk = pytest.mark.skipif(
@@ -61,10 +58,6 @@ def test_a_node_killed_after_a_sync_has_lost_nothing(clusters, scenarios: Scenar
 
 def test_a_norecovery_mount_shows_what_is_only_in_an_intent_log(cluster: Cluster):
     volume = cluster.volume(1, loop=False)
-    with Device.open(volume.device, writable=True) as device:
-        super_block = read_super_block(device)
-        super_block.raw.fmt_vers |= INTENT_LOG
-        device.write(SUPER_OFFSET, super_block.build(), durable=True)
     mount = cluster.mount(volume, 0, "wait=20")
     with (mount.directory / "file").open("wb", buffering=0) as file:
         file.write(b"synced")

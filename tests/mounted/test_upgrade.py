@@ -181,7 +181,7 @@ def test_the_earlier_version_ignores_reservations_and_its_repair_disables_them(
     meta, data = cluster.directory / "meta", cluster.directory / "data"
     address, port = cluster.slot_addresses(1)[0].split(",")
     monkeypatch.setattr(local, "NewVolume", partial(local.NewVolume, uses_reservations=True))
-    local.make_volume(meta, data, {0: SlotAddress(address, int(port))})
+    local.make_volume(meta, data, {0: SlotAddress(address, int(port))}, has_intent_log=False)
 
     def has_flag() -> bool:
         with StoredVolume.open(str(data), str(meta), writable=False) as stored:
