@@ -233,6 +233,11 @@ def single_device_split(size: int) -> int:
     return min(wanted, size // 2) // SINGLE_ROUNDING * SINGLE_ROUNDING
 
 
+def single_device_split_max(size: int) -> int:
+    """Return the default of version 0.3.0 for `single_device_split`, which no version exceeds."""
+    return min(max(64 << 30, size // 8), size // 2) // SINGLE_ROUNDING * SINGLE_ROUNDING
+
+
 def write_volume(meta: Device, data: Device, new: NewVolume) -> None:
     """Write a new volume over the old contents of the devices; raises DeviceError.
 

@@ -26,7 +26,7 @@ from scoutfs.format.block import (
 )
 from scoutfs.format.superblock import SuperBlock, SuperBlockStruct
 from scoutfs.storage.backup import Backup
-from scoutfs.storage.creation import SINGLE_ROUNDING, WRITTEN_BLOCKS
+from scoutfs.storage.creation import SINGLE_ROUNDING, WRITTEN_BLOCKS, single_device_split_max
 from scoutfs.storage.device import Device, DeviceError
 from scoutfs.storage.overlay import Overlay
 from scoutfs.storage.volume import (
@@ -242,8 +242,7 @@ def _splits(device: Device, meta_super: SuperBlock | None, backup: Backup | None
     if meta_super is not None:
         yield meta_super.total_meta_blocks
         return
-    # No version of mkfs chooses more by default than 0.3.0 does.
-    last = min(max(64 << 30, device.size // 8), device.size // 2)
+    last = single_device_split_max(device.size)
     if backup is not None:
         last = min(last, backup.super_block.total_meta_blocks * LARGE_BLOCK_SIZE)
     usual = device.blocks_with_data(SINGLE_ROUNDING, 1, last // SINGLE_ROUNDING + 1)

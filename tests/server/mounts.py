@@ -60,6 +60,15 @@ def new_images(meta_bytes: int = 2 * GIB, data_bytes: int = 4 * GIB) -> dict[str
     return images
 
 
+def on_one_device(images: dict[str, Image]) -> dict[str, Image]:
+    """Return the volume with its data appended to the metadata device."""
+    whole = images["meta"].copy()
+    whole.size += images["data"].size
+    for number, page in images["data"].pages.items():
+        whole.write(images["meta"].size + number * 4096, page)
+    return {"meta": whole}
+
+
 def copied(images: dict[str, Image]) -> dict[str, Image]:
     """Return independent images."""
     return {name: image.copy() for name, image in images.items()}
@@ -70,7 +79,7 @@ class Server:
 
     def __init__(self, images: dict[str, Image], seed: int = 0, own_rid: int | None = None) -> None:
         self.images, self.io = images, Recording(images)
-        self.device_volume = Volume.open("data", "meta", io=self.io)
+        self.device_volume = Volume.open(*(["data", "meta"] if "data" in images else ["meta"]), io=self.io)
         self.seqs = itertools.count(1 + seed * 1_000_000)
         self.mounts: set[int] = set()
         self.synced: list[int] = []

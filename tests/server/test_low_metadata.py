@@ -13,7 +13,7 @@ from scoutfs.server.trees import allocator as server_allocator
 from scoutfs.server.trees import get_log_trees
 from scoutfs.server.trees.volume import ServerVolume
 from tests.budget import budget, soak
-from tests.server.mounts import GIB, Server, new_images
+from tests.server.mounts import GIB, Server, new_images, on_one_device
 
 
 def _scatter(volume: ServerVolume, first: int, count: int) -> None:
@@ -58,9 +58,14 @@ def _take(volume: ServerVolume, blocks: int) -> None:
             tree.allocate(tree.total_len - left)
 
 
-@pytest.mark.parametrize(("gib", "percent", "is_full"), [(1, 44, False), (1, 46, True), (64, 80, False)])
-async def test_the_room_for_a_repair_is_kept_below_64_gib(gib, percent, is_full, autojump_clock):
-    async with Server(new_images(gib * GIB, GIB)).running() as server:
+@pytest.mark.parametrize(
+    ("gib", "data_gib", "devices", "percent", "is_full"),
+    [(1, 24, 1, 44, False), (1, 24, 1, 46, True), (1, 1, 1, 60, False), (1, 24, 2, 60, False), (64, 999, 1, 80, False)],
+)
+async def test_the_room_for_a_repair_is_kept_below_64_gib(gib, data_gib, devices, percent, is_full, autojump_clock):
+    """It is not kept on two devices, nor with the equal halves of version 0.3.0."""
+    images = new_images(gib * GIB, data_gib * GIB)
+    async with Server(on_one_device(images) if devices == 1 else images).running() as server:
         mount = await server.mounted(1)
         await server.volume.change(partial(_take, blocks=(gib * GIB >> 16) * percent // 100))
         await mount.begin()

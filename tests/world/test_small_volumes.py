@@ -11,6 +11,7 @@ from scoutfs.files.caller import ROOT
 from scoutfs.files.errors import NoSpace
 from scoutfs.metadata.capacity import available_blocks, usable_blocks
 from scoutfs.metadata.free_space import read_statfs
+from scoutfs.server.trees.watermarks import AllocatorWatermarks
 from scoutfs.storage.creation import single_device_split
 from tests.budget import budget, soak
 from tests.client.test_many_nodes import GIB, fill_volume
@@ -29,6 +30,9 @@ LOG_BLOCKS = 32
 
 def start(world: World, device_size: int, members: int, clients: int = 0) -> list[Machine]:
     world.has_intent_log = True
+    # The world has two devices, and each scenario runs in a process of its own.
+    of_volume = AllocatorWatermarks.of_volume
+    AllocatorWatermarks.of_volume = lambda *sizes, single_device: of_volume(*sizes, single_device=True)
     split = single_device_split(device_size)
     return world.start(members, clients, meta_blocks=split >> 16, data_blocks=(device_size - split) >> 12)
 

@@ -233,7 +233,9 @@ class OpenTransactions:
         self.current.owes_step = owes_step
 
     def _opened(self, super_block: SuperBlock) -> ServerVolume:
-        targets = AllocatorWatermarks.of_volume(super_block.total_meta_blocks, super_block.total_data_blocks)
+        targets = AllocatorWatermarks.of_volume(
+            super_block.total_meta_blocks, super_block.total_data_blocks, single_device=self._volume.single_device
+        )
         opened = ServerVolume(self.reader, super_block, self._new_seq, targets, self.seqs)
         opened.raise_generation = self._volume.raise_generation
         opened.sample_data = self._volume.sample_data

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE
 from scoutfs.format.intent_log import BLOCKS_LEFT, BLOCKS_MAX
 from scoutfs.metadata.allocator import (
     DATA_COMMIT_LOW,
@@ -23,6 +24,7 @@ from scoutfs.metadata.allocator import (
 )
 from scoutfs.metadata.capacity import available_blocks
 from scoutfs.metadata.free_extents import MOVE_RESERVE, blocks_of_change
+from scoutfs.storage.creation import single_device_split_max
 
 FULL_META_BLOCKS = 1 << 20
 """Volume size, in 64 KiB metadata blocks, at and above which we use the kernel module's watermarks.
@@ -84,6 +86,7 @@ class AllocatorWatermarks:
     gathered: freed blocks that the server accumulates before moving them to the tree of free extents
     log: number of leaves that a log tree is always allowed
     full_clients: number of nodes up to which `client` and `log` apply in full; see `shared_by`
+    keeps_repair_room: True if the volume is full once files have their share of it; see `scoutfs.metadata.capacity`
     """
 
     server: int = META_FILL_TARGET
@@ -97,9 +100,10 @@ class AllocatorWatermarks:
     gathered: int = 1
     log: int = MERGE_BUDGET_BLOCKS
     full_clients: int = _FULL_CLIENTS
+    keeps_repair_room: bool = False
 
     @classmethod
-    def of_volume(cls, meta_blocks: int, data_blocks: int) -> AllocatorWatermarks:
+    def of_volume(cls, meta_blocks: int, data_blocks: int, *, single_device: bool = False) -> AllocatorWatermarks:
         """Return the watermarks for a volume of this size."""
 
         def scaled(full: int, least: int) -> int:
@@ -108,6 +112,10 @@ class AllocatorWatermarks:
         server = scaled(META_FILL_TARGET, _SERVER_LEAST)
         data = min(DATA_FILL_TARGET, max(data_blocks // _DATA_SHARE, 2 * DATA_COMMIT_LOW))
         of_change = min(500, max(server // 2, min(_CHANGE_LEAST, server * 3 // 4)))
+        # On one device, the metadata cannot be enlarged for a repair.  But volumes with the split of 0.3.0 may already
+        # have used that room, and have to stay writable.
+        meta_size = meta_blocks * LARGE_BLOCK_SIZE
+        old_split = single_device_split_max(meta_size + data_blocks * SMALL_BLOCK_SIZE)
         return cls(
             server=server,
             client=scaled(META_FILL_TARGET, _CLIENT_LEAST),
@@ -120,6 +128,7 @@ class AllocatorWatermarks:
             gathered=server // _GATHERED_SHARE,
             log=scaled(MERGE_BUDGET_BLOCKS, _LOG_LEAST),
             full_clients=max(_FULL_CLIENTS, _FULL_CLIENTS * meta_blocks // FULL_META_BLOCKS),
+            keeps_repair_room=single_device and meta_blocks < FULL_META_BLOCKS and meta_size < old_split,
         )
 
     def shared_by(self, clients: int) -> AllocatorWatermarks:
@@ -141,14 +150,6 @@ class AllocatorWatermarks:
     def client_low(self) -> int:
         """Number of blocks below which a client's list is refilled."""
         return _low(self.client)
-
-    @property
-    def keeps_repair_room(self) -> bool:
-        """True if the volume counts as full once files have their share of it; see `scoutfs.metadata.capacity`.
-
-        A volume of the kernel module's size may already hold more than that, and has to stay writable.
-        """
-        return self.meta_blocks < FULL_META_BLOCKS
 
     def client_refill(self, leaves: int) -> tuple[int, int]:
         """Return (low, target) for the list of a client whose log tree has `leaves` leaves.
