@@ -5,12 +5,14 @@ from __future__ import annotations
 import itertools
 
 import pytest
+import trio
 
 from scoutfs.files.acl import set_attribute
 from scoutfs.files.caller import ROOT
 from scoutfs.files.errors import NoSpace
 from scoutfs.metadata.capacity import available_blocks, usable_blocks
 from scoutfs.metadata.free_space import read_statfs
+from scoutfs.server.trees import client_space
 from scoutfs.server.trees.watermarks import AllocatorWatermarks
 from scoutfs.storage.creation import single_device_split
 from tests.budget import budget, soak
@@ -116,6 +118,21 @@ def test_a_writer_that_outruns_the_merges_leaves_room_for_them(world: World) -> 
     world.sleep(30)
     assert not steps.count_in_logs("merging log trees failed", host)
     assert host.server.commits.stable.raw.fs_root.height > 1
+
+
+@simulated
+def test_a_create_on_full_metadata_does_not_wait_for_a_backlog_of_deletions(world: World) -> None:
+    """It holds the lock of its directory, so programs on all hosts would wait too."""
+    [host] = start(world, GIB, 1)
+    node = Operations(host)
+    node.make(b"first")
+    client_space._has_only_repair_room = lambda volume: True
+    next_log_blocks(host)
+    node.files.worker.finish_deletions = lambda timeout: trio.sleep(30)
+    began = world.scheduler.now
+    with pytest.raises(NoSpace):
+        node.make(b"second")
+    assert world.scheduler.now - began < 5
 
 
 @soak

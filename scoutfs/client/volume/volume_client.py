@@ -554,7 +554,9 @@ class VolumeClient:
 
     async def _reclaim_space(self) -> None:
         """Wait for the deletion of unlinked files, and commit, so that their blocks can be allocated again."""
-        await self.finish_deletions(DELETION_TIMEOUT)
+        # Only a later merge frees metadata, and until then deletions are too slow to wait for with locks held.
+        if not self.transactions.is_out_of_metadata:
+            await self.finish_deletions(DELETION_TIMEOUT)
         await self.transactions.commit()
 
     # -- inodes in use ---------------------------------------------------------------------------------------------
