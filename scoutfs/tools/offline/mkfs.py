@@ -21,6 +21,7 @@ from scoutfs.format.superblock import FORMAT_VERSION_MAX
 from scoutfs.host.sizes import size_text
 from scoutfs.host.standard_streams import open_missing_streams
 from scoutfs.metadata.capacity import files_in, total_blocks_for, usable_blocks
+from scoutfs.server.trees.watermarks import AllocatorWatermarks
 from scoutfs.storage import Device, DeviceError, Sharing, SystemIO
 from scoutfs.storage.creation import (
     DATA_BLOCKS_MIN,
@@ -295,7 +296,14 @@ def _size_warnings(meta_size: int, request: _Request) -> list[str]:
         module = f", the kernel module about {size_text(KERNEL_META_SIZE_MIN)}" if request.kernel_hosts else ""
         text = f"too small: user-space servers need {size_text(SIZE_MIN)}{module}"
         return [f"warning: {size_text(meta_size)} of metadata is {text}"]
-    return module_size_warnings(meta_size, len(request.slots)) if request.kernel_hosts else []
+    members = len(request.slots)
+    if request.kernel_hosts:
+        return module_size_warnings(meta_size, members)
+    blocks = meta_size // LARGE_BLOCK_SIZE
+    if AllocatorWatermarks.of_volume(blocks, 0).merging(members) > blocks - usable_blocks(blocks):
+        text = f"too small for {members} nodes, which leave little or none of it for files"
+        return [f"warning: {size_text(meta_size)} of metadata is {text}: provide more, or use fewer slots"]
+    return []
 
 
 def _make(request: _Request, io: SystemIO, environment: Mapping[str, str]) -> None:

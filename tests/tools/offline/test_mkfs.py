@@ -582,3 +582,10 @@ def test_ipv6_slots_and_host_names(capsys, names):
     with open("m", "rb") as file:
         file.seek(65536 + 120)
         assert file.read(32) == bytes.fromhex("0200 0500 fd00") + bytes(13) + b"\2" + bytes(12)
+
+
+@pytest.mark.parametrize(("gib", "members", "warned"), [(1, 5, False), (1, 15, True), (20, 15, False)])
+def test_many_members_need_more_metadata(gib, members, warned, capsys):
+    sparse("v", gib * GIB)
+    _, err = mkfs_runs(capsys, *(f"-Q{nr},10.0.0.{nr + 1},6000" for nr in range(members)), "v")
+    assert (f"too small for {members} nodes" in err) == warned
