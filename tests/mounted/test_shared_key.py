@@ -284,7 +284,7 @@ def test_nodes_with_and_without_a_key_stay_apart(cluster: Cluster):
 def test_a_key_that_is_not_used_is_reported(cluster: Cluster) -> None:
     path = cluster.directory / "key"
     cluster.constants["scoutfs.keys.files.KEY_FILE"] = str(path)
-    volume = cluster.volume(1, devices=2)
+    volume = cluster.volume(1, devices=2, has_intent_log=False)
 
     def problems(mount: Mount) -> str:
         done = cluster.run("scoutfs", "status", "--check", *STATUS_TIMEOUT, str(mount.directory), check=False)
