@@ -26,7 +26,7 @@ def has_kernel_hosts(hosts: Hosts) -> bool:
 def test_after_the_kernel_module_has_joined_clients_send_farewells_and_a_key_is_refused(
     make_hosts: Callable[..., Hosts],
 ):
-    hosts = make_hosts("hosts", 1, 1, fence_daemons=False)
+    hosts = make_hosts("hosts", 1, 1, fence_daemons=False, has_intent_log=False)
     names = (f"scoutfs.server.clients.{name}" for name in ("LAST_MEMBER_TIMEOUT", "CLOSING_TIME"))
     hosts.set_constants(dict.fromkeys(names, 0.1))
     hosts.mount(0, "wait=30")
@@ -53,7 +53,7 @@ def test_after_the_kernel_module_has_joined_clients_send_farewells_and_a_key_is_
 
 def test_a_cluster_with_a_key_keeps_the_kernel_module_excluded(make_hosts: Callable[..., Hosts]):
     """Servers rewrite both superblocks: for commits, and for nodes that join or leave."""
-    hosts = make_hosts("hosts", 1, 1, fence_daemons=False)
+    hosts = make_hosts("hosts", 1, 1, fence_daemons=False, has_intent_log=False)
     key, (meta, data) = key_option(hosts.directory, OLD), hosts.images
     hosts.clusters[0].run("scoutfs", "change-kernel-hosts", "never", hosts.volumes[0].metadev)
     leader, client = (hosts.mount(nr, key, "wait=30") for nr in (0, 1))
@@ -67,7 +67,7 @@ def test_a_cluster_with_a_key_keeps_the_kernel_module_excluded(make_hosts: Calla
 
 
 def test_our_member_replaces_a_kernel_module_leader_and_file_locks_work(make_hosts: Callable[..., Hosts]):
-    hosts = make_hosts("hosts", 2, 1, options=(), fence_daemons=False)
+    hosts = make_hosts("hosts", 2, 1, options=(), fence_daemons=False, has_intent_log=False)
     hosts.clusters[0].mount_command = "module_mount"
     hosts.mount(0, "wait=30")
     with open(hosts.mount(2, "wait=30").directory / "file", "w") as file:

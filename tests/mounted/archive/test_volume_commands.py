@@ -107,6 +107,7 @@ def test_commands_that_change_the_configuration(site: Archived) -> None:
         site.scoutfs("change-format-version", "--offline", "-V", "2", meta, data)
         site.scoutfs("change-quorum-config", "--offline", "-Q", f"0,{site.cluster.slot_addresses(2)[1]}", meta)
         site.scoutfs("change-fencing", "daemon", "-m", meta, data)
+        site.scoutfs("change-intent-log", "off", meta)
         for answer in ("yes", "never"):
             site.scoutfs("change-kernel-hosts", answer, meta)
     assert_survives(site)
