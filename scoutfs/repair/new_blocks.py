@@ -38,7 +38,8 @@ class NewBlocks:
             blkno = next(self._candidates, None)
             if blkno is None:
                 text = f"{self.count + count} metadata blocks are needed, but only {self.count} are known to be free"
-                raise NoBlocks(f"{self._device.path}: {text}: nothing was changed; enlarge the device and repair again")
+                remedy = "enlarge the device and repair again; a volume on one device has to move to two first"
+                raise NoBlocks(f"{self._device.path}: {text}: nothing was changed; {remedy}")
             blknos.append(blkno)
             self.taken.add(blkno)
             self.count += 1
