@@ -39,6 +39,7 @@ class FakeVolume:
 
     metadata_path = "/dev/meta"
     data_path = "/dev/data"
+    single_device = False
 
     def __init__(self, config: QuorumConfig) -> None:
         self.volume = memory_volume()

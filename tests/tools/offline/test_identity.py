@@ -70,7 +70,7 @@ def images(tmp_path_factory) -> dict[str, Image]:
         for paths in VOLUMES:
             for path in paths:
                 sparse(path, 160 * MIB // len(paths))
-            assert cli.main(["mkfs", "-q", "-A", "-V1", SLOT, *paths]) == 0
+            assert cli.main(["mkfs", "-q", "-A", "-V1", "--no-intent-log", SLOT, *paths]) == 0
             _write(paths[0], QUORUM + 4096, b"damage")
         for path, source in (COPIES | OVERWRITTEN).items():
             _store(path, Image.of_file(Path(source)))
