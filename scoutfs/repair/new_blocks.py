@@ -37,8 +37,12 @@ class NewBlocks:
         while len(blknos) < count:
             blkno = next(self._candidates, None)
             if blkno is None:
-                text = f"{self.count + count} metadata blocks are needed, but only {self.count} are known to be free"
-                remedy = "enlarge the device and repair again; a volume on one device has to move to two first"
+                text = f"more metadata blocks are needed than the {self.count} that are known to be free"
+                remedy = (
+                    "if the volume still mounts, enlarge the device for its metadata, run 'scoutfs resize-devices',"
+                    " and repair again (a volume on one device has to move to two); otherwise rescue the files with"
+                    " 'scoutfs cp'"
+                )
                 raise NoBlocks(f"{self._device.path}: {text}: nothing was changed; {remedy}")
             blknos.append(blkno)
             self.taken.add(blkno)

@@ -112,8 +112,8 @@ class AllocatorWatermarks:
         server = scaled(META_FILL_TARGET, _SERVER_LEAST)
         data = min(DATA_FILL_TARGET, max(data_blocks // _DATA_SHARE, 2 * DATA_COMMIT_LOW))
         of_change = min(500, max(server // 2, min(_CHANGE_LEAST, server * 3 // 4)))
-        # On one device, the metadata cannot be enlarged for a repair.  But volumes with the split of 0.3.0 may already
-        # have used that room, and have to stay writable.
+        # On one device, the metadata cannot grow to make room for a repair.  But volumes with the split of 0.3.0 may
+        # already have used that room, and have to stay writable.
         meta_size = meta_blocks * LARGE_BLOCK_SIZE
         old_split = single_device_split_max(meta_size + data_blocks * SMALL_BLOCK_SIZE)
         return cls(
