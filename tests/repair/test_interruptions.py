@@ -97,7 +97,7 @@ def test_too_few_free_blocks(monkeypatch):
     before.write(SUPER, c.with_next_write_counter())
     free_blocks = NewBlocks._free_blocks
     monkeypatch.setattr(NewBlocks, "_free_blocks", lambda blocks: itertools.islice(free_blocks(blocks), 3))
-    with pytest.raises(ScoutfsError, match="nothing was changed; enlarge the device") as caught:
+    with pytest.raises(ScoutfsError, match=r"nothing was changed; .* enlarge the device .*resize-devices") as caught:
         repair(c)
     assert caught.value.errno == errno.ENOSPC
     assert c.meta.read(0, SMALL_BLOCKS_END) == before.read(0, SMALL_BLOCKS_END)
