@@ -41,7 +41,7 @@ class NewBlocks:
                 remedy = (
                     "if the volume still mounts, enlarge the device for its metadata, run 'scoutfs resize-devices',"
                     " and repair again (a volume on one device has to move to two); otherwise rescue the files with"
-                    " 'scoutfs cp'"
+                    " the cp command of scoutfs(8)"
                 )
                 raise NoBlocks(f"{self._device.path}: {text}: nothing was changed; {remedy}")
             blknos.append(blkno)
