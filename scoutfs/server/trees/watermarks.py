@@ -169,12 +169,11 @@ class AllocatorWatermarks:
 
         Items exist twice until their merge completes.  Without room for that, even deletions fail.
 
-        leaves: number of leaves that all log trees have; it matters if that is more than they are always allowed
+        leaves: number of leaves that all log trees have; it matters once they exceed the nodes' usual share
         """
         each = self.shared_by(clients)
         clients = max(1, clients)
-        copied = max(leaves, clients * each.log)
-        return self.server + clients * each.client + copied + min(clients, PARTS_MAX) * self.merge
+        return self.server + max(leaves, clients * (each.client + each.log)) + min(clients, PARTS_MAX) * self.merge
 
     def needed_to_join(self, clients: int) -> int:
         """Return the number of free metadata blocks needed to admit another node.
