@@ -24,6 +24,7 @@ from scoutfs.files.namespace.create import create, create_unlinked
 from scoutfs.format import intent_log as log_format
 from scoutfs.format.intent_log import LogArea
 from scoutfs.metadata.block_lists import ListNode, read_node
+from scoutfs.server.trees.watermarks import AllocatorWatermarks
 from tests.budget import SEED, SOAK, budget, only_soak, soak
 from tests.client.archive_trees import ArchiveTree
 from tests.client.cut_checks import Checker, History
@@ -311,6 +312,8 @@ def test_a_replay_has_enough_blocks_for_a_transaction_at_its_limit() -> None:
     """The node has the shortest free list that has room for a log, and it changes all leaves of a large log tree."""
 
     def script(world: World, workers: list[Worker], steps: int) -> None:
+        # Like a server of 0.3.0, this one does not lengthen the list as the log tree grows.
+        AllocatorWatermarks.client_refill = lambda self, leaves: (self.client_low, self.client)
         mount_leader(world)
         worker = workers[0]
         tree = worker.tree
