@@ -12,8 +12,10 @@ from __future__ import annotations
 
 import struct
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import chain
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -180,16 +182,18 @@ def salvage(blocks: BlockReader, super_block: SuperBlock, used: Iterable[int], d
 def current_among(lists: Mapping[int, ListBlock]) -> Iterator[int]:
     """Yield the numbers of the current ones among blocks of free lists, which are given by block number.
 
-    Blocks do not record their age.  But an outdated list is itself free, so a current list names it, and current lists
-    have no block in common.  Where old and new lists name each other, the longest one is taken for current.
+    Blocks do not record their age.  But an outdated list is itself free, so each block in `lists` belongs to exactly
+    one current list, as its own block or as an entry.  A list is therefore current if no other one can account for such
+    a block.  Where that decides nothing, the longest list is taken for current.
     """
-    left = {blkno: block for blkno, block in lists.items() if not _has_successor(block, lists)}
+    left = {blkno: lists.keys() & {blkno, *lists[blkno].blknos} for blkno in lists if not _has_successor(blkno, lists)}
     while left:
-        listed = {blkno for block in left.values() for blkno in block.blknos}
-        best = max((blkno not in listed, len(block.blknos), blkno) for blkno, block in left.items())[-1]
+        claims = Counter(chain.from_iterable(left.values()))
+        needed = [blkno for blkno, claimed in left.items() if any(claims[each] == 1 for each in claimed)]
+        best = max(needed or left, key=lambda blkno: (len(lists[blkno].blknos), blkno))
         yield best
-        taken = {best, *left[best].blknos}
-        left = {blkno: block for blkno, block in left.items() if taken.isdisjoint((blkno, *block.blknos))}
+        taken = {best, *lists[best].blknos}
+        left = {blkno: claimed for blkno, claimed in left.items() if taken.isdisjoint((blkno, *lists[blkno].blknos))}
 
 
 def merge_results(blocks: BlockReader, super_block: SuperBlock) -> Iterator[Extent]:
@@ -253,12 +257,20 @@ class FoundTree(Btree):
         return CoveringLeaf(leaf, first, leaves[index].last)
 
 
-def _has_successor(block: ListBlock, lists: Mapping[int, ListBlock]) -> bool:
-    """Return True if a transaction has allocated from a list, and so copied the rest to its first entry."""
-    copy = lists.get(block.blknos[0]) if block.blknos else None
-    if copy is None or copy.start + len(copy.blknos) != block.start + len(block.blknos):
+def _has_successor(blkno: int, lists: Mapping[int, ListBlock]) -> bool:
+    """Return True if a transaction has allocated from the list in block `blkno`.
+
+    It has then copied the rest of the list to its first entry, and its freed list to the second.  But a node often gets
+    blocks again that still hold such copies of an earlier list.  In that case the freed list does not name `blkno`.
+    """
+    block = lists[blkno]
+    copies = [lists[entry] for entry in block.blknos[:2] if entry in lists]
+    if len(copies) < 2:
         return False
-    return set(copy.blknos) < set(block.blknos)
+    avail, freed = copies
+    if avail.start + len(avail.blknos) != block.start + len(block.blknos):
+        return False
+    return set(avail.blknos) < set(block.blknos) and blkno in freed.blknos
 
 
 def _gaps(extents: Iterable[Extent], total: int) -> Iterator[Extent]:

@@ -27,3 +27,22 @@ def test_an_old_freed_list_at_the_front_of_a_free_list_is_not_its_copy():
 
 def test_an_old_list_may_name_the_block_of_the_current_one():
     assert set(current_among({1: block(3, 2, 4), 2: block(1, 5)})) == {1}
+
+
+def test_copies_from_an_earlier_use_of_the_same_blocks_are_not_successors():
+    """Blocks 10 to 16 were in the list in block 2, and are now in the list in block 1."""
+    lists = {1: block(10, 11, 12, 13, 14, 15, 16), 10: block(13, 14, 15, 16, start=3), 11: block(2)}
+    assert set(current_among(lists)) == {1}
+    del lists[11]
+    assert set(current_among(lists)) == {1}
+
+
+def test_the_only_list_that_names_an_outdated_one_is_current():
+    """Block 12 was allocated and freed without being written, and still holds a longer list of an earlier use."""
+    lists = {
+        1: block(10, 11, 12, 13, 14),
+        10: block(13, 14, start=3),
+        11: block(1, 12),
+        12: block(10, 11, 13, 14),
+    }
+    assert set(current_among(lists)) == {10, 11}
