@@ -166,6 +166,14 @@ class FreeExtents:
         """Remove a range of blocks.  Raises NoExtent or InvalidExtent unless a single extent contains it."""
         carry_out(removal(self.find, extent.start, extent.length), self._remove, self._insert)
 
+    def remove_all(self, extents: list[Extent]) -> None:
+        """Remove ranges of blocks like `remove`, with no more metadata blocks than if adjacent ranges were one.
+
+        Shortening the only extent of a tree empties the tree for a moment, and so costs a new root block each time.
+        """
+        for extent in _joined(extents):
+            self.remove(extent)
+
     def allocate(self, count: int) -> Extent:
         """Allocate up to `count` blocks from the start of one of the largest extents.  Raises NoExtent if empty."""
         found = self.largest()

@@ -82,9 +82,7 @@ def prepare_commit(
         if extent.start < DATA_START_BLKNO or extent.last >= data_blocks:
             raise DamagedBlock(f"{path}: a record frees blocks {extent.start}+{extent.length}, which do not exist")
     tree = LogTreeWriter(writer, trees, meta_blocks, log_blocks(trees.meta_avail.first_nr))
-    for record in records:
-        for extent in record.allocated:
-            tree.data_avail.remove(extent)
+    tree.data_avail.remove_all([extent for record in records for extent in record.allocated])
     tree.data_freed.add_all(freed, tree.data_avail)
     entries = [entry for record in records for entry in record.entries]
     return tree.prepare(DirtyItems(items, NO_ITEMS), sorted(locks), entries, records[-1].inodes)

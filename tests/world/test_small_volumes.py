@@ -23,7 +23,7 @@ from tests.world.machine import Machine
 from tests.world.operations import AsyncOperations, Operations
 from tests.world.storage import META
 from tests.world.system_calls import SystemCalls
-from tests.world.test_intent_log import REPLAYED, area_of, commits, fsync, records
+from tests.world.test_intent_log import REPLAYED, after_a_crash, area_of, commits, contents, fsync, records
 from tests.world.world import World, simulated
 
 LOG_BLOCKS = 32
@@ -77,6 +77,26 @@ def test_eight_nodes_on_1_gib_have_a_complete_log_in_every_transaction(world: Wo
         host.run(SystemCalls.write_file, f"{host.nr}-{commits(host)}", b"data")
         assert next_log_blocks(host) == LOG_BLOCKS
     steps.finish(world)
+
+
+@simulated
+def test_a_log_with_more_allocations_than_the_free_list_has_blocks_is_replayed(world: World) -> None:
+    leader, client = start(world, GIB, 1, 1)
+    node = Operations(client)
+    node.make(b"first")
+    next_log_blocks(client)
+    before = commits(client)
+    files = {}
+    for number in range(2 * node.files.transactions.current.allocator.room):
+        name = b"%d" % number
+        files[name] = node.make(name, name)
+        fsync(node, files[name])
+    assert commits(client) == before
+    client.power_off()
+    rescued = after_a_crash(world)
+    assert all(contents(rescued, ino) == name for name, ino in files.items())
+    assert len(leader.start(SystemCalls.listdir, "").result(60.0)) == len(files) + 1
+    world.check()
 
 
 @simulated
