@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable, Collection, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Any
 
@@ -73,6 +73,7 @@ class Evidence:
     lost: number of unreadable blocks outside the free space structures; their descendants are in neither set
     knows_free: True if all records of free metadata blocks, and of blocks being freed, were readable
     unfinished: inodes left over from failed creates
+    logged: free blocks in which a repair has found intent logs.  In `used`, they would make their lists look old.
     """
 
     total: int
@@ -81,6 +82,7 @@ class Evidence:
     lost: int
     knows_free: bool
     unfinished: Collection[int] = ()
+    logged: set[int] = field(default_factory=set)
 
     def unaccounted(self) -> Iterator[Extent]:
         """Yield the runs of blocks that are neither used nor recorded as free."""

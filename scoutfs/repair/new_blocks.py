@@ -25,7 +25,7 @@ class NewBlocks:
         self._device = device
         self._fsid = fsid
         self._evidence = evidence
-        self._candidates = self._free_blocks()
+        self._candidates = (blkno for blkno in self._free_blocks() if blkno not in evidence.logged)
         self.total = evidence.total
         self.taken = Bitmap(evidence.total)
         """The blocks allocated so far, which make up the rebuilt volume."""

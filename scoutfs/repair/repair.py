@@ -293,7 +293,7 @@ class _Repair:
     def _read_logs(self, before: Outcome) -> tuple[dict[int, list[Record]], dict[int, str]]:
         """Return, by rid, the records in the intent logs and a message for each loss.
 
-        Also marks the blocks of the logs as used, so that they are still there if the repair is interrupted or undone.
+        Also records the blocks of the logs, so that they are still there if the repair is interrupted or undone.
         """
         # Other volumes need none of the server's code, which takes long to import.
         from scoutfs.repair.lost_logs import find_logs
@@ -302,7 +302,7 @@ class _Repair:
         assert before.super_block is not None
         assert before.evidence is not None
         logs = find_logs(self._meta, before.super_block, before.evidence)
-        _keep(before, logs.blocks)
+        before.evidence.logged.update(logs.blocks)
         return logs.records, loss_texts(self._meta.path, logs.losses)
 
     def _with_possible_totals(self, known: Outcome) -> Outcome:

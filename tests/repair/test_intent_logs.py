@@ -24,6 +24,8 @@ from scoutfs.fsck.kinds import Kind
 from scoutfs.fsck.replayed import check_replayed
 from scoutfs.metadata.blocks import DamagedBlock
 from scoutfs.metadata.btree import tree_of
+from scoutfs.metadata.writer import NoBlocks
+from scoutfs.repair.new_blocks import NewBlocks
 from scoutfs.repair.repair import Repaired, repair_volume
 from scoutfs.repair.transaction import count_write
 from scoutfs.server.trees.replay_view import replay_in_memory
@@ -350,7 +352,10 @@ def test_a_rebuild_spares_a_log_that_it_gives_up(crashed: Crashed, monkeypatch):
     rebuild = sys.modules[repair_volume.__module__].rebuild
 
     def watched(meta, data, super_block, evidence, *rest):
-        spared.extend(blkno in evidence.used for blkno in crashed.areas[0].blknos)
+        blocks = NewBlocks(meta, super_block.fsid, evidence)
+        with pytest.raises(NoBlocks):
+            blocks.exchange(evidence.total)
+        spared.extend(blkno not in blocks.taken for blkno in crashed.areas[0].blknos)
         return rebuild(meta, data, super_block, evidence, *rest)
 
     monkeypatch.setattr("scoutfs.repair.repair.rebuild", watched)
