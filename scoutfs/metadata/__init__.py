@@ -24,5 +24,6 @@ The modules:
 
     damaged                        snapshots with unreadable blocks
     salvage                        leaves below damaged parents
+    torn_commits                   commits that a crash has cut short, if nothing records that
     claims                         extents that claim the same blocks
 """

@@ -37,6 +37,7 @@ from scoutfs.format.srch import SrchCompact
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.metadata.blocks import BlockReader, DamagedBlock, NotCached, StaleBlockError
 from scoutfs.metadata.btree import FIRST_KEY, LAST_KEY, Btree, BtreeBlocks, CoveringLeaf, Root, after
+from scoutfs.metadata.torn_commits import is_torn
 from scoutfs.storage.device import Device, DeviceError
 
 UNREADABLE = (StaleBlockError, DamagedBlock, DeviceError)
@@ -112,8 +113,25 @@ class Search:
                 block = read_list_block(self._device.read(blkno * LARGE_BLOCK_SIZE, LARGE_BLOCK_SIZE), _LIST)
                 if scanned.issuperset(block.blknos):
                     lists[blkno] = block
-        current = set(current_among(lists))
+        current = self._before_torn_commits(lists, set(current_among(lists)))
         return {ref: lists[ref.blkno] for ref in self._lists if ref.blkno in current}
+
+    def _before_torn_commits(self, lists: Mapping[int, ListBlock], newest: set[int]) -> set[int]:
+        """Return the `newest` lists, but with the previous ones in place of the freed list of each torn commit.
+
+        Its free list stays.  That adds no entry, but locates the intent log after a commit that merely had no items.
+        """
+        current = set(newest)
+        free = _covered(lists, newest)
+        for blkno, block in lists.items():
+            if _has_successor(blkno, lists) and newest.issuperset(copies := block.blknos[:2]):
+                freed = copies[1]
+                previous = set(current_among({each: lists[each] for each in lists[freed].blknos if each in lists}))
+                before, after = _covered(lists, previous), _covered(lists, copies)
+                # A block of the commit can be free again only if the server has recorded the commit.
+                if free.isdisjoint(before - after) and is_torn(self._read, before - after, after - before):
+                    current = current - {freed} | previous
+        return current
 
     def leaves(self, extents: Iterable[Extent], *, misses_max: int | None = None) -> Iterator[FoundLeaf]:
         """Yield the leaves found in `extents`.  Holes in a sparse image file are skipped.
@@ -144,21 +162,24 @@ class Search:
 
         Raises BlockError if the block fails verification, or DeviceError.
         """
+        ref, magic, block = self._read(blkno)
+        if magic is Magic.ALLOC_LIST:
+            self._lists.append(ref)
+            self.is_exact = False
+        return FoundLeaf(block.keys[0], block.keys[-1], ref) if isinstance(block, Leaf) else None
+
+    def _read(self, blkno: int) -> tuple[Ref, Magic, Leaf | Parent | None]:
+        """Read and verify a block of any type; see `scoutfs.metadata.torn_commits.ReadBlock`."""
         data = self._device.read(blkno * LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE)
         magic, fsid, seq = _HEADER.unpack_from(data)
         if fsid == self._fsid:
             data = self._device.read(blkno * LARGE_BLOCK_SIZE, LARGE_BLOCK_SIZE)
         magic = Magic(magic) if magic in tuple(Magic) else Magic.BTREE
         verify_block("block", data, len(data), magic, fsid=self._fsid, blkno=blkno)
-        if magic is Magic.ALLOC_LIST:
-            self._lists.append(Ref(blkno, seq))
-            self.is_exact = False
-        if magic is not Magic.BTREE:
-            return None
-        leaf = decode_block(data, "block")
-        if not isinstance(leaf, Leaf) or not leaf.keys or leaf.keys[-1][0] > _LAST_ZONE:
-            return None
-        return FoundLeaf(leaf.keys[0], leaf.keys[-1], Ref(blkno, seq))
+        block = decode_block(data, "block") if magic is Magic.BTREE else None
+        if isinstance(block, Leaf) and (not block.keys or block.keys[-1][0] > _LAST_ZONE):
+            block = None
+        return Ref(blkno, seq), magic, block
 
 
 def salvage(blocks: BlockReader, super_block: SuperBlock, used: Iterable[int], damaged: Iterable[int]) -> Salvaged:
@@ -271,6 +292,11 @@ def _has_successor(blkno: int, lists: Mapping[int, ListBlock]) -> bool:
     if avail.start + len(avail.blknos) != block.start + len(block.blknos):
         return False
     return set(avail.blknos) < set(block.blknos) and blkno in freed.blknos
+
+
+def _covered(lists: Mapping[int, ListBlock], chosen: Iterable[int]) -> set[int]:
+    """Return the blocks of the `chosen` lists together with their entries."""
+    return {each for blkno in chosen for each in (blkno, *lists[blkno].blknos)}
 
 
 def _gaps(extents: Iterable[Extent], total: int) -> Iterator[Extent]:

@@ -9,6 +9,8 @@ import pytest
 from scoutfs.files.namespace.linking import rmdir
 from scoutfs.files.namespace.rename import Names, RenameFlag
 from scoutfs.files.rebuild import LOST_FOUND
+from scoutfs.format.alloc import read_list_block
+from scoutfs.format.block import LARGE_BLOCK_SIZE
 from scoutfs.format.logs import LogTrees
 from scoutfs.metadata.btree import tree_of
 from tests.repair.aged import Block, Images, blocks_by_kind
@@ -116,3 +118,37 @@ def test_no_file_returns_from_a_free_list_if_the_list_of_log_trees_is_lost():
     assert Reader(images).files == files
     repair(images)
     assert Reader(images).files == files
+
+
+def _last_commit(world: World, files: int, *, is_first: bool) -> tuple[Images, dict[int, bytes]]:
+    """Return the devices before a commit whose changes are all in the intent log, and its blocks by byte offset."""
+    world.has_intent_log = True
+    [node] = map(Operations, world.start(1))
+    for number in range(files):
+        node.make(b"%0200d" % number, b"data")
+    if not is_first:
+        node.inside.call(node.files.commit)
+    node.inside.call(node.files.fsync, node.make(b"logged", b"data"))
+    before = world.storage.copy_volume()
+    head = node.inside.call(lambda: node.files.transactions.current._parsed.meta_avail)
+    free = read_list_block(before["meta"].read(head.ref.blkno * LARGE_BLOCK_SIZE, LARGE_BLOCK_SIZE), "").blknos
+    node.inside.call(node.files.commit)
+    after = world.storage.copy_volume()["meta"]
+    blocks = {at: after.read(at, LARGE_BLOCK_SIZE) for at in (blkno * LARGE_BLOCK_SIZE for blkno in free[:30])}
+    return before, {at: data for at, data in blocks.items() if data != before["meta"].read(at, LARGE_BLOCK_SIZE)}
+
+
+@pytest.mark.parametrize(("files", "is_first"), [(3, True), (3, False), (80, False)])
+def test_a_torn_commit_loses_nothing_if_the_list_of_log_trees_is_lost_too(files, is_first):
+    run = simulate(lambda world: _last_commit(world, files, is_first=is_first))
+    assert not run.failure, run.report()
+    before, blocks = run.value
+    expected = Reader(before).files
+    assert len(expected) == files + 2
+    assert len(blocks) > 3
+    for missing in (None, *blocks):
+        images = blocks_by_kind(before)["logs_root leaf"][0].destroy(before)
+        for offset in blocks.keys() - {missing}:
+            images["meta"].write(offset, blocks[offset])
+        repair(images)
+        assert Reader(images).files == expected, missing
