@@ -315,6 +315,7 @@ def test_new_data_never_shows_in_a_logged_set_id_file(world: World) -> None:
 def test_fdatasync_covers_a_change_that_undoes_a_logged_one(world: World) -> None:
     _, host = started(world)
     write(host, "file", bytes(BLOCK_SIZE))
+    host.inside.call(host.inside.files.commit)  # a new file would be overwritten without opening a version
 
     def program(calls: SystemCalls) -> None:
         with calls.opened("file", os.O_WRONLY) as file:
