@@ -112,6 +112,28 @@ def test_transactions_stay_large_while_the_log_tree_grows(world: World) -> None:
 
 
 @simulated
+def test_a_commit_that_splits_every_leaf_stays_within_its_estimate(world: World) -> None:
+    """A commit or a replay that runs out of blocks can never succeed."""
+
+    async def work(node: AsyncOperations) -> tuple[int, int]:
+        files = node.files
+        inos = [await node.make(b"%d" % number) for number in range(1000)]
+        for ino in inos:
+            await files.run(set_attribute, ino, b"user.first", bytes(3000), ROOT)
+        await files.commit()
+        for ino in inos[::16]:
+            await files.run(set_attribute, ino, b"user.second", bytes(4000), ROOT)
+        transaction = files.transactions.current
+        room, estimate = transaction.allocator.room, transaction.blocks_needed(files._cache)
+        await files.commit()
+        return room - transaction.allocator.room, estimate
+
+    [host] = start(world, 20 * GIB, 1)
+    used, estimate = host.inside.call(work, Operations(host).asynchronous)
+    assert 100 < used <= estimate
+
+
+@simulated
 def test_a_small_file_takes_about_the_metadata_that_mkfs_counts(world: World) -> None:
     async def create(node: AsyncOperations) -> None:
         for number in range(2000):

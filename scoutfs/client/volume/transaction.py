@@ -164,8 +164,8 @@ class NodeTransaction:
     def blocks_needed(self, cache: ItemCache) -> int:
         """Return an upper estimate of the number of metadata blocks that the commit will allocate."""
         new_leaves = 2 * cache.dirty_bytes // LEAF_SPACE + 1
-        # Each item may dirty two leaves, because a deletion can merge a leaf with its neighbour.
-        leaves = min(2 * cache.dirty_count, self._leaves) + new_leaves
+        # A changed leaf may take two blocks: even a small item can split it, and a deletion can dirty its neighbour.
+        leaves = 2 * min(cache.dirty_count, self._leaves) + new_leaves
         parents = leaves // 100 + self._trees.items.root.height + 1
         search = 2 + len(self._entries) * ENTRY_MAX_SIZE // LEAF_SPACE
         extents = 4 + 4 * min(self.space.pending_frees, 1 + self.space.pending_frees // 200)

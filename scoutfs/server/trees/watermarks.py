@@ -154,10 +154,10 @@ class AllocatorWatermarks:
     def client_refill(self, leaves: int) -> tuple[int, int]:
         """Return (low, target) for the list of a client whose log tree has `leaves` leaves.
 
-        A node commits as soon as its list might not suffice to copy the leaves that it has changed.  Unless the list
-        covers the whole log tree, that happens after every few files.
+        A node commits as soon as its list might not suffice to copy and split the leaves that it has changed.  Unless
+        the list covers that for the whole log tree, this happens after every few files.
         """
-        low = max(self.client_low, _CLIENT_LEAST, BLOCKS_LEFT + leaves)
+        low = max(self.client_low, _CLIENT_LEAST, BLOCKS_LEFT + 2 * leaves)
         return low, max(self.client, low + low // _REFILL_SHARE)
 
     def reserved(self, clients: int) -> int:
