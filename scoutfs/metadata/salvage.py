@@ -205,13 +205,15 @@ def current_among(lists: Mapping[int, ListBlock]) -> Iterator[int]:
 
     Blocks do not record their age.  But an outdated list is itself free, so each block in `lists` belongs to exactly
     one current list, as its own block or as an entry.  A list is therefore current if no other one can account for such
-    a block.  Where that decides nothing, the longest list is taken for current.
+    a block.  Where that decides nothing, the successor of another list is preferred, and then the longest list.
     """
-    left = {blkno: lists.keys() & {blkno, *lists[blkno].blknos} for blkno in lists if not _has_successor(blkno, lists)}
+    copied = {blkno for blkno in lists if _has_successor(blkno, lists)}
+    copies = {copy for blkno in copied for copy in lists[blkno].blknos[:2]}
+    left = {blkno: lists.keys() & {blkno, *lists[blkno].blknos} for blkno in lists.keys() - copied}
     while left:
         claims = Counter(chain.from_iterable(left.values()))
         needed = [blkno for blkno, claimed in left.items() if any(claims[each] == 1 for each in claimed)]
-        best = max(needed or left, key=lambda blkno: (len(lists[blkno].blknos), blkno))
+        best = max(needed or left, key=lambda blkno: (blkno in copies, len(lists[blkno].blknos), blkno))
         yield best
         taken = {best, *lists[best].blknos}
         left = {blkno: claimed for blkno, claimed in left.items() if taken.isdisjoint((blkno, *lists[blkno].blknos))}

@@ -46,3 +46,13 @@ def test_the_only_list_that_names_an_outdated_one_is_current():
         12: block(10, 11, 13, 14),
     }
     assert set(current_among(lists)) == {10, 11}
+
+
+def test_the_successors_of_a_list_win_over_a_longer_list_that_accounts_for_the_same_blocks():
+    lists = {
+        1: block(10, 11, 12, 13, 14),
+        10: block(13, 14, start=3),
+        11: block(1, 12),
+        12: block(1, 10, 11, 13, 14),
+    }
+    assert set(current_among(lists)) == {10, 11}
