@@ -57,7 +57,7 @@ _SERVER_LEAST = 512
 _CLIENT_LEAST = BLOCKS_LEFT + BLOCKS_MAX
 """Number of blocks in the shortest list that has a complete intent log (spec 07 §13.1)."""
 _REFILL_SHARE = 4
-"""Divisor for a client's list: a refill exceeds the low watermark by 1/_REFILL_SHARE, so most commits need none."""
+"""Divisor for a client's list: a refill adds this share of a large commit on top, so that most commits need none."""
 _MERGE_LEAST = 96
 _LOG_LEAST = 64
 _CHANGE_LEAST = 20 + MOVE_RESERVE + 2 * blocks_of_change(2)
@@ -158,7 +158,7 @@ class AllocatorWatermarks:
         the list covers that for the whole log tree, this happens after every few files.
         """
         low = max(self.client_low, _CLIENT_LEAST, BLOCKS_LEFT + 2 * leaves)
-        return low, max(self.client, low + low // _REFILL_SHARE)
+        return low, max(self.client, low + max(_CLIENT_LEAST, BLOCKS_LEFT + leaves) // _REFILL_SHARE)
 
     def reserved(self, clients: int) -> int:
         """Return the number of metadata blocks that are reserved for deletions when space runs out."""
