@@ -437,7 +437,7 @@ async def test_log_trees_of_a_full_small_volume_can_be_merged(autojump_clock: Mo
             await turn(server, mounts, 0)
             await mounts[-1].merge()
         assert server.items() == [index_key(major) for major in sorted(written)]
-        assert len(written) > 40_000
+        assert len(written) > 50_000
         assert free_blocks(server) > 0
 
 

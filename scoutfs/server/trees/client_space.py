@@ -22,6 +22,9 @@ from scoutfs.server.trees.items import parsed
 from scoutfs.server.trees.volume import ServerVolume
 from scoutfs.server.trees.watermarks import MOVED_EXTENTS, POOL_EXTENTS
 
+_BLOCKS_PER_LEAF = 3
+"""Upper bound on the blocks that `AllocatorWatermarks.client_refill` adds to a list for each leaf."""
+
 
 class Lists:
     """The available and freed metadata block lists of a parsed item, such as a `LogTrees`."""
@@ -77,7 +80,11 @@ class Space(Lists):
         """
         targets = volume.targets
         limit = targets.log_limit(clients, volume.allocator.free_blocks)
-        leaves = MERGE_BUDGET_BLOCKS if limit is None else min(log_leaves(volume, self._item), limit)
+        leaves = MERGE_BUDGET_BLOCKS
+        if limit is not None:
+            # Long lists only save commits, so they must not take the blocks that keep the volume writable.
+            cost = _BLOCKS_PER_LEAF * max(1, clients)
+            leaves = _spare_blocks(volume, clients, cost * min(log_leaves(volume, self._item), limit)) // cost
         low, target = targets.shared_by(clients).client_refill(leaves)
         if self.meta_avail.head.total_nr > 2 * target:
             volume.allocator.take_back(self.meta_avail)  # the list was filled when there were fewer nodes
@@ -85,7 +92,7 @@ class Space(Lists):
         # Judge by the larger tree, since a commit can swap the two.
         most = max(volume.allocator.meta_avail.total_len, volume.allocator.meta_freed.total_len)
         is_low = most <= targets.reserved(clients) or volume.allocator.free_blocks <= targets.merging(clients)
-        is_low = is_low or (limit is not None and _has_only_merge_room(volume, clients))
+        is_low = is_low or (limit is not None and not _spare_blocks(volume, clients, 1))
         self.meta_avail.head = self.meta_avail.head._replace(flags=_low_flag(is_low or _has_only_repair_room(volume)))
 
     def give_data(self, volume: ServerVolume, zones: Zones, others: int, *, needs_reserve: bool) -> None:
@@ -160,20 +167,20 @@ def zones_of(extents: FreeExtents, zone_blocks: int) -> int:
     return mask
 
 
-def _has_only_merge_room(volume: ServerVolume, clients: int) -> bool:
-    """Return True if merging the present log trees would need all the metadata blocks that are still free.
+def _spare_blocks(volume: ServerVolume, clients: int, wanted: int) -> int:
+    """Return the number of free metadata blocks, up to `wanted`, that a merge of the present log trees does not need.
 
     Log trees outgrow their limit while a merge is running or held up.  A merge frees its inputs only at its end, so if
     it ran out of blocks, no deletion could ever free one.
     """
     free = volume.allocator.free_blocks
-    if free > volume.targets.merging(clients, volume.total_meta_blocks - free):
-        return False
+    if free - wanted >= volume.targets.merging(clients, volume.total_meta_blocks - free):
+        return wanted
     leaves = 0
     for item in volume.logs_root.items():
         with suppress(DamagedBlock):  # damage in another node's tree must not keep this one from writing
             leaves += log_leaves(volume, parsed(LogTrees, item, volume))
-    return free <= volume.targets.merging(clients, leaves)
+    return min(max(free - volume.targets.merging(clients, leaves), 0), wanted)
 
 
 def _has_only_repair_room(volume: ServerVolume) -> bool:
