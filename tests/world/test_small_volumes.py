@@ -155,7 +155,7 @@ def test_a_writer_that_outruns_the_merges_leaves_room_for_them(world: World) -> 
             await add_metadata(node, b"%d" % number, 50)
 
     world.has_intent_log = True
-    [host] = world.start(1, meta_blocks=6144)
+    [host] = world.start(1, meta_blocks=10_000)
     with pytest.raises(NoSpace):
         host.inside.call(fill, Operations(host).asynchronous)
     world.sleep(30)

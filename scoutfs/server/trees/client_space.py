@@ -20,7 +20,7 @@ from scoutfs.metadata.free_space import count_free
 from scoutfs.metadata.writer import NoBlocks
 from scoutfs.server.trees.items import parsed
 from scoutfs.server.trees.volume import ServerVolume
-from scoutfs.server.trees.watermarks import MOVED_EXTENTS, POOL_EXTENTS
+from scoutfs.server.trees.watermarks import FULL_META_BLOCKS, MOVED_EXTENTS, POOL_EXTENTS
 
 _BLOCKS_PER_LEAF = 3
 """Upper bound on the blocks that `AllocatorWatermarks.client_refill` adds to a list for each leaf."""
@@ -92,7 +92,8 @@ class Space(Lists):
         # Judge by the larger tree, since a commit can swap the two.
         most = max(volume.allocator.meta_avail.total_len, volume.allocator.meta_freed.total_len)
         is_low = most <= targets.reserved(clients) or volume.allocator.free_blocks <= targets.merging(clients)
-        is_low = is_low or (limit is not None and not _spare_blocks(volume, clients, 1))
+        # A volume of full size has a reserve of gigabytes, and its transactions should not pay for counting leaves.
+        is_low = is_low or (volume.total_meta_blocks < FULL_META_BLOCKS and not _spare_blocks(volume, clients, 1))
         self.meta_avail.head = self.meta_avail.head._replace(flags=_low_flag(is_low or _has_only_repair_room(volume)))
 
     def give_data(self, volume: ServerVolume, zones: Zones, others: int, *, needs_reserve: bool) -> None:
