@@ -6,6 +6,7 @@ entries unless the request says otherwise.
 
 from __future__ import annotations
 
+import os
 import struct
 from collections.abc import Collection, Iterable, Mapping
 from functools import cache
@@ -179,6 +180,18 @@ READ_INODE = _request(146, IN, *_u64("ino data offset length"))
 """Request for a byte range of a file's online data.  `data` is the address of the buffer."""
 READ_MAX = 1 << 20
 """Maximum number of bytes in one READ_INODE request."""
+GET_USES = _request(150, IN, *_u64("count flags rows"))
+"""Request for the recent uses of files.  On input, `rows` holds `count` inode numbers."""
+USES_MAX = 256
+"""Maximum number of inodes in one GET_USES request."""
+USES_LOCAL = 1
+"""Flag for GET_USES: do not ask the other nodes."""
+
+O_IOCTLS = os.O_ASYNC
+"""Flag of open(2) that marks a descriptor as one for ioctls, which does not count as a reader.
+
+Linux gives it no meaning for regular files.  Unlike O_NOATIME, it is not reserved for the owner of the file.
+"""
 
 FITRIM = Ioctl(0xC0185879, FixedStruct(*_u64("start length minimum")))
 """The standard Linux ioctl that fstrim(8) uses.  All fields are in bytes."""

@@ -53,6 +53,7 @@ class Command(IntEnum):
     POST_RECALLS = 160
     TAKE_RECALLS = 161
     SYNCED = 164
+    USES = 168
 
 
 _COMMANDS = frozenset(Command)
@@ -88,6 +89,7 @@ class GreetingFlag(IntFlag):
     NONE = 0
     FAREWELL = 1
     QUORUM = 2
+    USES = 1 << 48
     SYNCED = 1 << 49
     OPEN_VERSIONS = 1 << 50
     COMMITS = 1 << 51
@@ -117,6 +119,7 @@ EXTENSIONS = (
     | GreetingFlag.COMMITS
     | GreetingFlag.OPEN_VERSIONS
     | GreetingFlag.SYNCED
+    | GreetingFlag.USES
 )
 """The extensions that a client offers in its greeting.  The server replies with the subset it supports (spec 07 §3)."""
 

@@ -321,8 +321,8 @@ class MountFlag(IntFlag):
     LAZYTIME = 1 << 25
 
 
-_ALWAYS = MountFlag.NOATIME
-"""Flags set on every mount.  Reads never update the atime, and NOATIME is the only way for programs to know that."""
+_ALWAYS = MountFlag.NODIRATIME
+"""Flags set on every mount.  Cached listings never reach the node, so it cannot keep the atime of directories."""
 
 # option -> (flags it sets, flags it clears)
 _FLAGS: Mapping[str, tuple[MountFlag, MountFlag]] = MappingProxyType(
@@ -340,8 +340,9 @@ _FLAGS: Mapping[str, tuple[MountFlag, MountFlag]] = MappingProxyType(
         "dirsync": (MountFlag.DIRSYNC, MountFlag.NONE),
         "nosymfollow": (MountFlag.NOSYMFOLLOW, MountFlag.NONE),
         "symfollow": (MountFlag.NONE, MountFlag.NOSYMFOLLOW),
-        "nodiratime": (MountFlag.NODIRATIME, MountFlag.NONE),
-        "diratime": (MountFlag.NONE, MountFlag.NODIRATIME),
+        "noatime": (MountFlag.NOATIME, MountFlag.NONE),
+        # Without a flag, Linux shows `relatime`, which is the most that a node can do.
+        **dict.fromkeys(("atime", "relatime", "strictatime"), (MountFlag.NONE, MountFlag.NOATIME)),
         "lazytime": (MountFlag.LAZYTIME, MountFlag.NONE),
         "nolazytime": (MountFlag.NONE, MountFlag.LAZYTIME),
         "silent": (MountFlag.SILENT, MountFlag.NONE),
@@ -353,7 +354,7 @@ _FLAGS: Mapping[str, tuple[MountFlag, MountFlag]] = MappingProxyType(
         "noiversion": (MountFlag.NONE, MountFlag.NONE),
         # These have no effect (see `_ALWAYS`), but are accepted because an fstab entry may contain any of them.
         **dict.fromkeys(
-            ("atime", "noatime", "relatime", "norelatime", "strictatime", "nostrictatime"),
+            ("diratime", "nodiratime", "norelatime", "nostrictatime"),
             (MountFlag.NONE, MountFlag.NONE),
         ),
     }
@@ -439,6 +440,11 @@ class MountOptions:
     def read_only(self) -> bool:
         """True if the mount starts out read-only.  Only `norecovery` keeps the node from writing to the devices."""
         return bool(self.flags & MountFlag.RDONLY)
+
+    @property
+    def noatime(self) -> bool:
+        """True if reads leave no trace."""
+        return bool(self.flags & MountFlag.NOATIME)
 
     def with_slot(self, slot: int) -> MountOptions:
         """Return a copy with the quorum slot set to `slot`, for example once `quorum_slot_nr=auto` is resolved."""

@@ -43,6 +43,7 @@ from scoutfs.format.acl import AclEntry, AclTag, parse_acl
 from scoutfs.format.block import BlockError
 from scoutfs.format.keys import InodeIndexType
 from scoutfs.format.quota import QuotaOp, QuotaRuleFlag, QuotaSource
+from scoutfs.format.uses import FileUse
 from scoutfs.format.xattr import IndxEntry, Xattr
 from scoutfs.ioctl.mounted_volume import BlockedCall, Description, MountedVolume
 from scoutfs.metadata.blocks import DamagedBlock
@@ -67,6 +68,7 @@ __all__ = [
     "DeviceError",
     "DirectoryEntry",
     "FileError",
+    "FileUse",
     "Filesystem",
     "IndexedInode",
     "IndxEntry",

@@ -22,6 +22,7 @@ from scoutfs.files.items import Items, fs_key, fs_range, key_fields, without_ent
 from scoutfs.files.xattr.tags import is_hidden
 from scoutfs.files.xattr.writing import remove_xattr, set_xattr
 from scoutfs.format import ioctl as abi
+from scoutfs.format import uses
 from scoutfs.format.block import FormatError
 from scoutfs.format.keys import FsType
 from scoutfs.mount.ioctl.call import Call, check_flags
@@ -82,6 +83,18 @@ async def get_many_items(call: Call, count: int, rows: int, room: int) -> int:
     data = await call.ask_committed(_many_items, inos, min(room, abi.ENVELOPE_SIZE))
     await call.write(rows, data)
     return len(data)
+
+
+async def get_uses(call: Call, count: int, flags: int, rows: int) -> int:
+    """Copy the recent uses of several files to the caller, and return their number."""
+    check_flags(flags, abi.USES_LOCAL)
+    if count > abi.USES_MAX:
+        raise Refused(f"{count} inodes are more than {abi.USES_MAX}")
+    inos = struct.unpack(f"<{count}Q", await call.read(rows, 8 * count))
+    runner = call.runner()
+    found = map(runner.access_times.use_of, inos) if flags & abi.USES_LOCAL else await runner.client.uses.ask(inos)
+    await call.write(rows, uses.build_entries(found))
+    return count
 
 
 async def set_hidden(call: Call, data_version: int, rows: int, room: int) -> int:

@@ -93,6 +93,7 @@ _TABLE = (
     _Row(abi.COMMIT, _anyone, volume.commit),
     _Row(abi.GET_ITEMS, _administrator, by_number.get_items),
     _Row(abi.GET_MANY_ITEMS, _administrator, by_number.get_many_items),
+    _Row(abi.GET_USES, _administrator, by_number.get_uses),
     _Row(abi.SET_HIDDEN, _administrator, by_number.for_inode(by_number.set_hidden)),
     _Row(abi.READ_INODE, _administrator, by_number.for_inode(by_number.read)),
     _Row(abi.RELEASE_INODE, _administrator, by_number.for_inode(archive.release)),

@@ -225,6 +225,11 @@ class KernelInodeCache:
             self.pages.mapped.discard(ino)
         self._drop_if_unused(ino, found)
 
+    def is_open(self, ino: int) -> bool:
+        """Return True if a regular file has a handle.  A mapping keeps its handle."""
+        found = self._inodes.get(ino)
+        return found is not None and found.opens > 0
+
     def is_flushed(self, ino: int) -> bool:
         """Return True if a file has a handle for which the kernel sends a FLUSH at each close(2)."""
         found = self._inodes.get(ino)

@@ -14,6 +14,6 @@ cdef class ReadWriteFiles(FileLookup):
     cdef bint _needs_flush
     cdef set _linkable
 
-    cdef tuple _opened(self, InodeItem inode, flags, Request request)
+    cdef tuple _opened(self, InodeItem inode, flags, Request request, bint is_new)
     cdef Entry _created(self, dir_ino, bytes name, InodeItem inode, pid)
     cdef _unlinked(self, InodeItem inode)

@@ -58,6 +58,7 @@ from scoutfs.mount.callers.threads import (
 from scoutfs.mount.fuse.handlers import OpenedFile, Report
 from scoutfs.mount.fuse.protocol import Entry, OpenReply, Request, attributes_of
 from scoutfs.mount.fuse.root import RootDirectory
+from scoutfs.mount.host.access_mode import DEFAULT_MODE, MountMode
 from scoutfs.mount.kernel_cache.bulk_write_back import WriteBackHandle
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.kernel_cache.kernel_size import Need
@@ -106,12 +107,13 @@ class ReadWriteFiles(FileLookup):
         needs_flush: bool = False,
         device: str = "",
         lost_changes: LostChanges | None = None,
+        mode: MountMode = DEFAULT_MODE,
     ) -> None:
         self._needs_flush = needs_flush
         # O_TMPFILE files that have never had a link.  Only they may be linked without having a name.  The kernel's own
         # check is not enough, because another node may have removed the last link of a file.
         self._linkable: set[int] = set()
-        self.runner = OperationRunner(client, cache, log, preallocation, device, lost_changes)
+        self.runner = OperationRunner(client, cache, log, preallocation, device, lost_changes, mode)
         super().__init__(client, cache, self.runner.staging, root, report, acl=acl)
 
     def forget(self, ino: int, count: int) -> None:
@@ -145,9 +147,12 @@ class ReadWriteFiles(FileLookup):
         return entry
 
     async def _set_attributes(self, ino: int, new: NewAttributes, size: int | None, request: Request) -> InodeItem:
-        def change(through: Executor) -> Awaitable[InodeItem]:
+        async def change(through: Executor) -> InodeItem:
             caller, capability = (chowner(request), _CHOWN) if _changes_owner(new) else (ROOT, _FOWNER)
-            return _as_owner(request, capability, through.run, set_attributes, ino, new, caller)
+            changed: InodeItem = await _as_owner(request, capability, through.run, set_attributes, ino, new, caller)
+            if new.atime is not None:
+                self.runner.access_times.forget(ino)
+            return changed
 
         if size is not None and await self._undoes_failed_write(ino, size, request.pid):
             # The kernel has not raised its size for the parts of the write that succeeded.
@@ -161,6 +166,8 @@ class ReadWriteFiles(FileLookup):
         elif size is not None:
             and_then = None if new == NO_ATTRIBUTES else change
             inode = await self.runner.truncate(ino, size, writer(request), request.pid, and_then)
+            if not size:  # Linux sends O_TRUNC in this form, after an OPEN without the flag
+                self.runner.access_times.forget(ino)
         elif new == NO_ATTRIBUTES:
             inode = await self._change_nothing(ino, change, request)
         else:
@@ -325,7 +332,7 @@ class ReadWriteFiles(FileLookup):
             else:
                 entry = self._created(dir_ino, name, inode, request.pid)
                 self._cache.created(inode.ino)
-                file, info = self._opened(inode, flags, request)
+                file, info = self._opened(inode, flags, request, True)
                 return file, info, entry
             entry = await self.lookup(dir_ino, name, request)
             if entry.st_ino:
@@ -350,7 +357,7 @@ class ReadWriteFiles(FileLookup):
         except BaseException:
             self._cache.forget(entry.st_ino, 1)
             raise
-        file, info = self._opened(inode, flags, request)
+        file, info = self._opened(inode, flags, request, flags & os.O_TRUNC != 0)
         return file, info, entry
 
     async def _check_open(self, inode: InodeItem, flags: int, request: Request) -> None:
@@ -381,7 +388,7 @@ class ReadWriteFiles(FileLookup):
         self._cache.created(ino)
         if not flags & os.O_EXCL:
             self._linkable.add(ino)
-        file, info = self._opened(inode, flags, request)
+        file, info = self._opened(inode, flags, request, True)
         return file, info, entry
 
     async def open(self, ino: int, flags: int, request: Request) -> tuple[OpenedFile, OpenReply]:
@@ -412,7 +419,7 @@ class ReadWriteFiles(FileLookup):
             finally:
                 self._cache.closed(ino)
         becomes_mappable = flags & os.O_ACCMODE == os.O_RDWR and not found.writers and found.has_pages
-        file, info = self._opened(inode, flags, request)
+        file, info = self._opened(inode, flags, request, False)
         if not becomes_mappable:
             return file, info
         try:
@@ -488,8 +495,10 @@ class ReadWriteFiles(FileLookup):
         """Raise ChangesLost if this sync must report changes that a fence discarded; see `loss_reports.report_loss`."""
         await self.runner.report_loss(ino, request.pid)
 
-    def _opened(self, inode: InodeItem, flags: int, request: Request) -> tuple[ReadWriteOpenFile, OpenReply]:
-        file = ReadWriteOpenFile(self.runner, inode.ino, flags, request, inode, self._needs_flush)
+    def _opened(
+        self, inode: InodeItem, flags: int, request: Request, is_new: bool
+    ) -> tuple[ReadWriteOpenFile, OpenReply]:
+        file = ReadWriteOpenFile(self.runner, inode.ino, flags, request, inode, self._needs_flush, is_new)
         # The reply always sets keep_cache: the kernel's own invalidation would block on pages that wait for staging.
         return file, OpenReply(file.direct_io, True, not file.flushes)
 

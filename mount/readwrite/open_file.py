@@ -42,6 +42,7 @@ class ReadWriteOpenFile:
     flags: flags of open(2)
     request: the request that opens the file
     needs_flush: the kernel should report every close(2), because closing releases POSIX locks
+    is_new: the request has created the file
 
     With FUSE's `direct_io` flag, the kernel passes each read(2) and write(2) on unchanged, and caches pages only for
     mappings.  The flag is set in three cases:
@@ -66,6 +67,7 @@ class ReadWriteOpenFile:
         request: Request,
         inode: InodeItem | None = None,
         needs_flush: bool = False,
+        is_new: bool = False,
     ) -> None:
         self._runner = runner
         self._cache = runner.cache
@@ -97,6 +99,7 @@ class ReadWriteOpenFile:
         self._cache.opened(ino, self._use, inode, self.flushes)
         if not self.direct_io and access != O_WRONLY:
             found.pages().add_reader(request.pid, request.uid)
+        self._is_reader = inode is not None and runner.access_times.opened(inode, flags, is_new)
         self._has_archive: bool | None = None
         """True if the volume has an archiver; None until a read needs to know."""
         self._is_full = False
@@ -116,6 +119,8 @@ class ReadWriteOpenFile:
             self._runner.prefetcher.forget(self)
         if self.may_be_mapped:
             self._runner.backed.closing(self.ino)
+        if self._is_reader:
+            self._runner.access_times.closed(self.ino)
         self._cache.closed(self.ino, self._use, self.flushes)
 
     async def read(self, offset: int, size: int, *, pages: bool = False, pid: int = 0, uid: int = 0) -> Buffer:

@@ -19,7 +19,9 @@ from scoutfs.host.event_loop import next_turn
 from scoutfs.log import Log
 from scoutfs.mount.fuse.buffers import ReplyBuffers
 from scoutfs.mount.fuse.prefetch import Prefetcher
+from scoutfs.mount.host.access_mode import DEFAULT_MODE, MountMode
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
+from scoutfs.mount.readwrite.access_times import AccessTimes
 from scoutfs.mount.readwrite.backed_pages import BackedPages
 from scoutfs.mount.readwrite.loss_reports import report_loss
 from scoutfs.mount.readwrite.lost_changes import LostChanges
@@ -56,6 +58,7 @@ class OperationRunner:
         preallocation: Callable[[], Preallocation] = Preallocation,
         device: str = "",
         lost_changes: LostChanges | None = None,
+        mode: MountMode = DEFAULT_MODE,
     ) -> None:
         self.lost_changes = lost_changes or LostChanges()
         self.report_loss = partial(report_loss, client, self.lost_changes)
@@ -68,6 +71,7 @@ class OperationRunner:
         self.preallocation = preallocation
         self.backed = BackedPages(client, cache, self.upkeep, device, log)
         self.staging = StagingWaits(client, cache, self.backed, log)
+        self.access_times = AccessTimes(client, cache, mode)
         self.write_order = WriteOrder()
         self.buffers = ReplyBuffers()
         self.prefetcher = Prefetcher(self.buffers, client.dirty_data.read)

@@ -137,5 +137,5 @@ def _attach(prepared: Prepared, log: Log) -> KernelConnection:
             log(logging.INFO, f"{text}: {error}")
     mounted = mounted_at(directory)
     device = "" if mounted is None else mounted.device
-    mode = AccessMode(device, is_read_only=options.read_only)
-    return KernelConnection(directory, fuse, device, is_fuseblk, mode.is_read_only)
+    mode = AccessMode(device, is_read_only=options.read_only, is_noatime=options.noatime)
+    return KernelConnection(directory, fuse, device, is_fuseblk, mode.is_read_only, mode.is_noatime)

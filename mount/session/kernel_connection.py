@@ -34,6 +34,7 @@ class KernelConnection:
     device: MAJOR:MINOR of the mount in the mount table
     is_fuseblk: Linux passes on sync(2) and the end of umount(2), see `scoutfs.mount.host.fuseblk`
     is_read_only: returns True while the filesystem is mounted with `ro`
+    is_noatime: the same for `noatime`
     """
 
     def __init__(
@@ -43,12 +44,14 @@ class KernelConnection:
         device: str,
         is_fuseblk: bool = False,
         is_read_only: Callable[[], bool] = lambda: False,
+        is_noatime: Callable[[], bool] = lambda: False,
     ) -> None:
         self.directory = directory
         self.fuse = fuse
         self.device = device
         self.is_fuseblk = is_fuseblk
         self.is_read_only = is_read_only
+        self.is_noatime = is_noatime
         self.notifications = Notifications(
             fuse,
             self.drop_unused,

@@ -15,6 +15,7 @@ from scoutfs.client.volume.held_locks import NoKernel, RevokedLock
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.data.allocation import Preallocation
+from scoutfs.format.uses import FileUse
 from scoutfs.host.memory import usable_memory
 from scoutfs.log import Log
 from scoutfs.metadata.block_cache import cache_limit
@@ -24,6 +25,7 @@ from scoutfs.mount.file_locks.lost import LockedFiles, granted_locks, lockable_f
 from scoutfs.mount.file_locks.releases import Releases
 from scoutfs.mount.fuse.handlers import Report
 from scoutfs.mount.fuse.protocol import Request
+from scoutfs.mount.host.access_mode import MountMode
 from scoutfs.mount.ioctl.caller import Callers
 from scoutfs.mount.kernel_cache import growth
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
@@ -78,7 +80,7 @@ class ReadWriteAccess:
         self._options = options
         self._kernel = kernel
         self._file_locks = None if options.given.local_lock else client.share_file_locks()
-        self._client = VolumeClient(prepared.volume, client, log)
+        self._client = VolumeClient(prepared.volume, client, log, self._use_of)
         self._background = Background(self._client, log)
         self.cache = KernelInodeCache(self._client, kernel.notifications, self._end_loans, kernel.device)
         self.project_account = ProjectSpace(self._client).account
@@ -93,6 +95,7 @@ class ReadWriteAccess:
             preallocation=self._preallocation,
             needs_flush=self._file_locks is not None,
             lost_changes=lost_changes,
+            mode=MountMode(kernel.is_read_only, kernel.is_noatime),
         )
         self.runner = self.files.runner
         self.waiters = self.runner.staging.waiters
@@ -150,6 +153,7 @@ class ReadWriteAccess:
             nursery.start_soon(self._background.run)
             nursery.start_soon(self.cache.run)
             nursery.start_soon(self.runner.staging.run)
+            nursery.start_soon(self.runner.access_times.run)
             if not self._kernel.is_fuseblk:
                 nursery.start_soon(self._commit_often)
             task_status.started()
@@ -227,6 +231,9 @@ class ReadWriteAccess:
 
     async def _end_loans(self, lock: RevokedLock, first: int) -> None:
         await self.runner.backed.end_under(lock, first)
+
+    def _use_of(self, ino: int) -> FileUse:
+        return self.runner.access_times.use_of(ino)
 
     def _preallocation(self) -> Preallocation:
         options = self._options

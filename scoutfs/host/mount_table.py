@@ -24,6 +24,7 @@ class MountEntry:
     target: mount point
     options: options of the filesystem, the same for all its mount points
     parent_id: ID of the mount that contains `target`, or that this one covers
+    is_noatime: this mount point has the flag `noatime`
     """
 
     mount_id: int
@@ -34,6 +35,7 @@ class MountEntry:
     source: str
     options: str = ""
     parent_id: int = 0
+    is_noatime: bool = False
 
     @property
     def is_scoutfs(self) -> bool:
@@ -63,7 +65,9 @@ def mount_table(text: str | None = None) -> list[MountEntry]:
             root, target = map(unescaped, fields[3:5])
             mount_id, parent_id = map(int, fields[:2])
             given = options[0] if options else ""
-            entries.append(MountEntry(mount_id, fields[2], root, target, kind, unescaped(source), given, parent_id))
+            is_noatime = "noatime" in fields[5].split(",")
+            source = unescaped(source)
+            entries.append(MountEntry(mount_id, fields[2], root, target, kind, source, given, parent_id, is_noatime))
     return entries
 
 

@@ -221,7 +221,7 @@ class MountedPath:
     def _descriptor(self, access: int) -> int:
         if access not in self._descriptors:
             try:
-                fd = os.open(self._path, access | os.O_CLOEXEC | os.O_NOCTTY)
+                fd = os.open(self._path, access | abi.O_IOCTLS | os.O_CLOEXEC | os.O_NOCTTY)
             except OSError as error:
                 if error.errno != errno.ETXTBSY:
                     raise

@@ -23,6 +23,7 @@ from scoutfs.format import ioctl as abi
 from scoutfs.format.block import BlockError
 from scoutfs.format.keys import FsType
 from scoutfs.format.quota import QuotaRule
+from scoutfs.format.uses import ENTRY, FileUse, parse_entries
 from scoutfs.host import linux
 from scoutfs.ioctl.client import ROOM, MountedPath
 
@@ -230,6 +231,26 @@ class MountedVolume:
             yield from ((ino, self._describe_or_error(ino)) for ino in singles)
             batch = batch[len(found) + len(singles) :]
 
+    def uses(self, inos: Iterable[int], *, local: bool = False) -> dict[int, FileUse]:
+        """Return how each file was used recently, as far as the nodes remember.  Older versions remember nothing.
+
+        This takes no cluster lock, but waits like a request for one while the leader or any node does not answer.
+
+        local: ask only this node, without waiting
+        """
+        found = dict.fromkeys(inos, FileUse())
+        rest = iter(list(found))
+        while batch := list(islice(rest, abi.USES_MAX)):
+            numbers = struct.pack(f"<{len(batch)}Q", *batch)
+            try:
+                reply = self._call(abi.GET_USES, os.O_RDONLY, numbers, count=len(batch), flags=local * abi.USES_LOCAL)
+            except ScoutfsError as error:
+                if error.errno != errno.ENOTTY:
+                    raise
+                break
+            found.update(zip(batch, parse_entries(reply.rows[: len(batch) * ENTRY.size], len(batch))))
+        return found
+
     def extents(self, ino: int, offset: int = 0, *, committed: bool = False) -> Iterator[DataExtent]:
         """Yield a file's extents that end after `offset`, with their flags.  Any gaps between them are holes.
 
@@ -240,9 +261,12 @@ class MountedVolume:
             yield from read_extents(self._as_items(iter([pair])), ino, NUMBER_MAX)
 
     def open(self, ino: int, flags: int = os.O_RDONLY) -> int:
-        """Open any inode except the root by number, and return the descriptor.  Fails with ESTALE if it is unlinked."""
+        """Open any inode except the root by number, and return the descriptor.  Fails with ESTALE if it is unlinked.
+
+        The descriptor does not count as a reader of the file.
+        """
         try:
-            return linux.open_by_handle(self._fd, 0x81, struct.pack("<Q8x", ino), flags | os.O_CLOEXEC)
+            return linux.open_by_handle(self._fd, 0x81, struct.pack("<Q8x", ino), flags | os.O_NOATIME | os.O_CLOEXEC)
         except OSError as error:
             raise ScoutfsError(f"inode {ino}: {error.strerror}", error.errno or errno.EIO) from error
 

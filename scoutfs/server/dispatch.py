@@ -137,6 +137,7 @@ class RequestDispatcher:
             Command.MEMBERS: _Route(task(members), NetMembers),
             Command.FILE_LOCKS: _Route(locks.file_lock_messages, _ANY_SIZE),
             Command.GROWTH: _Route(locks.open_ino_map, _ANY_SIZE),
+            Command.USES: _Route(locks.open_ino_map, _ANY_SIZE),
             Command.LEND: _Route(task(volume.lend), NetLend),
             Command.SYNCED: _Route(task(volume.synced)),
             Command.POST_RECALLS: _Route(partial(_recalls, board.post), _ANY_SIZE),

@@ -350,7 +350,7 @@ class Service:
         connection.greet(greeting_response(frame.header, answer.build()))
         if welcome.first_contact:
             address = connection.peer.address if GreetingFlag.FILE_LOCKS in shared else None
-            self._locks.greeted(rid, address, offers_growth=GreetingFlag.GROWTH in shared)
+            self._locks.greeted(rid, address, shared)
             if clients.is_closing:
                 self._locks.ask_to_commit(rid)
         session.attach()

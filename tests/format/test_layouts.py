@@ -300,6 +300,7 @@ def test_constants_have_the_values_of_the_specification() -> None:
         "POST_RECALLS": 160,
         "TAKE_RECALLS": 161,
         "SYNCED": 164,
+        "USES": 168,
     }
     assert [int(command) for command in net.Command if command < 128] == list(range(20))
 

@@ -178,7 +178,9 @@ def test_flags_take_no_value(item):
         ("sync", 16),
         ("sync,async", 0),
         ("dirsync", 128),
-        ("noatime", 0),
+        ("noatime", 1024),
+        ("noatime,relatime", 0),
+        ("noatime,strictatime,diratime", 0),
         ("atime,relatime,norelatime", 0),
         ("nodiratime", 2048),
         ("nostrictatime,strictatime", 0),
@@ -189,8 +191,8 @@ def test_flags_take_no_value(item):
     ],
 )
 def test_generic_options(text, flags):
-    noatime = 1024  # no option clears it
-    assert parse_options(text).flags == flags | noatime
+    nodiratime = 2048  # no option clears it
+    assert parse_options(text).flags == flags | nodiratime
 
 
 def test_options_recorded_in_utab():
@@ -202,7 +204,7 @@ def test_options_recorded_in_utab():
 def test_security_contexts():
     options = parse_options('context="system_u:object_r:tmp_t:s0:c127,c456",noatime')
     assert options.security == ('context="system_u:object_r:tmp_t:s0:c127,c456"',)
-    assert options.flags == MountFlag.NOATIME
+    assert options.flags == MountFlag.NOATIME | MountFlag.NODIRATIME
     assert parse_options("context=a_t").security == ("context=a_t",)
     assert "needs a context" in refusal("context=")
 
@@ -242,7 +244,7 @@ def test_control_characters_stay_out_of_messages():
 
 def test_a_remount_accepts_the_options_that_the_kernel_shows():
     options = parse_options("rw,user_id=0,group_id=0,default_permissions,allow_other,max_read=131072,remount")
-    assert options.flags == MountFlag.REMOUNT | MountFlag.NOATIME
+    assert options.flags == MountFlag.REMOUNT | MountFlag.NODIRATIME
     refusal("rw,user_id=0")
 
 

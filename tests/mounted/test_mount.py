@@ -122,15 +122,19 @@ def test_written_options_take_effect(cluster: Cluster):
 
 
 @pytest.mark.usefixtures("each_type")
-def test_every_mount_shows_noatime(cluster: Cluster):
+def test_the_atime_flags_show_what_the_node_does(cluster: Cluster):
     volume = cluster.volume(1)
-    writable = cluster.mount(volume, 0)
+    writable = cluster.mount(volume, 0, "noatime")
     read_only = cluster.mount(volume, None, "ro,strictatime")
-    for mount, remount in ((writable, "remount,relatime"), (read_only, "remount,ro,atime")):
+    for mount, remount, expected in (
+        (writable, "remount,relatime,diratime", [os.ST_NOATIME, os.ST_RELATIME]),
+        (read_only, "remount,ro,noatime", [os.ST_RELATIME, os.ST_NOATIME]),
+    ):
         flags = [os.statvfs(mount.directory).f_flag]
         cluster.run("mount.scoutfs", volume.device, str(mount.directory), "-o", remount)
         flags.append(os.statvfs(mount.directory).f_flag)
-        assert [each & (os.ST_NOATIME | os.ST_RELATIME) for each in flags] == [os.ST_NOATIME] * 2
+        assert [each & (os.ST_NOATIME | os.ST_RELATIME) for each in flags] == expected
+        assert all(each & os.ST_NODIRATIME for each in flags)
 
 
 def test_shown_mount_options(cluster: Cluster):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from scoutfs.format import uses
 from scoutfs.format.block import FormatError
 from scoutfs.format.keys import KEY_SIZE
 from scoutfs.format.net import Command
@@ -47,6 +48,11 @@ def _growth(payload: bytes) -> bytes:
     return InoMap.parse_growth(payload)._replace(bits=0, sizes=()).build()
 
 
+def _uses(payload: bytes) -> bytes:
+    req_id, inos = uses.parse_request(payload)
+    return uses.build_response(req_id, [uses.FileUse()] * len(inos))
+
+
 def _expect(payload: bytes, size: int, what: str) -> None:
     if len(payload) != size:
         raise FormatError(f"{what}: payload of {len(payload)} bytes, expected {size}")
@@ -57,4 +63,5 @@ _HANDLERS: dict[Command, Callable[[bytes], bytes]] = {
     Command.LOCK_RECOVER: _lock_recover,
     Command.OPEN_INO_MAP: _open_ino_map,
     Command.GROWTH: _growth,
+    Command.USES: _uses,
 }

@@ -363,6 +363,16 @@ class Client:
             return None
         return (await self._requests.request(command, payload, resent=False)).payload
 
+    async def ask_any_server(self, extension: GreetingFlag, command: Command, payload: bytes) -> bytes | None:
+        """Do the same as `ask_if_shared`, but wait for a server, and ask again after a lost connection."""
+        while True:
+            await self.wait_usable()
+            try:
+                return await self.ask_if_shared(extension, command, payload)
+            except ScoutfsError as error:
+                if error.errno != errno.ECONNABORTED or self.abandoned:
+                    raise
+
     def send(self, command: Command, payload: bytes) -> None:
         """Send a request whose response is passed to `conversation`.  Does nothing once the node is abandoned."""
         if not self._requests.is_abandoned:

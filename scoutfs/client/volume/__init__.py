@@ -11,6 +11,7 @@ The modules:
     roots                       newer B-tree roots after a grant
     ancestry                    the parents of directories, for a rename
     growth                      messages about files that were extended
+    uses                        messages about how the nodes have used files
 
     item_cache, item_map        changed items
     inodes, ino_pools           inodes in use or awaiting deletion, and new inode numbers

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 from collections.abc import Mapping
 from contextlib import suppress
 from itertools import groupby, islice
@@ -65,23 +64,13 @@ class Growth:
         """Send one GROWTH request, and remove from `maybe_open` every file that no other node has open."""
         try:
             with suppress(ScoutfsError, FormatError):
-                response = await self._response(grown.build())
+                response = await self._client.ask_any_server(GreetingFlag.GROWTH, Command.GROWTH, grown.build())
                 if response is not None:
                     open_bits = InoMap.parse(response, Command.GROWTH).bits
                     maybe_open -= set(_inos(grown.group, grown.bits & ~open_bits))
         finally:
             self._window.release()
             completion.set()
-
-    async def _response(self, request: bytes) -> bytes | None:
-        """Send a request, retrying after a failover; return None if the server does not support GROWTH."""
-        while True:
-            await self._client.wait_usable()
-            try:
-                return await self._client.ask_if_shared(GreetingFlag.GROWTH, Command.GROWTH, request)
-            except ScoutfsError as error:
-                if error.errno != errno.ECONNABORTED or self._client.abandoned:
-                    raise
 
     async def _answer(self, request: PeerRequest, grown: InoMap) -> None:
         sizes = dict(zip(_inos(grown.group, grown.bits), grown.sizes))

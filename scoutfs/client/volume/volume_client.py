@@ -39,6 +39,7 @@ from scoutfs.client.volume.sync_reports import SyncReports
 from scoutfs.client.volume.transactions import ServerLink, Transactions
 from scoutfs.client.volume.trim import Trim
 from scoutfs.client.volume.upkeep import Upkeep
+from scoutfs.client.volume.uses import UseQueries
 from scoutfs.client.volume.writeback import Writeback
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.batch import WriteBatch, run_operation
@@ -64,6 +65,7 @@ from scoutfs.format.block import LARGE_BLOCK_SIZE
 from scoutfs.format.keys import KEY_SIZE, Key, Zone
 from scoutfs.format.net import Command, GreetingFlag
 from scoutfs.format.payloads import NetCount, NetInodeAlloc, OpenInoMapArgs, parse_payload
+from scoutfs.format.uses import FileUse
 from scoutfs.host.event_loop import next_turn
 from scoutfs.host.workers import run_in_thread
 from scoutfs.locks.messages import LockMessage, build_recovered, may_read
@@ -131,12 +133,15 @@ class VolumeClient:
     volume: the volume's devices
     client: the node's connection to the server
     log: receives messages for the system log
+    use_of: returns how the programs on this node have used a file
 
     Any wait can be cancelled, and a cancelled operation has changed nothing.  There is no trio checkpoint between the
     end of an operation and the return of its result, or while a lock is being released.
     """
 
-    def __init__(self, volume: Volume, client: Client, log: Log) -> None:
+    def __init__(
+        self, volume: Volume, client: Client, log: Log, use_of: Callable[[int], FileUse] = lambda _: FileUse()
+    ) -> None:
         volume = client.leased(volume)
         self.volume = volume
         self.client = client
@@ -145,6 +150,7 @@ class VolumeClient:
         self.fmt_vers = volume.fmt_vers
         self._locking = Locking(client, self._prepare_downgrade, log)
         self._growth = Growth(client, self._locking)
+        self.uses = UseQueries(client, self._locking, use_of)
         self.locks = self._locking.locks
         self.take = self._locking.take
         self.release = self._locking.release
@@ -664,6 +670,8 @@ class VolumeClient:
         if request.command is Command.GROWTH:
             self._growth.asked(request)
             return None
+        if request.command is Command.USES:
+            return self.uses.answer(request.payload)
         if request.command is Command.SYNC_LOG_TREES and not request.payload:
             self.transactions.want_commit()
             return b""

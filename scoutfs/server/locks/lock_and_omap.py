@@ -15,7 +15,7 @@ from scoutfs.file_locks.server_side import ServerLocks
 from scoutfs.file_locks.stream import Stream
 from scoutfs.format.file_locks import FileLockMessage, parse_messages
 from scoutfs.format.keys import Key
-from scoutfs.format.net import Command
+from scoutfs.format.net import Command, GreetingFlag
 from scoutfs.locks.messages import LockMessage, parse_recovered
 from scoutfs.network.session import PeerRequest, Response, ServerSession, SessionError
 from scoutfs.server.locks import lock_server
@@ -35,7 +35,7 @@ class LockAndOmapService:
 
     seqs: the server's sequence counter
     recovering: nodes that may hold locks from the previous server and have not sent a greeting yet.  This is a live
-        collection, checked again for every OPEN_INO_MAP and GROWTH request.
+        collection, checked again for every open-inode query.
     session: returns a node's session, or None if it no longer has one
     """
 
@@ -48,7 +48,7 @@ class LockAndOmapService:
         self._streams: dict[int, Stream] = {}
         self._recovering = recovering
         self._lost: set[int] = set()  # those of `recovering` that will send no greeting
-        self._maps = {command: OpenInoMaps(command) for command in (Command.OPEN_INO_MAP, Command.GROWTH)}
+        self._maps = {command: OpenInoMaps(command) for command in omap.NEEDED_FLAGS}
         self._session = session
         self._requests: dict[tuple[int, Command, int], tuple[ServerSession, PeerRequest]] = {}
         self._revocations: dict[tuple[int, int], LockMessage] = {}
@@ -61,10 +61,11 @@ class LockAndOmapService:
         """True while a node of the previous server may still reconnect, and may have inodes open."""
         return not self._lost.issuperset(self._recovering)
 
-    def greeted(self, rid: int, address: str | None = None, *, offers_growth: bool = False) -> None:
+    def greeted(self, rid: int, address: str | None = None, shared: GreetingFlag = GreetingFlag.NONE) -> None:
         """Register a node after its first greeting to this server.
 
         address: the node's IP address if it supports FILE_LOCKS, else None
+        shared: the extensions that it shares with this server
         """
         if address is not None and (session := self._session(rid)) is not None:
             self._streams[rid] = Stream(partial(session.request, Command.FILE_LOCKS))
@@ -72,7 +73,7 @@ class LockAndOmapService:
         self._send_file_locks()
         self._send_locks(self.locks.greeted(rid))
         for command, maps in self._maps.items():
-            if offers_growth or command is not Command.GROWTH:
+            if omap.NEEDED_FLAGS[command] in shared:
                 self._send_maps(command, maps.greeted(rid))
 
     def lock(self, rid: int, session: ServerSession, request: PeerRequest) -> None:
@@ -98,7 +99,7 @@ class LockAndOmapService:
             wake()
 
     def open_ino_map(self, rid: int, session: ServerSession, request: PeerRequest) -> None:
-        """Handle OPEN_INO_MAP or GROWTH.  On FormatError, the caller must close the connection."""
+        """Handle OPEN_INO_MAP, GROWTH or USES.  On FormatError, the caller must close the connection."""
         if self._keep(rid, session, request):
             sends = self._maps[request.command].request(rid, request.id, request.payload, defer=self.awaits_greetings)
             self._send_maps(request.command, sends)

@@ -1,15 +1,23 @@
 """Open-inode queries, which the server relays from one node to all the others.  Pure.
 
 OPEN_INO_MAP (spec 03 §8.12) asks about a whole inode group, and GROWTH (spec 07 §3.5) about selected inodes in a group.
+USES (spec 07 §3.12) asks about any inodes.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from types import MappingProxyType
 from typing import NamedTuple
 
-from scoutfs.format.net import Command
+from scoutfs.format import uses
+from scoutfs.format.net import Command, GreetingFlag
 from scoutfs.format.payloads import InoMap, OpenInoMapArgs, parse_payload
+
+NEEDED_FLAGS = MappingProxyType(
+    {Command.OPEN_INO_MAP: GreetingFlag.NONE, Command.GROWTH: GreetingFlag.GROWTH, Command.USES: GreetingFlag.USES}
+)
+"""The relayed commands, each with the extension that a node must have in order to be asked."""
 
 
 class AskMap(NamedTuple):
@@ -31,21 +39,57 @@ Send = AskMap | AnswerMap
 
 
 @dataclass
+class _Bitmap:
+    """The question of OPEN_INO_MAP or GROWTH, and the union of the answers so far."""
+
+    group: int
+    grown: InoMap | None  # the selected inodes for GROWTH; None for OPEN_INO_MAP
+    bits: int = 0
+
+    def request(self, id: int) -> bytes:
+        if self.grown is None:
+            return OpenInoMapArgs.build({"group_nr": self.group, "req_id": id})
+        return self.grown._replace(req_id=id).build()
+
+    def add(self, payload: bytes) -> bool:
+        """Merge a node's answer; return False if it belongs to another question."""
+        answer = InoMap.parse(payload, Command.OPEN_INO_MAP)
+        if answer.group != self.group:
+            return False
+        self.bits |= answer.bits
+        return True
+
+    def response(self, id: int) -> bytes:
+        return InoMap(self.group, id, self.bits).build()
+
+
+class _Uses:
+    """The same for USES."""
+
+    def __init__(self, payload: bytes) -> None:
+        _, self._inos = uses.parse_request(payload)
+        self._found = [uses.FileUse()] * len(self._inos)
+
+    def request(self, id: int) -> bytes:
+        return uses.build_request(id, self._inos)
+
+    def add(self, payload: bytes) -> bool:
+        _, entries = uses.split_response(payload)
+        self._found = list(map(uses.FileUse.merged, self._found, uses.parse_entries(entries, len(self._inos))))
+        return True
+
+    def response(self, id: int) -> bytes:
+        return uses.build_response(id, self._found)
+
+
+@dataclass
 class _Query:
     """A query in progress."""
 
     rid: int  # the node that asked
     id: int  # the id of its request
-    group: int  # the inode group
-    grown: InoMap | None  # the selected inodes for GROWTH; None for OPEN_INO_MAP
-    bits: int = 0  # the union of the bitmaps received so far
+    subject: _Bitmap | _Uses
     waiting: set[int] = field(default_factory=set)  # nodes that have not responded yet
-
-    def payload(self, id: int) -> bytes:
-        """Return the payload of the request to send to the other nodes."""
-        if self.grown is None:
-            return OpenInoMapArgs.build({"group_nr": self.group, "req_id": id})
-        return self.grown._replace(req_id=id).build()
 
 
 class OpenInoMaps:
@@ -65,18 +109,20 @@ class OpenInoMaps:
     def greeted(self, rid: int) -> list[Send]:
         """Add a node after its first greeting.  Return the queries that it still has to answer, to be sent again."""
         self._nodes[rid] = None
-        return [AskMap(rid, query.payload(id)) for id, query in self._queries.items() if rid in query.waiting]
+        return [AskMap(rid, query.subject.request(id)) for id, query in self._queries.items() if rid in query.waiting]
 
     def request(self, rid: int, id: int, payload: bytes, *, defer: bool) -> list[Send]:
         """Start a query on behalf of node `rid`.  Raises FormatError.
 
         defer: hold the query until `all_greeted`, because nodes that may have inodes open have not reconnected yet
         """
-        if self._command is Command.GROWTH:
+        if self._command is Command.USES:
+            query = _Query(rid, id, _Uses(payload))
+        elif self._command is Command.GROWTH:
             grown = InoMap.parse_growth(payload)
-            query = _Query(rid, id, grown.group, grown)
+            query = _Query(rid, id, _Bitmap(grown.group, grown))
         else:
-            query = _Query(rid, id, parse_payload(OpenInoMapArgs, payload, "OPEN_INO_MAP").group_nr, None)
+            query = _Query(rid, id, _Bitmap(parse_payload(OpenInoMapArgs, payload, "OPEN_INO_MAP").group_nr, None))
         if defer:
             self._deferred.append(query)
             return []
@@ -89,13 +135,15 @@ class OpenInoMaps:
 
     def answered(self, rid: int, payload: bytes) -> list[Send]:
         """Handle a node's response to a query, ignoring an unexpected one.  Raises FormatError."""
-        answer = InoMap.parse(payload, self._command)
-        query = self._queries.get(answer.req_id)
-        if query is None or rid not in query.waiting or answer.group != query.group:
+        if self._command is Command.USES:
+            id, _ = uses.split_response(payload)
+        else:
+            id = InoMap.parse(payload, self._command).req_id
+        query = self._queries.get(id)
+        if query is None or rid not in query.waiting or not query.subject.add(payload):
             return []
-        query.bits |= answer.bits
         query.waiting.discard(rid)
-        return self._finished(answer.req_id, query)
+        return self._finished(id, query)
 
     def leave(self, rid: int) -> list[Send]:
         """Remove a departed node, and finish its pending queries as if it had no inodes open."""
@@ -115,11 +163,11 @@ class OpenInoMaps:
         id = self._last_id
         query.waiting = set(self._nodes) - {query.rid}
         self._queries[id] = query
-        asks: list[Send] = [AskMap(rid, query.payload(id)) for rid in self._nodes if rid != query.rid]
+        asks: list[Send] = [AskMap(rid, query.subject.request(id)) for rid in self._nodes if rid != query.rid]
         return asks + self._finished(id, query)
 
     def _finished(self, id: int, query: _Query) -> list[Send]:
         if query.waiting:
             return []
         del self._queries[id]
-        return [AnswerMap(query.rid, query.id, InoMap(query.group, id, query.bits).build())]
+        return [AnswerMap(query.rid, query.id, query.subject.response(id))]

@@ -37,6 +37,8 @@ def test_other_requests_close_the_connection(command: Command, payload: bytes) -
     request = PeerRequest(command, 1, payload)
     if sizes.get(command) == len(payload) or (command is Command.GROWTH and payload == bytes(144)):
         assert len(answer(request)) in (0, 8, 144)
+    elif command is Command.USES and len(payload) in range(16, 265, 8):
+        assert answer(request) == payload[:8] + bytes(4 * (len(payload) - 8))
     else:
         with pytest.raises(SessionError):
             answer(request)

@@ -1,0 +1,98 @@
+"""A node's memory of how its programs have used files (docs/design.md#access-times).  Pure.
+
+A *use* is a series of opens for reading that overlap or follow each other closely.  Times are seconds since 1970.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+
+from scoutfs.files.inode_item import InodeItem
+from scoutfs.format.uses import FileUse
+from scoutfs.host.memory import scaled
+
+GAP = 1.0
+"""Seconds after the last close within which an open still belongs to the same use."""
+LONGEST = 1800.0
+"""Seconds after which a file that stays open begins a new use."""
+REPEATED_WITHIN = 7 * 86400.0
+"""Maximum seconds between two uses of a file that counts as used repeatedly."""
+TABLE_MAX = scaled(50_000)
+"""Maximum number of files in each of the two tables."""
+
+
+class _Use:
+    """Latest use of a file; see `FileUse`."""
+
+    __slots__ = ("began", "ended", "previous")
+
+    def __init__(self, began: float, previous: float) -> None:
+        self.began = began
+        self.ended = began
+        self.previous = previous
+
+
+class RecentUses:
+    """Latest uses of files.  Those that were used repeatedly have a table of their own, which a scan leaves alone."""
+
+    def __init__(self) -> None:
+        self._once = OrderedDict[int, _Use]()
+        self._repeated = OrderedDict[int, _Use]()
+        self._handles: dict[int, int] = {}
+        self._open_since: dict[int, float] = {}
+        """For each file in `_handles`, the time from which `LONGEST` counts."""
+
+    def get(self, ino: int, *, is_open: bool) -> FileUse:
+        """Return what is known about a file.  Only the caller knows about handles that do not count as readers."""
+        use = self._repeated.get(ino) or self._once.get(ino)
+        return FileUse(is_open) if use is None else FileUse(is_open, int(use.began), int(use.ended), int(use.previous))
+
+    def opened(self, inode: InodeItem, now: float, is_new: bool = False) -> None:
+        """Record a handle that can read.  The one that has created the file counts only if it stays open."""
+        ino = inode.ino
+        handles = self._handles.get(ino, 0)
+        self._handles[ino] = handles + 1
+        if not handles:
+            self._open_since[ino] = now
+        if is_new:
+            return
+        use = self._repeated.get(ino) or self._once.get(ino)
+        if use is None or not 0 <= now - use.began < LONGEST or (not handles and now - use.ended > GAP):
+            atime = inode.atime
+            self._begin(ino, now, atime / 1e9 if atime > inode.mtime else 0.0)
+
+    def closed(self, ino: int, now: float) -> None:
+        """Record the end of a handle for which `opened` was called."""
+        handles = self._handles.pop(ino) - 1
+        if handles:
+            self._handles[ino] = handles
+        else:
+            del self._open_since[ino]
+        use = self._repeated.get(ino) or self._once.get(ino)
+        if use is not None:
+            use.ended = now
+
+    def renew(self, now: float) -> list[int]:
+        """Begin new uses for the files that have stayed open for long enough, and return those."""
+        inos = [ino for ino, since in self._open_since.items() if not 0 <= now - since < LONGEST]
+        for ino in inos:
+            self._begin(ino, now, 0.0)
+        return inos
+
+    def forget(self, ino: int, now: float) -> None:
+        """Forget how a file was used until now."""
+        self._once.pop(ino, None)
+        self._repeated.pop(ino, None)
+        if ino in self._open_since:
+            self._open_since[ino] = now
+
+    def _begin(self, ino: int, now: float, stored: float) -> None:
+        last = self._repeated.pop(ino, None) or self._once.pop(ino, None)
+        previous = stored if last is None else last.began
+        if not 0 < previous < now:  # a program can set any atime
+            previous = 0.0
+        table = self._repeated if previous and now - previous <= REPEATED_WITHIN else self._once
+        table[ino] = _Use(now, previous)
+        if len(table) > TABLE_MAX:
+            table.popitem(last=False)
+        self._open_since[ino] = now

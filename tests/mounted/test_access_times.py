@@ -1,0 +1,51 @@
+"""Uses and access times of files, with the real kernel (docs/design.md#access-times)."""
+
+from __future__ import annotations
+
+import mmap
+import os
+import time
+
+from scoutfs.api import FileUse, MountedVolume
+from tests.mounted.cluster import Cluster, wait_until
+
+
+def test_the_uses_of_all_nodes_are_merged(cluster: Cluster):
+    volume = cluster.volume(1)
+    first = cluster.mount(volume, 0)
+    second = cluster.mount(volume, None, "ro")
+    path = first.directory / "file"
+    path.write_bytes(b"data")
+    os.utime(path, (2000, 1000))
+    ino = path.stat().st_ino
+    with MountedVolume(first.directory) as mounted:
+        start = int(time.time()) - 1
+        with open(second.directory / "file", "rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ):
+            others = range(1 << 20, 1 << 30, 1 << 20)
+            found = mounted.uses([*others, ino])
+            use = found.pop(ino)
+            assert found == dict.fromkeys(others, FileUse())
+            assert (use.is_open, use.previous) == (True, 2000)
+            assert start <= use.began <= time.time()
+            assert mounted.uses([ino], local=True) == {ino: FileUse()}
+        wait_until(lambda: not mounted.uses([ino])[ino].is_open, "the close")
+
+
+def test_only_readers_begin_a_use(cluster: Cluster):
+    volume = cluster.volume(1)
+    mount = cluster.mount(volume, 0)
+    path = mount.directory / "file"
+    with MountedVolume(mount.directory) as mounted:
+        for flags in (os.O_RDWR | os.O_CREAT, os.O_WRONLY, os.O_RDWR | os.O_TRUNC, os.O_NOATIME):
+            with open(os.open(path, flags), "rb"):
+                ino = path.stat().st_ino
+                assert mounted.uses([ino])[ino] == FileUse(is_open=True), flags
+        os.close(mounted.open(ino))
+        for command in ("stat", "get-attr-x", "get-fiemap", "list-hidden-xattrs"):
+            cluster.run("scoutfs", command, str(path))
+        for option in ("noatime", "relatime"):
+            cluster.run("mount.scoutfs", volume.device, str(mount.directory), "-o", f"remount,{option}")
+            path.read_bytes()
+            assert bool(mounted.uses([ino])[ino].began) == (option == "relatime")
+        os.utime(path)
+        assert not mounted.uses([ino])[ino].began
