@@ -151,6 +151,8 @@ WAITS_FOR_SPACE = 8
 """Value of `op` in a `ListenEntry` for a request that is waiting for free space."""
 WAITS_REMOTELY = 16
 """Value of `op` in a `ListenEntry` for a request that is waiting on another node."""
+WAITS_READ_ONLY = 32
+"""Flag in `op` of a `ListenEntry` for a read that needs only its own range of the file."""
 ITEMS_COMMITTED = 1
 """Flag for GET_ITEMS: read the committed items, without taking a lock."""
 ITEMS_LASTING = 2

@@ -12,7 +12,9 @@ from scoutfs.format.block import FormatError
 from scoutfs.format.fixed import FixedStruct
 from scoutfs.format.net import MAX_DATA_LEN
 
-NetRecall = FixedStruct("ino" / Int64ul, "block" / Int64ul, "uid" / Int32ul, "error" / Int8ul, "pad" / Padding(3))
+NetRecall = FixedStruct(
+    "ino" / Int64ul, "block" / Int64ul, "uid" / Int32ul, "error" / Int8ul, "is_read_only" / Int8ul, "pad" / Padding(2)
+)
 """One entry in a recall request or response (24 bytes)."""
 RECALLS_MAX = MAX_DATA_LEN // NetRecall.sizeof()
 
@@ -21,12 +23,14 @@ class WantedBlock(NamedTuple):
     """An offline 4 KiB block that a process is waiting to access.
 
     error: the errno to return to the waiting process, or 0 if there is no error
+    is_read_only: the process cannot change the file, so it does not need the other blocks
     """
 
     ino: int
     block: int = 0
     uid: int = 0
     error: int = 0
+    is_read_only: bool = False
 
 
 def build_recalls(entries: Iterable[WantedBlock]) -> bytes:
@@ -39,4 +43,4 @@ def parse_recalls(data: bytes) -> list[WantedBlock]:
     if len(data) % NetRecall.sizeof():
         raise FormatError(f"a list of recalls cannot have {len(data)} bytes")
     entries = (NetRecall.parse(data[at:]) for at in range(0, len(data), NetRecall.sizeof()))
-    return [WantedBlock(entry.ino, entry.block, entry.uid, entry.error) for entry in entries]
+    return [WantedBlock(entry.ino, entry.block, entry.uid, entry.error, entry.is_read_only != 0) for entry in entries]

@@ -189,7 +189,8 @@ async def listen(call: Call, serial: int, rows: int, room: int) -> int:
     with call.thread.interruptible_wait():
         serial, found = await call.mount.relay.listen(serial)
     call.output = abi.LISTEN.build({"serial": serial})
-    return await call.put(rows, abi.ListenEntry, (entry._asdict() | {"op": op} for entry, op in found[:room]))
+    entries = (entry._asdict() | {"op": op.value | entry.is_read_only * abi.WAITS_READ_ONLY} for entry, op in found)
+    return await call.put(rows, abi.ListenEntry, islice(entries, min(room, len(found))))
 
 
 async def fail_waiters(call: Call, ino: int, ops: int, error: int) -> int:

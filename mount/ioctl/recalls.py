@@ -24,6 +24,11 @@ from scoutfs.mount.readwrite.staging_waiters import DataWaiters, Waits
 
 INTERVAL = 0.2
 """Seconds between exchanges of waiters with the server."""
+BUSY_INTERVAL, BUSY_FOR = 0.01, 1.0
+"""The shorter interval that applies for `BUSY_FOR` seconds after the exchanged waiters have changed.
+
+A reader waits once for each range that it needs, so its next wait tends to follow at once.
+"""
 LISTEN_TIMEOUT = 1.0
 """Seconds after which a listening archiver receives the list of waiters even if none is new."""
 ABSENT_AFTER = 3.0
@@ -79,11 +84,13 @@ class RecallRelay:
 
     async def run(self, staging: StagingWaits) -> None:
         """Exchange waiters with other nodes until cancelled."""
-        posted: dict[int, WantedBlock] = {}
+        posted: dict[tuple[int, bool], WantedBlock] = {}
+        busy_until = 0.0
         while True:
-            wanted: dict[int, WantedBlock] = {}
+            before = posted, self._remote
+            wanted: dict[tuple[int, bool], WantedBlock] = {}
             if not self._has_listener():
-                wanted = {entry.ino: entry for entry, op in self._local() if op is not Waits.SPACE}
+                wanted = {(entry.ino, entry.is_read_only): entry for entry, op in self._local() if op is not Waits.SPACE}
             if not wanted.keys() & posted.keys():
                 served_at = trio.current_time()
             if wanted or posted:
@@ -98,15 +105,17 @@ class RecallRelay:
                 text = (
                     "a request is blocked until the data is staged, and scoutfs-archive is not responding on any host"
                 )
-                self._log(logging.WARNING, f"inode {next(iter(wanted))} is offline: {text}")
+                self._log(logging.WARNING, f"inode {next(iter(wanted.values())).ino} is offline: {text}")
             if self._has_listener():
                 failed = self._failed
                 self._failed = []
                 self._remote = await self._exchange(Command.TAKE_RECALLS, failed)
                 if self._remote:
                     self._wake()
+            if before != (posted, self._remote):
+                busy_until = trio.current_time() + BUSY_FOR
             if posted or self._has_listener() or any(self.waiters):
-                await trio.sleep(INTERVAL)
+                await trio.sleep(BUSY_INTERVAL if trio.current_time() < busy_until else INTERVAL)
             else:
                 await self._changed.wait()
 
@@ -122,13 +131,15 @@ class RecallRelay:
         The list may be truncated later, so it interleaves the waiters of different users for fairness.
         """
         uids = {(request.ino, request.pid): request.uid for request in self._pending()}
-        found: dict[tuple[int, Waits], tuple[int, WantedBlock, Waits]] = {}
+        found: dict[tuple[int, Waits, bool], tuple[int, WantedBlock, Waits]] = {}
         counts: dict[int, int] = {}
         for waiter in self.waiters:
-            if not waiter.error and (waiter.ino, waiter.op) not in found:
+            is_read_only = waiter.locks.is_read_only and waiter.op is Waits.READ
+            kind = waiter.ino, waiter.op, is_read_only
+            if not waiter.error and kind not in found:
                 uid = uids.get((waiter.ino, waiter.locks.pid), 0)
                 counts[uid] = counts.get(uid, 0) + 1
-                found[waiter.ino, waiter.op] = counts[uid], WantedBlock(waiter.ino, waiter.block, uid), waiter.op
+                found[kind] = counts[uid], WantedBlock(waiter.ino, waiter.block, uid, 0, is_read_only), waiter.op
         return [(entry, op) for _, entry, op in sorted(found.values(), key=lambda each: each[0])]
 
     def _has_listener(self) -> bool:

@@ -143,7 +143,9 @@ class ReadWriteOpenFile:
             data = await self._read_unlocked(offset, size)
             if data is not None:
                 return data
-        locks = KernelLocks(pid, whole_blocks(offset, size) if pages else None, reader=uid)
+        # Pages are shared, so a mapping of another handle could store to them.
+        is_read_only = not self._use and not (pages and self._cache.known(self.ino).writers)
+        locks = KernelLocks(pid, whole_blocks(offset, size) if pages else None, False, uid, is_read_only)
         if pages:
             attempt = partial(self._read_pages, offset, size, pid, uid)
         else:

@@ -41,12 +41,14 @@ class KernelLocks(NamedTuple):
     pages: (start, end) of the byte range whose pages cannot be invalidated in the meantime
     inode: the caller holds the inode lock
     reader: user ID of the caller if the request is a read
+    is_read_only: the request is a read that no write or store can follow, so the rest of the file may stay offline
     """
 
     pid: int = 0
     pages: tuple[int, int] | None = None
     inode: bool = False
     reader: int = 0
+    is_read_only: bool = False
 
 
 class Waiter:
@@ -78,7 +80,7 @@ class AwaitedBlock(NamedTuple):
 class DataWaiters:
     """Table of blocked requests, oldest first.
 
-    on_wait: callback that runs whenever a request starts waiting
+    on_wait: callback that runs whenever a request starts waiting, or moves up because another one has stopped
     listened_at: monotonic time at which an archiver on this host last listed the waiters
     relayed_at: monotonic time at which an archiver on another node last did so
     """
@@ -121,6 +123,8 @@ class DataWaiters:
         """Remove a request that has stopped waiting."""
         del self._waiters[waiter]
         self._reads[waiter.locks.reader] -= 1
+        if self._waiters:
+            self.on_wait()
 
     def behind(self, ino: int, block: int) -> Iterator[AwaitedBlock]:
         """Yield the awaited offline blocks that sort after (`ino`, `block`), in order of inode and block."""

@@ -70,12 +70,16 @@ class Description(NamedTuple):
 
 
 class BlockedCall(NamedTuple):
-    """System call by the user `uid` that is waiting for byte `offset` of an offline file, or for free space."""
+    """System call by the user `uid` that is waiting for byte `offset` of an offline file, or for free space.
+
+    is_read_only: the caller cannot change the file, so the rest of it may stay offline
+    """
 
     ino: int
     offset: int
     uid: int
     needs_space: bool
+    is_read_only: bool = False
 
 
 class MountedVolume:
@@ -318,6 +322,7 @@ class MountedVolume:
                 entry["block"] * BLOCK_SIZE,
                 entry["uid"],
                 needs_space=entry["op"] == abi.WAITS_FOR_SPACE,
+                is_read_only=entry["op"] & abi.WAITS_READ_ONLY != 0,
             )
             for entry in reply.entries(abi.ListenEntry)
             if entry["op"]
