@@ -163,7 +163,8 @@ GET_ITEMS = _request(134, IN, *_u64("ino flags rows room"), "after" / Bytes(27),
 SET_HIDDEN = _request(135, IN, *_u64("ino data_version rows room"))
 """Request to change the hidden xattrs of an inode.  `room` is in bytes."""
 RELEASE_INODE = _request(136, IN, "ino" / Int64ul, *RELEASE.argument.subcons)
-STAGE_INODE = _request(137, IN, "ino" / Int64ul, *STAGE.argument.subcons)
+STAGE_INODE = _request(137, IN, "ino" / Int64ul, *STAGE.argument.subcons[:-1], "span" / Int32ul)
+"""Variant of STAGE that takes an inode number.  Unless `span` is 0, it preallocates only within so many blocks."""
 PUNCH_INODE = _request(138, IN, "ino" / Int64ul, *PUNCH_OFFLINE.argument.subcons)
 WALK_CHANGES = _request(139, IN | OUT, *_u64("seq ino rows room"))
 LISTEN = _request(140, IN | OUT, *_u64("serial rows room"))

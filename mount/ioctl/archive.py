@@ -61,8 +61,11 @@ async def release(call: Call, offset: int, length: int, data_version: int) -> in
     return 0
 
 
-async def stage(call: Call, data_version: int, data: int, offset: int, length: int) -> int:
-    """Write archived data back into an offline range of a file, and wake the requests that are waiting for it."""
+async def stage(call: Call, data_version: int, data: int, offset: int, length: int, span: int = 0) -> int:
+    """Write archived data back into an offline range of a file, and wake the requests that are waiting for it.
+
+    span: number of blocks from `offset` that the caller intends to stage, or 0 for the whole file
+    """
     if length < 0 or offset % BLOCK_SIZE:
         raise Refused(f"{length} bytes at {offset} are not whole blocks")
     if not length:
@@ -86,7 +89,11 @@ async def stage(call: Call, data_version: int, data: int, offset: int, length: i
         async with _changing(runner, ino, start=start, end=start + len(rest)):
             while rest:
                 await runner.client.wait_for_room()
-                done = await call.change(archive.stage, start, rest, data_version, runner.preallocation())
+                options = runner.preallocation()
+                if span:
+                    left = max(span - (start - offset) // BLOCK_SIZE, 1)
+                    options = options._replace(blocks=min(options.blocks, left))
+                done = await call.change(archive.stage, start, rest, data_version, options)
                 start += done
                 rest = rest[done:]
                 runner.cache.pages.wake_waiters(ino)

@@ -90,7 +90,9 @@ class RecallRelay:
             before = posted, self._remote
             wanted: dict[tuple[int, bool], WantedBlock] = {}
             if not self._has_listener():
-                wanted = {(entry.ino, entry.is_read_only): entry for entry, op in self._local() if op is not Waits.SPACE}
+                wanted = {
+                    (entry.ino, entry.is_read_only): entry for entry, op in self._local() if op is not Waits.SPACE
+                }
             if not wanted.keys() & posted.keys():
                 served_at = trio.current_time()
             if wanted or posted:

@@ -141,17 +141,18 @@ class MountedPath:
         """Free the blocks in a byte range of an archived file, leaving that range offline."""
         self.call(abi.RELEASE, os.O_WRONLY, offset=offset, length=length, data_version=data_version)
 
-    def stage(self, offset: int, data: bytes, data_version: int, ino: int = 0) -> None:
+    def stage(self, offset: int, data: bytes, data_version: int, ino: int = 0, limit: int = 0) -> None:
         """Write archived data back into an offline range of a file.
 
         If the mount process cannot read this process's memory, the data is sent in pieces that fit into an envelope.
 
         ino: inode number of the file to stage; 0 for this file itself
+        limit: with `ino`, the offset past which no blocks are preallocated; 0 for none
         """
         if self._is_memory_accessible:
             address = ctypes.cast(ctypes.c_char_p(data), ctypes.c_void_p).value or 0
             try:
-                return self._stage(ino, offset, address, len(data), data_version)
+                return self._stage(ino, offset, address, len(data), data_version, limit)
             except ScoutfsError as error:
                 if error.errno != errno.EPERM:
                     raise
@@ -159,7 +160,7 @@ class MountedPath:
         size = ROOM // BLOCK_SIZE * BLOCK_SIZE
         for at in range(0, len(data), size):
             piece = data[at : at + size]
-            self._stage(ino, offset + at, abi.BUFFER_AT, len(piece), data_version, piece)
+            self._stage(ino, offset + at, abi.BUFFER_AT, len(piece), data_version, limit, piece)
         return None
 
     def read(self, ino: int, offset: int, length: int) -> bytes:
@@ -211,8 +212,11 @@ class MountedPath:
             with self._errors():
                 linux.syncfs(self._descriptor(os.O_RDONLY))
 
-    def _stage(self, ino: int, offset: int, address: int, length: int, data_version: int, buffer: bytes = b"") -> None:
+    def _stage(
+        self, ino: int, offset: int, address: int, length: int, data_version: int, limit: int, buffer: bytes = b""
+    ) -> None:
         fields = {"offset": offset, "data": address, "length": length, "data_version": data_version}
+        fields["span"] = max(limit - offset, 0) // BLOCK_SIZE
         ioctl, access = (abi.STAGE_INODE, os.O_RDONLY) if ino else (abi.STAGE, os.O_WRONLY)
         staged = self.call(ioctl, access, buffer, ino=ino, **fields).result
         if staged != length:

@@ -142,14 +142,19 @@ class MountedVolume:
         reply = self._call(abi.WALK_CHANGES, seq=seq, ino=ino, room=self.CHANGES_MAX)
         return reply.fields["seq"], [IndexedInode(each["seq"], each["ino"]) for each in reply.entries(abi.WalkEntry)]
 
-    def indexed(self, major: int, last_minor: int = NUMBER_MAX) -> Iterator[tuple[int, int]]:
-        """Yield (minor, inode number) for the committed `indx` attributes with the given major, in ascending order."""
-        first = {"major": major, "minor": 0, "ino": 0}
+    def indexed(
+        self, major: int, last_minor: int = NUMBER_MAX, first: tuple[int, int] = (0, 0)
+    ) -> Iterator[tuple[int, int]]:
+        """Yield (minor, inode number) for the committed `indx` attributes with the given major, in ascending order.
+
+        first: (minor, inode number) at which to start
+        """
+        start = {"major": major, "minor": first[0], "ino": first[1]}
         last = {"major": major, "minor": last_minor, "ino": NUMBER_MAX}
         room = ROOM // abi.IndexEntry.sizeof()
-        while found := self._call(abi.READ_XATTR_INDEX, first=first, last=last, room=room).entries(abi.IndexEntry):
+        while found := self._call(abi.READ_XATTR_INDEX, first=start, last=last, room=room).entries(abi.IndexEntry):
             yield from ((each["minor"], each["ino"]) for each in found)
-            first = {**found[-1], "ino": found[-1]["ino"] + 1}
+            start = {**found[-1], "ino": found[-1]["ino"] + 1}
 
     def totals(self, first_number: int) -> Iterator[Total]:
         """Yield the committed `totl` totals whose three-number name starts with `first_number`."""
@@ -299,9 +304,12 @@ class MountedVolume:
         """Take whole blocks offline, discarding their data.  Fails with ESTALE if `data_version` does not match."""
         self._call(abi.RELEASE_INODE, ino=ino, offset=offset, length=length, data_version=data_version)
 
-    def stage(self, ino: int, offset: int, data: bytes, data_version: int) -> None:
-        """Write back offline data, in whole blocks except at EOF.  Fails with ESTALE if `data_version` differs."""
-        self._mount.stage(offset, data, data_version, ino)
+    def stage(self, ino: int, offset: int, data: bytes, data_version: int, limit: int = 0) -> None:
+        """Write back offline data, in whole blocks except at EOF.  Fails with ESTALE if `data_version` differs.
+
+        limit: if not 0, no blocks are preallocated past this offset, which must be within 16 TiB of `offset`
+        """
+        self._mount.stage(offset, data, data_version, ino, limit)
 
     def punch_offline(self, ino: int, offset: int, length: int, data_version: int) -> None:
         """Turn offline blocks into a hole, even in a retained file.  Fails with EINVAL if any block is allocated."""
