@@ -7,7 +7,7 @@ that the block has at that moment.  Second, a copy is discarded only after a use
     scanner    follows the meta_seq index and updates each file's `marks`: its work queue and its share of the totals
     copier     writes `packs`, adds the files to the `catalog`, and only then stores a copy record on each file
     releaser   compares a file with its copy (`comparison`), and releases it unless it changed in the meantime
-    recall     verifies each piece of a copy and stages it; `waiters` decides which file is next
+    recall     verifies each piece of a copy and stages it; `waiters` picks the next file, and `ranges` the part
     collector  runs periodic rounds that `audit` the archive and delete unreferenced packs
     reconcile  compares a repaired volume with its catalog; `conflicts` lets the administrator choose a side
     restore    creates offline files from the catalog

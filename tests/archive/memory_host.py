@@ -16,8 +16,10 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from scoutfs.archive.files import ranges
 from scoutfs.archive.files.policy import Policy
 from scoutfs.archive.restore import conflicts
+from scoutfs.archive.targets import packs
 from tests.archive.memory_target import MemoryStore, MemoryTarget
 
 if TYPE_CHECKING:
@@ -109,6 +111,16 @@ class MemoryHost:
                 for name in replacements.keys() & vars(module).keys():
                     patch.setattr(module, name, replacements[name])
             yield
+
+
+@contextmanager
+def block_ranges() -> Iterator[None]:
+    """Recall single blocks, and outline each list of two lines, so that tiny files behave like huge ones."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ranges, "UNIT", packs.BLOCK_SIZE)
+        patch.setattr(ranges, "WHOLE_MAX", 0)
+        patch.setattr(packs, "SECTION_LINES_MIN", 1)
+        yield
 
 
 class MemoryRoot:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Callable, Iterable, Iterator
 
-from scoutfs.archive.targets.targets import NoSuchObject, ObjectExists, StoredObject, Target, TargetError
+from scoutfs.archive.targets.targets import ColdObject, NoSuchObject, ObjectExists, StoredObject, Target, TargetError
 
 
 class MemoryStore:
@@ -21,6 +21,9 @@ class MemoryStore:
         self.times: dict[str, float] = {}
         self.throttled: tuple[str, ...] = ()
         """Folders whose objects cannot be read at present."""
+        self.are_packs_cold = False
+        self.downloads: list[int] = []
+        """Size of each range that was read from a pack."""
 
     def names(self, folder: str) -> list[str]:
         return sorted(name for name in self.data if name.startswith(f"{folder}/"))
@@ -58,11 +61,16 @@ class MemoryTarget(Target):
             raise TargetError(f"{self.url}: 503 SlowDown", errno.EIO)
         if name not in self._store.data:
             raise NoSuchObject(f"{self.url} has no {name}", errno.ENOENT)
-        if data := self._store.data[name][offset:][:length]:
+        data = self._store.data[name][offset : None if length is None else offset + length]
+        if name.startswith("packs/"):
+            if self._store.are_packs_cold:
+                raise ColdObject(f"{name} is in cold storage", errno.EAGAIN)
+            self._store.downloads.append(len(data))
+        if data:
             yield data
 
     def thaw(self, name: str) -> None:
-        """Do nothing: no object is cold."""
+        """Do nothing: the test decides when."""
 
     def delete(self, name: str) -> None:
         self._request("delete", name)

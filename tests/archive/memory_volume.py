@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import NamedTuple
 
-from scoutfs.api import Description, IndexedInode, Inode, Rule, ScoutfsError
+from scoutfs.api import Description, FileUse, IndexedInode, Inode, Rule, ScoutfsError
 from scoutfs.archive.files.lock_files import FOLDER, LOCKS, ROOT_INO
 from scoutfs.archive.files.quotas import QuotaLimits
 from scoutfs.archive.files.volume import ArchivedVolume, upload_number
@@ -47,6 +47,9 @@ class MemoryVolume(ArchivedVolume):
         self.host, self.clock, self.root = host, host.clock, MemoryRoot(self)
         self.name, self.fsid, self.has_cluster_locks = "volume", secrets.token_hex(8), True
         self.nodes: dict[int, MemoryInode] = {}
+        self.capacity = CAPACITY
+        self.used: dict[int, FileUse] = {}
+        """What the nodes remember about the use of each file."""
         self.unreadable: set[int] = set()
         """Inodes whose metadata is in a damaged block."""
         self._committed: dict[int, MemoryInode] = {}
@@ -134,6 +137,11 @@ class MemoryVolume(ArchivedVolume):
             raise ScoutfsError("the data is offline", errno.ENODATA)
         return b"".join(blocks)[offset % BLOCK :][: max(end - offset, 0)]
 
+    def use(self, ino: int, *, stays_open: bool = False) -> None:
+        """Open a file for reading.  The atime is not stored yet."""
+        now = int(self.clock.now())
+        self.used[ino] = FileUse(stays_open, now, now, self.used.get(ino, FileUse()).began)
+
     def set_inode(self, ino: int, **fields: int) -> None:
         """Change fields as a system call does."""
         self.host.step("setattr")
@@ -179,15 +187,20 @@ class MemoryVolume(ArchivedVolume):
         self._seq += 1
 
     def data_space(self) -> tuple[int, int]:
-        return CAPACITY - sum(node.inode.online_blocks for node in self._committed.values()) * BLOCK, CAPACITY
+        return self.capacity - sum(node.inode.online_blocks for node in self._committed.values()) * BLOCK, self.capacity
+
+    def uses(self, inos: Iterable[int], *, local: bool = False) -> dict[int, FileUse]:
+        return {ino: self.used.get(ino, FileUse()) for ino in inos}
 
     def changes(self, seq: int, ino: int = 0) -> tuple[int, list[IndexedInode]]:
         index = (IndexedInode(node.inode.meta_seq, number) for number, node in self._committed.items())
         return self._seq - 1, sorted(entry for entry in index if entry >= (seq, ino))[: self.CHANGES_MAX]
 
-    def indexed(self, major: int, last_minor: int = 1 << 64) -> Iterator[tuple[int, int]]:
+    def indexed(
+        self, major: int, last_minor: int = 1 << 64, first: tuple[int, int] = (0, 0)
+    ) -> Iterator[tuple[int, int]]:
         found = ((numbers[1], ino) for ino, numbers, _ in self._tagged(b"indx", 2) if numbers[0] == major)
-        yield from sorted(entry for entry in found if entry[0] <= last_minor)
+        yield from sorted(entry for entry in found if first <= entry and entry[0] <= last_minor)
 
     def totals(self, first_number: int) -> Iterator[Total]:
         values: dict[tuple[int, ...], list[int]] = {}
@@ -245,7 +258,7 @@ class MemoryVolume(ArchivedVolume):
         blocks, numbers = self.nodes[ino].blocks, range(offset // BLOCK, _count(offset + length))
         self.replace(ino, blocks={number: None if number in numbers else block for number, block in blocks.items()})
 
-    def stage(self, ino: int, offset: int, data: bytes, data_version: int) -> None:
+    def stage(self, ino: int, offset: int, data: bytes, data_version: int, limit: int = 0) -> None:
         self.host.step("stage")
         self._check_version(ino, data_version)
         blocks = {**self.nodes[ino].blocks, **_split(offset, data)}

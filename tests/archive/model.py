@@ -20,9 +20,10 @@ from itertools import count
 from random import Random
 from typing import Any, NamedTuple
 
-from scoutfs.api import ScoutfsError
+from scoutfs.api import BlockedCall, ScoutfsError
 from scoutfs.archive import administration
 from scoutfs.archive.catalog.catalog import CatalogKeeper
+from scoutfs.archive.files.contents import PackReader
 from scoutfs.archive.files.decisions import IdleFileTracker
 from scoutfs.archive.files.lock_files import ROOT_INO
 from scoutfs.archive.files.marks import WorkQueue
@@ -32,7 +33,7 @@ from scoutfs.archive.jobs.reconcile import reconcile
 from scoutfs.archive.restore import conflicts, restore
 from tests.archive.memory_host import Killed, MemoryHost
 from tests.archive.memory_target import MemoryStore, flipped
-from tests.archive.memory_volume import BLOCK, MemoryInode, MemoryVolume
+from tests.archive.memory_volume import BLOCK, CAPACITY, MemoryInode, MemoryVolume
 
 DAY = 86400
 KEEP_DELETED, COPY_AFTER = 30 * DAY, 600
@@ -253,10 +254,36 @@ class ArchiveModel:
     def release(self, inos: list[int], interruption: Interruption | None = None) -> None:
         if self.command(lambda: space.copy_and_release(self.volume, inos), interruption):
             for ino in inos:
-                assert self.state(ino) == "conflict" or not self.volume.inode(ino).online_blocks, f"{ino} stays online"
+                inode = self.volume.inode(ino)
+                if inode.offline_blocks and not self._has_copy(ino):
+                    continue  # what is online may be all that is left of it
+                assert self.state(ino) == "conflict" or not inode.online_blocks, f"{ino} stays online"
 
     def recall(self, inos: list[int], interruption: Interruption | None = None) -> None:
         self.command(lambda: recall.recall_all(self.volume, inos), interruption)
+
+    def read_block(self, ino: int, number: int, interruption: Interruption | None = None) -> None:
+        """Read one block of a file, for which the service recalls a range."""
+        volume, file = self.volume, self.files[ino]
+        call = BlockedCall(ino, number * BLOCK, 0, needs_space=False, is_read_only=True)
+        job = partial(recall.recall_range, volume, PackReader(volume), call)
+        volume.use(ino)
+        if self.command(lambda: [releaser.outcome_of(ino, job)], interruption) and file.version.pack:
+            expected = file.version.data if file.damaged is None else file.damaged
+            assert volume.read(ino, call.offset, BLOCK) == expected[call.offset :][:BLOCK], f"inode {ino} is wrong"
+
+    def fill(self, interruption: Interruption | None = None, *, is_urgent: bool = False) -> None:
+        """Let the volume become full, so that the service releases files, with `is_urgent` for a blocked writer."""
+        volume = self.volume
+
+        def job() -> Iterator[object]:
+            volume.capacity = volume.capacity - volume.data_space()[0]
+            yield space.make_room(volume, ()) if is_urgent else space.enforce_watermarks(volume)
+
+        self.scan()
+        self.let_pass(COPY_AFTER)
+        self.command(job, interruption)
+        volume.capacity = CAPACITY
 
     def verify(self, inos: list[int], interruption: Interruption | None = None) -> None:
         if self.command(lambda: releaser.verify(self.volume, inos), interruption):
@@ -412,9 +439,9 @@ class ArchiveModel:
     # -- faults ------------------------------------------------------------------------------------------------------
 
     def rot(self, ino: int) -> None:
-        """Flip a bit of an online file on the disk."""
+        """Flip a bit on the disk, in a file that can be read."""
         node = self.volume.nodes[ino]
-        if node.blocks.get(0) and not node.inode.offline_blocks:
+        if node.blocks.get(0) and self._read(self.volume, ino) is not None:
             blocks = {**node.blocks, 0: flipped(node.blocks[0], next(self._serials) % 100)}
             self.volume.nodes[ino] = node._replace(blocks=blocks)
             self.volume.commit()
@@ -681,7 +708,7 @@ class ArchiveModel:
         return REPAIRED in self.volume.nodes[ROOT_INO].xattrs
 
     def _note_damaged(self, ino: int) -> None:
-        file, data = self.files[ino], self.volume.read(ino)
+        file, data = self.files[ino], self._read(self.volume, ino)
         file.is_suspect = True
         has_checksums = self.recorded_pack(ino) and self._recorded_mtime(ino) == file.version.mtime
         if file.version.pack or file.damaged is not None or has_checksums:

@@ -284,16 +284,20 @@ def test_a_recall_seeks_only_to_blocks_that_are_not_already_in_flight(store: Sto
 
     (file,) = store.pack([24 * MIB])
     staged, waited_for = list[int](), iter([2 * MIB, 10 * MIB, 0])
-    volume = SimpleNamespace(extents=extents, stage=lambda ino, offset, data, version: staged.append(offset))
+    volume = SimpleNamespace(extents=extents)
     inode = Inode._make([0] * len(Inode._fields))._replace(size=24 * MIB)
     with store.reader().open(file.record) as copy:
-        recall._stage(volume, inode, copy, lambda: next(waited_for, None), lambda size: None)
+        for start, _, _ in recall._all_pieces(volume, inode, copy, lambda: next(waited_for, None)):
+            staged.append(start)
     assert [offset // MIB for offset in staged] == [*range(2, 16), 0, 1, *range(16, 24)]
 
 
-@given(st.integers(0, 3), st.integers(1, 100), st.lists(st.tuples(st.none() | st.integers(0, 100), st.integers(1, 9))))
+places = st.none() | st.integers(0, 100)
+
+
+@given(st.integers(0, 3), st.integers(1, 100), st.lists(st.tuples(places, st.integers(1, 9), places)))
 def test_read_ahead_returns_the_right_bytes_and_releases_its_slots(
-    free: int, size: int, reads: list[tuple[int | None, int]]
+    free: int, size: int, reads: list[tuple[int | None, int, int | None]]
 ):
     def fetch(start: int, end: int) -> bytes:
         assert start < end <= size
@@ -304,7 +308,9 @@ def test_read_ahead_returns_the_right_bytes_and_releases_its_slots(
         patch.setattr(read_ahead, "WHOLE_MAX", 8)
         slots, end = threading.Semaphore(free), 0
         data = ReadAhead(fetch, size, slots)
-        for jump, length in reads:
+        for jump, length, limit in reads:
+            if limit is not None:
+                data.limit_to(limit)
             start = end if jump is None else jump
             end = start + length
             assert data.read(start, end) == NOISE[:size][start:end]

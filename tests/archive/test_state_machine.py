@@ -28,7 +28,7 @@ from hypothesis.stateful import (
 )
 
 from scoutfs.archive import administration
-from tests.archive.memory_host import MemoryHost
+from tests.archive.memory_host import MemoryHost, block_ranges
 from tests.archive.model import DAY, SHAPES, ArchiveModel, Interruption
 from tests.budget import SEED, examples, soak
 
@@ -39,11 +39,11 @@ paths = st.sampled_from(["a", "b", "c", "d/a", "d/b", "d/e/a"])
 picks = st.integers(0, 5)
 """Choice among the files that exist, so that no step is wasted."""
 shapes = st.sampled_from(SHAPES)
-stages = st.sampled_from(["released", "copied", "new"])
-events = st.sampled_from(["power", "kill", "write", "delete", "collect"])
+stages = st.sampled_from(["released", "partial", "copied", "new"])
+events = st.sampled_from(["power", "kill", "write", "delete", "collect", "read"])
 interruptions = st.none() | st.tuples(st.integers(0, 40), events, picks)
 errors = st.sampled_from([-365 * DAY, 365 * DAY, -40 * DAY, 40 * DAY])
-jobs = st.sampled_from(["verify", "release", "recall", "copy", "serve", "catalog", "collect"])
+jobs = st.sampled_from(["verify", "release", "recall", "copy", "serve", "catalog", "collect", "fill"])
 
 
 class Choice(NamedTuple):
@@ -72,7 +72,8 @@ class ArchiveMachine(RuleBasedStateMachine):
         super().__init__()
         self.faults, self._stack = faults, ExitStack()
         self._stack.enter_context((host := MemoryHost()).installed())
-        self.model = ArchiveModel(host)
+        self._stack.enter_context(block_ranges())
+        self.model = ArchiveModel(host, "release-min-size=0")
 
     def teardown(self) -> None:
         with self._stack:
@@ -85,6 +86,7 @@ class ArchiveMachine(RuleBasedStateMachine):
         self.write("a", "small", "copied", None)
         self.model.copy([self.model.write("a", shape), self.model.write("d/a", "sparse")])
         self.write("b", shape, "released", None)
+        self.write("c", "sparse", "partial", None)
         self.model.catalog()
         self.fault(choice)
 
@@ -99,6 +101,20 @@ class ArchiveMachine(RuleBasedStateMachine):
         ino = self.model.write(path, shape)
         if stage != "new":
             (self.model.copy if stage == "copied" else self.model.release)([ino], self._interruption(interruption))
+        if stage == "partial" and ino in self.model.files:
+            self.model.read_block(ino, 0)
+
+    @with_files
+    @rule(pick=picks, block=st.integers(0, 2), stays_open=st.booleans(), interruption=interruptions)
+    def read(self, pick: int, block: int, stays_open: bool, interruption: tuple | None) -> None:
+        ino = self.model.ino(self._path(pick))
+        self.model.read_block(ino, block, self._interruption(interruption))
+        if stays_open:
+            self.model.volume.use(ino, stays_open=True)
+
+    @rule(interruption=interruptions)
+    def block_a_writer(self, interruption: tuple | None) -> None:
+        self.model.fill(self._interruption(interruption), is_urgent=True)
 
     @with_files
     @rule(pick=picks, new=paths, keeps_old=st.booleans())
@@ -211,7 +227,7 @@ class ArchiveMachine(RuleBasedStateMachine):
 
     def _job(self, name: str) -> Callable[[Interruption | None], None]:
         job = getattr(self.model, name)
-        return job if name in ("serve", "catalog", "collect") else partial(job, list(self.model.files))
+        return job if name in ("serve", "catalog", "collect", "fill") else partial(job, list(self.model.files))
 
     def _interruption(self, drawn: tuple | None, *, alone: bool = False) -> Interruption | None:
         """Return an interruption; with `alone`, only a crash."""
@@ -224,6 +240,7 @@ class ArchiveMachine(RuleBasedStateMachine):
             "write": partial(self.model.write, self._path(pick)),
             "delete": partial(self.model.delete, self._path(pick)),
             "collect": partial(self.model.let_days_pass, 0, 2, 2),
+            "read": partial(self.model.read_block, self.model.ino(self._path(pick)), step % 3),
         }
         return Interruption(step, meanwhile[event])
 

@@ -9,6 +9,8 @@ The modules:
     scanner                         updates of the marks, following the meta_seq index
     quotas                          limits, as rules over these totals
     decisions                       when to copy a file, and whether to release it
+    recency                         which files to release first
+    ranges                          which part of a file to recall for a reader
     contents, comparison            reading a file or its copy, and comparing the two
     clock, descriptors, inode_set   small helpers
 """

@@ -11,6 +11,7 @@ import errno
 import hashlib
 import logging
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from scoutfs.api import Description, ScoutfsError
 from scoutfs.archive.files import decisions, marks
@@ -38,16 +39,29 @@ class DataConflict(ScoutfsError):
         self.reason = reason
 
 
-def compare(volume: ArchivedVolume, reader: PackReader, file: Description, record: CopyRecord) -> bool:
+class Match(NamedTuple):
+    """Result of a comparison that found no difference.
+
+    has_good_list: False if the copy's stored checksum list is damaged
+    outline: as returned by `StoredCopy.outline`
+    """
+
+    has_good_list: bool
+    outline: bytes
+
+
+def compare(
+    volume: ArchivedVolume, reader: PackReader, file: Description, record: CopyRecord, *, skips_offline: bool = False
+) -> Match:
     """Verify a file's archived copy and compare it with the file's online data.
 
-    Return True if they match, or False if the data matches but the copy's checksum list is damaged.
+    skips_offline: do not download the parts of the copy that are offline in the file
 
     Raises BadCopy or DataConflict after marking the file accordingly.  TargetError and other ScoutfsErrors leave the
     file unmarked.  If ColdObject is raised for an online file, the file's data matches the checksums in its record.
     """
     try:
-        return _compare(volume, reader, file, record, OnlineContents(volume, file.inode))
+        return _compare(volume, reader, file, record, skips_offline)
     except (BadCopy, DataConflict) as error:
         with volume.locked(RECORDS):
             mark_finding(volume, file, error)
@@ -103,19 +117,21 @@ def data_in_holes(volume: ArchivedVolume, ino: int, copy: StoredCopy) -> Iterato
 
 
 def _compare(
-    volume: ArchivedVolume, reader: PackReader, file: Description, record: CopyRecord, online: OnlineContents
-) -> bool:
+    volume: ArchivedVolume, reader: PackReader, file: Description, record: CopyRecord, skips_offline: bool
+) -> Match:
+    online = OnlineContents(volume, file.inode)
     is_online = not file.inode.offline_blocks
     try:
         with reader.open(record) as copy:
-            has_good_list = copy.verify()
+            if is_online or not skips_offline:
+                copy.verify()
             if not (is_online and has_checksums(online, record)) and _differs(volume, file, online, copy):
                 raise DataConflict
+            return Match(not copy.is_list_damaged, copy.outline())
     except ColdObject as error:
         if is_online and not has_checksums(online, record):
             raise DataConflict from error
         raise
-    return has_good_list
 
 
 def has_checksums(online: OnlineContents, record: CopyRecord) -> bool:
@@ -128,7 +144,10 @@ def has_checksums(online: OnlineContents, record: CopyRecord) -> bool:
 
 def _differs(volume: ArchivedVolume, file: Description, online: OnlineContents, copy: StoredCopy) -> bool:
     """Return True if the file's bytes differ from the copy's.  Unlike the digest, this treats holes as zeros."""
-    if any(online.read(*piece) != copy.read(*piece) for piece in packs.pieces(online.segments())):
-        return True
+    for segment in online.segments():
+        if file.inode.offline_blocks:
+            copy.read_ahead_to(segment[1])
+        if any(online.read(*piece) != copy.read(*piece) for piece in packs.pieces([segment])):
+            return True
     holes = packs.pieces(data_in_holes(volume, file.inode.ino, copy))
     return any(copy.read(*piece).strip(b"\0") for piece in holes)

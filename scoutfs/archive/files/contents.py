@@ -15,10 +15,10 @@ from typing import IO, Protocol, TypeVar
 from scoutfs.api import Inode, MountedVolume, ScoutfsError
 from scoutfs.archive.files.volume import GONE, ArchivedVolume
 from scoutfs.archive.targets import packs
-from scoutfs.archive.targets.packs import BLOCK_SIZE, LINE_SIZE, PIECE_SIZE, Checksum, CopyRecord, Segment
+from scoutfs.archive.targets.packs import BLOCK_SIZE, LINE_SIZE, PIECE_SIZE, Checksum, CopyRecord, Outline, Segment
 from scoutfs.archive.targets.read_ahead import ReadAhead
 from scoutfs.archive.targets.targets import ColdObject, NoSuchObject, Target, TargetError, UnreadableObject
-from scoutfs.archive.targets.windows import PackWindows
+from scoutfs.archive.targets.windows import ListWindows, PackWindows
 
 ATTEMPTS = 3
 """Number of corrupt reads after which we blame the stored object rather than the transfer."""
@@ -97,6 +97,7 @@ class PackReader:
     def __init__(self, volume: ArchivedVolume, windows: PackWindows | None = None) -> None:
         self._volume = volume
         self._windows = windows or PackWindows()
+        self._lists = ListWindows()
 
     @property
     def target(self) -> Target:
@@ -104,31 +105,39 @@ class PackReader:
         return self._volume.target
 
     @contextmanager
-    def open(self, record: CopyRecord) -> Iterator[StoredCopy]:
-        """Open the copy that `record` points to, for use by a single thread.  Raises BadCopy and TargetError."""
+    def open(self, record: CopyRecord, outline: bytes = b"") -> Iterator[StoredCopy]:
+        """Open the copy that `record` points to, for use by a single thread.  Raises BadCopy and TargetError.
+
+        outline: an earlier result of `StoredCopy.outline`; with it, only the needed parts of the list are fetched
+        """
 
         def fetch(start: int, end: int) -> bytes:
             return self.read(record.pack, record.offset + start, end - start, keep=record.stored <= PIECE_SIZE)
 
         data = ReadAhead(fetch, record.stored, self.target.read_ahead_slots)
         with closing(data), SpooledTemporaryFile(PIECE_SIZE) as lines:
-            yield StoredCopy(self, record, data, lines)
+            if outline:
+                lines.rollover()  # in memory, the sections that are not loaded would take space too
+            yield StoredCopy(self, record, data, lines, Outline.parse(outline, record))
 
-    def read(self, pack: str, offset: int, length: int, *, keep: bool = True) -> bytes:
+    def read(self, pack: str, offset: int, length: int, *, keep: bool = True, is_list: bool = False) -> bytes:
         """Return a range of a pack without verifying it; the result may be short.  Raises BadCopy and TargetError.
 
         keep: read ahead and cache, because nearby bytes may be needed soon
+        is_list: the range belongs to a checksum list
         """
         number, start = divmod(offset, packs.OBJECT_SIZE)
         count = min(length, packs.OBJECT_SIZE - start)
-        data = self._windows.read(packs.object_name(pack, number), start, start + count, self._get, keep=keep)
+        windows = self._lists if is_list else self._windows
+        data = windows.read(packs.object_name(pack, number), start, start + count, self._get, keep=keep)
         if count < length:  # the range continues in the next object
-            data += self.read(pack, offset + count, length - count, keep=keep)
+            data += self.read(pack, offset + count, length - count, keep=keep, is_list=is_list)
         return data
 
     def forget(self, pack: str = "") -> None:
         """Drop the cached data of one pack, or of all packs by default."""
-        self._windows.forget(pack and packs.object_name(pack, 0))
+        for windows in self._windows, self._lists:
+            windows.forget(pack and packs.object_name(pack, 0))
 
     def cold_objects(self, record: CopyRecord) -> Iterator[str]:
         """Yield the objects of a copy that must be thawed.  Raises BadCopy if data is missing, and TargetError."""
@@ -164,20 +173,43 @@ class StoredCopy:
     The constructor and all methods can raise BadCopy and TargetError.
 
     lines: empty temporary file in which to keep the checksum list
+    outline: if given, each section of the list is loaded when it is first needed
     """
 
-    def __init__(self, reader: PackReader, record: CopyRecord, data: ReadAhead, lines: IO[bytes]) -> None:
+    def __init__(
+        self, reader: PackReader, record: CopyRecord, data: ReadAhead, lines: IO[bytes], outline: Outline | None
+    ) -> None:
         self._reader = reader
         self._record = record
+        self.stored = record.stored
         self._data = data
         self._lines = lines
-        # A small file without holes has a one-line checksum list.  Computing it from the data saves a request.
-        is_single_piece = record.stored == record.size and record.size <= PIECE_SIZE
-        self._is_list_damaged = False
-        if not is_single_piece:
-            self._is_list_damaged = not self._load_list()
-        if self._is_list_damaged or is_single_piece:
-            self._checked(lambda: self._accept(self._rebuilt_list()))
+        self._outline = outline
+        """None once the whole list has been loaded."""
+        self._sections = record.sections()
+        self._loaded = set[int]()
+        self.is_list_damaged = False
+        if outline is None:
+            self._load_all()
+
+    def outline(self) -> bytes:
+        """Return the encoded outline of the checksum list, or b"" if the list is too short to need one."""
+        if len(self._sections) < 2:
+            return b""
+        if self._outline:
+            return self._outline.build(self._record)
+        ends = [self._end_of(section[-1]) for section in self._sections]
+        self._lines.seek(0)
+        digests = [hashlib.sha256(self._lines.read(len(section) * LINE_SIZE)).digest() for section in self._sections]
+        return Outline(ends, digests).build(self._record)
+
+    def read_ahead_to(self, end: int) -> None:
+        """Announce that the next reads are sequential, and stop at the file offset `end`."""
+        piece = next(self._between(end - 1, self._record.size), None)
+        if piece is None:
+            self._data.limit_to(self._record.stored)
+        else:
+            self._data.limit_to(piece.position + (piece.length if piece.offset < end else 0))
 
     def segments(self) -> list[Segment]:
         """Return the byte ranges that contain data, in ascending order."""
@@ -207,7 +239,7 @@ class StoredCopy:
 
     def verify(self) -> bool:
         """Read and check all data.  Return False if the data is intact but the stored checksum list is damaged."""
-        if self._is_list_damaged:
+        if self.is_list_damaged:
             return False  # rebuilding the list already read and checked all data
         for piece in self._between(0, self._record.size):
             self._checked(partial(self._fetch, piece))
@@ -215,13 +247,22 @@ class StoredCopy:
 
     def _between(self, start: int, end: int) -> Iterator[Checksum]:
         numbers = range(self._record.pieces)
-        first = bisect_right(numbers, start, key=lambda number: sum(self._line(number)[:2]))
+        searched = numbers
+        if self._outline:
+            searched = self._sections[min(bisect_right(self._outline.ends, start), len(self._sections) - 1)]
+        first = searched.start + bisect_right(searched, start, key=self._end_of)
         for piece in map(self._line, numbers[first:]):
             if piece.offset >= end:
                 return
             yield piece
 
+    def _end_of(self, number: int) -> int:
+        piece = self._line(number)
+        return piece.offset + piece.length
+
     def _line(self, number: int) -> Checksum:
+        if self._outline and not self._load_section(self._outline, number // len(self._sections[0])):
+            self._load_all()
         self._lines.seek(number * LINE_SIZE)
         return Checksum.parse(self._lines.read(LINE_SIZE))
 
@@ -229,16 +270,40 @@ class StoredCopy:
         data = self._data.read(piece.position, piece.position + piece.length)
         return data if Checksum.of(piece.offset, piece.position, data) == piece else None
 
+    def _load_section(self, outline: Outline, index: int) -> bool:
+        """Load a section of the checksum list if necessary.  Return False if it is damaged, truncated or missing."""
+        if index not in self._loaded:
+            section = self._sections[index]
+            with suppress(BadCopy):
+                lines = b"".join(self._stored_lines(section))
+                if hashlib.sha256(lines).digest() == outline.digests[index]:
+                    self._lines.seek(section.start * LINE_SIZE)
+                    self._lines.write(lines)
+                    self._loaded.add(index)
+        return index in self._loaded
+
+    def _load_all(self) -> None:
+        record = self._record
+        self._loaded.clear()  # if this fails, it leaves unverified lines behind
+        # A small file without holes has a one-line checksum list.  Computing it from the data saves a request.
+        is_single_piece = record.stored == record.size and record.size <= PIECE_SIZE
+        if not is_single_piece:
+            self.is_list_damaged = not self._load_list()
+        if self.is_list_damaged or is_single_piece:
+            self._data.limit_to(record.stored)
+            self._checked(lambda: self._accept(self._rebuilt_list()))
+        self._outline = None
+
     def _load_list(self) -> bool:
         """Load the checksum list from the pack.  Return False if it is damaged, truncated or missing."""
         with suppress(BadCopy):
-            return self._checked(lambda: self._accept(self._stored_list()))
+            return self._checked(lambda: self._accept(self._stored_lines(range(self._record.pieces))))
         return False
 
-    def _stored_list(self) -> Iterator[bytes]:
+    def _stored_lines(self, numbers: range) -> Iterator[bytes]:
         record = self._record
-        for start, end in packs.pieces([(0, record.pieces * LINE_SIZE)]):
-            yield self._reader.read(record.pack, record.list_offset + start, end - start)
+        for start, end in packs.pieces([(numbers.start * LINE_SIZE, numbers.stop * LINE_SIZE)]):
+            yield self._reader.read(record.pack, record.list_offset + start, end - start, is_list=True)
 
     def _rebuilt_list(self) -> Iterator[bytes]:
         record = self._record

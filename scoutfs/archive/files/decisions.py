@@ -9,6 +9,7 @@ from scoutfs.api import Description, Inode
 from scoutfs.archive.files import marks
 from scoutfs.archive.files.marks import SECOND, ArchiveState
 from scoutfs.archive.files.policy import Policy
+from scoutfs.archive.files.recency import Candidate
 from scoutfs.archive.targets.packs import BLOCK_SIZE
 
 
@@ -125,13 +126,14 @@ def excess(free: int, total: int, percent: int) -> int:
     return total - free - total * percent // 100
 
 
-def release_batch(candidates: Iterator[Inode], wanted: int, files_max: int) -> list[int]:
-    """Take up to `files_max` files from `candidates`, enough to free `wanted` bytes; return their inode numbers."""
-    batch = list[int]()
+def release_batch(candidates: Iterator[Candidate], wanted: int, files_max: int) -> dict[int, Candidate]:
+    """Take up to `files_max` files from `candidates`, enough to free `wanted` bytes; return them by inode number."""
+    batch: dict[int, Candidate] = {}
     while wanted > 0 and len(batch) < files_max:
-        inode = next(candidates, None)
-        if inode is None:
+        candidate = next(candidates, None)
+        if candidate is None:
             break
-        batch.append(inode.ino)
+        inode = candidate.inode
+        batch[inode.ino] = candidate
         wanted -= inode.online_blocks * BLOCK_SIZE or inode.size  # a preallocated file has no online blocks
     return batch

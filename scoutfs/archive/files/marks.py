@@ -7,9 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import IntEnum
+from typing import NamedTuple
 
 from scoutfs.api import Description
-from scoutfs.archive.files.policy import Policy
+from scoutfs.archive.files.policy import DAY, Policy
 from scoutfs.archive.targets.packs import BLOCK_SIZE, CopyRecord, whole_blocks
 
 PREFIX = b"scoutfs.hide.archive."
@@ -21,6 +22,10 @@ CONFLICT = PREFIX + b"conflict"
 """Xattr that describes a conflict.  It stays until file and copy match again or the administrator chooses a side."""
 RELEASED = PREFIX + b"released"
 """Xattr that marks a released file, whose offline blocks can be recalled from the copy in its copy record."""
+FETCHED = PREFIX + b"fetched"
+"""Xattr of a file that was recalled for readers; see `Fetches`."""
+OUTLINE = PREFIX + b"outline"
+"""Xattr of a large offline file, with which parts of its checksum list can be verified; see `packs.Outline`."""
 REPAIRED = PREFIX + b"repaired"
 """Xattr that fsck sets on the root directory to request a comparison of the volume with the catalog."""
 REQUEST = b"user.scoutfs.release"
@@ -32,6 +37,8 @@ TOTALS = 0x61726300
 TREES = 247
 """Major number of the index that finds the top directory of a project tree.  The minor number is the project ID."""
 SECOND = 10**9
+RECENT = 7 * DAY
+"""Seconds after its last use for which a file belongs to the working set."""
 
 _QUEUE = b"scoutfs.hide.indx.archive."
 _TOTAL = b"scoutfs.hide.totl.archive."
@@ -74,6 +81,27 @@ class WorkQueue(IntEnum):
     LOST = 244
     REQUESTED = 245
     CONFLICT = 246
+
+
+class Fetches(NamedTuple):
+    """History of the recalls that readers have caused, from which `recency` decides on a file's probation.
+
+    time: seconds since 1970 of the latest one; 0 if there is none, or if the probation has ended
+    streak: number of times that the file came back from being fully offline, each within `RECENT` of the last recall
+    """
+
+    time: int = 0
+    streak: int = 0
+
+    @classmethod
+    def of(cls, file: Description) -> Fetches:
+        """Return a file's history, which is empty if its xattr is missing or malformed."""
+        time, _, streak = file.xattrs.get(FETCHED, b"").partition(b" ")
+        return cls(int(time), int(streak)) if time.isdigit() and streak.isdigit() else cls()
+
+    def build(self) -> bytes:
+        """Encode the value of `FETCHED`."""
+        return b"%d %d" % self
 
 
 def own_record(file: Description, policy: Policy) -> CopyRecord | None:
@@ -145,6 +173,25 @@ def failed(file: Description, error: Exception) -> dict[bytes, bytes | None]:
     return {FAILURE: f"{file.inode.data_version} {error}".encode(errors="replace")[:500]}
 
 
+def fetched(file: Description, now: int, *, was_offline: bool) -> dict[bytes, bytes | None]:
+    """Return the xattr change that records a recall for a reader.  `was_offline`: the file had no online data."""
+    time, streak = Fetches.of(file)
+    if was_offline:
+        return {FETCHED: Fetches(now, streak + 1 if now - time < RECENT else 1).build()}
+    return {FETCHED: Fetches(now, streak).build()} if time else {}
+
+
+def used_at(file: Description, time: int) -> dict[bytes, bytes | None]:
+    """Return the xattr changes that end a file's probation and give it this time among the releasable files."""
+    prefix = _QUEUE + b"%d." % WorkQueue.RELEASABLE
+    changes: dict[bytes, bytes | None] = {name: None for name in file.xattrs if name.startswith(prefix)}
+    if changes:
+        changes[prefix + b"%d" % time] = b""
+    if FETCHED in file.xattrs:
+        changes[FETCHED] = Fetches().build()
+    return changes
+
+
 def state_of(file: Description, policy: Policy, rule: bytes) -> ArchiveState:
     """Return the archive state of a file, given the pin or skip `rule` that applies to it."""
     if not file.inode.is_regular:
@@ -183,6 +230,11 @@ def archive_marks(file: Description, policy: Policy, rule: bytes, now: int) -> d
         marks[total_name(0, state)] = old if is_close else b"%d" % size
     if inode.offline_blocks and record:
         marks[RELEASED] = b""
+        if OUTLINE in file.xattrs:
+            marks[OUTLINE] = file.xattrs[OUTLINE]
+    if record and FETCHED in file.xattrs:
+        time, streak = Fetches.of(file)
+        marks[FETCHED] = Fetches(min(time, now), streak).build()
     return marks
 
 
@@ -204,13 +256,15 @@ def _queues(file: Description, state: ArchiveState, policy: Policy, rule: bytes,
     has_blocks = inode.online_blocks or not inode.offline_blocks
     if not has_blocks or inode.size < policy.release_min_size:
         return {}
+    if fetched_at := Fetches.of(file).time:
+        return {WorkQueue.RELEASABLE: min(fetched_at, now) - RECENT}
     since = _since(file, WorkQueue.RELEASABLE)
     was_offline = total_name(0, ArchiveState.OFFLINE) in file.xattrs
     is_recalled = was_offline and (state is ArchiveState.COPIED or not since)
     if is_recalled:
         since = now  # the file was just used, so it goes to the back of the queue
     elif not since:
-        since = inode.mtime // SECOND
+        since = max(inode.mtime, inode.atime) // SECOND
     return {WorkQueue.RELEASABLE: since}
 
 
@@ -225,8 +279,8 @@ def tree_mark(project: int) -> bytes:
 
 
 def is_mark(name: bytes) -> bool:
-    """Return True if an xattr is a mark, which is derived from the file's state and can be recomputed."""
-    return name.startswith((_QUEUE, _TOTAL)) or name == RELEASED
+    """Return True if an xattr is a mark, which is only a hint and is removed when it no longer applies."""
+    return name.startswith((_QUEUE, _TOTAL)) or name in (RELEASED, FETCHED, OUTLINE)
 
 
 def is_own(name: bytes) -> bool:

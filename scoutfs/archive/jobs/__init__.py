@@ -3,7 +3,7 @@
 The modules:
 
     copier, releaser, recall   copying a file, releasing it, and bringing it back
-    space                      the choice of files to copy and release
+    queues, space              the work queues in order, and the choice of files to copy and release
     waiters                    programs that wait for a recall or for free space
     lanes                      separate queues for large files
     collector, expiry          deletion of unreferenced packs, and the decisions behind it

@@ -1,17 +1,19 @@
-"""Recall: bringing an offline file back online from its copy."""
+"""Recall: bringing an offline file, or the part that a reader needs, back online from its copy."""
 
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack
+import sys
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from functools import partial
 
-from scoutfs.api import Inode, ScoutfsError
+from scoutfs.api import BlockedCall, Description, Inode, ScoutfsError
 from scoutfs.archive.catalog import catalog
 from scoutfs.archive.files import marks
 from scoutfs.archive.files.contents import NO_COPY, BadCopy, FileChanged, PackReader, StoredCopy
 from scoutfs.archive.files.lock_files import SPACE
+from scoutfs.archive.files.ranges import RecallRange
 from scoutfs.archive.files.scanner import FileMarker
 from scoutfs.archive.files.volume import ArchivedVolume
 from scoutfs.archive.jobs import space
@@ -23,6 +25,11 @@ from scoutfs.archive.targets.targets import ColdObject
 
 STEP = 8 * PIECE_SIZE
 """Number of bytes to stage before checking again which block a program is waiting for."""
+UNATTENDED_MAX = 4 * PIECE_SIZE
+"""Number of bytes to read ahead, without a sign of the reader, before checking that the file is still open."""
+
+_Piece = tuple[int, int, int]
+"""Start and end of a piece to stage, and the end of the range that it is part of (0 for the whole file)."""
 
 
 def recall_all(volume: ArchivedVolume, inos: Iterable[int], progress: Progress = no_progress) -> Iterator[Outcome]:
@@ -47,35 +54,139 @@ def recall(
     Raises BadCopy, ColdObject (after starting a thaw), TargetError, and ScoutfsError (ENOSPC if the file does not fit).
     """
     file = volume.describe(ino)
-    if file is None or not file.inode.offline_blocks:
+    if file is None:
         return
+    if marks.FETCHED in file.xattrs:  # otherwise the file would be the first to be released, even during this recall
+        FileMarker(volume).mark(file, marks.used_at(file, int(volume.clock.now())) | {marks.FETCHED: None})
+    if not file.inode.offline_blocks:
+        return
+    with _opened_copy(volume, reader, file) as copy:
+        _stage(volume, file.inode, copy, _all_pieces(volume, file.inode, copy, wanted), progress)
+    # Remove the RELEASED mark now rather than leave it to the service, because the next write makes the record stale.
+    FileMarker(volume).mark(volume.describe(ino) or file, {marks.FAILURE: None} if marks.failure(file) else {})
+
+
+def recall_range(
+    volume: ArchivedVolume,
+    reader: PackReader,
+    call: BlockedCall,
+    run: int = 0,
+    calls: Callable[[], Sequence[BlockedCall]] = tuple,
+    progress: Progress = no_progress,
+) -> tuple[int, int] | None:
+    """Bring online the range that a reader is waiting for, and read ahead.  Raises the errors of `recall`.
+
+    run: length in bytes of the reader's sequential run up to here; see `ranges`
+    calls: returns the calls that are waiting for the file now
+
+    Returns the offset at which the reader will wait next if it goes on, and the length of its run by then.  Returns
+    None if no offline data follows, or if the reader has already been served.
+    """
+    file = volume.describe(call.ino)
+    if file is None or _next_offline(volume, file.inode, call.offset) != call.offset:
+        return None
+    inode = file.inode
+    wanted = RecallRange(call.offset, run, inode.size)
+    with _opened_copy(volume, reader, file) as copy:
+        _stage(volume, inode, copy, _range_pieces(volume, inode, copy, wanted, calls), progress)
+        if copy.is_list_damaged:  # each further range would download the whole copy, to rebuild the list
+            copy.read_ahead_to(inode.size)
+            _stage(volume, inode, copy, _all_pieces(volume, inode, copy, lambda: None), progress)
+        outline = copy.outline()
+    now = volume.describe(inode.ino)
+    if now is None or now.inode.data_version != inode.data_version:
+        return None
+    changes = marks.fetched(now, int(volume.clock.now()), was_offline=not inode.online_blocks)
+    if now.inode.offline_blocks and outline:
+        changes[marks.OUTLINE] = outline
+    if not now.inode.offline_blocks and marks.failure(file):
+        changes[marks.FAILURE] = None
+    FileMarker(volume).mark(now, changes)
+    following = _next_offline(volume, inode, wanted.end)
+    return None if following is None else (following, wanted.end - wanted.origin)
+
+
+@contextmanager
+def _opened_copy(volume: ArchivedVolume, reader: PackReader, file: Description) -> Iterator[StoredCopy]:
+    """Open a file's copy.  If it turns out to be cold, start a thaw, and if it is bad, mark the file."""
     try:
         record = marks.current_record(file, volume.policy)
         if record is None:
             raise BadCopy(NO_COPY)
         try:
-            with reader.open(record) as copy:
-                # Punch the holes first: staging preallocates the following blocks, which can then not be punched.
-                if record.stored < file.inode.size:
-                    _punch_holes(volume, file.inode, copy)
-                _stage(volume, file.inode, copy, wanted, progress)
+            with reader.open(record, file.xattrs.get(marks.OUTLINE, b"")) as copy:
+                yield copy
         except ColdObject as error:
             for name in reader.cold_objects(record):
                 reader.target.thaw(name)
             raise ColdObject("its copy is being thawed from cold storage, which can take hours", error.errno) from error
     except ScoutfsError as error:
-        now = volume.describe(ino)
+        now = volume.describe(file.inode.ino)
         if now is None or now.inode.data_version != file.inode.data_version:
             raise FileChanged from error
         if isinstance(error, BadCopy):
             FileMarker(volume).mark(now, marks.failed(now, error))
         raise
-    # Remove the RELEASED mark now rather than leave it to the service, because the next write makes the record stale.
-    FileMarker(volume).mark(volume.describe(ino) or file, {marks.FAILURE: None} if marks.failure(file) else {})
 
 
-def _punch_holes(volume: ArchivedVolume, inode: Inode, copy: StoredCopy) -> None:
-    for segment in _offline(volume, inode, 0):
+def _all_pieces(
+    volume: ArchivedVolume, inode: Inode, copy: StoredCopy, wanted: Callable[[], int | None]
+) -> Iterator[_Piece]:
+    """Yield all offline pieces of a file, starting where a program is waiting."""
+    _punch_holes(volume, inode, copy, 0, packs.whole_blocks(inode.size))
+    position = 0
+    while True:
+        offset = wanted()
+        if offset is not None:
+            # Kernel read-ahead waits for blocks that are already in flight.  Seeking would download them twice.
+            is_just_ahead = 0 < position <= offset < position + STEP
+            if not is_just_ahead:
+                position = offset
+        segment = next(_offline(volume, inode, position), None) or next(_offline(volume, inode, 0), None)
+        if segment is None:
+            return
+        segment_start, segment_end = segment
+        position = min(segment_end, segment_start // STEP * STEP + STEP)
+        yield from ((start, end, 0) for start, end in packs.pieces([(segment_start, position)]))
+
+
+def _range_pieces(
+    volume: ArchivedVolume,
+    inode: Inode,
+    copy: StoredCopy,
+    wanted: RecallRange,
+    calls: Callable[[], Sequence[BlockedCall]],
+) -> Iterator[_Piece]:
+    """Yield the offline pieces of a range, which grows or shrinks meanwhile, until the file has no readers left."""
+    position = wanted.start
+    attended = wanted.start
+    while position < min(wanted.end, inode.size):
+        # Blocks are preallocated only up to `limit`, because no holes have been punched after it.
+        limit = wanted.end
+        _punch_holes(volume, inode, copy, position, limit)
+        for start, end in packs.pieces(packs.joined(_offline(volume, inode, position, limit))):
+            if start >= attended + UNATTENDED_MAX and not start % PIECE_SIZE:
+                attended = start
+                if not _is_open(volume, inode.ino):
+                    wanted.end = start
+            if start >= wanted.end:
+                return
+            copy.read_ahead_to(wanted.end)
+            yield start, end, min(limit, wanted.end)
+            wanted.follow(calls(), end)
+            attended = max(attended, wanted.reader)
+        position = limit
+
+
+def _is_open(volume: ArchivedVolume, ino: int) -> bool:
+    return volume.uses([ino], local=True)[ino].is_open or volume.uses([ino])[ino].is_open
+
+
+def _punch_holes(volume: ArchivedVolume, inode: Inode, copy: StoredCopy, first: int, limit: int) -> None:
+    """Restore the holes in a range.  Do this before staging, which preallocates blocks that cannot be punched."""
+    if copy.stored == inode.size:
+        return
+    for segment in _offline(volume, inode, first, limit):
         for start, end in copy.holes(*segment):
             try:
                 volume.punch_offline(inode.ino, start, end - start, inode.data_version)
@@ -85,32 +196,14 @@ def _punch_holes(volume: ArchivedVolume, inode: Inode, copy: StoredCopy) -> None
 
 
 def _stage(
-    volume: ArchivedVolume, inode: Inode, copy: StoredCopy, wanted: Callable[[], int | None], progress: Progress
+    volume: ArchivedVolume, inode: Inode, copy: StoredCopy, pieces: Iterable[_Piece], progress: Progress
 ) -> None:
-    """Stage all offline blocks, starting where a program is waiting, and free space whenever the volume is full."""
-    position = 0
+    """Stage pieces of a file, and free space whenever the volume is full."""
     has_lock = False
     with ExitStack() as stack:
-        while True:
-            offset = wanted()
-            if offset is not None:
-                # Kernel read-ahead waits for blocks that are already in flight.  Seeking would download them twice.
-                is_just_ahead = 0 < position <= offset < position + STEP
-                if not is_just_ahead:
-                    position = offset
-            segment = next(_offline(volume, inode, position), None) or next(_offline(volume, inode, 0), None)
-            if segment is None:
-                return
-            segment_start, segment_end = segment
-            step_end = min(segment_end, segment_start // STEP * STEP + STEP)
-            try:
-                for start, end in packs.pieces([(segment_start, step_end)]):
-                    volume.stage(inode.ino, start, copy.read(start, min(end, inode.size)), inode.data_version)
-                    position = end
-                    progress(end - start)
-            except ScoutfsError as error:
-                if error.errno != errno.ENOSPC:
-                    raise
+        for start, end, limit in pieces:
+            data = copy.read(start, min(end, inode.size))
+            while not _try_stage(volume, inode, start, data, limit):
                 if not has_lock:
                     stack.enter_context(volume.locked(SPACE))
                     if space.make_room(volume, {inode.ino}, spares_recalls=True):
@@ -121,13 +214,32 @@ def _stage(
                     has_lock = True
                 if not space.make_room(volume, {inode.ino}):
                     text = "it does not fit: the volume is full, and no other file can be released"
-                    raise ScoutfsError(text, errno.ENOSPC) from error
+                    raise ScoutfsError(text, errno.ENOSPC)
+            progress(end - start)
 
 
-def _offline(volume: ArchivedVolume, inode: Inode, offset: int) -> Iterator[Segment]:
-    """Yield the offline byte ranges of a file from `offset` to EOF."""
-    if offset >= inode.size:
+def _try_stage(volume: ArchivedVolume, inode: Inode, offset: int, data: bytes, limit: int) -> bool:
+    """Stage a piece, or return False if the volume is full."""
+    try:
+        volume.stage(inode.ino, offset, data, inode.data_version, limit)
+    except ScoutfsError as error:
+        if error.errno != errno.ENOSPC:
+            raise
+        return False
+    return True
+
+
+def _next_offline(volume: ArchivedVolume, inode: Inode, offset: int) -> int | None:
+    return next((start for start, _ in _offline(volume, inode, offset)), None)
+
+
+def _offline(volume: ArchivedVolume, inode: Inode, offset: int, limit: int = sys.maxsize) -> Iterator[Segment]:
+    """Yield the offline byte ranges of a file from `offset` to `limit` or EOF."""
+    limit = min(limit, packs.whole_blocks(inode.size))
+    if offset >= limit:
         return
     for extent in volume.extents(inode.ino, offset):
-        if extent.offline and extent.start * BLOCK_SIZE < inode.size:
-            yield max(extent.start * BLOCK_SIZE, offset), min(extent.end * BLOCK_SIZE, packs.whole_blocks(inode.size))
+        if extent.start * BLOCK_SIZE >= limit:
+            return
+        if extent.offline:
+            yield max(extent.start * BLOCK_SIZE, offset), min(extent.end * BLOCK_SIZE, limit)

@@ -33,9 +33,24 @@ TURN = 1.0
 """Seconds to spend comparing files before releasing that batch and committing the freed blocks."""
 SORTED_MAX = 5000
 
+Spared = Callable[[list[int]], set[int]]
+"""Function that selects, by inode number, the files that should stay online after all."""
+_Compared = tuple[Description, bytes]
+"""File that matches its copy, with the outline of the copy's checksum list."""
 
-def release(volume: ArchivedVolume, inos: Iterable[int], progress: Progress = no_progress) -> Iterator[Outcome]:
-    """Release the files that match their copies.  A file with a bad copy is queued for copying.  Raises TargetError."""
+
+def none_spared(inos: list[int]) -> set[int]:
+    """Select no file; the default for `Spared`."""
+    return set()
+
+
+def release(
+    volume: ArchivedVolume, inos: Iterable[int], progress: Progress = no_progress, spared: Spared = none_spared
+) -> Iterator[Outcome]:
+    """Release the files that match their copies.  A file with a bad copy is queued for copying.  Raises TargetError.
+
+    spared: called between the comparison and the release
+    """
     reader = PackReader(volume)
     for batch in catalog.batches(inos, SORTED_MAX):
         with volume.locked(RECORDS):
@@ -43,18 +58,20 @@ def release(volume: ArchivedVolume, inos: Iterable[int], progress: Progress = no
         rest = in_pack_order(volume, batch)[::-1]
         while rest:
             outcomes: dict[int, ScoutfsError | None] = {}
-            compared: list[Description] = []
+            compared: dict[int, _Compared] = {}
             marker = FileMarker(volume)
             end = volume.clock.uptime() + TURN
             while rest and volume.clock.uptime() < end:
                 ino = rest.pop()
-                _, error = outcome_of(ino, partial(_check, volume, marker, reader, ino, compared.append))
+                _, error = outcome_of(ino, partial(_check, volume, marker, reader, ino, compared))
                 outcomes[ino] = error
+            for ino in spared(list(compared)):
+                del compared[ino]
             with volume.locked(RECORDS):
                 catalog.check_tenure(volume, tenure)
                 marker = FileMarker(volume)
-                for file in compared:
-                    ino, error = outcome_of(file.inode.ino, partial(_release, volume, marker, file, progress))
+                for ino, (file, outline) in compared.items():
+                    _, error = outcome_of(ino, partial(_release, volume, marker, file, outline, progress))
                     outcomes[ino] = error
                 volume.sync()
             yield from outcomes.items()
@@ -90,9 +107,9 @@ def in_pack_order(volume: ArchivedVolume, inos: Iterable[int]) -> list[int]:
 
 
 def _check(
-    volume: ArchivedVolume, marker: FileMarker, reader: PackReader, ino: int, accept: Callable[[Description], None]
+    volume: ArchivedVolume, marker: FileMarker, reader: PackReader, ino: int, matches: dict[int, _Compared]
 ) -> None:
-    """Compare a file with its copy, and pass it to `accept` if they match.  Skip a file with nothing to release."""
+    """Compare a file with its copy, and add it to `matches` if they match.  Skip a file with nothing to release."""
     file = volume.describe(ino, lasting=True)
     if file is None:
         raise FileChanged
@@ -100,16 +117,21 @@ def _check(
     if record is None:
         return
     try:
-        compare(volume, reader, file, record)
+        # Only the online data can be lost.  But the release also clears a failure, which takes a check of everything.
+        outline = compare(volume, reader, file, record, skips_offline=not marks.failure(file)).outline
     except ColdObject:
-        if file.inode.offline_blocks:
+        # The digest in the record cannot vouch for a part of a file, but a recall has verified what it staged.
+        if file.inode.offline_blocks and (marks.FETCHED not in file.xattrs or marks.failure(file)):
             raise
         # The copy is in cold storage, and was verified at upload.  Check only that its objects still exist.
         list(reader.cold_objects(record))
-    accept(file)
+        outline = b""
+    matches[ino] = file, outline
 
 
-def _release(volume: ArchivedVolume, marker: FileMarker, compared: Description, progress: Progress) -> None:
+def _release(
+    volume: ArchivedVolume, marker: FileMarker, compared: Description, outline: bytes, progress: Progress
+) -> None:
     inode = compared.inode
     file = volume.describe(inode.ino)
     if file is None or not decisions.has_same_copy(compared, file):
@@ -124,7 +146,10 @@ def _release(volume: ArchivedVolume, marker: FileMarker, compared: Description, 
             raise FileChanged from error
         raise
     finally:
-        marker.mark(volume.describe(inode.ino) or file, {marks.FAILURE: None} if marks.failure(compared) else {})
+        changes: dict[bytes, bytes | None] = {marks.OUTLINE: outline} if outline else {}
+        if marks.failure(compared):
+            changes[marks.FAILURE] = None
+        marker.mark(volume.describe(inode.ino) or file, changes)
 
 
 def _record_for_release(volume: ArchivedVolume, marker: FileMarker, file: Description) -> CopyRecord | None:
@@ -158,7 +183,7 @@ def _verify(volume: ArchivedVolume, marker: FileMarker, reader: PackReader, ino:
                 mark_finding(volume, file, BadCopy(NO_COPY))
             raise BadCopy(NO_COPY)
         return
-    has_good_list = compare(volume, reader, file, record)
+    has_good_list = compare(volume, reader, file, record).has_good_list
     progress(record.stored)
     if marks.failure(file) or marks.conflict(file):
         with volume.locked(RECORDS):

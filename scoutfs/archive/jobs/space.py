@@ -3,26 +3,29 @@
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Callable, Collection, Iterator
+from functools import partial
+from itertools import chain, takewhile
 
 from scoutfs.api import Inode
-from scoutfs.archive.catalog import catalog
-from scoutfs.archive.files import decisions
+from scoutfs.archive.files import decisions, recency
 from scoutfs.archive.files.contents import BadCopy, FileChanged
 from scoutfs.archive.files.decisions import CopyPurpose, IdleFileTracker
-from scoutfs.archive.files.marks import WorkQueue
-from scoutfs.archive.files.scanner import FileMarker, Scanner, readable_files
+from scoutfs.archive.files.marks import RECENT, WorkQueue
+from scoutfs.archive.files.recency import Candidate, Tier
+from scoutfs.archive.files.scanner import Scanner
 from scoutfs.archive.files.volume import ArchivedVolume
-from scoutfs.archive.jobs import copier, releaser
+from scoutfs.archive.jobs import copier, queues, releaser
 from scoutfs.archive.jobs.copier import Outcome, Progress, no_progress
+from scoutfs.archive.jobs.releaser import Spared, none_spared
+from scoutfs.archive.targets.packs import BLOCK_SIZE
 from scoutfs.archive.targets.targets import TargetError, UnreadableObject
 
 URGENT_PERCENT = 90
 """Target usage in percent when freeing space for a blocked program.  Even recently changed files are then released."""
 ROOM_MIN = 4 << 20
 """Free bytes needed before a blocked program can continue, allowing for free blocks that other nodes have reserved."""
-_QUEUED_AT_ONCE = 256
-"""Number of queued files to read per batch.  It is small because a release often needs only the first few."""
 
 _log = logging.getLogger(__name__)
 
@@ -31,48 +34,88 @@ def resting(volume: ArchivedVolume, queue: WorkQueue, watch: IdleFileTracker) ->
     """Yield the files of a queue whose data has not changed for `copy-after`."""
     rest = volume.policy.copy_after
     watch.begin_pass()
-    for inode in _queued(volume, queue, rest):
-        if watch.is_at_rest(inode, rest, volume.clock.now(), volume.clock.uptime()):
-            yield inode
+    for _, file in chain.from_iterable(queues.queued(volume, queue, rest)):
+        if watch.is_at_rest(file.inode, rest, volume.clock.now(), volume.clock.uptime()):
+            yield file.inode
 
 
 def enforce_watermarks(volume: ArchivedVolume) -> None:
-    """Enforce the watermarks: if usage exceeds `release-above`, release the oldest files down to `release-to`."""
+    """Enforce the watermarks: if usage exceeds `release-above`, release files by last use down to `release-to`."""
+    if _excess(volume, volume.policy.release_above) > 0:
+        while _release_excess(volume):
+            pass
+
+
+def _release_excess(volume: ArchivedVolume) -> bool:
+    """Release what is above `release-to` now.  Return True if another pass may be needed for what has been added."""
     policy = volume.policy
-    if _excess(volume, policy.release_above) > 0:
-        resting = _queued(volume, WorkQueue.RELEASABLE, policy.copy_after)
-        _release_down_to(volume, policy.release_to, (inode for inode in resting if not inode.offline_blocks))
+    rest = min(policy.copy_after, RECENT)
+    # A scan may be recalling more all the while.  That must not count against the working set, so measure only once.
+    space = volume.data_space()
+    wanted = decisions.excess(*space, policy.release_to)
+    volume.sync()
+    volume.refresh()
+    has_scan = False
+    still_read = 0
+
+    def idle() -> Iterator[Candidate]:
+        nonlocal has_scan, still_read
+        for it in _idle(volume, rest):
+            has_scan |= it.is_on_probation
+            if it.tier is Tier.ORDINARY:
+                yield it
+            elif it.is_on_probation:
+                still_read += it.inode.online_blocks * BLOCK_SIZE
+
+    def of_tier(tier: Tier) -> Iterator[Candidate]:
+        return (it for it in queues.by_last_use(volume, rest) if it.tier is tier)
+
+    freed = _release_down_to(volume, policy.release_to, idle())
+    needed = decisions.excess(*space, policy.release_above) - still_read
+    if has_scan and freed >= needed:
+        return False
+    closed = chain(of_tier(Tier.ORDINARY), of_tier(Tier.REPEATED))
+    freed += _release_down_to(volume, policy.release_to, closed, limit=wanted - still_read - freed)
+    # An open file would be recalled at once, so it even waits for the files that are not ready to be released yet.
+    if not freed and needed > 0 and not _has_other_files(volume):
+        _release_down_to(volume, policy.release_above, of_tier(Tier.OPEN), limit=needed, even_if_used=True)
+    return freed > 0
 
 
 def make_room(volume: ArchivedVolume, kept: Collection[int], *, spares_recalls: bool = False) -> bool:
     """Free space by releasing files other than `kept`.  Return False if that is impossible.  The caller holds `SPACE`.
 
-    spares_recalls: do not release partly offline files, which may be in the middle of a recall
+    spares_recalls: do not release files that may be in the middle of a recall
 
     Raises TargetError if the target is unavailable, in which case the caller can retry later.
     """
-    policy = volume.policy
     refusal = ""
 
-    def candidates(queue: WorkQueue, is_wanted: Callable[[Inode], object]) -> Iterator[Inode]:
-        return (inode for inode in _queued(volume, queue) if inode.ino not in kept and is_wanted(inode))
+    def copied(is_wanted: Callable[[Tier], bool]) -> Iterator[Candidate]:
+        return (it for it in queues.by_last_use(volume) if is_wanted(it.tier))
 
-    def after_scan() -> Iterator[Inode]:
+    def after_scan(last: Tier) -> Iterator[Candidate]:
         Scanner(volume).run()
-        yield from candidates(WorkQueue.NEW, lambda inode: inode.size >= policy.release_min_size)
+        yield from (it for it in _uncopied(volume) if it.tier <= last)
 
     # An attempt can fail because files change or another host is copying them, so try several times.
     for _ in range(3):
         volume.sync()
         freed = 0
-        # Prefer files that have a copy, then files that need one first, and only then files that are being recalled.
-        for inodes in (
-            candidates(WorkQueue.RELEASABLE, lambda inode: not inode.offline_blocks),
-            after_scan(),
-            candidates(WorkQueue.RELEASABLE, lambda inode: not spares_recalls),
+        # In each tier, files that have a copy go before those that need one first.
+        for candidates, even_if_used in (
+            ((it for it in _idle(volume) if it.tier is Tier.ORDINARY), False),
+            (copied(lambda tier: tier is Tier.ORDINARY), False),
+            (after_scan(Tier.ORDINARY), False),
+            (copied(lambda tier: tier is Tier.REPEATED), False),
+            (after_scan(Tier.REPEATED), False),
+            (copied(lambda tier: tier <= Tier.OPEN), True),
+            (after_scan(Tier.OPEN), True),
+            (copied(lambda tier: tier <= Tier.OPEN or not spares_recalls), True),
         ):
+            others = (it for it in candidates if it.inode.ino not in kept)
             try:
-                freed += _release_down_to(volume, URGENT_PERCENT, inodes, copies=True)
+                freed += _release_down_to(volume, URGENT_PERCENT, others, copies=True, even_if_used=even_if_used)
             except TargetError as error:
                 if not error.refuses_writes:
                     raise
@@ -86,22 +129,33 @@ def make_room(volume: ArchivedVolume, kept: Collection[int], *, spares_recalls: 
     return False
 
 
-def copy_and_release(volume: ArchivedVolume, inos: list[int], progress: Progress = no_progress) -> list[Outcome]:
+def copy_and_release(
+    volume: ArchivedVolume, inos: list[int], progress: Progress = no_progress, spared: Spared = none_spared
+) -> list[Outcome]:
     """Release files, first making a new copy of any file whose copy is missing, bad or currently unreadable."""
-    outcomes = dict(releaser.release(volume, inos, progress))
+    outcomes = dict(releaser.release(volume, inos, progress, spared))
     missing = [ino for ino, error in outcomes.items() if isinstance(error, BadCopy | FileChanged)]
     unreadable = [ino for ino, error in outcomes.items() if isinstance(error, UnreadableObject)]
     for again, purpose in (missing, CopyPurpose.MISSING), (unreadable, CopyPurpose.SPARE):
         for copied in copier.copy(volume, again, purpose=purpose):
             outcomes.update(copied)
-            outcomes.update(releaser.release(volume, (ino for ino, error in copied if not error), progress))
+            outcomes.update(releaser.release(volume, (ino for ino, error in copied if not error), progress, spared))
     return list(outcomes.items())
 
 
-def _release_down_to(volume: ArchivedVolume, percent: int, inodes: Iterator[Inode], *, copies: bool = False) -> int:
-    """Release files until usage falls to `percent`, and return the number of bytes freed.
+def _release_down_to(
+    volume: ArchivedVolume,
+    percent: int,
+    candidates: Iterator[Candidate],
+    *,
+    limit: int = sys.maxsize,
+    copies: bool = False,
+    even_if_used: bool = False,
+) -> int:
+    """Release files until usage falls to `percent` or `limit` bytes are freed, and return the number of bytes freed.
 
     copies: first archive any file that has no usable copy
+    even_if_used: also release files that have been opened since they were ranked
     """
     release = copy_and_release if copies else releaser.release
     freed = 0
@@ -111,28 +165,33 @@ def _release_down_to(volume: ArchivedVolume, percent: int, inodes: Iterator[Inod
         freed += size
 
     while True:
-        wanted = min(_excess(volume, percent), copier.PACK_SIZE)
-        batch = decisions.release_batch(inodes, wanted, copier.FILES_MAX)
+        wanted = min(_excess(volume, percent), limit - freed, copier.PACK_SIZE)
+        batch = decisions.release_batch(candidates, wanted, copier.FILES_MAX)
         if not batch:
             return freed
-        list(release(volume, batch, count_freed))
+        spared = none_spared if even_if_used else partial(_used_since, volume, batch)
+        list(release(volume, list(batch.keys() - spared(list(batch))), count_freed, spared))
+
+
+def _used_since(volume: ArchivedVolume, ranked: dict[int, Candidate], inos: list[int]) -> set[int]:
+    return {ino for ino, use in volume.uses(inos).items() if recency.is_used_since(ranked[ino], use)}
 
 
 def _excess(volume: ArchivedVolume, percent: int) -> int:
     return decisions.excess(*volume.data_space(), percent)
 
 
-def _queued(volume: ArchivedVolume, queue: WorkQueue, seconds: int = 0) -> Iterator[Inode]:
-    """Yield the files that have been in a queue for at least `seconds`, oldest first.
+def _idle(volume: ArchivedVolume, seconds: int = 0) -> Iterator[Candidate]:
+    """Yield the releasable files outside the working set: those on probation, and those not used for `RECENT`."""
+    return takewhile(lambda it: it.time <= volume.clock.now() - RECENT, queues.by_last_use(volume, seconds))
 
-    An entry time in the future is reset to the present, so that the file starts to age.
-    """
-    now = volume.clock.now()
-    due = ((since, ino) for since, ino in volume.indexed(queue) if decisions.has_waited(since, now, seconds))
-    for batch in catalog.batches(due, _QUEUED_AT_ONCE):
-        from_future = {ino for since, ino in batch if since > now + seconds}
-        for file in readable_files(volume, [ino for _, ino in batch]):
-            if file.inode.ino in from_future:
-                FileMarker(volume).mark(file)
-            if file.inode.nlink:
-                yield file.inode
+
+def _uncopied(volume: ArchivedVolume) -> Iterator[Candidate]:
+    """Yield the files that could be released once they have a copy."""
+    new = queues.ranked(volume, WorkQueue.NEW, int(volume.clock.now()))
+    return (it for _, it in new if it.inode.size >= volume.policy.release_min_size)
+
+
+def _has_other_files(volume: ArchivedVolume) -> bool:
+    """Return True if a closed file is releasable, or if any file is waiting for the copy that would make it so."""
+    return any(_uncopied(volume)) or any(it.tier < Tier.OPEN for it in queues.by_last_use(volume))

@@ -7,14 +7,16 @@ import logging
 import threading
 import time
 from collections import Counter
+from itertools import chain
 from typing import Any, NamedTuple, NoReturn
 
 from scoutfs.api import BlockedCall, ScoutfsError
 from scoutfs.archive.files.contents import PackReader
 from scoutfs.archive.files.lock_files import SPACE
+from scoutfs.archive.files.ranges import UNIT
 from scoutfs.archive.files.volume import ArchivedVolume
 from scoutfs.archive.jobs import space
-from scoutfs.archive.jobs.recall import recall
+from scoutfs.archive.jobs.recall import recall, recall_range
 from scoutfs.archive.targets.targets import ColdObject, TargetError
 from scoutfs.archive.targets.windows import SharedWindows
 
@@ -28,6 +30,8 @@ COLD_PAUSE_MAX = 60.0
 """Maximum backoff in seconds while a copy is being thawed."""
 CACHE_IDLE = 30.0
 """Idle time in seconds after which cached pack data is dropped."""
+RUNS_MAX = 1000
+"""Maximum number of places at which sequential readers are expected to wait next."""
 
 _log = logging.getLogger(__name__)
 
@@ -55,8 +59,10 @@ class WaiterService:
     def __init__(self, volume: ArchivedVolume) -> None:
         self._volume = volume
         self._changed = threading.Condition()
-        self._readers: dict[int, BlockedCall] = {}
-        """Calls waiting for offline data, by inode number."""
+        self._readers: dict[int, list[BlockedCall]] = {}
+        """Calls waiting for offline data, by inode number, oldest first.  The lists are never changed in place."""
+        self._runs: dict[tuple[int, int], int] = {}
+        """Length of each reader's sequential run, by the inode number and the unit at which it would continue."""
         self._writers: dict[int, BlockedCall] = {}
         """Calls waiting for free space, by inode number."""
         self._running: dict[int, int] = {}
@@ -70,7 +76,12 @@ class WaiterService:
         """Fetch the current list of blocked calls and wake the worker threads.  Blocks for up to a second."""
         calls = self._volume.waiters()
         with self._changed:
-            self._readers = {call.ino: call for call in calls if not call.needs_space}
+            listed = dict.fromkeys(call for call in calls if not call.needs_space)
+            earlier = [call for call in chain.from_iterable(self._readers.values()) if call in listed]
+            readers: dict[int, list[BlockedCall]] = {}
+            for call in dict.fromkeys(earlier) | listed:
+                readers.setdefault(call.ino, []).append(call)
+            self._readers = readers
             self._writers = {call.ino: call for call in calls if call.needs_space}
             self._delays = {
                 ino: it for ino, it in self._delays.items() if (ino in self._readers if ino else self._writers)
@@ -86,7 +97,7 @@ class WaiterService:
         """Return a description of each blocked call and what it is waiting for, for the status command."""
         with self._changed:
             found = [(call, self._delays.get(0, _Delay("free space"))) for call in self._writers.values()]
-            for ino, call in self._readers.items():
+            for ino, (call, *_) in self._readers.items():
                 undelayed = _Delay("its recall" if ino in self._running else "its turn")
                 found.append((call, self._delays.get(ino, undelayed)))
         return [{"ino": call.ino, "uid": call.uid, "for": it.reason, "is_fault": it.is_fault} for call, it in found]
@@ -131,7 +142,7 @@ class WaiterService:
     def _next(self) -> BlockedCall | None:
         """Return the next call to serve, preferring the user with the fewest running recalls; None if none is due."""
         shares = Counter(self._running.values())
-        due = (call for ino, call in self._readers.items() if ino not in self._running and self._is_due(ino))
+        due = (calls[0] for ino, calls in self._readers.items() if ino not in self._running and self._is_due(ino))
         allowed = (call for call in due if shares[call.uid] < USER_RECALLS_MAX)
         return min(allowed, key=lambda call: shares[call.uid], default=None)
 
@@ -143,11 +154,16 @@ class WaiterService:
         ino = call.ino
 
         def wanted() -> int | None:
-            waiter = self._readers.get(ino)
-            return waiter.offset if waiter else None
+            calls = self._readers.get(ino)
+            return calls[-1].offset if calls else None
 
+        is_partly_served = False
         try:
-            recall(volume, self._reader, ino, wanted)
+            if call.is_read_only:
+                self._recall_range(call)
+                is_partly_served = True
+            else:
+                recall(volume, self._reader, ino, wanted)
         except TargetError as error:
             self._delay(ino, error)
             return
@@ -157,8 +173,21 @@ class WaiterService:
                 _log.error("%s: inode %d cannot be recalled: %s", volume.name, ino, error)
                 volume.sync()
         with self._changed:
-            self._readers.pop(ino, None)
+            others = [it for it in self._readers.pop(ino, ()) if it != call]
+            if others and is_partly_served:
+                self._readers[ino] = others
             self._delays.pop(ino, None)
+
+    def _recall_range(self, call: BlockedCall) -> None:
+        ino = call.ino
+        with self._changed:
+            run = self._runs.pop((ino, call.offset // UNIT), 0)
+        if following := recall_range(self._volume, self._reader, call, run, lambda: self._readers.get(ino, ())):
+            offset, run = following
+            with self._changed:
+                self._runs[ino, offset // UNIT] = run
+                if len(self._runs) > RUNS_MAX:
+                    del self._runs[next(iter(self._runs))]
 
     def _delay(self, ino: int, error: TargetError) -> None:
         is_cold = isinstance(error, ColdObject)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import re
 import stat
+import struct
 import tarfile
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
@@ -18,11 +19,14 @@ OBJECT_SIZE = 1 << 30
 """Maximum size of an object on the target.  A larger pack is split over several objects."""
 LINE_SIZE = 106
 """Length in bytes of each line of a checksum list."""
+SECTION_LINES_MIN, SECTIONS_MAX = 1024, 256
+"""Bounds on the sections into which an `Outline` divides a checksum list."""
 END = bytes(2 * tarfile.BLOCKSIZE)
 
 Segment = tuple[int, int]
 """Byte range of a file as (start, end), with the end exclusive."""
 
+_SECTION = struct.Struct("<Q32s")
 _RECORD = re.compile(
     rb"(?P<names>[0-9a-f]{16} [0-9a-f]{32} [0-9a-f]{64})"
     rb"(?P<numbers>(?: [0-9]{1,20}){7} -?[0-9]{1,30})"
@@ -77,6 +81,11 @@ class CopyRecord(NamedTuple):
         """
         return self._replace(version=inode.data_version, data_seq=inode.data_seq, fsid=fsid, ino=inode.ino)
 
+    def sections(self) -> list[range]:
+        """Return the line numbers in each section of the checksum list."""
+        lines = max(SECTION_LINES_MIN, -(-self.pieces // SECTIONS_MAX))
+        return [range(first, min(first + lines, self.pieces)) for first in range(0, self.pieces, lines)]
+
     def objects(self) -> list[str]:
         """Return the names of the objects that the copy needs."""
         return list(self.min_object_sizes())
@@ -115,6 +124,29 @@ class Checksum(NamedTuple):
     def build(self) -> bytes:
         """Encode the line."""
         return f"{self.offset:016x} {self.length:06x} {self.position:016x} {self.digest}\n".encode()
+
+
+class Outline(NamedTuple):
+    """Digests of the sections of a checksum list.  The list of a terabyte has 106 MiB, too much to fetch for one read.
+
+    ends: for each section, the offset in the file at which its last piece ends
+    digests: SHA-256 of each section
+    """
+
+    ends: Sequence[int]
+    digests: Sequence[bytes]
+
+    @classmethod
+    def parse(cls, data: bytes, record: CopyRecord) -> Outline | None:
+        """Decode an outline, or return None if it is malformed or does not belong to the list in `record`."""
+        body = data[32:]
+        if not body or data[:32].hex() != record.digest or len(body) != len(record.sections()) * _SECTION.size:
+            return None
+        return cls._make(zip(*_SECTION.iter_unpack(body)))
+
+    def build(self, record: CopyRecord) -> bytes:
+        """Encode the outline of the list in `record`."""
+        return bytes.fromhex(record.digest) + b"".join(map(_SECTION.pack, self.ends, self.digests))
 
 
 def object_name(pack: str, number: int) -> str:

@@ -116,6 +116,15 @@ class PackWindows:
             window.arrived.set()
 
 
+class ListWindows(PackWindows):
+    """Cache of checksum lists.  Its windows are small, because a reader may need only a little of each file."""
+
+    ALIGNMENT = 32 << 10
+
+    def _range_for(self, others: Sequence[Window], start: int, end: int) -> Segment:
+        return start - start % self.ALIGNMENT, end + -end % self.ALIGNMENT
+
+
 class SharedWindows(PackWindows):
     """Cache of windows shared by all recalls of a mount, which arrive in any order.
 

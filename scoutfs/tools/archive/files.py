@@ -26,6 +26,7 @@ from scoutfs.archive.jobs import audit, copier, recall, releaser, space
 from scoutfs.archive.jobs.reconcile import reconcile
 from scoutfs.archive.jobs.status import hold_text
 from scoutfs.archive.restore import conflicts
+from scoutfs.archive.targets.packs import BLOCK_SIZE
 from scoutfs.errors import ScoutfsError, UsageError
 from scoutfs.host.quoting import quoting
 from scoutfs.tools.archive.mounts import mount_point, opened
@@ -199,7 +200,11 @@ def _without_target(action: str, root: str, batch: list[_Found]) -> Iterator[tup
             state = marks.state_of(file, settings, ancestry.rule(file))
             record = marks.current_record(file, settings)
             fields: dict[str, object] = {"state": state.name.lower(), "size": file.inode.size}
+            online = min(file.inode.online_blocks * BLOCK_SIZE, file.inode.size)
+            if state is ArchiveState.OFFLINE and online:
+                fields["state"] = "partial"
             fields |= {
+                "online_bytes": online,
                 "objects": record.objects() if record else [],
                 "reason": marks.conflict(file) or marks.failure(file) or None,
             }
