@@ -57,6 +57,9 @@ class RefusingChanges:
     async def fallocate(self, ino: int, mode: int, offset: int, length: int, request: Request) -> NoReturn:
         self._refuse()
 
+    async def store_access_times(self) -> None:
+        """Do nothing, since this mount records no reads."""
+
     async def finish_deletions(self) -> None:
         """Do nothing, since this mount deletes no files."""
 

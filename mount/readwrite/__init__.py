@@ -15,6 +15,7 @@ The modules:
     blocking_waiters             the choice of the waiters that must give way
     lost_changes, loss_reports   changes that a fence discarded, and how syncs report them
     access_times                 which opens count as reads, and the task that stores their times
+    pending_reads                the reads whose times are not stored yet, and the rule of relatime
     recent_uses                  the latest uses of files, for the archiver
     project_space                project quotas as statfs(2) shows them
 """

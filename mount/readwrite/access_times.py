@@ -1,4 +1,4 @@
-"""Tracking of the files that programs read (docs/design.md#access-times).
+"""Tracking of the files that programs read, and the task that stores their atimes (docs/design.md#access-times).
 
 Cached reads never reach the node, so it goes by opens, and by files that stay open.
 """
@@ -6,21 +6,42 @@ Cached reads never reach the node, so it goes by opens, and by files that stay o
 from __future__ import annotations
 
 import os
+import random
 import time
+from contextlib import suppress
 
 import trio
 
 from scoutfs.client.volume.attempts import KERNEL_CLOCK
 from scoutfs.client.volume.volume_client import VolumeClient
-from scoutfs.files.inode_item import InodeItem
+from scoutfs.errors import ScoutfsError
+from scoutfs.files.batch import WriteBatch
+from scoutfs.files.inode_item import InodeItem, read_inode_item
+from scoutfs.files.items import Items
+from scoutfs.files.store import inode_request
 from scoutfs.format.ioctl import O_IOCTLS
+from scoutfs.format.payloads import LockMode
 from scoutfs.format.uses import FileUse
+from scoutfs.host.event_loop import next_turn
+from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.host.access_mode import MountMode
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
+from scoutfs.mount.readwrite.pending_reads import PendingReads, Read
 from scoutfs.mount.readwrite.recent_uses import RecentUses
 
 INTERVAL = 30.0
 """Seconds between two rounds of the background task."""
+SOON = 60.0
+"""Seconds after which a due group is stored if this node has its write lock anyway."""
+DELAYS = 1200.0, 2700.0
+"""Range of the seconds after which any other due group is stored.  Nodes differ, so that one does it for all."""
+FLUSH_TIMEOUT = 10.0
+"""Maximum seconds by which access times delay a sync or an unmount."""
+FLUSH_STALL = 2.0
+"""Seconds for which those wait for one group."""
+AT_ONCE = 32
+"""Number of inodes that are handled in one turn of the event loop."""
+
 _READING = os.O_RDONLY, os.O_RDWR
 _MODE_BITS = os.O_ACCMODE | os.O_NOATIME | O_IOCTLS
 
@@ -35,6 +56,8 @@ class AccessTimes:
         self._is_noatime = False
         self._mode_checked_at = 0
         self._uses = RecentUses()
+        self._pending = PendingReads()
+        self._crowded = trio.Event()
 
     def opened(self, inode: InodeItem, flags: int, is_new: bool) -> bool:
         """Record an open(2) with these flags.  Return True if it counts as a reader, for which `closed` must follow."""
@@ -47,6 +70,8 @@ class AccessTimes:
         if self._is_noatime:
             return False
         self._uses.opened(inode, now / 1e9, is_new)
+        if not is_new:
+            self._note(inode, now)
         return True
 
     def closed(self, ino: int) -> None:
@@ -55,6 +80,7 @@ class AccessTimes:
 
     def forget(self, ino: int) -> None:
         """Forget the reads of a file, because a program has set its atime or discarded its contents."""
+        self._pending.forget(ino)
         self._uses.forget(ino, time.clock_gettime_ns(KERNEL_CLOCK) / 1e9)
 
     def use_of(self, ino: int) -> FileUse:
@@ -62,8 +88,113 @@ class AccessTimes:
         return self._uses.get(ino, is_open=self._cache.is_open(ino))
 
     async def run(self) -> None:
-        """Renew the uses of open files until cancelled."""
+        """Renew the uses of open files, and store the groups that have been due for long enough, until cancelled."""
+        delay = 0.0
         while True:
-            await trio.sleep(INTERVAL)
-            if not self._mode.is_noatime():
-                self._uses.renew(time.clock_gettime_ns(KERNEL_CLOCK) / 1e9)
+            with trio.move_on_after(INTERVAL):
+                await self._crowded.wait()
+            self._crowded = trio.Event()
+            await self._renew()
+            is_crowded = self._pending.is_crowded
+            for group, since in list(self._pending.due_since.items()):
+                delay = delay or random.uniform(*DELAYS)
+                age = abs(time.clock_gettime_ns(KERNEL_CLOCK) - since) / 1e9  # the clock may have been set back
+                if is_crowded or age >= (SOON if self._client.is_free(inode_request(group)) else delay):
+                    await self._store(group)
+
+    async def flush(self) -> None:
+        """Store all due groups in the open transaction.  Give up if other nodes do not answer."""
+        with trio.move_on_after(FLUSH_TIMEOUT):
+            for group in list(self._pending.due_since):
+                if not self._client.has_leader:
+                    return
+                with trio.move_on_after(FLUSH_STALL) as stalled:
+                    await self._store(group)
+                if stalled.cancelled_caught:
+                    return
+
+    def _note(self, inode: InodeItem, now: int) -> None:
+        self._pending.add(Read(now, inode, self._client.generation(inode.ino)))
+        if self._pending.is_crowded:
+            self._crowded.set()
+
+    async def _renew(self) -> None:
+        if self._mode.is_noatime():
+            return
+        for ino in self._uses.renew(time.clock_gettime_ns(KERNEL_CLOCK) / 1e9):
+            with suppress(ScoutfsError):
+                lock = inode_request(ino // LOCK_GROUP, LockMode.READ)
+                inode = await self._client.ask(lock, read_inode_item, ino, self._client.fmt_vers)
+                if inode is not None and self._cache.is_open(ino):
+                    self._note(inode, time.clock_gettime_ns(KERNEL_CLOCK))
+            await next_turn()
+
+    async def _store(self, group: int) -> None:
+        """Store the reads of a group if one of them is still due, and drop them.  After a cancellation they stay."""
+        await next_turn()
+        reads = dict(self._pending.of(group))
+        inos = sorted(reads)
+        parts = [inos[at : at + AT_ONCE] for at in range(0, len(inos), AT_ONCE)]
+        # An access time may be lost.  Damage and fences are reported by the requests of programs.
+        with suppress(ScoutfsError):
+            if not self._mode.is_read_only() and await self._is_still_due(group, parts):
+                await self._write(group, parts)
+        self._pending.settle(group, reads)
+
+    async def _is_still_due(self, group: int, parts: list[list[int]]) -> bool:
+        """Return False if other nodes have done the work.  This takes only the read lock, which disturbs no reader."""
+        for part in parts:
+            found = await self._client.ask(inode_request(group, LockMode.READ), self._applicable, part)
+            if any(read.is_due(inode.atime) for inode, read in found):
+                return True
+            await next_turn()
+        return False
+
+    async def _write(self, group: int, parts: list[list[int]]) -> None:
+        client = self._client
+        lock = inode_request(group)
+        is_upgrade = not client.is_free(lock)
+        if is_upgrade:
+            # While a frozen node holds up our request, the readers on all other nodes would queue behind it.
+            await client.uses.ask(parts[0][:1])
+        holding = client.locked(lock)
+        try:
+            async with holding:
+                for part in parts:
+                    for ino in await holding.run(self._set_atimes, part):
+                        self._cache.changed(ino)
+                    await next_turn()
+        finally:
+            if is_upgrade:
+                client.locks.expect_no_write(lock.start)
+
+    def _applicable(self, items: Items, inos: list[int]) -> list[tuple[InodeItem, Read]]:
+        """Return the current inode and the pending read of each file whose read may still be stored."""
+        group = inos[0] // LOCK_GROUP
+        generation = self._client.locks.refresh_gen(inode_request(group).start)
+        found = []
+        for ino in inos:
+            read = self._pending.of(group).get(ino)  # not a copy, because a local utimes(2) removes it
+            inode = read_inode_item(items, ino, self._client.fmt_vers)
+            if read is not None and inode is not None and read.applies_to(inode, generation):
+                found.append((inode, read))
+        return found
+
+    def _set_atimes(self, batch: WriteBatch, inos: list[int]) -> list[int]:
+        """Store the pending reads of some files in a locked group, and return the files that have changed."""
+        if batch.transaction.low:
+            return []  # the last metadata blocks are for deletions
+        changed = []
+        for inode, read in self._applicable(batch, inos):
+            if read.is_worth_storing(inode.atime):
+                self._client.upkeep.run(batch, _set_atime, inode.ino, read.time)
+                # The archiver and backup programs take a new meta_seq for a change.
+                batch.open(inode.ino).meta_seq = inode.meta_seq
+                changed.append(inode.ino)
+        return changed
+
+
+def _set_atime(batch: WriteBatch, ino: int, atime: int) -> None:
+    inode = batch.open(ino)
+    inode.atime = atime
+    batch.set(inode)

@@ -471,6 +471,10 @@ class ReadWriteFiles(FileLookup):
         if kind:
             self._cache.pages.will_clear(ino, offset, end, request.pid)
 
+    async def store_access_times(self) -> None:
+        """Put the access times that are due into the open transaction, as far as that is possible in a short time."""
+        await self.runner.access_times.flush()
+
     async def finish_deletions(self) -> None:
         """Delete the files that have lost their last link and that no node is using."""
         await self._client.finish_deletions()

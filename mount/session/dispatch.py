@@ -256,6 +256,7 @@ class Operations:
     async def syncfs(self, request: Request) -> None:
         """Commit everything for sync(2) and syncfs(2)."""
         await self.files.finish_deletions()
+        await self.files.store_access_times()
         await commit_in_time("sync", self.files.sync, self._waiting_for, self._log)
         await self.files.report_loss(VOLUME, request)
 

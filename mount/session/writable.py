@@ -173,6 +173,7 @@ class ReadWriteAccess:
         if not is_in_use:
             self.cache.forget_all()
             self._client.serve_kernel(NoKernel())
+        await self.files.store_access_times()
         # Without a server this would block silently.  The commit below waits too, but reports why.
         with trio.move_on_after(growth.INTERVAL):
             await self.cache.growth.flush()

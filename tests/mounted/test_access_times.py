@@ -4,10 +4,16 @@ from __future__ import annotations
 
 import mmap
 import os
+import shutil
+import subprocess
 import time
+from collections.abc import Callable
+
+import pytest
 
 from scoutfs.api import FileUse, MountedVolume
 from tests.mounted.cluster import Cluster, wait_until
+from tests.mounted.hosts import Hosts
 
 
 def test_the_uses_of_all_nodes_are_merged(cluster: Cluster):
@@ -49,3 +55,38 @@ def test_only_readers_begin_a_use(cluster: Cluster):
             assert bool(mounted.uses([ino])[ino].began) == (option == "relatime")
         os.utime(path)
         assert not mounted.uses([ino])[ino].began
+
+
+@pytest.mark.skipif(not shutil.which("systemd-tmpfiles"), reason="needs systemd-tmpfiles")
+def test_tmpfiles_keeps_what_another_host_has_read(make_hosts: Callable[..., Hosts]):
+    hosts = make_hosts("h", 2)
+    hosts.start()
+    here, there = (hosts.mounts[nr].directory / "cache" for nr in (0, 1))
+    (here / "below").mkdir(parents=True)
+    for name in ("below/read", "unread", "preserved"):
+        (here / name).write_bytes(b"data")
+        os.utime(here / name, (2000, 1000))
+    os.utime(here / "below", (2000, 1000))
+    (there / "below/read").read_bytes()
+    (there / "preserved").read_bytes()
+    os.utime(there / "preserved", (2000, 1000))
+    assert (there / "below/read").stat().st_atime == 2000
+    hosts.scoutfs(1, "sync", str(there))
+    assert (there / "below/read").stat().st_atime == (here / "below/read").stat().st_atime > 2000
+    rule = f"e {here} - - - amAM:10d"
+    subprocess.run(["systemd-tmpfiles", "--clean", "-"], input=rule, text=True, check=True, timeout=60)
+    assert sorted(there.rglob("*")) == [there / "below", there / "below/read"]
+
+
+@pytest.mark.usefixtures("each_type")
+def test_an_unmount_stores_access_times(cluster: Cluster):
+    volume = cluster.volume(1)
+    mount = cluster.mount(volume, 0)
+    for name in ("read", "preserved"):
+        (mount.directory / name).touch()
+        os.utime(mount.directory / name, (2000, 1000))
+        (mount.directory / name).read_bytes()
+    os.utime(mount.directory / "preserved", (2000, 1000))
+    mount.umount()
+    directory = cluster.mount(volume, 0).directory
+    assert (directory / "read").stat().st_atime > (directory / "preserved").stat().st_atime == 2000

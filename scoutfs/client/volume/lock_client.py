@@ -235,6 +235,10 @@ class LockClient:
         holder = Holder()
         return self.take(holder, request) + self.release(holder)
 
+    def expect_no_write(self, start: bytes) -> None:
+        """Note that the last upgrade of a lock was an exception, so that its next reader requests only READ."""
+        self._written_next.pop(start, None)
+
     def try_take(self, holder: Holder, request: LockRequest) -> bool:
         """Take a lock and return True if that is possible without waiting or contacting the server."""
         lock = self._locks.get(request.start)

@@ -1,0 +1,123 @@
+"""Reads whose times are not stored yet, and the rules for storing them (docs/design.md#access-times).  Pure.
+
+The time of a read is in nanoseconds since 1970, like those of an inode.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Mapping
+from operator import attrgetter
+from typing import NamedTuple
+
+from scoutfs.files.inode_item import InodeItem
+from scoutfs.host.memory import scaled
+from scoutfs.locks.ranges import LOCK_GROUP
+
+HOUR = 3600 * 10**9
+"""Age of an atime from which it is updated along with another one in its lock group."""
+DAY = 24 * HOUR
+"""Age of an atime from which a read makes it due."""
+READS_MAX = scaled(40_000)
+"""Maximum number of pending reads.  Further ones are ignored."""
+
+_NOT_SET_BY_UTIMES = attrgetter("mode", "uid", "gid", "nlink", "size", "data_version")
+
+
+class Read(NamedTuple):
+    """The latest read of a file.
+
+    seen: the inode at that time
+    generation: that of its cluster lock at that time, or 0 if unknown
+    """
+
+    time: int
+    seen: InodeItem
+    generation: int
+
+    def is_due(self, atime: int) -> bool:
+        """Return True if the read must replace this atime, by the rule of `relatime`.
+
+        Unlike in Linux, an mtime or ctime in the future does not count.  Each read would move the lock otherwise.
+        """
+        time, seen, _ = self
+        return time - atime >= DAY or (atime < time and (atime <= seen.ctime <= time or atime <= seen.mtime <= time))
+
+    def is_worth_storing(self, atime: int) -> bool:
+        """Return True if the read should replace this atime when the lock group is written anyway."""
+        return self.time - atime >= HOUR or self.is_due(atime)
+
+    def applies_to(self, inode: InodeItem, generation: int) -> bool:
+        """Return True if the file still has a name, and no other node can have set its atime with utimes(2) since.
+
+        Such a call may have set the very value that the read saw, so any unexplained change counts as one.
+        """
+        seen = self.seen
+        if not inode.nlink:
+            return False
+        if (generation and generation == self.generation) or (inode.version, inode.ctime) == (seen.version, seen.ctime):
+            return True
+        is_by_archiver = inode.ctime == seen.ctime
+        is_one_other_call = inode.version == seen.version + 1 and _NOT_SET_BY_UTIMES(inode) != _NOT_SET_BY_UTIMES(seen)
+        return inode.atime == seen.atime and (is_by_archiver or is_one_other_call)
+
+
+class PendingReads:
+    """Pending reads by lock group.  A group is *due* if one of its reads is."""
+
+    def __init__(self) -> None:
+        self.due_since: dict[int, int] = {}
+        """For each due group, the time of the read that made it due."""
+        self._groups: dict[int, dict[int, Read]] = {}
+        self._not_due = OrderedDict[int, None]()
+        self._count = 0
+
+    @property
+    def is_crowded(self) -> bool:
+        """True if the due groups must be stored now, to keep room for further reads."""
+        return self._count > READS_MAX * 3 // 4
+
+    def of(self, group: int) -> Mapping[int, Read]:
+        """Return the reads of a group, by inode number."""
+        return self._groups.get(group, {})
+
+    def add(self, read: Read) -> None:
+        """Record a read in place of any earlier one of the file, if it may have to be stored."""
+        ino, atime = read.seen.ino, read.seen.atime
+        group = ino // LOCK_GROUP
+        if not read.is_worth_storing(atime):
+            return
+        reads = self._groups.get(group)
+        if reads is None or ino not in reads:
+            if self._count >= READS_MAX:
+                return
+            self._count += 1
+        if reads is None:
+            reads = self._groups[group] = {}
+            self._not_due[group] = None
+        reads[ino] = read
+        if group in self._not_due and read.is_due(atime):
+            del self._not_due[group]
+            self.due_since[group] = read.time
+        if self._not_due and self.is_crowded:
+            oldest, _ = self._not_due.popitem(last=False)
+            self._count -= len(self._groups.pop(oldest))
+
+    def forget(self, ino: int) -> None:
+        """Drop the read of a file, if there is one."""
+        group = ino // LOCK_GROUP
+        if ino in self.of(group):
+            del self._groups[group][ino]
+            self._count -= 1
+            if not self._groups[group]:
+                self.settle(group, {})
+
+    def settle(self, group: int, done: Mapping[int, Read]) -> None:
+        """Drop the reads of a group that have been dealt with.  Those that came in the meantime start anew."""
+        reads = self._groups.pop(group, {})
+        self._count -= len(reads)
+        self._not_due.pop(group, None)
+        self.due_since.pop(group, None)
+        for ino, read in reads.items():
+            if done.get(ino) is not read:
+                self.add(read)

@@ -1,0 +1,73 @@
+"""The tables of uses and of pending reads, and the merging of uses."""
+
+from __future__ import annotations
+
+import pytest
+
+from scoutfs.files.inode_item import new_inode_item
+from scoutfs.format import uses
+from scoutfs.format.block import FormatError
+from scoutfs.format.uses import FileUse
+from scoutfs.mount.readwrite import pending_reads, recent_uses
+from scoutfs.mount.readwrite.pending_reads import DAY, HOUR, PendingReads, Read
+from scoutfs.mount.readwrite.recent_uses import RecentUses
+
+
+def use(table: RecentUses, ino: int, start: float, end: float) -> FileUse:
+    table.opened(new_inode_item(ino, 0), start)
+    table.closed(ino, end)
+    return table.get(ino, is_open=False)
+
+
+def test_opens_that_follow_closely_are_one_use():
+    table = RecentUses()
+    assert use(table, 5, 100, 110) == (False, 100, 110, 0)
+    assert use(table, 5, 110.9, 120) == (False, 100, 120, 0)
+    assert use(table, 5, 122, 123) == (False, 122, 123, 100)
+
+
+def test_a_new_file_is_used_once_it_has_stayed_open():
+    table = RecentUses()
+    table.opened(new_inode_item(5, 0), 100, is_new=True)
+    assert [table.renew(now) for now in (1000, 1900, 2000, 3700)] == [[], [5], [], [5]]
+    assert table.get(5, is_open=True) == (True, 3700, 3700, 1900)
+
+
+def test_a_scan_does_not_displace_repeated_uses(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(recent_uses, "TABLE_MAX", 2)
+    table = RecentUses()
+    use(table, 0, 100, 100)
+    for ino in range(10):
+        use(table, ino, 200, 200)
+    assert [ino for ino in range(10) if table.get(ino, is_open=False).began] == [0, 8, 9]
+
+
+def test_a_merge_takes_the_second_latest_start():
+    assert FileUse(False, 50, 90, 10).merged(FileUse(True, 60, 70, 20)) == (True, 60, 90, 50)
+    assert FileUse(False, 50, 50, 10).merged(FileUse(False, 50, 50, 0)) == (False, 50, 50, 10)
+
+
+@pytest.mark.parametrize("size", [0, 8, 17, 8 * 34])
+def test_malformed_messages(size: int):
+    with pytest.raises(FormatError):
+        uses.parse_request(bytes(size))
+    with pytest.raises(FormatError):
+        uses.parse_entries(uses.split_response(bytes(size))[1], 1)
+
+
+def test_the_rule_of_relatime():
+    inode = new_inode_item(5, 100)
+    assert [Read(200, inode, 1).is_due(atime) for atime in (99, 100, 101, 300)] == [True, True, False, False]
+    assert Read(101 + DAY, inode, 1).is_due(101)
+    inode.mtime = 10 * DAY
+    assert not Read(200, inode, 1).is_due(101)
+
+
+def test_pending_reads_are_bounded_and_due_ones_come_first(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(pending_reads, "READS_MAX", 4)
+    pending = PendingReads()
+    for group in range(20):
+        inode = new_inode_item(group << 10, 0)
+        inode.atime = 1
+        pending.add(Read(2 * HOUR if group < 10 else 2 * DAY, inode, 1))
+    assert [group for group in range(20) if pending.of(group)] == list(pending.due_since) == [10, 11, 12, 13]
