@@ -26,7 +26,7 @@ from scoutfs.host.event_loop import next_turn
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.host.access_mode import MountMode
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
-from scoutfs.mount.readwrite.pending_reads import PendingReads, Read
+from scoutfs.mount.readwrite.pending_reads import DAY, HOUR, PendingReads, Read, is_newer
 from scoutfs.mount.readwrite.recent_uses import RecentUses
 
 INTERVAL = 30.0
@@ -114,6 +114,8 @@ class AccessTimes:
                     return
 
     def _note(self, inode: InodeItem, now: int) -> None:
+        if not is_newer(now, inode, inode.atime, HOUR):
+            return
         self._pending.add(Read(now, inode, self._client.generation(inode.ino)))
         if self._pending.is_crowded:
             self._crowded.set()
@@ -145,7 +147,7 @@ class AccessTimes:
         """Return False if other nodes have done the work.  This takes only the read lock, which disturbs no reader."""
         for part in parts:
             found = await self._client.ask(inode_request(group, LockMode.READ), self._applicable, part)
-            if any(read.is_due(inode.atime) for inode, read in found):
+            if any(is_newer(read.time, read.seen, inode.atime, DAY) for inode, read in found):
                 return True
             await next_turn()
         return False
@@ -186,7 +188,7 @@ class AccessTimes:
             return []  # the last metadata blocks are for deletions
         changed = []
         for inode, read in self._applicable(batch, inos):
-            if read.is_worth_storing(inode.atime):
+            if is_newer(read.time, read.seen, inode.atime, HOUR):
                 self._client.upkeep.run(batch, _set_atime, inode.ino, read.time)
                 # The archiver and backup programs take a new meta_seq for a change.
                 batch.open(inode.ino).meta_seq = inode.meta_seq

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Mapping
+from dataclasses import dataclass
 from operator import attrgetter
-from typing import NamedTuple
 
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.host.memory import scaled
@@ -24,7 +24,16 @@ READS_MAX = scaled(40_000)
 _NOT_SET_BY_UTIMES = attrgetter("mode", "uid", "gid", "nlink", "size", "data_version")
 
 
-class Read(NamedTuple):
+def is_newer(time: int, seen: InodeItem, atime: int, age: int) -> bool:
+    """Return True if a read of the inode `seen` replaces `atime`, by the rule of `relatime` with `age` for its day.
+
+    Unlike in Linux, an mtime or ctime in the future does not count.  Each read would move the lock otherwise.
+    """
+    return time - atime >= age or (atime < time and (atime <= seen.ctime <= time or atime <= seen.mtime <= time))
+
+
+@dataclass(slots=True)
+class Read:
     """The latest read of a file.
 
     seen: the inode at that time
@@ -34,18 +43,6 @@ class Read(NamedTuple):
     time: int
     seen: InodeItem
     generation: int
-
-    def is_due(self, atime: int) -> bool:
-        """Return True if the read must replace this atime, by the rule of `relatime`.
-
-        Unlike in Linux, an mtime or ctime in the future does not count.  Each read would move the lock otherwise.
-        """
-        time, seen, _ = self
-        return time - atime >= DAY or (atime < time and (atime <= seen.ctime <= time or atime <= seen.mtime <= time))
-
-    def is_worth_storing(self, atime: int) -> bool:
-        """Return True if the read should replace this atime when the lock group is written anyway."""
-        return self.time - atime >= HOUR or self.is_due(atime)
 
     def applies_to(self, inode: InodeItem, generation: int) -> bool:
         """Return True if the file still has a name, and no other node can have set its atime with utimes(2) since.
@@ -82,11 +79,9 @@ class PendingReads:
         return self._groups.get(group, {})
 
     def add(self, read: Read) -> None:
-        """Record a read in place of any earlier one of the file, if it may have to be stored."""
-        ino, atime = read.seen.ino, read.seen.atime
+        """Record a read in place of any earlier one of the file."""
+        ino = read.seen.ino
         group = ino // LOCK_GROUP
-        if not read.is_worth_storing(atime):
-            return
         reads = self._groups.get(group)
         if reads is None or ino not in reads:
             if self._count >= READS_MAX:
@@ -96,7 +91,7 @@ class PendingReads:
             reads = self._groups[group] = {}
             self._not_due[group] = None
         reads[ino] = read
-        if group in self._not_due and read.is_due(atime):
+        if group in self._not_due and is_newer(read.time, read.seen, read.seen.atime, DAY):
             del self._not_due[group]
             self.due_since[group] = read.time
         if self._not_due and self.is_crowded:

@@ -58,8 +58,7 @@ class RecentUses:
             return
         use = self._repeated.get(ino) or self._once.get(ino)
         if use is None or not 0 <= now - use.began < LONGEST or (not handles and now - use.ended > GAP):
-            atime = inode.atime
-            self._begin(ino, now, atime / 1e9 if atime > inode.mtime else 0.0)
+            self._begin(ino, now, inode.atime / 1e9 if use is None and inode.atime > inode.mtime else 0.0)
 
     def closed(self, ino: int, now: float) -> None:
         """Record the end of a handle for which `opened` was called."""

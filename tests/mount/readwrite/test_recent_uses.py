@@ -9,7 +9,7 @@ from scoutfs.format import uses
 from scoutfs.format.block import FormatError
 from scoutfs.format.uses import FileUse
 from scoutfs.mount.readwrite import pending_reads, recent_uses
-from scoutfs.mount.readwrite.pending_reads import DAY, HOUR, PendingReads, Read
+from scoutfs.mount.readwrite.pending_reads import DAY, HOUR, PendingReads, Read, is_newer
 from scoutfs.mount.readwrite.recent_uses import RecentUses
 
 
@@ -57,10 +57,10 @@ def test_malformed_messages(size: int):
 
 def test_the_rule_of_relatime():
     inode = new_inode_item(5, 100)
-    assert [Read(200, inode, 1).is_due(atime) for atime in (99, 100, 101, 300)] == [True, True, False, False]
-    assert Read(101 + DAY, inode, 1).is_due(101)
+    assert [is_newer(200, inode, atime, DAY) for atime in (99, 100, 101, 300)] == [True, True, False, False]
+    assert is_newer(101 + DAY, inode, 101, DAY)
     inode.mtime = 10 * DAY
-    assert not Read(200, inode, 1).is_due(101)
+    assert not is_newer(200, inode, 101, DAY)
 
 
 def test_pending_reads_are_bounded_and_due_ones_come_first(monkeypatch: pytest.MonkeyPatch):
