@@ -6,7 +6,6 @@ entries unless the request says otherwise.
 
 from __future__ import annotations
 
-import os
 import struct
 from collections.abc import Collection, Iterable, Mapping
 from functools import cache
@@ -190,8 +189,8 @@ USES_MAX = 256
 USES_LOCAL = 1
 """Flag for GET_USES: do not ask the other nodes."""
 
-O_IOCTLS = os.O_ASYNC
-"""Flag of open(2) that marks a descriptor as one for ioctls, which does not count as a reader.
+O_IOCTLS = 0o20000
+"""O_ASYNC, the flag of open(2) that marks a descriptor as one for ioctls, which does not count as a reader.
 
 Linux gives it no meaning for regular files.  Unlike O_NOATIME, it is not reserved for the owner of the file.
 """

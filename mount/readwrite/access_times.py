@@ -26,7 +26,7 @@ from scoutfs.host.event_loop import next_turn
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.host.access_mode import MountMode
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
-from scoutfs.mount.readwrite.pending_reads import DAY, HOUR, PendingReads, Read, is_newer
+from scoutfs.mount.readwrite.pending_reads import DAY, HOUR, PendingRead, PendingReads, is_newer
 from scoutfs.mount.readwrite.recent_uses import RecentUses
 
 INTERVAL = 30.0
@@ -116,7 +116,7 @@ class AccessTimes:
     def _note(self, inode: InodeItem, now: int) -> None:
         if not is_newer(now, inode, inode.atime, HOUR):
             return
-        self._pending.add(Read(now, inode, self._client.generation(inode.ino)))
+        self._pending.add(PendingRead(now, inode, self._client.generation(inode.ino)))
         if self._pending.is_crowded:
             self._crowded.set()
 
@@ -170,7 +170,7 @@ class AccessTimes:
             if is_upgrade:
                 client.locks.expect_no_write(lock.start)
 
-    def _applicable(self, items: Items, inos: list[int]) -> list[tuple[InodeItem, Read]]:
+    def _applicable(self, items: Items, inos: list[int]) -> list[tuple[InodeItem, PendingRead]]:
         """Return the current inode and the pending read of each file whose read may still be stored."""
         group = inos[0] // LOCK_GROUP
         generation = self._client.locks.refresh_gen(inode_request(group).start)

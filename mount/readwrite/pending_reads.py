@@ -33,7 +33,7 @@ def is_newer(time: int, seen: InodeItem, atime: int, age: int) -> bool:
 
 
 @dataclass(slots=True)
-class Read:
+class PendingRead:
     """The latest read of a file.
 
     seen: the inode at that time
@@ -65,7 +65,7 @@ class PendingReads:
     def __init__(self) -> None:
         self.due_since: dict[int, int] = {}
         """For each due group, the time of the read that made it due."""
-        self._groups: dict[int, dict[int, Read]] = {}
+        self._groups: dict[int, dict[int, PendingRead]] = {}
         self._not_due = OrderedDict[int, None]()
         self._count = 0
 
@@ -74,11 +74,11 @@ class PendingReads:
         """True if the due groups must be stored now, to keep room for further reads."""
         return self._count > READS_MAX * 3 // 4
 
-    def of(self, group: int) -> Mapping[int, Read]:
+    def of(self, group: int) -> Mapping[int, PendingRead]:
         """Return the reads of a group, by inode number."""
         return self._groups.get(group, {})
 
-    def add(self, read: Read) -> None:
+    def add(self, read: PendingRead) -> None:
         """Record a read in place of any earlier one of the file."""
         ino = read.seen.ino
         group = ino // LOCK_GROUP
@@ -107,7 +107,7 @@ class PendingReads:
             if not self._groups[group]:
                 self.settle(group, {})
 
-    def settle(self, group: int, done: Mapping[int, Read]) -> None:
+    def settle(self, group: int, done: Mapping[int, PendingRead]) -> None:
         """Drop the reads of a group that have been dealt with.  Those that came in the meantime start anew."""
         reads = self._groups.pop(group, {})
         self._count -= len(reads)

@@ -9,7 +9,7 @@ from scoutfs.format import uses
 from scoutfs.format.block import FormatError
 from scoutfs.format.uses import FileUse
 from scoutfs.mount.readwrite import pending_reads, recent_uses
-from scoutfs.mount.readwrite.pending_reads import DAY, HOUR, PendingReads, Read, is_newer
+from scoutfs.mount.readwrite.pending_reads import DAY, HOUR, PendingRead, PendingReads, is_newer
 from scoutfs.mount.readwrite.recent_uses import RecentUses
 
 
@@ -69,5 +69,5 @@ def test_pending_reads_are_bounded_and_due_ones_come_first(monkeypatch: pytest.M
     for group in range(20):
         inode = new_inode_item(group << 10, 0)
         inode.atime = 1
-        pending.add(Read(2 * HOUR if group < 10 else 2 * DAY, inode, 1))
+        pending.add(PendingRead(2 * HOUR if group < 10 else 2 * DAY, inode, 1))
     assert [group for group in range(20) if pending.of(group)] == list(pending.due_since) == [10, 11, 12, 13]
