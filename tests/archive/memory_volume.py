@@ -14,6 +14,7 @@ import stat
 import threading
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from itertools import groupby
 from typing import NamedTuple
 
 from scoutfs.api import Description, FileUse, IndexedInode, Inode, Rule, ScoutfsError
@@ -228,9 +229,11 @@ class MemoryVolume(ArchivedVolume):
 
     def extents(self, ino: int, offset: int = 0, *, committed: bool = False) -> Iterator[DataExtent]:
         node = (self._committed if committed else self.nodes).get(ino)
-        for number, block in sorted(node.blocks.items()) if node else ():
-            if number >= offset // BLOCK:
-                yield DataExtent(number, 1, 0, ExtentFlag.OFFLINE) if block is None else DataExtent(number, 1, 1, 0)
+        blocks = enumerate(sorted(node.blocks.items()) if node else ())
+        for (_, is_offline), run in groupby(blocks, lambda it: (it[1][0] - it[0], it[1][1] is None)):
+            numbers = [number for _, (number, _) in run]
+            if numbers[-1] >= offset // BLOCK:
+                yield DataExtent(numbers[0], len(numbers), *((0, ExtentFlag.OFFLINE) if is_offline else (1, 0)))
 
     def open(self, ino: int, flags: int = os.O_RDONLY) -> int:
         if ino not in self.nodes:
