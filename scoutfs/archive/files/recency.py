@@ -21,7 +21,7 @@ STREAK_MAX = 2
 """Number of times that a file in repeated use is put on probation.  Otherwise a new working set might never stay."""
 
 
-class Tier(IntEnum):
+class UseTier(IntEnum):
     """Class of a file.  No file is released while a lower tier has one that can be.
 
     REPEATED: its last two uses were within `RECENT` of each other, and the last within `RECENT` of now
@@ -39,7 +39,7 @@ class Candidate(NamedTuple):
 
     time: int
     inode: Inode
-    tier: Tier
+    tier: UseTier
     is_on_probation: bool
     use: FileUse
 
@@ -57,13 +57,13 @@ def rank(file: Description, since: int, use: FileUse, now: int) -> Candidate:
 
     may_be_recalling = marks.FETCHED not in file.xattrs and now - since < DAY
     if inode.offline_blocks and (use.is_open or may_be_recalling):
-        tier = Tier.RECALLING
+        tier = UseTier.RECALLING
     elif use.is_open:
-        tier = Tier.OPEN
+        tier = UseTier.OPEN
     elif is_repeated and not is_only_fetched:
-        tier = Tier.REPEATED
+        tier = UseTier.REPEATED
     else:
-        tier = Tier.ORDINARY
+        tier = UseTier.ORDINARY
     time = since if is_on_probation else max(since, began, use.ended)
     return Candidate(min(time, now), inode, tier, is_on_probation, use)
 

@@ -13,7 +13,7 @@ from scoutfs.archive.files import decisions, recency
 from scoutfs.archive.files.contents import BadCopy, FileChanged
 from scoutfs.archive.files.decisions import CopyPurpose, IdleFileTracker
 from scoutfs.archive.files.marks import RECENT, WorkQueue
-from scoutfs.archive.files.recency import Candidate, Tier
+from scoutfs.archive.files.recency import Candidate, UseTier
 from scoutfs.archive.files.scanner import Scanner
 from scoutfs.archive.files.volume import ArchivedVolume
 from scoutfs.archive.jobs import copier, queues, releaser
@@ -62,23 +62,23 @@ def _release_excess(volume: ArchivedVolume) -> bool:
         nonlocal has_scan, still_read
         for it in _idle(volume, rest):
             has_scan |= it.is_on_probation
-            if it.tier is Tier.ORDINARY:
+            if it.tier is UseTier.ORDINARY:
                 yield it
             elif it.is_on_probation:
                 still_read += it.inode.online_blocks * BLOCK_SIZE
 
-    def of_tier(tier: Tier) -> Iterator[Candidate]:
+    def of_tier(tier: UseTier) -> Iterator[Candidate]:
         return (it for it in queues.by_last_use(volume, rest) if it.tier is tier)
 
     freed = _release_down_to(volume, policy.release_to, idle())
     needed = decisions.excess(*space, policy.release_above) - still_read
     if has_scan and freed >= needed:
         return False
-    closed = chain(of_tier(Tier.ORDINARY), of_tier(Tier.REPEATED))
+    closed = chain(of_tier(UseTier.ORDINARY), of_tier(UseTier.REPEATED))
     freed += _release_down_to(volume, policy.release_to, closed, limit=wanted - still_read - freed)
     # An open file would be recalled at once, so it even waits for the files that are not ready to be released yet.
     if not freed and needed > 0 and not _has_other_files(volume):
-        _release_down_to(volume, policy.release_above, of_tier(Tier.OPEN), limit=needed, even_if_used=True)
+        _release_down_to(volume, policy.release_above, of_tier(UseTier.OPEN), limit=needed, even_if_used=True)
     return freed > 0
 
 
@@ -91,10 +91,10 @@ def make_room(volume: ArchivedVolume, kept: Collection[int], *, spares_recalls: 
     """
     refusal = ""
 
-    def copied(is_wanted: Callable[[Tier], bool]) -> Iterator[Candidate]:
+    def copied(is_wanted: Callable[[UseTier], bool]) -> Iterator[Candidate]:
         return (it for it in queues.by_last_use(volume) if is_wanted(it.tier))
 
-    def after_scan(last: Tier) -> Iterator[Candidate]:
+    def after_scan(last: UseTier) -> Iterator[Candidate]:
         Scanner(volume).run()
         yield from (it for it in _uncopied(volume) if it.tier <= last)
 
@@ -104,14 +104,14 @@ def make_room(volume: ArchivedVolume, kept: Collection[int], *, spares_recalls: 
         freed = 0
         # In each tier, files that have a copy go before those that need one first.
         for candidates, even_if_used in (
-            ((it for it in _idle(volume) if it.tier is Tier.ORDINARY), False),
-            (copied(lambda tier: tier is Tier.ORDINARY), False),
-            (after_scan(Tier.ORDINARY), False),
-            (copied(lambda tier: tier is Tier.REPEATED), False),
-            (after_scan(Tier.REPEATED), False),
-            (copied(lambda tier: tier <= Tier.OPEN), True),
-            (after_scan(Tier.OPEN), True),
-            (copied(lambda tier: tier <= Tier.OPEN or not spares_recalls), True),
+            ((it for it in _idle(volume) if it.tier is UseTier.ORDINARY), False),
+            (copied(lambda tier: tier is UseTier.ORDINARY), False),
+            (after_scan(UseTier.ORDINARY), False),
+            (copied(lambda tier: tier is UseTier.REPEATED), False),
+            (after_scan(UseTier.REPEATED), False),
+            (copied(lambda tier: tier <= UseTier.OPEN), True),
+            (after_scan(UseTier.OPEN), True),
+            (copied(lambda tier: tier <= UseTier.OPEN or not spares_recalls), True),
         ):
             others = (it for it in candidates if it.inode.ino not in kept)
             try:
@@ -194,4 +194,4 @@ def _uncopied(volume: ArchivedVolume) -> Iterator[Candidate]:
 
 def _has_other_files(volume: ArchivedVolume) -> bool:
     """Return True if a closed file is releasable, or if any file is waiting for the copy that would make it so."""
-    return any(_uncopied(volume)) or any(it.tier < Tier.OPEN for it in queues.by_last_use(volume))
+    return any(_uncopied(volume)) or any(it.tier < UseTier.OPEN for it in queues.by_last_use(volume))
