@@ -195,6 +195,9 @@ O_IOCTLS = 0o20000
 Linux gives it no meaning for regular files.  Unlike O_NOATIME, it is not reserved for the owner of the file.
 """
 
+WANT_RECALL = _request(153, 0, _pad(8))
+"""Request that reads through this descriptor recall the whole file, even on a mount with `norecall`."""
+
 FITRIM = Ioctl(0xC0185879, FixedStruct(*_u64("start length minimum")))
 """The standard Linux ioctl that fstrim(8) uses.  All fields are in bytes."""
 

@@ -174,6 +174,13 @@ class _Negatable(_Switch):
         return None if bool(wanted) == present else (self.format_item(wanted), self.format_item(present))
 
 
+class _UsuallyOn(_Negatable):
+    """A switch that the option string shows only if it is off."""
+
+    def format_item(self, value: bool | None) -> str:
+        return "" if value else super().format_item(value)
+
+
 @dataclass(frozen=True)
 class _Choice(OptionDefinition):
     """One of two words.  The value is True for the `usual` one, which the option string leaves out."""
@@ -271,6 +278,7 @@ OPTIONS: tuple[OptionDefinition, ...] = (
     _Negatable("allow_other", shown=False),
     _Switch("local_lock"),
     _Switch("user_archive"),
+    _UsuallyOn("recall", fixed=False),
     _Group("archive_group", needs="the name or number of a group", currently="another group"),
     _Choice("on_fence", "rejoin", "stay", attribute="rejoins"),
     _Signal("lost_lock_signal", needs="the name of a signal, such as TERM"),
@@ -398,6 +406,7 @@ class MountOptions:
     local_lock: file locks apply only within this node
     archive_group: group whose members, like administrators, may archive files and list the whole volume
     user_archive: grant those rights to every user, as the kernel module does
+    recall: calls that need offline data wait for it, instead of failing
     flags: generic flags for mount(2)
     security: SELinux options to pass to the kernel
     recorded: options that are only recorded in utab
@@ -422,6 +431,7 @@ class MountOptions:
     local_lock: bool = False
     archive_group: int | None = None
     user_archive: bool = False
+    recall: bool = True
     flags: MountFlag = _ALWAYS
     security: tuple[str, ...] = ()
     recorded: tuple[str, ...] = ()
@@ -518,7 +528,7 @@ _ITEM = re.compile(r'(?:[^,"]|"[^"]*")+')
 def option_string(options: MountOptions) -> str:
     """Format the options as a comma-separated string, in the order that the kernel module uses (spec 02 §1.1)."""
     items = (option.format_item(option.value_in(options)) for option in OPTIONS if option.shown)
-    return ",".join(sorted(item for item in items if item is not None))
+    return ",".join(sorted(item for item in items if item))
 
 
 def _item(name: str, text: str) -> str:

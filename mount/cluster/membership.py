@@ -154,6 +154,8 @@ class Membership:
             elif order.verb is Verb.KEYS:
                 async with self._role_change:
                     await self._change_keys(order.path)
+            elif order.verb in (Verb.RECALL, Verb.NO_RECALL):
+                self._options.given = replace(self._options.given, recall=order.verb is Verb.RECALL)
             elif order.verb is Verb.DISCARD_LOG:
                 await self._discard_log(order.rid, wait)
             elif order.verb is Verb.TAKE_OVER:

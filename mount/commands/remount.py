@@ -1,7 +1,7 @@
 """The implementation of `mount -o remount`.
 
-A remount can change the generic flags, the quorum slot and the shared keys; any other change is refused.  mount(8)
-passes all the options of the fstab entry again, so an option that matches its current value is always accepted.
+A remount can change the generic flags, the quorum slot, the shared keys and `recall`; any other change is refused.
+mount(8) passes all the options of the fstab entry again, so one that matches its current value is always accepted.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def remount(target: str, text: str, options: MountOptions, *, fake: bool = False
 
 
 def _send_orders(directory: str, given: set[str], options: MountOptions, running: MountOptions) -> None:
-    """Load the new keys, then change the quorum slot, which may depend on those keys.  Raises ScoutfsError."""
+    """Load the new keys, then change the quorum slot, which may depend on them, and `recall`.  Raises ScoutfsError."""
     control = Path(directory, ".scoutfs")
     done = ""
     if options.key_file is not None:
@@ -75,6 +75,8 @@ def _send_orders(directory: str, given: set[str], options: MountOptions, running
             send_order(control, order, _say)
         except ScoutfsError as error:
             raise ScoutfsError(f"{done}{error}", error.errno) from error
+    if given & {"recall", "norecall"} and options.recall != running.recall:
+        send_order(control, Order(Verb.RECALL if options.recall else Verb.NO_RECALL), _say)
 
 
 def _say(text: str) -> None:

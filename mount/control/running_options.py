@@ -16,7 +16,7 @@ from scoutfs.mount.options import COMPACT_DELAY, NUMBERS, MountOptions, NumberOp
 class RunningOptions:
     """Options of a running mount.
 
-    given: the options at mount time; a remount may replace the key file
+    given: the options at mount time; a remount may replace the key file and `recall`
     on_change: called immediately with the name and value of each numeric option that changes
     """
 

@@ -22,6 +22,7 @@ from scoutfs.format import ioctl as abi
 from scoutfs.format.recalls import WantedBlock
 from scoutfs.mount.callers.ioctl_worker import SHARED_SIZE
 from scoutfs.mount.ioctl.call import ROWS_MAX, Call, check_flags
+from scoutfs.mount.readwrite.open_file import ReadWriteOpenFile
 from scoutfs.mount.readwrite.runner import OperationRunner
 from scoutfs.mount.readwrite.staging_waiters import Waits
 
@@ -198,6 +199,13 @@ async def listen(call: Call, serial: int, rows: int, room: int) -> int:
     call.output = abi.LISTEN.build({"serial": serial})
     entries = (entry._asdict() | {"op": op.value | entry.is_read_only * abi.WAITS_READ_ONLY} for entry, op in found)
     return await call.put(rows, abi.ListenEntry, islice(entries, min(room, len(found))))
+
+
+async def want_recall(call: Call) -> int:
+    """Make reads through the caller's descriptor recall the whole file, even with `norecall`."""
+    if isinstance(call.file, ReadWriteOpenFile):
+        call.file.wants_recall = True
+    return 0
 
 
 async def fail_waiters(call: Call, ino: int, ops: int, error: int) -> int:

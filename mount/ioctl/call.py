@@ -71,10 +71,18 @@ class Call:
     ino, flags: the inode and the open(2) flags of the descriptor that the ioctl was called on
     address: address of the ioctl's argument in the caller's memory
     envelope: the buffer of an `abi.ENVELOPE` call, otherwise empty.  It stands in for the caller's lowest addresses.
+    file: the node's handle for that descriptor, if it has one
     """
 
     def __init__(
-        self, mount: IoctlNodeParts, thread: CallingThread, ino: int, flags: int, address: int, envelope: bytearray
+        self,
+        mount: IoctlNodeParts,
+        thread: CallingThread,
+        ino: int,
+        flags: int,
+        address: int,
+        envelope: bytearray,
+        file: object = None,
     ) -> None:
         self.mount = mount
         self.thread = thread
@@ -82,6 +90,7 @@ class Call:
         self.flags = flags
         self.address = address
         self.envelope = envelope
+        self.file = file
         self.volume = mount.reader.files.volume
         self.may_read = flags & os.O_ACCMODE in (os.O_RDONLY, os.O_RDWR)
         self.may_write = flags & os.O_ACCMODE in (os.O_WRONLY, os.O_RDWR)

@@ -106,6 +106,7 @@ _TABLE = (
     _Row(abi.SET_INODE_ATTR_X, _administrator, by_number.for_inode(attributes.change)),
     _Row(abi.WALK_CHANGES, _administrator, indexes.changes),
     _Row(abi.LISTEN, _administrator, archive.listen),
+    _Row(abi.WANT_RECALL, _anyone, archive.want_recall),
     _Row(abi.FAIL_WAITERS, _administrator, archive.fail_waiters),
     _Row(abi.GET_QUOTA_VERSION, _administrator, volume.quota_version),
     _Row(abi.FITRIM, _administrator, volume.trim),
@@ -131,10 +132,10 @@ async def _answer(
     flags = getattr(file, "flags", os.O_RDONLY)
     async with callers.calling(request) as thread:
         if number == abi.ENVELOPE:
-            call = Call(mount, thread, request.ino, flags, abi.ARGUMENT_AT, bytearray(argument))
+            call = Call(mount, thread, request.ino, flags, abi.ARGUMENT_AT, bytearray(argument), file)
             await _serve_envelope(call)
             return 0, bytes(call.envelope)
-        call = Call(mount, thread, request.ino, flags, address, bytearray())
+        call = Call(mount, thread, request.ino, flags, address, bytearray(), file)
         result = await _serve(_ROWS[number], call, argument)
         return result, call.output
 

@@ -35,7 +35,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.data.backing import FREED_MAX, back_hole, free_unwritten, unwritten_parts
 from scoutfs.files.data.extents import read_extents, seek_step
-from scoutfs.files.errors import FileError
+from scoutfs.files.errors import FileError, OfflineError
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.files.inode_item import InodeItem, read_inode_item
 from scoutfs.files.items import Items
@@ -169,10 +169,10 @@ class BackedPages:
         return True  # /proc blocks while a page fault holds the lock of the address space
 
     async def refused(self, tid: int, ino: int, offset: int, error: Exception) -> None:
-        """Record that a READ failed for lack of space or quota; kill the caller's process if it spins on that page.
+        """Record that a READ failed for lack of space, quota or online data; kill the caller if it spins on the page.
 
         Linux raises no SIGBUS in mlock(2) or for MAP_POPULATE.  It retries the READ forever, and only a fatal signal
-        stops it.  Serving the page is not an option: it has no block, so the next store to it would be lost.
+        stops it.  Serving the page is not an option: it has no data, or no block for the next store to it.
 
         A single refusal proves nothing.  It may be for readahead, while the thread has moved on to another mapping.
         """
@@ -187,8 +187,11 @@ class BackedPages:
                 self._refusals[tid] = refusal, count
                 return
             kill(tid, signal.SIGKILL)
-            text = f"killed process {tid}, which cannot populate its writable mapping of inode {ino}: {error}"
-            self._log(logging.WARNING, f"{text}; make room, and allocate the file with fallocate")
+            if isinstance(error, OfflineError):
+                text = f"mapping of offline inode {ino} with norecall; run scoutfs archive recall FILE"
+            else:
+                text = f"writable mapping of inode {ino}: {error}; make room, and allocate the file with fallocate"
+            self._log(logging.WARNING, f"killed process {tid}, which cannot populate its {text}")
 
     async def is_mapped(self, ino: int) -> bool:
         """Return True if a thread that opened or read a file has a writable mapping of it, or if /proc cannot tell."""

@@ -108,12 +108,13 @@ class ReadWriteFiles(FileLookup):
         device: str = "",
         lost_changes: LostChanges | None = None,
         mode: MountMode = DEFAULT_MODE,
+        may_recall: Callable[[], bool] = lambda: True,
     ) -> None:
         self._needs_flush = needs_flush
         # O_TMPFILE files that have never had a link.  Only they may be linked without having a name.  The kernel's own
         # check is not enough, because another node may have removed the last link of a file.
         self._linkable: set[int] = set()
-        self.runner = OperationRunner(client, cache, log, preallocation, device, lost_changes, mode)
+        self.runner = OperationRunner(client, cache, log, preallocation, device, lost_changes, mode, may_recall)
         super().__init__(client, cache, self.runner.staging, root, report, acl=acl)
 
     def forget(self, ino: int, count: int) -> None:

@@ -102,6 +102,8 @@ class ReadWriteOpenFile:
         self._is_reader = inode is not None and runner.access_times.opened(inode, flags, is_new)
         self._has_archive: bool | None = None
         """True if the volume has an archiver; None until a read needs to know."""
+        self.wants_recall = False
+        """True if a read of offline data recalls the whole file, even with `norecall`."""
         self._is_full = False
         """True if the last attempt to borrow blocks was refused for lack of space or quota."""
         self._known: tuple[bytes, int] | None = None
@@ -144,16 +146,18 @@ class ReadWriteOpenFile:
             if data is not None:
                 return data
         # Pages are shared, so a mapping of another handle could store to them.
-        is_read_only = not self._use and not (pages and self._cache.known(self.ino).writers)
+        is_read_only = not (self._use or self.wants_recall) and not (pages and self._cache.known(self.ino).writers)
         locks = KernelLocks(pid, whole_blocks(offset, size) if pages else None, False, uid, is_read_only)
         if pages:
             attempt = partial(self._read_pages, offset, size, pid, uid)
         else:
             attempt = partial(self._read_direct, offset, size)
         try:
-            return await self._runner.staging.once_staged(Waits.READ, locks, attempt, self.ino)
+            return await self._runner.staging.once_staged(
+                Waits.READ, locks, attempt, self.ino, is_explicit=self.wants_recall
+            )
         except (OSError, ScoutfsError) as error:  # the archiver's refusal is an OSError
-            if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            if error.errno in (errno.ENOSPC, errno.EDQUOT) or (pages and error.errno == errno.ENODATA):
                 await self._runner.backed.refused(pid, self.ino, offset, error)
             raise
 

@@ -48,6 +48,7 @@ class OperationRunner:
 
     device: MAJOR:MINOR of the mount
     lost_changes: changes that earlier fences have discarded
+    may_recall: returns False while the mount has the option `norecall`
     """
 
     def __init__(
@@ -59,6 +60,7 @@ class OperationRunner:
         device: str = "",
         lost_changes: LostChanges | None = None,
         mode: MountMode = DEFAULT_MODE,
+        may_recall: Callable[[], bool] = lambda: True,
     ) -> None:
         self.lost_changes = lost_changes or LostChanges()
         self.report_loss = partial(report_loss, client, self.lost_changes)
@@ -70,8 +72,8 @@ class OperationRunner:
         self.cache = cache
         self.preallocation = preallocation
         self.backed = BackedPages(client, cache, self.upkeep, device, log)
-        self.staging = StagingWaits(client, cache, self.backed, log)
         self.access_times = AccessTimes(client, cache, mode)
+        self.staging = StagingWaits(client, cache, self.backed, log, may_recall)
         self.write_order = WriteOrder()
         self.buffers = ReplyBuffers()
         self.prefetcher = Prefetcher(self.buffers, client.dirty_data.read)

@@ -76,6 +76,8 @@ The archiver needs none of the kernel's locks, so the recall can still complete.
 """
 FIRST_PAUSE, LONGEST_PAUSE = 0.05, 0.5
 """First and longest pause, in seconds, between the attempts of a writer that is waiting for free space."""
+REFUSAL_LOG_INTERVAL = 600.0
+"""Minimum number of seconds between two log lines about calls that `norecall` has failed."""
 
 Result = TypeVar("Result")
 
@@ -108,11 +110,20 @@ class _Watch:
 class StagingWaits:
     """Coordinator of a node's requests that wait for offline data or free space.  Use it from a single event loop."""
 
-    def __init__(self, client: VolumeClient, cache: KernelInodeCache, backed: BackedPages, log: Log) -> None:
+    def __init__(
+        self,
+        client: VolumeClient,
+        cache: KernelInodeCache,
+        backed: BackedPages,
+        log: Log,
+        may_recall: Callable[[], bool],
+    ) -> None:
         self._client = client
         self._cache = cache
         self._backed = backed
         self._log = log
+        self._may_recall = may_recall
+        self._refusal_logged_at = float("-inf")
         self.waiters = DataWaiters()
         self.watched: dict[int, _Watch] = {}
         self._calls = Calls()
@@ -121,14 +132,22 @@ class StagingWaits:
         self._full_since = float("-inf")
 
     async def once_staged(
-        self, op: Waits, locks: KernelLocks, attempt: Callable[[], Awaitable[Result]], ino: int = 0
+        self,
+        op: Waits,
+        locks: KernelLocks,
+        attempt: Callable[[], Awaitable[Result]],
+        ino: int = 0,
+        *,
+        is_explicit: bool = False,
     ) -> Result:
         """Call `attempt` and return its result, retrying after offline data is staged or space is freed.
 
         locks: locks that the kernel holds for the request
         ino: file for which the attempt allocates blocks, if any
+        is_explicit: the caller has asked for a recall, so it waits even with `norecall`
 
-        Raises OSError: the error that the archiver reported, or EINTR if the request has to give way.
+        Raises OSError: the error that the archiver reported, or EINTR if the request has to give way.  With
+        `norecall`, raises OfflineError instead of waiting for offline data.
         """
         pages = self._cache.pages
         waiter = None
@@ -140,6 +159,13 @@ class StagingWaits:
                 try:
                     return await attempt()
                 except OfflineError as error:
+                    # A write-back has no caller to tell, and its stores would be lost.
+                    must_wait = is_explicit or (is_write_back and locks.pages is not None)
+                    if not (must_wait or self._may_recall()):
+                        self._log_refusal(error.ino)
+                        if op is Waits.WRITE and locks.pages is not None:
+                            pages.invalidate_after_reply(error.ino, *locks.pages)  # they have the refused data
+                        raise
                     waiter = self.waiters.add(error, op, locks, waiter)
                 except QuotaExceeded:
                     if is_write_back:
@@ -245,6 +271,12 @@ class StagingWaits:
                 pause = max(SCAN_INTERVAL, cost / SCAN_SHARE)
                 await self._give_way(waiters, found & before)
                 before = found
+
+    def _log_refusal(self, ino: int) -> None:
+        if trio.current_time() - self._refusal_logged_at >= REFUSAL_LOG_INTERVAL:
+            self._refusal_logged_at = trio.current_time()
+            text = f"inode {ino} is offline, and calls that need offline data fail because of the option norecall"
+            self._log(logging.WARNING, f"{text}: run scoutfs archive recall FILE, or remount with recall")
 
     async def _wait_for_space(self, pause: float) -> None:
         """Sleep for `pause` seconds so that the archiver can free blocks.  Raises NoDataSpace if none is running."""

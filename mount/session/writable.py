@@ -96,6 +96,7 @@ class ReadWriteAccess:
             needs_flush=self._file_locks is not None,
             lost_changes=lost_changes,
             mode=MountMode(kernel.is_read_only, kernel.is_noatime),
+            may_recall=lambda: options.given.recall,
         )
         self.runner = self.files.runner
         self.waiters = self.runner.staging.waiters

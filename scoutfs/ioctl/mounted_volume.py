@@ -336,6 +336,14 @@ class MountedVolume:
             if entry["op"]
         ]
 
+    def want_recall(self) -> None:
+        """Make reads through `fileno` recall the whole file, even with `norecall`.  This does not require root."""
+        try:
+            self._call(abi.WANT_RECALL)
+        except ScoutfsError as error:
+            if error.errno != errno.ENOTTY:  # on a node of version 0.3.0, every read does that
+                raise
+
     def fail_waiters(self, ino: int, error: int, *, for_space: bool = False) -> None:
         """Fail the system calls that are waiting for a file's offline data, with the errno `error`.
 

@@ -1,4 +1,4 @@
-"""Orders, with which a command-line tool asks a local node to change its keys, its role or the quorum membership.
+"""Orders, with which a command-line tool asks a local node to change its options, its role or the quorum slots.
 
 They are sent over the node's control socket, whose protocol is in `scoutfs.mount.control.listener`.
 """
@@ -42,6 +42,10 @@ class Verb(StrEnum):
     """Switch to the shared keys in a file."""
     DISCARD_LOG = "discard-log"
     """Let this node's server give up an intent log that it cannot replay."""
+    RECALL = "recall"
+    """Let calls wait for offline data."""
+    NO_RECALL = "norecall"
+    """Fail the calls that need offline data."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -221,6 +221,8 @@ def _as_user(action: str, path: str) -> Description:
     with MountedVolume(path) as file:
         if action == "release" and file.own_inode().online_blocks:
             os.setxattr(file.fileno(), marks.REQUEST, b"")
+        if action == "recall":
+            file.want_recall()
         # Reading an offline file makes the service recall it.
         while action == "recall" and file.own_inode().offline_blocks and os.read(file.fileno(), 1 << 20):
             pass
