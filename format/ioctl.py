@@ -146,6 +146,7 @@ POLICY_XATTR = b"scoutfs.hide.archive.policy"
 PAIR_HEAD = struct.Struct("<Ii")
 """Header of a pair: the lengths of the name (or key) and the value that follow.  Length -1 means no value."""
 ListenEntry = FixedStruct(*_u64("ino block"), "uid" / Int32ul, "op" / Int32ul)
+NamedListenEntry = FixedStruct(*ListenEntry.subcons, "program" / Bytes(16))
 WAITS_FOR_SPACE = 8
 """Value of `op` in a `ListenEntry` for a request that is waiting for free space."""
 WAITS_REMOTELY = 16
@@ -197,6 +198,8 @@ Linux gives it no meaning for regular files.  Unlike O_NOATIME, it is not reserv
 
 WANT_RECALL = _request(153, 0, _pad(8))
 """Request that reads through this descriptor recall the whole file, even on a mount with `norecall`."""
+LISTEN_NAMED = _request(154, IN | OUT, *LISTEN.argument.subcons)
+"""Variant of LISTEN that returns a `NamedListenEntry` for each waiter."""
 
 FITRIM = Ioctl(0xC0185879, FixedStruct(*_u64("start length minimum")))
 """The standard Linux ioctl that fstrim(8) uses.  All fields are in bytes."""

@@ -54,6 +54,8 @@ class Command(IntEnum):
     TAKE_RECALLS = 161
     SYNCED = 164
     USES = 168
+    POST_NAMED_RECALLS = 176
+    TAKE_NAMED_RECALLS = 177
 
 
 _COMMANDS = frozenset(Command)
@@ -89,6 +91,7 @@ class GreetingFlag(IntFlag):
     NONE = 0
     FAREWELL = 1
     QUORUM = 2
+    NAMED_RECALLS = 1 << 47
     USES = 1 << 48
     SYNCED = 1 << 49
     OPEN_VERSIONS = 1 << 50
@@ -116,6 +119,7 @@ EXTENSIONS = (
     | GreetingFlag.FAULTS
     | GreetingFlag.TRIM
     | GreetingFlag.RECALLS
+    | GreetingFlag.NAMED_RECALLS
     | GreetingFlag.COMMITS
     | GreetingFlag.OPEN_VERSIONS
     | GreetingFlag.SYNCED

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import NamedTuple
 
-from construct import Int8ul, Int32ul, Int64ul, Padding
+from construct import Bytes, Int8ul, Int32ul, Int64ul, Padding
 
 from scoutfs.format.block import FormatError
 from scoutfs.format.fixed import FixedStruct
@@ -16,7 +16,10 @@ NetRecall = FixedStruct(
     "ino" / Int64ul, "block" / Int64ul, "uid" / Int32ul, "error" / Int8ul, "is_read_only" / Int8ul, "pad" / Padding(2)
 )
 """One entry in a recall request or response (24 bytes)."""
-RECALLS_MAX = MAX_DATA_LEN // NetRecall.sizeof()
+PROGRAM_SIZE = 16
+NO_PROGRAM = bytes(PROGRAM_SIZE)
+NetNamedRecall = FixedStruct(*NetRecall.subcons, "program" / Bytes(PROGRAM_SIZE))
+"""The same entry with the extension NAMED_RECALLS (40 bytes)."""
 
 
 class WantedBlock(NamedTuple):
@@ -24,6 +27,7 @@ class WantedBlock(NamedTuple):
 
     error: the errno to return to the waiting process, or 0 if there is no error
     is_read_only: the process cannot change the file, so it does not need the other blocks
+    program: the name of the process, padded with zeros
     """
 
     ino: int
@@ -31,16 +35,25 @@ class WantedBlock(NamedTuple):
     uid: int = 0
     error: int = 0
     is_read_only: bool = False
+    program: bytes = NO_PROGRAM
 
 
-def build_recalls(entries: Iterable[WantedBlock]) -> bytes:
-    """Encode a list of recalls.  Only the first `RECALLS_MAX` entries are included."""
-    return b"".join(NetRecall.build(entry._asdict()) for entry in islice(entries, RECALLS_MAX))
+def build_recalls(entries: Iterable[WantedBlock], layout: FixedStruct = NetRecall) -> bytes:
+    """Encode as many recalls as fit into a message."""
+    return b"".join(layout.build(entry._asdict()) for entry in islice(entries, MAX_DATA_LEN // layout.sizeof()))
 
 
-def parse_recalls(data: bytes) -> list[WantedBlock]:
+def parse_recalls(data: bytes, layout: FixedStruct = NetRecall) -> list[WantedBlock]:
     """Decode a list of recalls.  Raises FormatError."""
-    if len(data) % NetRecall.sizeof():
+    if len(data) % layout.sizeof():
         raise FormatError(f"a list of recalls cannot have {len(data)} bytes")
-    entries = (NetRecall.parse(data[at:]) for at in range(0, len(data), NetRecall.sizeof()))
-    return [WantedBlock(entry.ino, entry.block, entry.uid, entry.error, entry.is_read_only != 0) for entry in entries]
+    entries = (layout.parse(data[at:]) for at in range(0, len(data), layout.sizeof()))
+    return [
+        WantedBlock(it.ino, it.block, it.uid, it.error, it.is_read_only != 0, it.get("program", NO_PROGRAM))
+        for it in entries
+    ]
+
+
+def program_field(name: str) -> bytes:
+    """Encode the name of a program for `WantedBlock.program`."""
+    return name.encode()[:PROGRAM_SIZE].ljust(PROGRAM_SIZE, b"\0")

@@ -26,6 +26,7 @@ marked * also need the right to trace the thread, which for another user's takes
                                               blocking_waiters
   * Is this GETXATTR part of a truncate?      readwrite.staging         no: the truncate waits under the inode lock
   * Who else needs a page that has failed?    readwrite.staging         nobody: their next READ waits again
+    Which program is waiting?                 ioctl.recalls             none: the status shows it as unknown
 
     Waits and file locks
     Has the caller been killed?               session.inflight          no: its request keeps waiting

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from scoutfs.host.quoting import printable
 from scoutfs.host.scheduling import read_status
 
 _MAPPING = re.compile(rb"^\S+ \S+ \w+ (\w+):(\w+) (\d+) ", re.MULTILINE)
@@ -68,8 +69,13 @@ def mapped_inodes(tid: int, device: str) -> set[int]:
 
 def name_of(pid: int) -> str:
     """Return the name of a process.  The name is user-controlled, so unprintable characters are replaced with "?"."""
-    name = _read(f"/proc/{pid}/comm").removesuffix(b"\n").decode(errors="replace")
-    return "".join(character if character.isprintable() else "?" for character in name)
+    return printable(_read(f"/proc/{pid}/comm").removesuffix(b"\n"))
+
+
+def program_of(tid: int) -> str:
+    """Return the name of a thread's process.  Many programs give their threads other names."""
+    pid = next(lineage(tid), 0)
+    return name_of(pid) if pid else ""
 
 
 def users_of(pid: int) -> set[int]:

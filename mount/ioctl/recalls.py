@@ -6,7 +6,7 @@ An archiver listens on a read-write node.  Nodes without an archiver forward the
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import Protocol
 
@@ -16,11 +16,13 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.files.items import NUMBER_MAX
 from scoutfs.format.block import FormatError
 from scoutfs.format.net import Command, GreetingFlag
-from scoutfs.format.recalls import WantedBlock, build_recalls, parse_recalls
+from scoutfs.format.recalls import NetNamedRecall, WantedBlock, build_recalls, parse_recalls, program_field
+from scoutfs.host.workers import Tier, offload
 from scoutfs.log import Log
+from scoutfs.mount.callers.processes import program_of
 from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.readwrite.staging import StagingWaits
-from scoutfs.mount.readwrite.staging_waiters import DataWaiters, Waits
+from scoutfs.mount.readwrite.staging_waiters import DataWaiters, Waiter, Waits
 
 INTERVAL = 0.2
 """Seconds between exchanges of waiters with the server."""
@@ -33,6 +35,8 @@ LISTEN_TIMEOUT = 1.0
 """Seconds after which a listening archiver receives the list of waiters even if none is new."""
 ABSENT_AFTER = 3.0
 """Seconds without a `listen` call after which the archiver is considered absent."""
+NAME_PATIENCE = 0.25
+"""Seconds for which a list of waiters is held back for the names of their programs."""
 
 
 class ExtendedServer(Protocol):
@@ -74,7 +78,8 @@ class RecallRelay:
         if serial == self._serial:
             with trio.move_on_after(LISTEN_TIMEOUT):
                 await self._changed.wait()
-        return self._serial, [*self._local(), *((entry, Waits.REMOTE) for entry in self._remote)]
+        serial = self._serial  # a waiter that arrives from now on is not in this list
+        return serial, [*await self._local(), *((entry, Waits.REMOTE) for entry in self._remote)]
 
     def fail_remote(self, ino: int, number: int) -> None:
         """Fail the requests on other nodes that are waiting for inode `ino`, with the errno `number`."""
@@ -91,12 +96,12 @@ class RecallRelay:
             wanted: dict[tuple[int, bool], WantedBlock] = {}
             if not self._has_listener():
                 wanted = {
-                    (entry.ino, entry.is_read_only): entry for entry, op in self._local() if op is not Waits.SPACE
+                    (entry.ino, entry.is_read_only): entry for entry, op in await self._local() if op is not Waits.SPACE
                 }
             if not wanted.keys() & posted.keys():
                 served_at = trio.current_time()
             if wanted or posted:
-                for entry in await self._exchange(Command.POST_RECALLS, wanted.values()):
+                for entry in await self._exchange(Command.POST_NAMED_RECALLS, Command.POST_RECALLS, wanted.values()):
                     served_at = trio.current_time()
                     self.waiters.relayed_at = served_at
                     if entry.error:
@@ -111,7 +116,7 @@ class RecallRelay:
             if self._has_listener():
                 failed = self._failed
                 self._failed = []
-                self._remote = await self._exchange(Command.TAKE_RECALLS, failed)
+                self._remote = await self._exchange(Command.TAKE_NAMED_RECALLS, Command.TAKE_RECALLS, failed)
                 if self._remote:
                     self._wake()
             if before != (posted, self._remote):
@@ -121,19 +126,23 @@ class RecallRelay:
             else:
                 await self._changed.wait()
 
-    async def _exchange(self, command: Command, entries: Iterable[WantedBlock]) -> list[WantedBlock]:
+    async def _exchange(self, named: Command, unnamed: Command, entries: Collection[WantedBlock]) -> list[WantedBlock]:
         with suppress(ScoutfsError, FormatError):  # the next round asks again
-            response = await self._server.ask_if_shared(GreetingFlag.RECALLS, command, build_recalls(entries))
+            payload = build_recalls(entries, NetNamedRecall)
+            response = await self._server.ask_if_shared(GreetingFlag.NAMED_RECALLS, named, payload)
+            if response is not None:
+                return parse_recalls(response, NetNamedRecall)
+            response = await self._server.ask_if_shared(GreetingFlag.RECALLS, unnamed, build_recalls(entries))
             return parse_recalls(response or b"")
         return []
 
-    def _local(self) -> list[tuple[WantedBlock, Waits]]:
+    async def _local(self) -> list[tuple[WantedBlock, Waits]]:
         """Return this node's first waiter for each file and kind of wait.
 
         The list may be truncated later, so it interleaves the waiters of different users for fairness.
         """
         uids = {(request.ino, request.pid): request.uid for request in self._pending()}
-        found: dict[tuple[int, Waits, bool], tuple[int, WantedBlock, Waits]] = {}
+        found: dict[tuple[int, Waits, bool], tuple[int, WantedBlock, Waiter]] = {}
         counts: dict[int, int] = {}
         for waiter in self.waiters:
             is_read_only = waiter.locks.is_read_only and waiter.op is Waits.READ
@@ -141,8 +150,14 @@ class RecallRelay:
             if not waiter.error and kind not in found:
                 uid = uids.get((waiter.ino, waiter.locks.pid), 0)
                 counts[uid] = counts.get(uid, 0) + 1
-                found[kind] = counts[uid], WantedBlock(waiter.ino, waiter.block, uid, 0, is_read_only), waiter.op
-        return [(entry, op) for _, entry, op in sorted(found.values(), key=lambda each: each[0])]
+                found[kind] = counts[uid], WantedBlock(waiter.ino, waiter.block, uid, 0, is_read_only), waiter
+        ordered = sorted(found.values(), key=lambda each: each[0])
+        await _name_programs([waiter for _, _, waiter in ordered if waiter.program is None])
+        return [
+            (entry._replace(program=program_field(it.program or "")), it.op)
+            for _, entry, it in ordered
+            if it in self.waiters and not it.error
+        ]
 
     def _has_listener(self) -> bool:
         return trio.current_time() - self.waiters.listened_at < ABSENT_AFTER
@@ -151,3 +166,13 @@ class RecallRelay:
         self._serial += 1
         self._changed.set()
         self._changed = trio.Event()
+
+
+async def _name_programs(waiters: list[Waiter]) -> None:
+    """Look up the programs of new waiters.  Those that /proc does not show in time stay unknown."""
+    names = dict.fromkeys((waiter.locks.pid for waiter in waiters), "")
+    with trio.move_on_after(NAME_PATIENCE):
+        for tid in filter(None, names):
+            names[tid] = await offload(program_of, tid, tier=Tier.REQUEST)
+    for waiter in waiters:
+        waiter.program = names[waiter.locks.pid]

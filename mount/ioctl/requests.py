@@ -106,6 +106,7 @@ _TABLE = (
     _Row(abi.SET_INODE_ATTR_X, _administrator, by_number.for_inode(attributes.change)),
     _Row(abi.WALK_CHANGES, _administrator, indexes.changes),
     _Row(abi.LISTEN, _administrator, archive.listen),
+    _Row(abi.LISTEN_NAMED, _administrator, partial(archive.listen, layout=abi.NamedListenEntry)),
     _Row(abi.WANT_RECALL, _anyone, archive.want_recall),
     _Row(abi.FAIL_WAITERS, _administrator, archive.fail_waiters),
     _Row(abi.GET_QUOTA_VERSION, _administrator, volume.quota_version),

@@ -54,7 +54,7 @@ class KernelLocks(NamedTuple):
 class Waiter:
     """Request that is blocked on logical block `block` of inode `ino`.  A nonzero `error` is the errno to fail with."""
 
-    __slots__ = ("block", "error", "ino", "locks", "op")
+    __slots__ = ("block", "error", "ino", "locks", "op", "program")
 
     def __init__(self, ino: int, block: int, op: Waits, locks: KernelLocks) -> None:
         self.ino = ino
@@ -62,6 +62,8 @@ class Waiter:
         self.op = op
         self.locks = locks
         self.error = 0
+        self.program: str | None = None
+        """Name of the caller's process; None until the relay has looked it up."""
 
     def check(self) -> None:
         """Raise OSError if an error has been set for the request."""
@@ -95,6 +97,9 @@ class DataWaiters:
 
     def __iter__(self) -> Iterator[Waiter]:
         return iter(self._waiters)
+
+    def __contains__(self, waiter: Waiter) -> bool:
+        return waiter in self._waiters
 
     def limited_reads(self, uid: int) -> int:
         """Return the number of a user's waiting reads that count toward `READS_MAX`.  Those of root do not."""

@@ -35,6 +35,7 @@ from scoutfs.archive.jobs.expiry import round_interval
 from scoutfs.archive.jobs.heartbeat import Beat, Heartbeat
 from scoutfs.archive.jobs.lanes import SizeLanes
 from scoutfs.archive.jobs.probe import TargetProbe
+from scoutfs.archive.jobs.recall_meter import RecallMeter
 from scoutfs.archive.jobs.reconcile import reconcile
 from scoutfs.archive.jobs.waiters import RECALLS_MAX, WaiterService
 from scoutfs.archive.targets.targets import TargetError
@@ -84,14 +85,16 @@ def _serve_mount(directory: str) -> NoReturn:
     sys.setswitchinterval(0.001)  # after each of its system calls, a recall may wait this long for the GIL
     volume = _open_when_needed(directory)
     probe = TargetProbe(volume)
+    meter = RecallMeter(volume)
     if volume.has_cluster_locks:
-        _start(volume, _Background(volume, probe).run)
+        _start(volume, _Background(volume, probe, meter).run)
     _start(volume, partial(_refresh, volume))
-    waiters = WaiterService(volume)
+    waiters = WaiterService(volume, meter)
     _start(volume, partial(_publish, volume, waiters, probe))
     while volume.stored_policy is None:
         time.sleep(TICK)
     _start(volume, probe.run)
+    _start(volume, partial(_publish_recalls, meter))
     for work in [waiters.make_room, *[waiters.recall_files] * RECALLS_MAX]:
         _start(volume, work)
     while True:
@@ -120,6 +123,12 @@ def _refresh(volume: ArchivedVolume) -> NoReturn:
         volume.refresh()
 
 
+def _publish_recalls(meter: RecallMeter) -> NoReturn:
+    while True:
+        time.sleep(TICK)
+        meter.publish_if_due()
+
+
 def _publish(volume: ArchivedVolume, waiters: WaiterService, probe: TargetProbe) -> NoReturn:
     path = status.local_file(os.fstat(volume.fileno()).st_dev)
     while True:
@@ -139,9 +148,10 @@ def _publish(volume: ArchivedVolume, waiters: WaiterService, probe: TargetProbe)
 class _Background:
     """Background jobs, which one host runs for the whole cluster.  Each has a thread, so none delays the others."""
 
-    def __init__(self, volume: ArchivedVolume, probe: TargetProbe) -> None:
+    def __init__(self, volume: ArchivedVolume, probe: TargetProbe, meter: RecallMeter) -> None:
         self._volume = volume
         self._probe = probe
+        self._meter = meter
         self._errors: dict[str, str] = {}
         """{job name: error message} for the jobs that are currently failing."""
         self._scanner: Scanner | None = None
@@ -283,7 +293,7 @@ class _Background:
             with skipping_damage(volume, file.inode.ino):
                 marker.mark(file)
                 if file.inode.offline_blocks and marker.rule(file) == marks.PIN:  # as after a restore
-                    list(recall.recall_all(volume, [file.inode.ino]))
+                    list(recall.recall_all(volume, [file.inode.ino], self._meter.count))
         self._copy(WorkQueue.FAILED)
 
     def _collect(self) -> None:

@@ -88,3 +88,8 @@ def _escape(character: str, valid: bool) -> str:
 
 def _needs_quotes(name: bytes) -> bool:
     return bool(re.search(rb"[\x20!\"$&()*;<=>?\[\\^`|]", name)) or name[:1] in (b"#", b"~") or name == b""
+
+
+def printable(name: bytes) -> str:
+    """Decode a name that a user has chosen, with "?" for each unprintable character and invalid byte."""
+    return "".join(it if it.isprintable() else "?" for it in name.decode(errors="surrogateescape"))

@@ -21,10 +21,12 @@ from scoutfs.files.xattr.indexes import IndexedInode, Total
 from scoutfs.files.xattr.reading import read_xattrs
 from scoutfs.format import ioctl as abi
 from scoutfs.format.block import BlockError
+from scoutfs.format.fixed import FixedStruct
 from scoutfs.format.keys import FsType
 from scoutfs.format.quota import QuotaRule
 from scoutfs.format.uses import ENTRY, FileUse, parse_entries
 from scoutfs.host import linux
+from scoutfs.host.quoting import printable
 from scoutfs.ioctl.client import ROOM, MountedPath
 
 USER_XATTRS_MAX = 1 << 20
@@ -73,6 +75,7 @@ class BlockedCall(NamedTuple):
     """System call by the user `uid` that is waiting for byte `offset` of an offline file, or for free space.
 
     is_read_only: the caller cannot change the file, so the rest of it may stay offline
+    program: printable name of the caller's process; empty if it is unknown
     """
 
     ino: int
@@ -80,6 +83,7 @@ class BlockedCall(NamedTuple):
     uid: int
     needs_space: bool
     is_read_only: bool = False
+    program: str = ""
 
 
 class MountedVolume:
@@ -322,7 +326,15 @@ class MountedVolume:
 
         A node that is polled continuously also lists the calls on nodes without an archiver.
         """
-        reply = self._call(abi.LISTEN, serial=self._serial, room=ROOM // abi.ListenEntry.sizeof())
+        try:
+            return self._listen(abi.LISTEN_NAMED, abi.NamedListenEntry)
+        except ScoutfsError as error:
+            if error.errno != errno.ENOTTY:
+                raise
+        return self._listen(abi.LISTEN, abi.ListenEntry)  # the node runs version 0.3.0
+
+    def _listen(self, request: abi.Ioctl, layout: FixedStruct) -> list[BlockedCall]:
+        reply = self._call(request, serial=self._serial, room=ROOM // layout.sizeof())
         self._serial = reply.fields["serial"]
         return [
             BlockedCall(
@@ -331,8 +343,9 @@ class MountedVolume:
                 entry["uid"],
                 needs_space=entry["op"] == abi.WAITS_FOR_SPACE,
                 is_read_only=entry["op"] & abi.WAITS_READ_ONLY != 0,
+                program=printable(entry.get("program", b"").rstrip(b"\0")),
             )
-            for entry in reply.entries(abi.ListenEntry)
+            for entry in reply.entries(layout)
             if entry["op"]
         ]
 

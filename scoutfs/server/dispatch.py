@@ -11,11 +11,12 @@ import trio
 
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
+from scoutfs.format.fixed import FixedStruct
 from scoutfs.format.logs import LogMergeComplete, LogTrees
 from scoutfs.format.members import NetMembers
 from scoutfs.format.net import Command, NetError
 from scoutfs.format.payloads import NetCount, NetLend, NetLock, NetResizeDevices, NetRid, OpenInoMapArgs
-from scoutfs.format.recalls import WantedBlock, build_recalls, parse_recalls
+from scoutfs.format.recalls import NetNamedRecall, NetRecall, WantedBlock, build_recalls, parse_recalls
 from scoutfs.format.srch import SrchCompact
 from scoutfs.format.superblock import VolumeOptions
 from scoutfs.log import Log, RepeatFilter
@@ -58,11 +59,13 @@ def _send_empty_roots(session: ServerSession, request: PeerRequest, text: str) -
 
 def _recalls(
     answer: Callable[[int, list[WantedBlock], float], list[WantedBlock]],
+    layout: FixedStruct,
     rid: int,
     session: ServerSession,
     request: PeerRequest,
 ) -> None:
-    session.respond(request, build_recalls(answer(rid, parse_recalls(request.payload), trio.current_time())))
+    entries = answer(rid, parse_recalls(request.payload, layout), trio.current_time())
+    session.respond(request, build_recalls(entries, layout))
 
 
 class _Route(NamedTuple):
@@ -140,8 +143,10 @@ class RequestDispatcher:
             Command.USES: _Route(locks.open_ino_map, _ANY_SIZE),
             Command.LEND: _Route(task(volume.lend), NetLend),
             Command.SYNCED: _Route(task(volume.synced)),
-            Command.POST_RECALLS: _Route(partial(_recalls, board.post), _ANY_SIZE),
-            Command.TAKE_RECALLS: _Route(partial(_recalls, board.take), _ANY_SIZE),
+            Command.POST_RECALLS: _Route(partial(_recalls, board.post, NetRecall), _ANY_SIZE),
+            Command.TAKE_RECALLS: _Route(partial(_recalls, board.take, NetRecall), _ANY_SIZE),
+            Command.POST_NAMED_RECALLS: _Route(partial(_recalls, board.post, NetNamedRecall), _ANY_SIZE),
+            Command.TAKE_NAMED_RECALLS: _Route(partial(_recalls, board.take, NetNamedRecall), _ANY_SIZE),
         }
 
     def dispatch(self, rid: int, session: ServerSession, request: PeerRequest) -> None:

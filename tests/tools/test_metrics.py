@@ -91,6 +91,9 @@ def complete(tmp_path_factory: pytest.TempPathFactory) -> Families:
         verified_age=9.0,
         waiters=[],
         requests={"get": 1},
+        recalled_bytes=3,
+        recalled_by_user=[{"uid": 7, "user": "ann", "bytes": 3}],
+        recalled_by_program=[{"program": '"} 1\\', "bytes": 2}, {"program": "", "bytes": 1}],
     )
     return families([replace(judge(volume.quorum.fsid, volume, (mount,), Thresholds()), archive=archive)])
 

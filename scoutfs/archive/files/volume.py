@@ -167,6 +167,14 @@ class ArchivedVolume(MountedVolume):
         """Return the fields of a note, which any host may have written, or {} if it is not set."""
         return read_note(self.describe(self._lock_files[RECORDS]), self.fsid, name)
 
+    def notes(self, start: str) -> dict[str, dict[str, Any]]:
+        """Return {name: fields} for the notes whose names begin with `start`."""
+        return read_notes(self.describe(self._lock_files[RECORDS]), self.fsid, start)
+
+    def remove_note(self, name: str) -> None:
+        """Remove a note together with its name."""
+        self.set_hidden(self._lock_files[RECORDS], {PREFIX + name.encode(): None})
+
     def set_note(self, name: str, **fields: Any) -> None:
         """Replace a note with `fields`; passing none clears it.  Call `sync` to make the change durable."""
         ino = self._lock_files[RECORDS]
@@ -240,6 +248,13 @@ def read_note(records: Description | None, fsid: str, name: str) -> dict[str, An
     holder = [fsid, records.inode.ino]
     # Notes written by version 0.2.0 have no holder.
     return fields if fields.pop(_HOLDER, holder) == holder else {}
+
+
+def read_notes(records: Description | None, fsid: str, start: str) -> dict[str, dict[str, Any]]:
+    """Return {name: result of `read_note`} for the notes whose names begin with `start`."""
+    xattrs = records.xattrs if records else {}
+    names = (it.removeprefix(PREFIX).decode() for it in xattrs if it.startswith(PREFIX + start.encode()))
+    return {name: read_note(records, fsid, name) for name in names}
 
 
 def open_target(policy: Policy) -> Target:

@@ -5,6 +5,7 @@ The modules:
     copier, releaser, recall   copying a file, releasing it, and bringing it back
     queues, space              the work queues in order, and the choice of files to copy and release
     waiters                    programs that wait for a recall or for free space
+    recall_meter               who has recalled how much
     lanes                      separate queues for large files
     collector, expiry          deletion of unreferenced packs, and the decisions behind it
     audit                      the check that the archive can restore the volume

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import pwd
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -28,11 +29,13 @@ from scoutfs.archive.files.volume import (
     is_led_by_module,
     read_fsid,
     read_note,
+    read_notes,
     read_policy,
 )
-from scoutfs.archive.jobs import heartbeat
+from scoutfs.archive.jobs import heartbeat, recall_meter
 from scoutfs.archive.jobs.heartbeat import Beat
 from scoutfs.host.paths import run_directory
+from scoutfs.host.quoting import printable
 
 LOCAL_SILENT_AFTER = 10.0
 """Seconds without a status update after which this host's service is considered stopped."""
@@ -61,6 +64,8 @@ class ArchiveStatus(NamedTuple):
     conflicts: {path: reason} for a sample of the files that differ from their copies
     audit_age, findings: time since the last audit, and the problems that it found
     verified_age: period within which every copy has been verified
+    recalled_bytes: what all hosts have recalled in the last hour
+    recalled_by_user, recalled_by_program: the largest shares of that, as `bytes` with `uid` and `user`, or `program`
     is_led_by_module: True if the leader runs the kernel module, under which the background jobs get no file locks
     heartbeat_delay_secs: how late this host may learn of a heartbeat, because it cannot see the file locks of others
     """
@@ -82,6 +87,9 @@ class ArchiveStatus(NamedTuple):
     verified_age: float | None
     waiters: list[dict[str, Any]]
     requests: dict[str, int]
+    recalled_bytes: int
+    recalled_by_user: list[dict[str, Any]]
+    recalled_by_program: list[dict[str, Any]]
     is_led_by_module: bool = False
     heartbeat_delay_secs: float = 0
 
@@ -193,6 +201,7 @@ def read_status(root: str, *others: str) -> ArchiveStatus | None:
         if policy and not head.get("volume"):
             errors = {"copying": "the restore of this volume is incomplete: run it again" if restore else READS_ONLY}
         waiters = [waiter for it in local for waiter in it.get("waiters", ())]
+        recalled = recall_meter.last_hour(read_notes(records, fsid, recall_meter.NOTES).values(), now)
         return ArchiveStatus(
             policy=policy,
             files={name: total.count if total else 0 for name, total in by_state.items()},
@@ -211,6 +220,9 @@ def read_status(root: str, *others: str) -> ArchiveStatus | None:
             verified_age=age(scrub.get("verified")),
             waiters=[it | {"path": path(volume.describe(it["ino"], committed=True))} for it in waiters],
             requests=sum((Counter(it.get("requests")) for it in local), Counter[str]()),
+            recalled_bytes=recalled.total,
+            recalled_by_user=[_user(int(uid)) | {"bytes": size} for uid, size in recalled.users.items()],
+            recalled_by_program=[{"program": name, "bytes": size} for name, size in recalled.programs.items()],
             is_led_by_module=is_led_by_module(root),
             heartbeat_delay_secs=delay,
         )
@@ -232,6 +244,13 @@ def age_text(seconds: float | None) -> str:
         if seconds and seconds >= 2 * size:
             return f"{seconds / size:.0f} {unit}"
     return f"{seconds or 0:.0f} s"
+
+
+def _user(uid: int) -> dict[str, Any]:
+    name = str(uid)
+    with suppress(KeyError):
+        name = printable(os.fsencode(pwd.getpwuid(uid).pw_name))
+    return {"uid": uid, "user": name}
 
 
 def _read_local(root: str) -> dict[str, Any]:

@@ -7,6 +7,7 @@ import logging
 import threading
 import time
 from collections import Counter
+from functools import partial
 from itertools import chain
 from typing import Any, NamedTuple, NoReturn
 
@@ -16,7 +17,9 @@ from scoutfs.archive.files.lock_files import SPACE
 from scoutfs.archive.files.ranges import UNIT
 from scoutfs.archive.files.volume import ArchivedVolume
 from scoutfs.archive.jobs import space
+from scoutfs.archive.jobs.copier import Progress
 from scoutfs.archive.jobs.recall import recall, recall_range
+from scoutfs.archive.jobs.recall_meter import RecallMeter
 from scoutfs.archive.targets.targets import ColdObject, TargetError
 from scoutfs.archive.targets.windows import SharedWindows
 
@@ -56,8 +59,9 @@ class WaiterService:
     One thread calls `listen` in a loop, while others run `recall_files` and `make_room`.
     """
 
-    def __init__(self, volume: ArchivedVolume) -> None:
+    def __init__(self, volume: ArchivedVolume, meter: RecallMeter) -> None:
         self._volume = volume
+        self._meter = meter
         self._changed = threading.Condition()
         self._readers: dict[int, list[BlockedCall]] = {}
         """Calls waiting for offline data, by inode number, oldest first.  The lists are never changed in place."""
@@ -157,13 +161,14 @@ class WaiterService:
             calls = self._readers.get(ino)
             return calls[-1].offset if calls else None
 
+        count = partial(self._meter.count, uid=call.uid, program=call.program)
         is_partly_served = False
         try:
             if call.is_read_only:
-                self._recall_range(call)
+                self._recall_range(call, count)
                 is_partly_served = True
             else:
-                recall(volume, self._reader, ino, wanted)
+                recall(volume, self._reader, ino, wanted, count)
         except TargetError as error:
             self._delay(ino, error)
             return
@@ -178,11 +183,11 @@ class WaiterService:
                 self._readers[ino] = others
             self._delays.pop(ino, None)
 
-    def _recall_range(self, call: BlockedCall) -> None:
+    def _recall_range(self, call: BlockedCall, count: Progress) -> None:
         ino = call.ino
         with self._changed:
             run = self._runs.pop((ino, call.offset // UNIT), 0)
-        if following := recall_range(self._volume, self._reader, call, run, lambda: self._readers.get(ino, ())):
+        if following := recall_range(self._volume, self._reader, call, run, lambda: self._readers.get(ino, ()), count):
             offset, run = following
             with self._changed:
                 self._runs[ino, offset // UNIT] = run

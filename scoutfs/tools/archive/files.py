@@ -23,6 +23,7 @@ from scoutfs.archive.files.marks import ArchiveState
 from scoutfs.archive.files.scanner import Ancestry
 from scoutfs.archive.files.volume import ArchivedVolume, no_archive, read_fsid
 from scoutfs.archive.jobs import audit, copier, recall, releaser, space
+from scoutfs.archive.jobs.recall_meter import RecallMeter
 from scoutfs.archive.jobs.reconcile import reconcile
 from scoutfs.archive.jobs.status import hold_text
 from scoutfs.archive.restore import conflicts
@@ -176,7 +177,21 @@ def _work(
         administration.update_marks(volume, inos)
         if args.remove:
             return [(ino, None) for ino in inos]
-    return recall.recall_all(volume, inos, progress)
+    return _recall(volume, inos, progress)
+
+
+def _recall(volume: ArchivedVolume, inos: list[int], progress: copier.Progress) -> Iterator[copier.Outcome]:
+    meter = RecallMeter(volume)
+
+    def count(size: int) -> None:
+        meter.count(size)
+        meter.publish_if_due()
+        progress(size)
+
+    try:
+        yield from recall.recall_all(volume, inos, count)
+    finally:
+        meter.publish()
 
 
 def _without_target(action: str, root: str, batch: list[_Found]) -> Iterator[tuple[str, dict[str, object]]]:

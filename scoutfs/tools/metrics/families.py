@@ -159,11 +159,17 @@ def _add_archive(found: Families, archive: ArchiveStatus, labels: dict[str, str]
         ("on_hold", "1 if nothing is deleted until an administrator allows it.", bool(archive.policy.hold)),
         ("recaller_up", "1 if the archive service is running on this host.", archive.has_recaller),
         ("waiters", "Number of files that programs are waiting for on this host.", len(archive.waiters)),
+        ("recalled_bytes", "Data that all hosts have recalled in the last hour.", archive.recalled_bytes),
     ):
         found.gauge(f"scoutfs_archive_{name}", text, labels, value)
     for state, count in archive.files.items():
         found.gauge("scoutfs_archive_files", "Number of files by state.", labels | {"state": state}, count)
         found.gauge("scoutfs_archive_bytes", "Data by state.", labels | {"state": state}, archive.bytes[state])
+    for kind, shares in ("user", archive.recalled_by_user), ("program", archive.recalled_by_program):
+        text = f"Data that the top {kind}s have recalled on all hosts in the last hour."
+        for share in shares:
+            who = {name: str(value) for name, value in share.items() if name != "bytes"}
+            found.gauge(f"scoutfs_archive_recalled_by_{kind}_bytes", text, labels | who, share["bytes"])
     for method, count in archive.requests.items():
         text = "Requests of this host to the target by method, and those of them that have failed."
         found.counter("scoutfs_archive_requests", text, labels | {"method": method}, count)

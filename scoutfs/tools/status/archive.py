@@ -34,6 +34,11 @@ def archive_rows(found: ArchiveStatus) -> list[tuple[str, str]]:
     ]
     if len(found.waiters) > NAMED_MAX:
         rows.append(("", f"and {len(found.waiters) - NAMED_MAX} more"))
+    if found.recalled_bytes:
+        rows.append(("Recalled", f"{size_text(found.recalled_bytes)} in the last hour"))
+        for kind, shares in ("user", found.recalled_by_user), ("program", found.recalled_by_program):
+            named = (f"{it[kind] or 'unknown'} ({size_text(it['bytes'])})" for it in shares[:NAMED_MAX])
+            rows.append(("", f"{kind}s: {', '.join(named)}"))
     if found.requests:
         rows.append(("Requests", ", ".join(f"{count} {name}" for name, count in sorted(found.requests.items()))))
     return rows
