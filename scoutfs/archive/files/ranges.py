@@ -16,8 +16,6 @@ UNIT = PIECE_SIZE
 """Alignment of all ranges.  A checksum covers no less, and it bounds the number of extents."""
 HEADER = 7 * PIECE_SIZE
 """Length up to which a run may be a look at a header.  file(1) reads this much at each end of a file."""
-STREAM = 10 * PIECE_SIZE
-"""Length from which a run counts as a stream."""
 AHEAD_MAX = 256 * PIECE_SIZE
 IN_FLIGHT_MAX = REQUESTS_MAX * REQUEST_SIZE
 
@@ -34,11 +32,12 @@ class RecallRange:
         """Offset at which the run began, apart from any online data that it has skipped."""
         self.reader = self.start
         """Start of the furthest unit that the reader is known to have reached."""
+        self._size = size
         self.end = self._wanted_end() if size > WHOLE_MAX else WHOLE_MAX
         self._is_cut = False
 
     def follow(self, calls: Iterable[BlockedCall], position: int) -> None:
-        """Adjust `end` to the calls that are waiting for the file, after staging up to `position`."""
+        """Adjust `end` to the calls that are waiting for the file, after reading the copy up to `position`."""
         for call in calls:
             if not call.is_read_only or not self.origin <= call.offset < position + IN_FLIGHT_MAX:
                 # Give way, but first stage what has already been requested from the target.
@@ -52,9 +51,9 @@ class RecallRange:
         run = self.reader - self.origin
         if not run:
             return self.reader + UNIT
-        if run < HEADER:
+        if run < HEADER and self._size > 2 * HEADER:
             # Elsewhere than at the start of a file, a second unit often just means that one read crossed a boundary.
             return self.origin + (min(2 * run + UNIT, HEADER) if self.origin else HEADER)
-        if run < STREAM:
+        if run < 2 * HEADER:
             return self.origin + 2 * HEADER
-        return self.reader + min(2 * run, AHEAD_MAX)
+        return self.reader + min(4 * run, AHEAD_MAX)

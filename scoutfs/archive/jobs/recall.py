@@ -201,8 +201,7 @@ def _stage(
     """Stage pieces of a file, and free space whenever the volume is full."""
     has_lock = False
     with ExitStack() as stack:
-        for start, end, limit in pieces:
-            data = copy.read(start, min(end, inode.size))
+        for (start, end, limit), data in _in_bursts(inode, copy, pieces):
             while not _try_stage(volume, inode, start, data, limit):
                 if not has_lock:
                     stack.enter_context(volume.locked(SPACE))
@@ -216,6 +215,25 @@ def _stage(
                     text = "it does not fit: the volume is full, and no other file can be released"
                     raise ScoutfsError(text, errno.ENOSPC)
             progress(end - start)
+
+
+def _in_bursts(inode: Inode, copy: StoredCopy, pieces: Iterable[_Piece]) -> Iterator[tuple[_Piece, bytes]]:
+    """Yield each piece with its verified data.  The pieces of a range come without pauses, `STEP` bytes at a time.
+
+    In each pause, a reader on another node would take the cluster lock for a whole tenure.
+    """
+    burst: list[tuple[_Piece, bytes]] = []
+    try:
+        for piece in pieces:
+            start, end, limit = piece
+            burst.append((piece, copy.read(start, min(end, inode.size))))
+            if end >= min(limit, burst[0][0][0] + STEP):
+                yield from burst
+                burst.clear()
+    except ScoutfsError:
+        yield from burst  # the reader may need no more than these
+        raise
+    yield from burst
 
 
 def _try_stage(volume: ArchivedVolume, inode: Inode, offset: int, data: bytes, limit: int) -> bool:
