@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import errno
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 
 from scoutfs.api import BlockedCall, Description, Inode, ScoutfsError
@@ -25,11 +26,13 @@ from scoutfs.archive.targets.targets import ColdObject
 
 STEP = 8 * PIECE_SIZE
 """Number of bytes to stage before checking again which block a program is waiting for."""
+BURST = 4 * PIECE_SIZE
+"""Number of bytes of a range to stage without a pause."""
 UNATTENDED_MAX = 4 * PIECE_SIZE
 """Number of bytes to read ahead, without a sign of the reader, before checking that the file is still open."""
 
-_Piece = tuple[int, int, int]
-"""Start and end of a piece to stage, and the end of the range that it is part of (0 for the whole file)."""
+_Piece = tuple[int, bytes, int]
+"""Offset and verified data of a piece to stage, and the end of the range that it is part of (0 for the whole file)."""
 
 
 def recall_all(volume: ArchivedVolume, inos: Iterable[int], progress: Progress = no_progress) -> Iterator[Outcome]:
@@ -61,7 +64,7 @@ def recall(
     if not file.inode.offline_blocks:
         return
     with _opened_copy(volume, reader, file) as copy:
-        _stage(volume, file.inode, copy, _all_pieces(volume, file.inode, copy, wanted), progress)
+        _stage(volume, file.inode, _all_pieces(volume, file.inode, copy, wanted), progress)
     # Remove the RELEASED mark now rather than leave it to the service, because the next write makes the record stale.
     FileMarker(volume).mark(volume.describe(ino) or file, {marks.FAILURE: None} if marks.failure(file) else {})
 
@@ -88,10 +91,11 @@ def recall_range(
     inode = file.inode
     wanted = RecallRange(call.offset, run, inode.size)
     with _opened_copy(volume, reader, file) as copy:
-        _stage(volume, inode, copy, _range_pieces(volume, inode, copy, wanted, calls), progress)
+        with closing(_in_bursts(_range_pieces(volume, inode, copy, wanted, calls))) as pieces:
+            _stage(volume, inode, pieces, progress)
         if copy.is_list_damaged:  # each further range would download the whole copy, to rebuild the list
             copy.read_ahead_to(inode.size)
-            _stage(volume, inode, copy, _all_pieces(volume, inode, copy, lambda: None), progress)
+            _stage(volume, inode, _all_pieces(volume, inode, copy, lambda: None), progress)
         outline = copy.outline()
     now = volume.describe(inode.ino)
     if now is None or now.inode.data_version != inode.data_version:
@@ -147,7 +151,7 @@ def _all_pieces(
             return
         segment_start, segment_end = segment
         position = min(segment_end, segment_start // STEP * STEP + STEP)
-        yield from ((start, end, 0) for start, end in packs.pieces([(segment_start, position)]))
+        yield from (_verified(inode, copy, piece) for piece in packs.pieces([(segment_start, position)]))
 
 
 def _range_pieces(
@@ -172,7 +176,7 @@ def _range_pieces(
             if start >= wanted.end:
                 return
             copy.read_ahead_to(wanted.end)
-            yield start, end, min(limit, wanted.end)
+            yield _verified(inode, copy, (start, end), min(limit, wanted.end))
             wanted.follow(calls(), end)
             attended = max(attended, wanted.reader)
         position = limit
@@ -195,13 +199,11 @@ def _punch_holes(volume: ArchivedVolume, inode: Inode, copy: StoredCopy, first: 
                     raise
 
 
-def _stage(
-    volume: ArchivedVolume, inode: Inode, copy: StoredCopy, pieces: Iterable[_Piece], progress: Progress
-) -> None:
+def _stage(volume: ArchivedVolume, inode: Inode, pieces: Iterable[_Piece], progress: Progress) -> None:
     """Stage pieces of a file, and free space whenever the volume is full."""
     has_lock = False
     with ExitStack() as stack:
-        for (start, end, limit), data in _in_bursts(inode, copy, pieces):
+        for start, data, limit in pieces:
             while not _try_stage(volume, inode, start, data, limit):
                 if not has_lock:
                     stack.enter_context(volume.locked(SPACE))
@@ -214,26 +216,38 @@ def _stage(
                 if not space.make_room(volume, {inode.ino}):
                     text = "it does not fit: the volume is full, and no other file can be released"
                     raise ScoutfsError(text, errno.ENOSPC)
-            progress(end - start)
+            progress(packs.whole_blocks(len(data)))
 
 
-def _in_bursts(inode: Inode, copy: StoredCopy, pieces: Iterable[_Piece]) -> Iterator[tuple[_Piece, bytes]]:
-    """Yield each piece with its verified data.  The pieces of a range come without pauses, `STEP` bytes at a time.
+def _verified(inode: Inode, copy: StoredCopy, piece: Segment, limit: int = 0) -> _Piece:
+    start, end = piece
+    return start, copy.read(start, min(end, inode.size)), limit
 
-    In each pause, a reader on another node would take the cluster lock for a whole tenure.
+
+def _in_bursts(pieces: Iterator[_Piece]) -> Generator[_Piece, None, None]:
+    """Yield pieces `BURST` bytes at a time, while a thread downloads and verifies the next ones.
+
+    In each pause between two pieces, a reader on another node would take the cluster lock for a whole tenure.
     """
-    burst: list[tuple[_Piece, bytes]] = []
-    try:
-        for piece in pieces:
-            start, end, limit = piece
-            burst.append((piece, copy.read(start, min(end, inode.size))))
-            if end >= min(limit, burst[0][0][0] + STEP):
-                yield from burst
-                burst.clear()
-    except ScoutfsError:
-        yield from burst  # the reader may need no more than these
-        raise
-    yield from burst
+
+    def fill(burst: list[_Piece]) -> None:
+        for offset, data, limit in pieces:
+            burst.append((offset, data, limit))
+            if offset + len(data) >= min(limit, burst[0][0] + BURST):
+                return
+
+    with ThreadPoolExecutor(1) as pool:
+        burst: list[_Piece] = []
+        while True:
+            following: list[_Piece] = []
+            filled = pool.submit(fill, following)
+            yield from burst
+            burst = following
+            if error := filled.exception():
+                yield from burst  # the reader may need no more than these
+                raise error
+            if not burst:
+                return
 
 
 def _try_stage(volume: ArchivedVolume, inode: Inode, offset: int, data: bytes, limit: int) -> bool:
