@@ -13,6 +13,8 @@ from scoutfs.host.memory import scaled
 
 GAP = 1.0
 """Seconds after the last close within which an open still belongs to the same use."""
+OPENS_MAX = 4
+"""Opens after which a use that has lasted for `GAP` is over.  A scan may open a file a few times, but not in a loop."""
 LONGEST = 1800.0
 """Seconds after which a file that stays open begins a new use."""
 REPEATED_WITHIN = 7 * 86400.0
@@ -24,12 +26,13 @@ TABLE_MAX = scaled(50_000)
 class _Use:
     """Latest use of a file; see `FileUse`."""
 
-    __slots__ = ("began", "ended", "previous")
+    __slots__ = ("began", "ended", "opens", "previous")
 
     def __init__(self, began: float, previous: float) -> None:
         self.began = began
         self.ended = began
         self.previous = previous
+        self.opens = 1
 
 
 class RecentUses:
@@ -57,8 +60,15 @@ class RecentUses:
         if is_new:
             return
         use = self._repeated.get(ino) or self._once.get(ino)
-        if use is None or not 0 <= now - use.began < LONGEST or (not handles and now - use.ended > GAP):
-            self._begin(ino, now, inode.atime / 1e9 if use is None and inode.atime > inode.mtime else 0.0)
+        if use is None:
+            # rsync and tar leave an atime after the mtime, but only a read leaves one after the ctime.
+            self._begin(ino, now, inode.atime / 1e9 if inode.atime > inode.ctime else 0.0)
+            return
+        longest = LONGEST if use.opens < OPENS_MAX else GAP
+        if 0 <= now - use.began < longest and (handles or now - use.ended <= GAP):
+            use.opens += 1
+        else:
+            self._begin(ino, now, 0.0)
 
     def closed(self, ino: int, now: float) -> None:
         """Record the end of a handle for which `opened` was called."""

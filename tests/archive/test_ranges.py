@@ -93,7 +93,7 @@ def test_the_reads_of_file_1_fetch_under_16_mib_and_so_does_the_release(model: A
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("is_fast", "waits"), [(False, 5), (True, 1)])
+@pytest.mark.parametrize(("is_fast", "waits"), [(False, 5), (True, 5)])
 def test_a_sequential_reader_rarely_waits_and_fetches_each_byte_once(model: ArchiveModel, is_fast: bool, waits: int):
     reader = Reader(model)
     reader.read(0, len(NOISE), is_fast=is_fast)

@@ -26,6 +26,20 @@ def test_opens_that_follow_closely_are_one_use():
     assert use(table, 5, 122, 123) == (False, 122, 123, 100)
 
 
+def test_a_loop_of_opens_is_repeated_use():
+    table = RecentUses()
+    assert [use(table, 5, 100 + at / 2, 100 + at / 2).previous for at in range(5)] == [0, 0, 0, 0, 100]
+
+
+@pytest.mark.parametrize(("atime", "previous"), [(50, 0), (60, 60)])
+def test_a_stored_atime_is_an_earlier_use_only_if_a_read_has_left_it(atime: int, previous: int):
+    table, inode = RecentUses(), new_inode_item(5, 50 * 10**9)
+    inode.mtime = 0
+    inode.atime = atime * 10**9
+    table.opened(inode, 100)
+    assert table.get(5, is_open=True).previous == previous
+
+
 def test_a_new_file_is_used_once_it_has_stayed_open():
     table = RecentUses()
     table.opened(new_inode_item(5, 0), 100, is_new=True)
