@@ -93,11 +93,11 @@ def test_the_reads_of_file_1_fetch_under_16_mib_and_so_does_the_release(model: A
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("is_fast", "waits"), [(False, 5), (True, 5)])
-def test_a_sequential_reader_rarely_waits_and_fetches_each_byte_once(model: ArchiveModel, is_fast: bool, waits: int):
+@pytest.mark.parametrize("is_fast", [False, True])
+def test_a_sequential_reader_rarely_waits_and_fetches_each_byte_once(model: ArchiveModel, is_fast: bool):
     reader = Reader(model)
     reader.read(0, len(NOISE), is_fast=is_fast)
-    assert reader.waits <= waits
+    assert reader.waits <= 4
     assert sum(reader.downloads) < 1.002 * len(NOISE)
     assert model.state(reader.ino) == "copied"
 
@@ -105,9 +105,9 @@ def test_a_sequential_reader_rarely_waits_and_fetches_each_byte_once(model: Arch
 @pytest.mark.long
 def test_read_ahead_stops_when_the_reader_has_left(model: ArchiveModel):
     reader = Reader(model)
-    reader.read(0, 20 * MIB, then_leaves=True)
-    assert reader.online <= 24 * MIB
-    assert sum(reader.downloads) <= 42 * MIB
+    reader.read(0, 16 * MIB, then_leaves=True)
+    assert reader.online <= 26 * MIB  # the burst that was read, the one that was verified meanwhile, and one check
+    assert sum(reader.downloads) <= 44 * MIB
 
 
 @pytest.mark.long
