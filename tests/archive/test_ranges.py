@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 
@@ -12,6 +13,7 @@ from scoutfs.archive.files import marks
 from scoutfs.archive.files.contents import BadCopy, PackReader
 from scoutfs.archive.files.ranges import RecallRange
 from scoutfs.archive.jobs import recall, releaser, space
+from scoutfs.archive.jobs.waiters import WaiterService
 from scoutfs.archive.targets import packs
 from scoutfs.archive.targets.packs import LINE_SIZE, Checksum, CopyRecord
 from scoutfs.archive.targets.windows import ListWindows, SharedWindows
@@ -108,6 +110,8 @@ def test_read_ahead_stops_when_the_reader_has_left(model: ArchiveModel):
     reader.read(0, 16 * MIB, then_leaves=True)
     assert reader.online <= 26 * MIB  # the burst that was read, the one that was verified meanwhile, and one check
     assert sum(reader.downloads) <= 44 * MIB
+    reader.read(online := reader.online, 1)
+    assert reader.online == online + MIB, "the next reader has inherited the run"
 
 
 @pytest.mark.long
@@ -130,6 +134,12 @@ def test_a_stream_gives_way_to_another_call_for_its_file(other: BlockedCall):
     assert wanted.end == 756 * MIB
     wanted.follow([other, waiting_at(501 * MIB)], 501 * MIB)
     assert wanted.end == 517 * MIB
+
+
+def test_a_hop_into_the_next_piece_is_not_sequential():
+    wanted = RecallRange(0, 0, 1 << 40)
+    wanted.follow([waiting_at(MIB + 300 * 1024)], MIB)
+    assert wanted.end == MIB
 
 
 # -- outlines ----------------------------------------------------------------------------------------------------------
@@ -220,3 +230,15 @@ def test_a_partly_online_file_survives_a_repair(model: ArchiveModel, partial_ino
     model.serve()
     model.check()
     assert model.state(partial_ino) == "offline"
+
+
+def test_a_range_is_charged_to_whoever_is_waiting_for_it(model: ArchiveModel):
+    def switch_readers() -> None:
+        model.volume.waiters = lambda: [first._replace(uid=7, program="dd")]
+        service.listen()
+
+    charges, first = [], waiting_at(0, model.add_released("a"))
+    service = WaiterService(model.volume, SimpleNamespace(count=lambda *charge: charges.append(charge)))
+    with model.host.once("stage", switch_readers):
+        service._recall(first)
+    assert charges == [(BLOCK, 7, "dd")]

@@ -14,6 +14,8 @@ from scoutfs.archive.targets.read_ahead import REQUEST_SIZE, REQUESTS_MAX, WHOLE
 
 UNIT = PIECE_SIZE
 """Alignment of all ranges.  A checksum covers no less, and it bounds the number of extents."""
+NEAR = 128 << 10
+"""Distance from the end of the online data within which a wait counts as sequential, rather than as a seek."""
 HEADER = 7 * PIECE_SIZE
 """Length up to which a run may be a look at a header.  file(1) reads this much at each end of a file."""
 AHEAD_MAX = 256 * PIECE_SIZE
@@ -34,6 +36,8 @@ class RecallRange:
         """Start of the furthest unit that the reader is known to have reached."""
         self._size = size
         self.end = self._wanted_end() if size > WHOLE_MAX else WHOLE_MAX
+        self.is_abandoned = False
+        """True if the file was closed before the range was complete."""
         self._is_cut = False
 
     def follow(self, calls: Iterable[BlockedCall], position: int) -> None:
@@ -43,7 +47,7 @@ class RecallRange:
                 # Give way, but first stage what has already been requested from the target.
                 self.end = min(self.end, position - position % UNIT + IN_FLIGHT_MAX)
                 self._is_cut = True
-            elif call.offset < position + UNIT and not self._is_cut:
+            elif call.offset < position + UNIT and call.offset % UNIT < NEAR and not self._is_cut:
                 self.reader = max(self.reader, call.offset - call.offset % UNIT)
                 self.end = max(self.end, self._wanted_end())
 

@@ -19,10 +19,10 @@ from scoutfs.archive.files.scanner import FileMarker
 from scoutfs.archive.files.volume import ArchivedVolume
 from scoutfs.archive.jobs import space
 from scoutfs.archive.jobs.copier import Outcome, Progress, no_progress
-from scoutfs.archive.jobs.releaser import SORTED_MAX, in_pack_order, outcome_of
+from scoutfs.archive.jobs.releaser import SORTED_MAX, in_pack_order, outcome_of, release
 from scoutfs.archive.targets import packs
 from scoutfs.archive.targets.packs import BLOCK_SIZE, PIECE_SIZE, Segment
-from scoutfs.archive.targets.targets import ColdObject
+from scoutfs.archive.targets.targets import ColdObject, TargetError
 
 STEP = 8 * PIECE_SIZE
 """Number of bytes to stage before checking again which block a program is waiting for."""
@@ -83,8 +83,31 @@ def recall_range(
     calls: returns the calls that are waiting for the file now
 
     Returns the offset at which the reader will wait next if it goes on, and the length of its run by then.  Returns
-    None if no offline data follows, or if the reader has already been served.
+    None if no offline data follows, or if the reader has left or has already been served.
     """
+    try:
+        return _recall_range(volume, reader, call, run, calls, progress)
+    except ScoutfsError as error:
+        file = volume.describe(call.ino) if error.errno == errno.ENOSPC else None
+        if file is None or isinstance(error, TargetError):
+            raise
+        if _next_offline(volume, file.inode, call.offset) != call.offset:
+            return None  # only the read-ahead did not fit
+        if file.inode.online_blocks * BLOCK_SIZE < space.ROOM_MIN:
+            raise
+    # Nothing else can be released, but a reader does not need the other parts of its own file.
+    list(release(volume, [call.ino]))
+    return _recall_range(volume, reader, call, 0, calls, progress)
+
+
+def _recall_range(
+    volume: ArchivedVolume,
+    reader: PackReader,
+    call: BlockedCall,
+    run: int,
+    calls: Callable[[], Sequence[BlockedCall]],
+    progress: Progress,
+) -> tuple[int, int] | None:
     file = volume.describe(call.ino)
     if file is None or _next_offline(volume, file.inode, call.offset) != call.offset:
         return None
@@ -106,7 +129,7 @@ def recall_range(
     if not now.inode.offline_blocks and marks.failure(file):
         changes[marks.FAILURE] = None
     FileMarker(volume).mark(now, changes)
-    following = _next_offline(volume, inode, wanted.end)
+    following = None if wanted.is_abandoned else _next_offline(volume, inode, wanted.end)
     return None if following is None else (following, wanted.end - wanted.origin)
 
 
@@ -171,9 +194,8 @@ def _range_pieces(
         for start, end in packs.pieces(packs.joined(_offline(volume, inode, position, limit))):
             if start >= attended + UNATTENDED_MAX and not start % PIECE_SIZE:
                 attended = start
-                if not _is_open(volume, inode.ino):
-                    wanted.end = start
-            if start >= wanted.end:
+                wanted.is_abandoned = not _is_open(volume, inode.ino)
+            if wanted.is_abandoned or start >= wanted.end:
                 return
             copy.read_ahead_to(wanted.end)
             yield _verified(inode, copy, (start, end), min(limit, wanted.end))

@@ -7,14 +7,13 @@ import logging
 import threading
 import time
 from collections import Counter
-from functools import partial
 from itertools import chain
 from typing import Any, NamedTuple, NoReturn
 
 from scoutfs.api import BlockedCall, ScoutfsError
 from scoutfs.archive.files.contents import PackReader
 from scoutfs.archive.files.lock_files import SPACE
-from scoutfs.archive.files.ranges import UNIT
+from scoutfs.archive.files.ranges import NEAR
 from scoutfs.archive.files.volume import ArchivedVolume
 from scoutfs.archive.jobs import space
 from scoutfs.archive.jobs.copier import Progress
@@ -66,7 +65,7 @@ class WaiterService:
         self._readers: dict[int, list[BlockedCall]] = {}
         """Calls waiting for offline data, by inode number, oldest first.  The lists are never changed in place."""
         self._runs: dict[tuple[int, int], int] = {}
-        """Length of each reader's sequential run, by the inode number and the unit at which it would continue."""
+        """Length of each reader's sequential run, by inode number and the offset (in `NEAR`) at which it continues."""
         self._writers: dict[int, BlockedCall] = {}
         """Calls waiting for free space, by inode number."""
         self._running: dict[int, int] = {}
@@ -95,6 +94,7 @@ class WaiterService:
             elif time.monotonic() - self._busy_at > CACHE_IDLE:
                 # This frees memory, and prevents unrelated reads from adding up to ever larger read-ahead windows.
                 self._reader = PackReader(self._volume, SharedWindows())
+                self._runs.clear()
             self._changed.notify_all()
 
     def waiting(self) -> list[dict[str, Any]]:
@@ -161,7 +161,14 @@ class WaiterService:
             calls = self._readers.get(ino)
             return calls[-1].offset if calls else None
 
-        count = partial(self._meter.count, uid=call.uid, program=call.program)
+        charged = call
+
+        def count(size: int) -> None:
+            nonlocal charged
+            if call.is_read_only:  # a range goes on for whoever is reading by then
+                charged = self._readers.get(ino, [charged])[-1]
+            self._meter.count(size, charged.uid, charged.program)
+
         is_partly_served = False
         try:
             if call.is_read_only:
@@ -186,11 +193,11 @@ class WaiterService:
     def _recall_range(self, call: BlockedCall, count: Progress) -> None:
         ino = call.ino
         with self._changed:
-            run = self._runs.pop((ino, call.offset // UNIT), 0)
+            run = self._runs.pop((ino, call.offset // NEAR), 0)
         if following := recall_range(self._volume, self._reader, call, run, lambda: self._readers.get(ino, ()), count):
             offset, run = following
             with self._changed:
-                self._runs[ino, offset // UNIT] = run
+                self._runs[ino, offset // NEAR] = run
                 if len(self._runs) > RUNS_MAX:
                     del self._runs[next(iter(self._runs))]
 

@@ -85,3 +85,12 @@ def test_files_that_another_node_uses_are_released_last(cluster: Cluster):
         site.serve()
         wait_until(lambda: site.status()["files"]["offline"] == 3, "the release", 60)
     assert [path for path in paths if inode_of(path).offline_blocks] == paths[2:5]
+
+
+def test_a_file_that_does_not_fit_can_be_read(cluster: Cluster):
+    site = Site(cluster, size="48M").init()
+    path, data = site.file("film", 36 * MIB, "release")
+    site.file("filler", 32 * MIB, "skip")
+    site.serve()
+    is_same = read(path) == data
+    assert is_same
