@@ -109,15 +109,21 @@ def test_a_scan_of_offline_files_displaces_only_itself(model: ArchiveModel, is_u
         assert released(model, is_urgent=is_urgent) == {ino}
 
 
-def test_the_file_that_a_scan_has_open_displaces_nothing(model: ArchiveModel):
+def test_the_file_that_a_scan_has_open_displaces_nothing_unless_it_stays_open(model: ArchiveModel):
     old = add(model, 1, released=True)
     add(model, 16)
     model.read_block(old[0], 0)
     keep_open(model, old)
     assert released(model) == set()
+    model.let_pass(60)
+    assert len(released(model) - set(old)) == 3
 
 
-def test_a_scan_of_online_files_does_not_overtake_the_working_set(model: ArchiveModel):
+@pytest.mark.parametrize("held_max", [3, 100])
+def test_a_scan_of_online_files_does_not_overtake_the_working_set(
+    model: ArchiveModel, monkeypatch: pytest.MonkeyPatch, held_max: int
+):
+    monkeypatch.setattr(queues, "HELD_MAX", held_max)
     working, old = add(model, 8), add(model, 9)
     read(model, working * 2 + old)
     assert released(model) == set(old[:3])

@@ -35,13 +35,17 @@ class UseTier(IntEnum):
 
 
 class Candidate(NamedTuple):
-    """File with its rank.  Within a tier, the earliest `time` (seconds since 1970) is released first."""
+    """File with its rank.  Within a tier, the earliest `time` (seconds since 1970) is released first.
+
+    resting_since: time from which `copy-after` counts; a read does not renew it
+    """
 
     time: int
     inode: Inode
     tier: UseTier
     is_on_probation: bool
     use: FileUse
+    resting_since: int
 
 
 def rank(file: Description, since: int, use: FileUse, now: int) -> Candidate:
@@ -65,7 +69,9 @@ def rank(file: Description, since: int, use: FileUse, now: int) -> Candidate:
     else:
         tier = UseTier.ORDINARY
     time = since if is_on_probation else max(since, began, use.ended)
-    return Candidate(min(time, now), inode, tier, is_on_probation, use)
+    is_read_since = max(began, use.ended) >= since
+    resting_since = min(since, inode.mtime // SECOND) if is_read_since else since
+    return Candidate(min(time, now), inode, tier, is_on_probation, use, resting_since)
 
 
 def is_used_since(candidate: Candidate, use: FileUse) -> bool:

@@ -49,29 +49,30 @@ def queued(
 
 
 def ranked(
-    volume: ArchivedVolume, queue: WorkQueue, now: int, seconds: int = 0, first: tuple[int, int] = (0, 0)
+    volume: ArchivedVolume, queue: WorkQueue, now: int, first: tuple[int, int] = (0, 0)
 ) -> Iterator[tuple[int, Candidate]]:
     """Yield the entry time and the rank of each file that `queued` finds."""
-    for batch in queued(volume, queue, seconds, first):
+    for batch in queued(volume, queue, first=first):
         uses = volume.uses(file.inode.ino for _, file in batch)
         for since, file in batch:
             yield since, recency.rank(file, since, uses[file.inode.ino], now)
 
 
 def by_last_use(volume: ArchivedVolume, seconds: int = 0) -> Iterator[Candidate]:
-    """Yield the files of all tiers that have been releasable for `seconds`, least recently used first."""
+    """Yield the releasable files of all tiers that have rested for `seconds`, least recently used first."""
     now = int(volume.clock.now())
     held: list[Candidate] = []
-    entries = ranked(volume, WorkQueue.RELEASABLE, now, seconds)
+    entries = ranked(volume, WorkQueue.RELEASABLE, now)
     while entry := next(entries, None):
         since, candidate = entry
-        heapq.heappush(held, candidate)
+        if decisions.has_waited(candidate.resting_since, now, seconds):
+            heapq.heappush(held, candidate)
         while held and held[0].time <= since:
             yield heapq.heappop(held)
         if len(held) >= HELD_MAX:
             _move_back(volume, {it.inode.ino: it.time for it in held})
             held.clear()
-            entries = ranked(volume, WorkQueue.RELEASABLE, now, seconds, (since, candidate.inode.ino + 1))
+            entries = ranked(volume, WorkQueue.RELEASABLE, now, (since, candidate.inode.ino + 1))
     yield from sorted(held)
 
 

@@ -26,6 +26,8 @@ URGENT_PERCENT = 90
 """Target usage in percent when freeing space for a blocked program.  Even recently changed files are then released."""
 ROOM_MIN = 4 << 20
 """Free bytes needed before a blocked program can continue, allowing for free blocks that other nodes have reserved."""
+SCAN_PATIENCE = 20
+"""Seconds after a recall for which the watermarks expect that the reader is a scan, and will close the file."""
 
 _log = logging.getLogger(__name__)
 
@@ -61,10 +63,11 @@ def _release_excess(volume: ArchivedVolume) -> bool:
     def idle() -> Iterator[Candidate]:
         nonlocal has_scan, still_read
         for it in _idle(volume, rest):
-            has_scan |= it.is_on_probation
             if it.tier is UseTier.ORDINARY:
+                has_scan |= it.is_on_probation
                 yield it
-            elif it.is_on_probation:
+            elif it.is_on_probation and volume.clock.now() - (it.time + RECENT) < SCAN_PATIENCE:
+                has_scan = True
                 still_read += it.inode.online_blocks * BLOCK_SIZE
 
     def of_tier(tier: UseTier) -> Iterator[Candidate]:
