@@ -78,10 +78,10 @@ class AccessTimes:
         """Record that a reader has closed its handle."""
         self._uses.closed(ino, time.clock_gettime_ns(KERNEL_CLOCK) / 1e9)
 
-    def forget(self, ino: int) -> None:
+    def forget(self, ino: int, atime: int | None = None) -> None:
         """Forget the reads of a file, because a program has set its atime or discarded its contents."""
         self._pending.forget(ino)
-        self._uses.forget(ino, time.clock_gettime_ns(KERNEL_CLOCK) / 1e9)
+        self._uses.forget(ino, time.clock_gettime_ns(KERNEL_CLOCK) / 1e9, atime)
 
     def use_of(self, ino: int) -> FileUse:
         """Return what this node knows about the use of a file."""

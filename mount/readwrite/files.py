@@ -152,7 +152,7 @@ class ReadWriteFiles(FileLookup):
             caller, capability = (chowner(request), _CHOWN) if _changes_owner(new) else (ROOT, _FOWNER)
             changed: InodeItem = await _as_owner(request, capability, through.run, set_attributes, ino, new, caller)
             if new.atime is not None:
-                self.runner.access_times.forget(ino)
+                self.runner.access_times.forget(ino, new.atime)
             return changed
 
         if size is not None and await self._undoes_failed_write(ino, size, request.pid):

@@ -26,13 +26,15 @@ TABLE_MAX = scaled(50_000)
 class _Use:
     """Latest use of a file; see `FileUse`."""
 
-    __slots__ = ("began", "ended", "opens", "previous")
+    __slots__ = ("atime", "began", "ended", "opens", "previous")
 
     def __init__(self, began: float, previous: float) -> None:
         self.began = began
         self.ended = began
         self.previous = previous
         self.opens = 1
+        self.atime: int | None = None
+        """The inode's atime at the latest open."""
 
 
 class RecentUses:
@@ -60,15 +62,15 @@ class RecentUses:
         if is_new:
             return
         use = self._repeated.get(ino) or self._once.get(ino)
+        atime = inode.atime
         if use is None:
             # rsync and tar leave an atime after the mtime, but only a read leaves one after the ctime.
-            self._begin(ino, now, inode.atime / 1e9 if inode.atime > inode.ctime else 0.0)
-            return
-        longest = LONGEST if use.opens < OPENS_MAX else GAP
-        if 0 <= now - use.began < longest and (handles or now - use.ended <= GAP):
+            use = self._begin(ino, now, atime / 1e9 if atime > inode.ctime else 0.0)
+        elif 0 <= now - use.began < (LONGEST if use.opens < OPENS_MAX else GAP) and (handles or now - use.ended <= GAP):
             use.opens += 1
         else:
-            self._begin(ino, now, 0.0)
+            use = self._begin(ino, now, 0.0)
+        use.atime = atime
 
     def closed(self, ino: int, now: float) -> None:
         """Record the end of a handle for which `opened` was called."""
@@ -88,20 +90,25 @@ class RecentUses:
             self._begin(ino, now, 0.0)
         return inos
 
-    def forget(self, ino: int, now: float) -> None:
-        """Forget how a file was used until now."""
+    def forget(self, ino: int, now: float, atime: int | None = None) -> None:
+        """Forget how a file was used until now, unless a backup program has merely put its `atime` back."""
+        use = self._repeated.get(ino) or self._once.get(ino)
+        if use is not None and atime is not None and use.atime == atime:
+            return
         self._once.pop(ino, None)
         self._repeated.pop(ino, None)
         if ino in self._open_since:
             self._open_since[ino] = now
 
-    def _begin(self, ino: int, now: float, stored: float) -> None:
+    def _begin(self, ino: int, now: float, stored: float) -> _Use:
         last = self._repeated.pop(ino, None) or self._once.pop(ino, None)
         previous = stored if last is None else last.began
         if not 0 < previous < now:  # a program can set any atime
             previous = 0.0
         table = self._repeated if previous and now - previous <= REPEATED_WITHIN else self._once
-        table[ino] = _Use(now, previous)
+        use = _Use(now, previous)
+        table[ino] = use
         if len(table) > TABLE_MAX:
             table.popitem(last=False)
         self._open_since[ino] = now
+        return use

@@ -40,6 +40,14 @@ def test_a_stored_atime_is_an_earlier_use_only_if_a_read_has_left_it(atime: int,
     assert table.get(5, is_open=True).previous == previous
 
 
+@pytest.mark.parametrize(("atime", "began"), [(0, 100), (1, 0), (None, 0)])
+def test_uses_are_kept_if_the_atime_is_only_put_back(atime: int | None, began: int):
+    table = RecentUses()
+    use(table, 5, 100, 110)
+    table.forget(5, 120, atime)
+    assert table.get(5, is_open=False).began == began
+
+
 def test_a_new_file_is_used_once_it_has_stayed_open():
     table = RecentUses()
     table.opened(new_inode_item(5, 0), 100, is_new=True)
