@@ -109,12 +109,17 @@ def _recall_range(
     progress: Progress,
 ) -> tuple[int, int] | None:
     file = volume.describe(call.ino)
-    if file is None or _next_offline(volume, file.inode, call.offset) != call.offset:
+    if file is None or not file.inode.offline_blocks:
         return None
     inode = file.inode
+    if inode.online_blocks and _next_offline(volume, inode, call.offset) != call.offset:
+        return None
     wanted = RecallRange(call.offset, run, inode.size)
     with _opened_copy(volume, reader, file) as copy:
-        with closing(_in_bursts(_range_pieces(volume, inode, copy, wanted, calls))) as pieces:
+        pieces = _range_pieces(volume, inode, copy, wanted, calls)
+        if inode.size > BURST:
+            pieces = _in_bursts(pieces)
+        with closing(pieces):
             _stage(volume, inode, pieces, progress)
         if copy.is_list_damaged:  # each further range would download the whole copy, to rebuild the list
             copy.read_ahead_to(inode.size)
@@ -183,7 +188,7 @@ def _range_pieces(
     copy: StoredCopy,
     wanted: RecallRange,
     calls: Callable[[], Sequence[BlockedCall]],
-) -> Iterator[_Piece]:
+) -> Generator[_Piece, None, None]:
     """Yield the offline pieces of a range, which grows or shrinks meanwhile, until the file has no readers left."""
     position = wanted.start
     attended = wanted.start
