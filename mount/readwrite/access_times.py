@@ -1,3 +1,4 @@
+# cython: annotation_typing=False, auto_pickle=False
 """Tracking of the files that programs read, and the task that stores their atimes (docs/design.md#access-times).
 
 Cached reads never reach the node, so it goes by opens, and by files that stay open.

@@ -1,3 +1,4 @@
+# cython: annotation_typing=False, auto_pickle=False
 """Reads whose times are not stored yet, and the rules for storing them (docs/design.md#access-times).  Pure.
 
 The time of a read is in nanoseconds since 1970, like those of an inode.
@@ -7,7 +8,6 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Mapping
-from dataclasses import dataclass
 from operator import attrgetter
 
 from scoutfs.files.inode_item import InodeItem
@@ -32,7 +32,6 @@ def is_newer(time: int, seen: InodeItem, atime: int, age: int) -> bool:
     return time - atime >= age or (atime < time and (atime <= seen.ctime <= time or atime <= seen.mtime <= time))
 
 
-@dataclass(slots=True)
 class PendingRead:
     """The latest read of a file.
 
@@ -40,9 +39,10 @@ class PendingRead:
     generation: that of its cluster lock at that time, or 0 if unknown
     """
 
-    time: int
-    seen: InodeItem
-    generation: int
+    def __init__(self, time: int, seen: InodeItem, generation: int) -> None:
+        self.time = time
+        self.seen = seen
+        self.generation = generation
 
     def applies_to(self, inode: InodeItem, generation: int) -> bool:
         """Return True if the file still has a name, and no other node can have set its atime with utimes(2) since.

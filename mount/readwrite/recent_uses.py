@@ -1,3 +1,4 @@
+# cython: annotation_typing=False, auto_pickle=False
 """A node's memory of how its programs have used files (docs/design.md#access-times).  Pure.
 
 A *use* is a series of opens for reading that overlap or follow each other closely.  Times are seconds since 1970.
@@ -25,8 +26,6 @@ TABLE_MAX = scaled(50_000)
 
 class _Use:
     """Latest use of a file; see `FileUse`."""
-
-    __slots__ = ("atime", "began", "ended", "opens", "previous")
 
     def __init__(self, began: float, previous: float) -> None:
         self.began = began

@@ -1,0 +1,25 @@
+"""Types of `recent_uses.py` for Cython."""
+
+cimport cython
+
+from scoutfs.files.inode_item cimport InodeItem
+
+
+@cython.final
+cdef class _Use:
+    cdef readonly double began, ended, previous
+    cdef long opens
+    cdef readonly object atime
+
+
+@cython.final
+cdef class RecentUses:
+    cdef object _once, _repeated
+    cdef dict _handles, _open_since
+
+    @cython.locals(use=_Use, ino=object)
+    cpdef opened(self, InodeItem inode, double now, bint is_new=*)
+    @cython.locals(use=_Use)
+    cpdef closed(self, ino, double now)
+    @cython.locals(last=_Use, previous=double)
+    cdef _Use _begin(self, ino, double now, double stored)
