@@ -234,10 +234,11 @@ def test_a_partly_online_file_survives_a_repair(model: ArchiveModel, partial_ino
 
 def test_a_range_is_charged_to_whoever_is_waiting_for_it(model: ArchiveModel):
     def switch_readers() -> None:
-        model.volume.waiters = lambda: [first._replace(uid=7, program="dd")]
+        model.volume.waiters = lambda: [bystander, first._replace(uid=7, program="dd"), bystander._replace(uid=9)]
         service.listen()
 
     charges, first = [], waiting_at(0, model.add_released("a"))
+    bystander = first._replace(uid=8, offset=50 * MIB)
     service = WaiterService(model.volume, SimpleNamespace(count=lambda *charge: charges.append(charge)))
     with model.host.once("stage", switch_readers):
         service._recall(first)

@@ -162,11 +162,14 @@ class WaiterService:
             return calls[-1].offset if calls else None
 
         charged = call
+        reached = call.offset
 
         def count(size: int) -> None:
-            nonlocal charged
-            if call.is_read_only:  # a range goes on for whoever is reading by then
-                charged = self._readers.get(ino, [charged])[-1]
+            nonlocal charged, reached
+            reached += size
+            if call.is_read_only:  # a range goes on for whoever is reading it by then
+                calls = self._readers.get(ino, ())
+                charged = next((it for it in calls if call.offset <= it.offset <= reached), charged)
             self._meter.count(size, charged.uid, charged.program)
 
         is_partly_served = False
