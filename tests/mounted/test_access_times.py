@@ -22,7 +22,9 @@ def test_the_uses_of_all_nodes_are_merged(cluster: Cluster):
     second = cluster.mount(volume, None, "ro")
     path = first.directory / "file"
     path.write_bytes(b"data")
-    os.utime(path, (2000, 1000))
+    earlier = int(time.time()) + 3  # after the ctime, as if a read had left it
+    os.utime(path, (earlier, 1000))
+    wait_until(lambda: time.time() > earlier + 1.1, "a later second")
     ino = path.stat().st_ino
     with MountedVolume(first.directory) as mounted:
         start = int(time.time()) - 1
@@ -31,7 +33,7 @@ def test_the_uses_of_all_nodes_are_merged(cluster: Cluster):
             found = mounted.uses([*others, ino])
             use = found.pop(ino)
             assert found == dict.fromkeys(others, FileUse())
-            assert (use.is_open, use.previous) == (True, 2000)
+            assert (use.is_open, use.previous) == (True, earlier)
             assert start <= use.began <= time.time()
             assert mounted.uses([ino], local=True) == {ino: FileUse()}
         wait_until(lambda: not mounted.uses([ino])[ino].is_open, "the close")
