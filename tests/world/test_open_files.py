@@ -25,7 +25,8 @@ def test_file_that_is_open_during_an_unmount_is_never_read_stale(world: World) -
     leader.run(SystemCalls.mkdir, "other")
     leader.run(SystemCalls.write_file, "directory/file", b"old", syncs=True)
     reader = client.shell()
-    file, other = (reader.call("open", "directory/file") for _ in range(2))
+    # With an atime to store, the node would hold the write lock of the file until its commit is done.
+    file, other = (reader.call("open", "directory/file", os.O_NOATIME) for _ in range(2))
     assert reader.call("read", file) == b"old"
     client.run(SystemCalls.write_file, "other/unsynced", b"data")
     client.adapter.delay_next("write", "/dev/meta", 3.0, "mount.scoutfs")
