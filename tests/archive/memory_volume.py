@@ -50,7 +50,7 @@ class MemoryVolume(ArchivedVolume):
         self.nodes: dict[int, MemoryInode] = {}
         self.capacity = CAPACITY
         self.used: dict[int, FileUse] = {}
-        """What the nodes remember about the use of each file."""
+        """Latest use of each file, as the nodes would report it."""
         self.unreadable: set[int] = set()
         """Inodes whose metadata is in a damaged block."""
         self._committed: dict[int, MemoryInode] = {}

@@ -232,7 +232,7 @@ def test_a_partly_online_file_survives_a_repair(model: ArchiveModel, partial_ino
     assert model.state(partial_ino) == "offline"
 
 
-def test_a_range_is_charged_to_whoever_is_waiting_for_it(model: ArchiveModel):
+def test_a_range_is_charged_to_its_current_reader(model: ArchiveModel):
     def switch_readers() -> None:
         model.volume.waiters = lambda: [bystander, first._replace(uid=7, program="dd"), bystander._replace(uid=9)]
         service.listen()

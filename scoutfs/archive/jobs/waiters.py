@@ -167,7 +167,7 @@ class WaiterService:
         def count(size: int) -> None:
             nonlocal charged, reached
             reached += size
-            if call.is_read_only:  # a range goes on for whoever is reading it by then
+            if call.is_read_only:  # a later reader may have taken over the range
                 calls = self._readers.get(ino, ())
                 charged = next((it for it in calls if call.offset <= it.offset <= reached), charged)
             self._meter.count(size, charged.uid, charged.program)
