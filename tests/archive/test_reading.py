@@ -99,7 +99,8 @@ def read(reader: PackReader, file: Stored) -> None:
 
 def verify(reader: PackReader, file: Stored) -> bool:
     with reader.open(file.record) as copy:
-        return copy.verify()
+        copy.verify()
+        return not copy.is_list_damaged
 
 
 # -- damage ------------------------------------------------------------------------------------------------------------

@@ -237,13 +237,12 @@ class StoredCopy:
             at = min(piece.offset + piece.length, end)
         return b"".join(filter(None, [*parts, bytes(end - at)]))
 
-    def verify(self) -> bool:
-        """Read and check all data.  Return False if the data is intact but the stored checksum list is damaged."""
+    def verify(self) -> None:
+        """Read and check all data."""
         if self.is_list_damaged:
-            return False  # rebuilding the list already read and checked all data
+            return  # rebuilding the list already read and checked all data
         for piece in self._between(0, self._record.size):
             self._checked(partial(self._fetch, piece))
-        return True
 
     def _between(self, start: int, end: int) -> Iterator[Checksum]:
         numbers = range(self._record.pieces)
