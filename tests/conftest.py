@@ -11,6 +11,7 @@ from hypothesis import settings
 
 from tests import kernel_images
 from tests.budget import SOAK, examples
+from tests.shards import SHARD_HELP, WHOLE, parse_shard
 from tests.tiers import OneTier, Tier, deselect
 
 # The duration of an example depends on the load of the machine, so there is no deadline.  Only soak runs search for new
@@ -20,8 +21,9 @@ settings.load_profile("tests")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add --tier and --rewrite."""
+    """Add --tier, --shard and --rewrite."""
     parser.addoption("--tier", choices=[tier.value for tier in Tier], help="run only the tests of this tier")
+    parser.addoption("--shard", type=parse_shard, default=WHOLE, metavar="K/N", help=SHARD_HELP)
     parser.addoption("--rewrite", action="store_true", help="rewrite what transcripts expect with what comes out")
 
 
@@ -56,6 +58,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     xdist gives the next file to each worker that is free.  So the run ends with short tests that keep all
     processors busy, and not with one worker that waits for timeouts.
     """
+    deselect(config, items, lambda item: not config.getoption("--shard").has(item.nodeid))
     items.sort(key=lambda item: {"mounted", "member"}.isdisjoint(item.nodeid.split("/")))
     items.sort(key=lambda item: item.get_closest_marker("last") is not None)
     if SOAK:

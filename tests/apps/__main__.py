@@ -12,6 +12,7 @@ from tests.apps import fenced, proxmox, tools, virtual_machines
 from tests.apps.application import Failed
 from tests.apps.catalog import APPLICATIONS
 from tests.apps.run import busy_machine, plan_of, run
+from tests.shards import SHARD_HELP, WHOLE, parse_shard
 
 _GUIDES = {guide.NAME: guide for guide in (virtual_machines, proxmox)}
 """Modules that check a page of docs/how-to, by the name of the page."""
@@ -42,8 +43,10 @@ def main() -> int:
     parser.add_argument("--idle", action="store_true", help="do not keep the processors busy")
     parser.add_argument("--verbose", "-v", action="store_true", help="print the timelines")
     parser.add_argument("--packages", action="store_true", help="only print the Debian packages that they need")
+    parser.add_argument("--shard", type=parse_shard, default=WHOLE, metavar="K/N", help=SHARD_HELP)
     args = parser.parse_args()
     names = [name for matches in args.names for name in matches] or list(_PACKAGES)
+    names = list(filter(args.shard.has, names))
     if args.packages:
         print(*sorted({package for name in names for package in _PACKAGES[name]}))
         return 0

@@ -26,6 +26,7 @@ from tests.conformance.running import Outcome, Place, Unavailable
 from tests.conformance.suites import SUITES
 from tests.conformance.xfstests import xfstests
 from tests.mounted.cluster import Cluster, cluster_in
+from tests.shards import SHARD_HELP, WHOLE, parse_shard
 
 EXAMPLES = """\
 examples:
@@ -54,7 +55,7 @@ def ext4(cluster: Cluster) -> Iterator[Path]:
 
 
 def run(name: str, suite: Callable[[Place], Outcome], cluster: Cluster, reference: Path, logs: Path) -> Outcome:
-    """Run a suite on a new volume; the checks of the volume afterwards count as further tests."""
+    """Run a suite on a new volume; the checks of the volume afterwards count as tests only if they fail."""
     volume = cluster.volume(1, loop=False)
     mount = cluster.mount(volume, 0, *MEMBER)
     places = [mount.directory / "work", reference / name]
@@ -66,11 +67,14 @@ def run(name: str, suite: Callable[[Place], Outcome], cluster: Cluster, referenc
     finally:
         errors = mount.read("errors")
         (logs / f"{name}-mount.log").write_text(f"{mount.log()}\n{errors}\n{mount.read('requests')}")
-    outcome.note("errors of the mount", errors or None)
+    if errors:
+        outcome.note("errors of the mount", errors)
     left = mount.umount(timeout=300, check=False)
-    outcome.note("umount", left.stderr if left.returncode else None)
+    if left.returncode:
+        outcome.note("umount", left.stderr)
     checked = cluster.run("fsck.scoutfs", volume.device, timeout=3600, check=False)
-    outcome.note("fsck", checked.stdout + checked.stderr if checked.returncode else None)
+    if checked.returncode:
+        outcome.note("fsck", checked.stdout + checked.stderr)
     return outcome
 
 
@@ -87,7 +91,7 @@ def report(name: str, outcome: Outcome, seconds: float) -> bool:
     for test, took in sorted(outcome.seconds.items(), key=lambda item: item[1]):
         print(f"duration: {name}, {test}: {took:.0f} s")
     counts = f"{len(failed)} failed, {known} excluded, {len(outcome.not_run)} not run"
-    print(f"{name:12} {outcome.ran:6} tests, {counts}, {seconds:.0f} s", flush=True)
+    print(f"{name:12} {outcome.ran - len(outcome.failed):6} passed, {counts}, {seconds:.0f} s", flush=True)
     return not failed
 
 
@@ -106,7 +110,9 @@ def chosen(args: argparse.Namespace, cluster: Cluster) -> dict[str, Callable[[Pl
         if getattr(args, name) is not None:
             found[f"given {name}"] = getattr(given, name)(getattr(args, name))
     if args.xfstests is not None:
-        found["xfstests"] = xfstests(args.xfstests, args.tests, args.limit, partial(further_volume, cluster))
+        found["xfstests"] = xfstests(
+            args.xfstests, args.tests, args.limit, partial(further_volume, cluster), args.shard
+        )
     return found or SUITES
 
 
@@ -120,6 +126,7 @@ def main() -> int:
     parser.add_argument("--fsstress", type=Path, metavar="FILE|DIR", help="fsstress, or where it was built")
     parser.add_argument("--xfstests", type=Path, metavar="DIR", help="where xfstests was built: its generic tests")
     parser.add_argument("--tests", nargs="+", default=["generic/quick"], help="groups and tests of xfstests")
+    parser.add_argument("--shard", type=parse_shard, default=WHOLE, metavar="K/N", help=f"xfstests: {SHARD_HELP}")
     parser.add_argument("--limit", type=float, default=900, metavar="SECONDS", help="for each test of xfstests")
     parser.add_argument("--logs", type=Path, help="a directory for what the suites print (default: a new one)")
     args = parser.parse_args()

@@ -16,6 +16,7 @@ from scoutfs.host.mount_table import mount_table
 from tests.conformance.given import program
 from tests.conformance.running import Outcome, Place, Unavailable, end, last_line
 from tests.mounted.cluster import BIN
+from tests.shards import WHOLE, Shard
 
 USERS = ("fsgqa", "fsgqa2", "123456-fsgqa")
 """Users that the tests of permissions and quotas need."""
@@ -57,7 +58,7 @@ BEGIN = re.compile(r"^(generic/\d+)", re.MULTILINE)
 
 
 def xfstests(
-    given: Path, selection: Sequence[str], seconds: float, volume: Callable[[int], Path]
+    given: Path, selection: Sequence[str], seconds: float, volume: Callable[[int], Path], shard: Shard = WHOLE
 ) -> Callable[[Place], Outcome]:
     """Return the suite of some generic tests, in a directory where xfstests was built.
 
@@ -69,7 +70,7 @@ def xfstests(
     def suite(place: Place) -> Outcome:
         """xfstests: the generic tests, two volumes."""
         program(given, "check")
-        tests = [test for test in _selected(given, selection) if not place.excluded(test)]
+        tests = [test for test in _selected(given, selection) if shard.has(test) and not place.excluded(test)]
         _check_users()
         work, outcome = place.logs.absolute() / "xfstests", Outcome()
         # `check` has no time limits: a test that exceeds ours ends it, and the rest runs on new volumes

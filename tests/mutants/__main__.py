@@ -12,6 +12,7 @@ import time
 from tests.mutants.copies import copy_of_checkout, mutate, python_of
 from tests.mutants.table import BadEdit, Mutant, read_table
 from tests.mutants.verdicts import Result, Run, run_tests
+from tests.shards import SHARD_HELP, WHOLE, parse_shard
 
 
 def main() -> int:
@@ -22,10 +23,12 @@ def main() -> int:
     parser.add_argument(
         "--search", type=float, metavar="MINUTES", help="instead of the test of a row, run `make search` for this long"
     )
+    parser.add_argument("--shard", type=parse_shard, default=WHOLE, metavar="K/N", help=SHARD_HELP)
     arguments = parser.parse_args()
     mutants = [mutant for mutant in read_table() if _is_selected(mutant, arguments.words)]
     if not mutants:
         parser.error("no row of tests/mutants/rules.toml has one of these words")
+    mutants = [mutant for mutant in mutants if arguments.shard.has(mutant.test)]
     noticed = 0
     for mutant in mutants:
         began = time.monotonic()
