@@ -3,7 +3,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test test-long test-slow test-all mutants search simulate soak lint format lock docs bench install uninstall deb test-deb test-hosts test-preempt test-kernels test-apps test-kubernetes rpm clean
+.PHONY: help setup demo test test-long test-slow test-all mutants search simulate soak lint format lock docs bench install uninstall deb test-deb test-hosts test-preempt test-kernels test-apps test-kubernetes release-checks rpm clean
 
 PREFIX ?= /usr/local
 DESTDIR ?=
@@ -29,7 +29,7 @@ cython := $(shell find format scoutfs mount -name '*.pyx' -o -name '*.pxd')
 compiled := $(cython) $(wildcard $(cython:.pxd=.py))
 
 help: ## Show this list
-	@sed -nE 's/^([a-z-]+):.*## (.*)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 21
+	@sed -nE 's/^([a-z-]+):.*## (.*)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 23
 
 setup: $(ready) ## Install missing Debian packages (as root) and create .venv
 	@echo "setup: done; the commands are in $(bin)"
@@ -121,6 +121,9 @@ test-apps: $(ready) ## Run databases and other applications under faults (root, 
 
 test-kubernetes: $(ready) ## Run the Kubernetes guide on a real cluster with two kubelets (root, micromamba); ARGS go to pytest
 	@scripts/test-kubernetes $(ARGS)
+
+release-checks: $(ready) ## Run or resume all checks for a release, and write docs/conformance.md (root, an idle machine, a day); ARGS=--help lists the options
+	@$(bin)/python -m tests.release $(ARGS)
 
 rpm: ## Build an RPM package into dist/; PYTHON=python3.12 selects its Python
 	@PYTHON="$(PYTHON)" scripts/packages/rpm
