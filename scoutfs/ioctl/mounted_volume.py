@@ -13,6 +13,7 @@ from typing import NamedTuple, Self, cast
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.data.extents import DataExtent, read_extents
+from scoutfs.files.errors import DamagedItem
 from scoutfs.files.inode import BLOCK_SIZE, Inode, decode_inode
 from scoutfs.files.items import NUMBER_MAX, Items, damaged, fs_key
 from scoutfs.files.namespace.links import links, read_target
@@ -398,7 +399,7 @@ class MountedVolume:
                 break
             elif type == _XATTR:
                 room = USER_XATTRS_MAX
-                for name, value in read_xattrs(self._as_items(group), ino):
+                for name, value in self._xattrs(found.inode, group):
                     if name.startswith(b"user."):
                         room -= len(name) + len(value)
                         if room < 0:
@@ -419,6 +420,13 @@ class MountedVolume:
             elif type == _DATA_EXTENT and extents is not None:
                 extents += read_extents(self._as_items(group), ino, NUMBER_MAX)
         return found
+
+    def _xattrs(self, inode: Inode, pairs: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
+        try:
+            yield from read_xattrs(self._as_items(pairs), inode.ino)
+        except DamagedItem:
+            if inode.nlink:  # a deletion takes several transactions, and one may end within an attribute
+                raise
 
     def _inode(self, ino: int, key: bytes, value: bytes) -> Inode:
         try:

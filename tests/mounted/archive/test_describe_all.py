@@ -91,6 +91,27 @@ def test_a_damaged_inode_affects_only_itself(site: Site, volume: MountedVolume):
     assert [it.inode.ino for it in found.values()] == inos[:4] + inos[5:]
 
 
+def test_an_incomplete_attribute_is_damage_only_in_a_linked_file(site: Site, volume: MountedVolume):
+    """The deletion of an inode takes several transactions, and one may end between two parts of an attribute."""
+    items = volume._items
+
+    def without_first_part(*arguments):
+        inode, _, *rest = items(*arguments)
+        return [inode, *rest]
+
+    volume._items = without_first_part
+    path = site.root / "half-deleted"
+    with path.open("wb"):
+        os.setxattr(path, "user.long", bytes(9000))
+        ino = path.stat().st_ino
+        with pytest.raises(ScoutfsError, match="part 0 is missing"):
+            volume.describe(ino)
+        path.unlink()
+        assert volume.describe(ino).xattrs == {}
+        volume._items = items
+        assert volume.describe(ino).xattrs == {b"user.long": bytes(9000)}
+
+
 def test_describe_all_falls_back_to_single_requests_if_the_node_lacks_the_ioctl(site: Site, volume: MountedVolume):
     inos = inos_of(site, *(f"many/{number}" for number in range(10)))
     watch(volume, lambda ioctl, asked: errno.ENOTTY * (ioctl is abi.GET_MANY_ITEMS))
