@@ -42,7 +42,11 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _run(args: argparse.Namespace) -> int:
     directory = control_above(Path(args.directory))
     with reading(directory) as control:
-        found = json.loads((control / "locks").read_bytes()) if (control / "locks").exists() else None
+        try:
+            found = json.loads((control / "locks").read_bytes()) if (control / "locks").exists() else None
+        except PermissionError as error:
+            text = "the list of locks is private: run the command as root, or as the owner of the mount"
+            raise ScoutfsError(f"{args.directory}: {text}", errno.EACCES) from error
         contended = contended_locks(control, directory.parent)
     report = "" if args.json else "".join(f"{line}\n" for line in contention_lines(contended))
     if found is None:

@@ -175,3 +175,15 @@ def test_commands_find_a_mount_of_the_kernel_module(
     assert "c9e76d255f984b63" in capsys.readouterr().out
     assert cli.main(["locks", str(directory)]) == 1
     assert "are local: run lslocks" in capsys.readouterr().err
+
+
+def test_locks_says_who_may_list_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def refuse(path: Path) -> bytes:
+        raise PermissionError
+
+    (recreate(LEADER, tmp_path / ".scoutfs") / "locks").touch()
+    monkeypatch.setattr(Path, "read_bytes", refuse)
+    assert cli.main(["locks", str(tmp_path)]) == 1
+    assert "run the command as root" in capsys.readouterr().err
