@@ -147,14 +147,7 @@ class Key(_KeyFields):
 
     def increment(self) -> Key:
         """Return the next key; `ONES` wraps to `ZEROS`."""
-        return self._moved(1)
-
-    def decrement(self) -> Key:
-        """Return the previous key; `ZEROS` wraps to `ONES`."""
-        return self._moved(-1)
-
-    def _moved(self, step: int) -> Key:
-        number = (int.from_bytes(self.sort_bytes, "big") + step) % _MODULUS
+        number = (int.from_bytes(self.sort_bytes, "big") + 1) % _MODULUS
         return Key.from_sort_bytes(number.to_bytes(SORT_SIZE, "big"))
 
 

@@ -74,7 +74,7 @@ class SuperFlag(IntFlag):
 
     IS_META_BDEV = 1
     RESERVATIONS = 1 << 63
-    """Extension flag: writable nodes are fenced with persistent reservations.  Read from the metadata device."""
+    """Extension flag: nodes are fenced with persistent reservations.  Read from the metadata device."""
     KERNEL_HOSTS = 1 << 62
     """Extension flag: some hosts use this volume with the kernel module.  Read from the metadata device."""
 
@@ -130,7 +130,7 @@ class SuperBlock:
 
     @property
     def uses_reservations(self) -> bool:
-        """True if every writable node must register its rid as a reservation key on the devices (spec 07 §2.1)."""
+        """True if every node must register its rid as a reservation key on the devices (spec 07 §2.1)."""
         return bool(self.raw.flags & SuperFlag.RESERVATIONS)
 
     @property

@@ -283,6 +283,6 @@ def test_the_item_hash_continues_from_its_start() -> None:
 def test_ranges_are_checked() -> None:
     low, high = Key(4, 0, 4, 9, 7), Key(16, 7, 8)
     assert len(check_items(leaf(), "leaf", start=low, end=high).items) == 3
-    for start, end in ((low.increment(), high), (low, high.decrement())):
+    for start, end in ((low.increment(), high), (low, Key.ONES._replace(zone=16, first=7, type=7))):
         with pytest.raises(BlockError, match="range"):
             check_items(leaf(), "leaf", start=start, end=end)

@@ -39,7 +39,7 @@ def test_recorded_bytes_and_text(vector: dict[str, Any]) -> None:
 def test_recorded_neighbours(vector: dict[str, str]) -> None:
     key = key_of(vector["key"])
     assert str(key.increment()) == vector["inc"]
-    assert str(key.decrement()) == vector["dec"]
+    assert key_of(vector["dec"]).increment() == key
 
 
 def test_keys_of_messages() -> None:
@@ -53,7 +53,6 @@ def test_keys_of_messages() -> None:
 def test_minimum_and_maximum_keys() -> None:
     assert Key.ZEROS.build() == bytes(32)
     assert Key.ONES.build() == b"\xff" * 27 + bytes(5)
-    assert Key.ZEROS.decrement() == Key.ONES
     assert Key.ONES.increment() == Key.ZEROS
 
 
@@ -74,7 +73,6 @@ def test_every_key_representation_round_trips(key: Key) -> None:
 
 @given(keys)
 def test_nothing_lies_between_neighbours(key: Key) -> None:
-    assert key.increment().decrement() == key.decrement().increment() == key
     if key != Key.ONES:
         successor = key.increment()
         assert successor > key

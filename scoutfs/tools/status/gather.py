@@ -89,9 +89,8 @@ def _with_detached(
         if any(report.fsid == record.fsid for report in reports):
             reports = [replace(it, notes=(*it.notes, text)) if it.fsid == record.fsid else it for it in reports]
         elif target is None or absolute(target) == record.mount_point:
-            severity = (
-                ProblemSeverity.UNKNOWN if target is None else ProblemSeverity.DOWN
-            )  # no program can use it there
+            # A mount point that was asked for is down, because no program can use the node there.
+            severity = ProblemSeverity.UNKNOWN if target is None else ProblemSeverity.DOWN
             reports = [*reports, replace(unreachable(text, severity), fsid=record.fsid)]
     return reports
 
