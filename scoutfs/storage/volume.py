@@ -55,7 +55,7 @@ class Volume(VolumeSizes):
     is_unproven: True if the data device might belong to another volume
     committed: for a view with replayed intent logs (`files.replayed`), the volume as it is on the devices
     log_losses: a message for each intent log that could not be replayed completely for this view
-    key: the reservation key of a writable node on devices with persistent reservations; closed with the volume
+    key: the reservation key of a node on devices with persistent reservations; closed with the volume
     """
 
     def __init__(

@@ -7,7 +7,6 @@ The modules:
     belonging           checks that the node and its devices belong to the running cluster
     requests            unanswered requests to the server
     conversation        the interface to the node's locks and transactions
-    answers             responses of a node that has neither
     renewals            renewal of the lease
     file_locks          flock and fcntl locks
     proofs              reports of earlier nodes on this host that are provably dead

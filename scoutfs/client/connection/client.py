@@ -17,7 +17,7 @@ from typing import TypeVar
 import trio
 
 from scoutfs.client.connection.belonging import Belonging, NotRecorded, OutdatedDevice
-from scoutfs.client.connection.conversation import Conversation, NoConversation
+from scoutfs.client.connection.conversation import Conversation
 from scoutfs.client.connection.discovery import (
     FoundServer,
     Quorum,
@@ -96,6 +96,8 @@ class Client:
 
     unchanging = False
     """True if no node can modify the volume.  Always False here, because other nodes may be writing."""
+    conversation: Conversation
+    """The node's locks and transactions.  Set it before `run`."""
     is_confirmed_dead: Callable[[], bool] | None = None
     """Blocking function that checks whether this node was confirmed dead (spec 07 §2.4).  Set it before `run`."""
     on_end: Callable[[str], str] = staticmethod(lambda reason: f"{reason}: all requests fail")
@@ -144,7 +146,6 @@ class Client:
         self._connection: Connection | None = None
         self._server_rid: int | None = None
         """Rid of the node that runs the connected server."""
-        self.conversation: Conversation = NoConversation()
         self.failing_for: Callable[[], float] = lambda: 0.0
         """Function that returns for how many seconds a fault on this node has been causing writes to fail."""
         self._requests = PendingRequests(self._session, self._wake, self._aborted)

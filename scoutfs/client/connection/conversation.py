@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from scoutfs.client.connection.answers import answer
 from scoutfs.network.session import PeerRequest, Response
 
 
@@ -28,19 +27,3 @@ class Conversation(Protocol):
 
     def abandoned(self) -> None:
         """Handle a fence or a forced unmount, after which no more messages are sent or received."""
-
-
-class NoConversation:
-    """Handler for a node without locks or transactions, which sends no requests and gives empty responses."""
-
-    def server_changed(self) -> None:
-        pass
-
-    def asked(self, request: PeerRequest) -> bytes | None:
-        return answer(request)
-
-    def answered(self, response: Response) -> None:
-        pass
-
-    def abandoned(self) -> None:
-        pass

@@ -7,14 +7,12 @@ import math
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
 import trio
 from trio.testing import MockClock, memory_stream_pair, wait_all_tasks_blocked
 
-from scoutfs.client.connection.answers import answer
 from scoutfs.client.connection.client import Client
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
@@ -40,6 +38,25 @@ async def inline(function, *arguments):
     return function(*arguments)
 
 
+class NoLocks:
+    """Conversation of a node without locks or transactions."""
+
+    def __init__(self) -> None:
+        self.responses: list[Response] = []
+
+    def server_changed(self) -> None:
+        pass
+
+    def asked(self, request: PeerRequest) -> bytes:
+        return {Command.LOCK_RECOVER: bytes(8), Command.SYNC_LOG_TREES: b""}[request.command]
+
+    def answered(self, response: Response) -> None:
+        self.responses.append(response)
+
+    def abandoned(self) -> None:
+        pass
+
+
 class Cluster:
     """Volume with three slots, the servers running in them, and one client."""
 
@@ -58,6 +75,8 @@ class Cluster:
             dial=self.dial,
             clock=trio.current_time,
         )
+        self.conversation = NoLocks()
+        self.client.conversation = self.conversation
         self.held_back: list[str] = []
         self.left = trio.Event()
 
@@ -362,11 +381,7 @@ async def test_a_frozen_server_is_abandoned_even_with_a_pending_lock_request(aut
         cluster.worlds[SLOTS[1]] = Frozen(cluster.volume.fsid, 5, True)
         record_mount(cluster.volume.volume, US)
         await cluster.client.wait_usable()
-        answers = []
-        talk = SimpleNamespace(
-            server_changed=lambda: None, asked=answer, answered=answers.append, abandoned=lambda: None
-        )
-        cluster.client.conversation = talk  # type: ignore[assignment]
+        answers = cluster.conversation.responses
         cluster.client.send(Command.LOCK, LockMessage(bytes(27), LockMode.NULL, LockMode.READ).build())
         await trio.sleep(30)
         assert cluster.client.connected
