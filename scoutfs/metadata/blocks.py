@@ -80,8 +80,6 @@ class BlockReader:
         self.device = device
         self.fsid = fsid
         self.cache = BlockCache(cache_bytes)
-        self.device_reads = 0
-        """Number of blocks that this reader itself has read from the device."""
         self.before_read: Callable[[], None] = lambda: None
         """Callback that runs before each read from the device."""
         self.may_read = True
@@ -181,7 +179,6 @@ class BlockReader:
 
     def _read_once(self, ref: Ref, magic: Magic, name: str) -> bytes:
         self.before_read()
-        self.device_reads += 1
         data = self.device.read(ref.blkno * LARGE_BLOCK_SIZE, LARGE_BLOCK_SIZE)
         return self._checked(data, ref, magic, name)
 

@@ -45,11 +45,6 @@ class QuorumBlockUpdates:
             self.earlier = Leader(block.slot, left.term, left.rid)
 
     @property
-    def in_progress(self) -> WriteEvent | None:
-        """The update that is currently being written, or None."""
-        return self.writes[0] if self.writing else None
-
-    @property
     def warning(self) -> str:
         """The warning to log if our server exits before the earlier leader has been fenced."""
         assert self.earlier is not None

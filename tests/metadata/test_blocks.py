@@ -34,7 +34,7 @@ def test_a_block_is_read_once_and_kept() -> None:
     reader = device.reader()
     first = reader.btree_block(ref, 0)
     assert reader.btree_block(ref, 0) is first
-    assert device.reads == reader.device_reads == 1
+    assert device.reads == 1
     reader.cache.forget()
     assert reader.cache.used_bytes == 0
     assert reader.btree_block(ref, 0) == first
@@ -110,7 +110,6 @@ def test_the_cache_is_bounded_in_bytes_of_memory() -> None:
         assert tracemalloc.get_traced_memory()[1] < limit + (1 << 20)
     finally:
         tracemalloc.stop()
-    assert device.reads == reader.device_reads
     assert device.reads <= 60 + 3 * 2
 
 

@@ -140,7 +140,7 @@ class _Machine:
             election.deadline < _FOREVER,
             begun and not holding,
             begun and holding and role is Role.CANDIDATE and not voter.held,
-            block.in_progress,
+            block.writes[0] if block.writing else None,
         )
 
 

@@ -274,13 +274,6 @@ class LockClient:
         only.held = [holder.held.pop()]
         return self.release(only)
 
-    def shrink_all(self) -> list[Action]:
-        """Return all unused locks to the server."""
-        actions: list[Action] = []
-        for start in list(self._idle):
-            actions += self._return_lock(start)
-        return actions
-
     def uses(self, start: bytes) -> int:
         """Return how many times the lock named `start` has been used, or 0 if it is unknown."""
         lock = self._locks.get(start)

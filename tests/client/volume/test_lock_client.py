@@ -178,7 +178,7 @@ def test_r2_an_invalidation_after_a_grant_finds_the_lock_in_use() -> None:
 def test_r3_a_lock_can_be_used_until_its_release_is_confirmed() -> None:
     mount = Mount()
     mount.has(READ)
-    assert mount.locks.shrink_all() == [ask(READ, NULL)]
+    assert mount.locks._return_lock(KEY) == [ask(READ, NULL)]
     reader, actions = mount.take(READ)
     assert (reader.waiting, actions) == (None, [])
     writer, actions = mount.take(WRITE)
@@ -193,7 +193,7 @@ def test_r3_a_lock_can_be_used_until_its_release_is_confirmed() -> None:
 def test_r4_an_invalidation_of_a_lock_that_is_being_released() -> None:
     mount = Mount()
     mount.has(READ)
-    mount.locks.shrink_all()
+    mount.locks._return_lock(KEY)
     mount.invalidate(READ, NULL)
     mount.locks.downgraded(KEY)
     assert mount.grant(NULL, NULL) == []
