@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
+from scoutfs.host.event_loop import StallMeter
 from scoutfs.mount.cluster.membership import WantedRole
 from scoutfs.mount.control.running_options import RunningOptions
 from scoutfs.mount.host.daemonize import MountLog
@@ -24,6 +25,7 @@ class MountContext:
     carried: CarriedState
     publication: Publication
     log: MountLog
+    stalls: StallMeter = field(default_factory=StallMeter)
 
     def key_file_changed(self, path: str) -> None:
         """Record the key file that a remount has switched to."""

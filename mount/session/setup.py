@@ -211,6 +211,7 @@ class _MountSession:
     async def _run_nodes(self, mount: MountContext) -> MountOutcome:
         """Run the first node, and a successor after each fence."""
         frontends = Frontends(mount)
+        trio.lowlevel.add_instrument(mount.stalls)
 
         async def run_node(
             command: MountCommand | None,

@@ -11,7 +11,6 @@ import trio
 from scoutfs.client.node_lifecycle import Lifecycle
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
-from scoutfs.host.event_loop import StallMeter
 from scoutfs.host.paths import mounts_directory
 from scoutfs.host.workers import run_in_thread
 from scoutfs.member.handle import MemberHandle
@@ -154,8 +153,6 @@ def build_node(
 
     # What the host sees of the node.
     listening = mount.publication.publish(resources.rid, mount.options.current)
-    stalls = StallMeter()
-    trio.lowlevel.add_instrument(stalls)
 
     def waits() -> Waits:
         # Causes come before their effects.
@@ -176,7 +173,7 @@ def build_node(
         own_counters=counters,
         statfs=free_space.statfs,
         fences=carried.fence_metrics,
-        longest_stall=stalls.longest,
+        longest_stall=mount.stalls.longest,
         control_path=str(mount.publication.socket_path or ""),
         log=log,
     )

@@ -7,12 +7,14 @@ import fcntl
 import os
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
 from scoutfs.client.connection.discovery import has_left
 from scoutfs.client.node_lifecycle import Step
 from scoutfs.format.mark import Mark
+from scoutfs.host.event_loop import StallMeter
 from scoutfs.mount.host.daemonize import ExitCode
 from scoutfs.storage.confirmations import confirm
 from scoutfs.storage.creation import NewVolume
@@ -63,6 +65,14 @@ def test_frozen_leader_is_replaced_and_rejoins_as_a_member(world: World) -> None
         assert host.run(SystemCalls.listdir, "") == ["synced"]
     world.wait_until(lambda: "member" in leader.control("pids"), "its member")
     world.check()
+
+
+@simulated
+def test_a_fence_adds_no_work_to_each_turn_of_the_event_loop(world: World) -> None:
+    _, host, _ = world.start(3)
+    with mock.patch("trio.lowlevel.add_instrument") as add_instrument:
+        world.await_rejoin(host, fence(world, host))
+    assert not [call for call in add_instrument.call_args_list if isinstance(call.args[0], StallMeter)]
 
 
 @pytest.mark.parametrize("device", [META, DATA])
