@@ -152,9 +152,10 @@ def test_without_loop_devices_commits_are_frequent(cluster: Cluster):
         findmnt --noheadings -o FSTYPE {directory}
         grep -c "sync(1) does not reach this mount" {directory}/.scoutfs/log
         echo contents >{directory}/file
-        # a commit every ten seconds would be too late
+        # A commit every ten seconds would be too late.  On a busy machine, starting Python can take as long.
         timeout {2 * COMMIT_INTERVAL + 2:.0f} sh -c '
-            until scoutfs cat {volume.device} /file 2>/dev/null; do sleep 0.3; done'
+            until grep -q "dirty_items_bytes.: 0," {directory}/.scoutfs/metrics; do sleep 0.3; done'
+        scoutfs cat {volume.device} /file
         umount.scoutfs {directory}
     """
     done = cluster.run(*in_mount_namespace(cluster.directory, script))
