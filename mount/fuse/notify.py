@@ -62,6 +62,8 @@ THREADS = 64
 
 Probed = tuple[int, int, int, int, int]
 """Size, mode, owner, group and link count that the kernel has cached for a file."""
+Refreshed = tuple[tuple[int, int, int], int]
+"""(Mode, owner, group) that the kernel has cached for an inode, and its birth time in nanoseconds or 0."""
 _Ranges = Iterable[tuple[int, int]]
 _Arguments = TypeVarTuple("_Arguments")
 _Tag = TypeVar("_Tag")
@@ -78,7 +80,7 @@ class Notifications:
     start_write_back: see `scoutfs.mount.host.syscalls.start_write_back`
     look_up_in: see `KernelConnection.look_up_in`
     can_force_lookups: returns True if `look_up_in` can reach any directory
-    refresh_birth_time: see `KernelConnection.refresh_birth_time`
+    refresh_attributes: see `KernelConnection.refresh_attributes`
     """
 
     def __init__(
@@ -91,14 +93,14 @@ class Notifications:
         start_write_back: Callable[[bytes, _Ranges, Callable[[], object]], None] = lambda name, ranges, end: None,
         look_up_in: Callable[[int, int, list[bytes], bytes, Callable[[], None]], int] = lambda *_: errno.ENOENT,
         can_force_lookups: Callable[[], bool] = lambda: False,
-        refresh_birth_time: Callable[[int], int | None] = lambda node: None,
+        refresh_attributes: Callable[[int], Refreshed | None] = lambda node: None,
     ) -> None:
         self.has_kernel = fd is not None
         self.probe_size = probe_size
         self.walk = walk
         self.look_up_in = look_up_in
         self.can_force_lookups = can_force_lookups
-        self.refresh_birth_time = refresh_birth_time
+        self.refresh_attributes = refresh_attributes
         self.start_write_back = start_write_back
         self.maps_direct_io = False
         """True if the kernel can map a file that is opened for direct I/O; set by FUSE_INIT."""

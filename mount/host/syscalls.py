@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.host.linux import clone_mount, make_clone_writable, mount
-from scoutfs.mount.fuse.notify import Probed
+from scoutfs.mount.fuse.notify import Probed, Refreshed
 from scoutfs.mount.options import MountFlag, MountOptions
 
 SUBTYPE = "scoutfs"
@@ -187,19 +187,19 @@ def look_up_in(directory: str, node: int, path: list[bytes], name: bytes, opened
     return 0
 
 
-def refresh_birth_time(directory: str, node: int) -> int:
-    """Force a STATX request for FUSE node ID `node` in the mount at `directory`, and block until it is answered.
+def refresh_attributes(directory: str, node: int) -> Refreshed:
+    """Make the kernel request the attributes of FUSE node ID `node` in the mount at `directory`.  Blocks.
 
-    Returns the birth time that the kernel then has cached, in nanoseconds, or 0 if it has none.  Raises OSError.
+    Returns those that it has cached afterwards, which are the old ones if it has ignored the reply.  Raises OSError.
     """
     attributes = ctypes.create_string_buffer(_STATX_LENGTH)
     with contextlib.ExitStack() as stack:
         _, file = _open_node(_open_path(directory, []), node, stack)
         for flag in (_AT_STATX_FORCE_SYNC, _AT_STATX_DONT_SYNC):
-            if _libc().statx(file, b"", _AT_EMPTY_PATH | flag, _STATX_BTIME, attributes) != 0:
+            if _libc().statx(file, b"", _AT_EMPTY_PATH | flag, _STATX_WANTED | _STATX_BTIME, attributes) != 0:
                 raise OSError(ctypes.get_errno(), "statx")
-    seconds, nanoseconds = struct.unpack_from("=80xqI", attributes)
-    return int(seconds * 1_000_000_000 + nanoseconds)
+    uid, gid, mode, seconds, nanoseconds = struct.unpack_from("=20xIIH50xqI", attributes)
+    return (mode, uid, gid), seconds * 1_000_000_000 + nanoseconds
 
 
 def _open_node(start: int, node: int, stack: contextlib.ExitStack) -> tuple[int, int]:

@@ -63,6 +63,6 @@ class BirthTimes:
         """Make the kernel request the birth time of an inode again, if it has one cached.  Hold no cluster lock."""
         found = self._inodes.get(ino)
         if found is not None and found.birth_time is not None:
-            cached = await offload(self._notifications.refresh_birth_time, node_of(ino), tier=Tier.REQUEST_CALL)
+            cached = await offload(self._notifications.refresh_attributes, node_of(ino), tier=Tier.REQUEST_CALL)
             if cached is not None:
-                found.birth_time = cached
+                _, found.birth_time = cached

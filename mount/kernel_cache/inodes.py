@@ -25,16 +25,18 @@ from scoutfs.files.namespace.rename import Names
 from scoutfs.format.keys import FsType, Zone
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.host.memory import scaled
+from scoutfs.host.workers import Tier, offload
 from scoutfs.locks.messages import may_read
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.fuse.notify import BlockingNotifications, Notifications
+from scoutfs.mount.fuse.protocol import node_of
 from scoutfs.mount.host.malloc import return_freed_memory
 from scoutfs.mount.kernel_cache.birth_times import BirthTimes
 from scoutfs.mount.kernel_cache.dentries import CachedDentries, DirectoryDentries
 from scoutfs.mount.kernel_cache.directories import DirectoryCache
 from scoutfs.mount.kernel_cache.directory_names import DirectoryNames
 from scoutfs.mount.kernel_cache.file_size import FileSizes
-from scoutfs.mount.kernel_cache.follow_ups import FOLLOW_UPS, NAMES_TIMEOUT, FollowUps
+from scoutfs.mount.kernel_cache.follow_ups import NAMES_TIMEOUT, FollowUps
 from scoutfs.mount.kernel_cache.forced_lookups import ForcedLookups
 from scoutfs.mount.kernel_cache.growth import GrowthAnnouncer
 from scoutfs.mount.kernel_cache.inode_state import CachedInode
@@ -65,6 +67,8 @@ NAMES_MAX = KNOWN_MAX * 3 // 2
 """Maximum number of recorded dentries."""
 RECIPIENTS_MAX = 1000
 """Number of threads whose latest reply with a cacheable dentry is remembered."""
+REFRESH_TIMEOUT = 5.0
+"""Seconds for which the node tries to make the kernel accept the new mode and owner of a directory."""
 REACH_INTERVAL = 10.0
 """Seconds for which the node relies on a finding that it can, or cannot, force lookups."""
 
@@ -258,14 +262,16 @@ class KernelInodeCache:
         """Return a context that collects the invalidations of an inode; see `Notifications.watching`."""
         return self._notifications.watching(ino)
 
-    async def refresh_directory(self, ino: int, pid: int) -> bool:
-        """Give the kernel the attributes of a directory while a GETATTR of the thread `pid` waits; True on success."""
-        with trio.move_on_after(NAMES_TIMEOUT):
-            for _ in FOLLOW_UPS:  # each of them may overtake one attempt
-                self.uncached(ino)
-                with self.watching(ino) as invalidations:
-                    was_sent = await self.forced_lookups.force(pid, ino, self.directory_names.path(ino), [b"."])
-                if was_sent and not invalidations:
+    async def refresh_directory(self, ino: int) -> bool:
+        """Give the kernel the mode and owner of a directory while a GETATTR for it waits; return True on success.
+
+        Only reading them back shows that, because a listed directory under a contended lock is invalidated constantly.
+        """
+        found = self.known(ino)
+        with trio.move_on_after(REFRESH_TIMEOUT):
+            while cached := await offload(self._notifications.refresh_attributes, node_of(ino), tier=Tier.REQUEST_CALL):
+                permissions, _ = cached
+                if permissions == found.permissions():
                     return True
         return False
 

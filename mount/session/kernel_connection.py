@@ -13,7 +13,7 @@ import pyfuse3
 from scoutfs.host.mount_table import mount_of, mount_table, mounted_at
 from scoutfs.mount.callers.threads import find_directory, has_own_proc
 from scoutfs.mount.control import tree as control
-from scoutfs.mount.fuse.notify import Notifications, Probed
+from scoutfs.mount.fuse.notify import Notifications, Probed, Refreshed
 from scoutfs.mount.host import syscalls
 from scoutfs.mount.host.privileges import may_open_handles
 from scoutfs.mount.session.dispatch import Operations
@@ -61,7 +61,7 @@ class KernelConnection:
             self.start_write_back,
             self.look_up_in,
             self.can_force_lookups,
-            self.refresh_birth_time,
+            self.refresh_attributes,
         )
         self.was_found_lost = False
         """True once `is_lost` has returned True."""
@@ -164,11 +164,11 @@ class KernelConnection:
         """Return True if the node can open any directory by its file handle, and can watch its own threads."""
         return may_open_handles() and has_own_proc() and self._shown_at() is not None
 
-    def refresh_birth_time(self, node: int) -> int | None:
-        """Return the result of `syscalls.refresh_birth_time`, or None if the inode cannot be reached."""
+    def refresh_attributes(self, node: int) -> Refreshed | None:
+        """Return the result of `syscalls.refresh_attributes`, or None if the inode cannot be reached."""
         with contextlib.suppress(OSError):
             if may_open_handles() and (directory := self._shown_at()):
-                return syscalls.refresh_birth_time(directory, node)
+                return syscalls.refresh_attributes(directory, node)
         return None
 
     def _shown_at(self) -> str | None:

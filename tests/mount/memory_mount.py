@@ -68,6 +68,7 @@ async def serve(fuse: int) -> None:
         attached.probe_size,
         look_up_in=attached.look_up_in,
         can_force_lookups=attached.can_force_lookups,
+        refresh_attributes=attached.refresh_attributes,
     )
     cache = KernelInodeCache(client, notifications, lambda *lock: files.runner.backed.end_under(*lock), attached.device)
     root = RootDirectory(client.world.inode(1))
@@ -104,6 +105,19 @@ async def serve(fuse: int) -> None:
     print("clean", flush=True)
 
 
+def overtake_two_more_replies(cache: KernelInodeCache, ino: int) -> None:
+    """Invalidate an inode just before each of the next two STATX replies."""
+    replying = cache.birth_times.replying
+    left = [ino, ino]
+
+    def overtaken(entry: Any) -> None:
+        if left and entry.st_ino == ino:
+            cache.uncached(left.pop())
+        replying(entry)
+
+    cache.birth_times.replying = overtaken
+
+
 async def obey(client: MemoryClient, cache: KernelInodeCache) -> None:
     """Run the commands of standard input."""
     lines = trio.lowlevel.FdStream(0)
@@ -131,6 +145,9 @@ async def do(client: MemoryClient, cache: KernelInodeCache, name: str, *argument
         await cache.deletion_wanted(arguments[0] // LOCK_GROUP)
     elif name == "drop listing":
         await cache._follow_ups.drop_listings(arguments)
+    elif name == "overtake replies":
+        cache.uncached(arguments[0])
+        overtake_two_more_replies(cache, arguments[0])
     elif name == "skip group":
         world.next_ino += LOCK_GROUP
     elif name == "write":

@@ -65,6 +65,29 @@ def test_the_root_directory_shows_local_changes_while_its_lock_is_delayed(cluste
     assert (found.st_mtime_ns, found.st_nlink) == (expected.st_mtime_ns, expected.st_nlink)
 
 
+@pytest.mark.slow
+def test_fstat_of_a_listed_directory_succeeds_after_a_remote_chown(cluster: Cluster):
+    """Each listing under a contended lock is followed by invalidations, which make Linux ignore pending replies."""
+    volume = cluster.volume(1, loop=False)
+    there, here = (cluster.mount(volume, slot, "wait=30").directory / "directory" for slot in (0, None))
+    there.mkdir()
+    ended = threading.Event()
+
+    def keep_listing() -> None:
+        while not ended.wait(0.001):
+            os.listdir(here)
+
+    with ThreadPoolExecutor(1) as threads, ExitStack() as stack:
+        fd = os.open(here, os.O_RDONLY)
+        stack.callback(os.close, fd)
+        stack.callback(ended.set)
+        lister = threads.submit(keep_listing)
+        for uid in range(1, 40):
+            os.chown(there, uid, 0)
+            assert os.fstat(fd).st_uid == uid
+    lister.result()
+
+
 @soak
 @pytest.mark.parametrize("rewriter", [0, 1], ids=["this mount", "another mount"])
 @pytest.mark.slow

@@ -98,7 +98,7 @@ def test_a_refusal_does_not_detach_submounts(mount: MemoryMount):
         assert os.path.ismount(mount.directory / "directory")
 
 
-@pytest.mark.parametrize("event", ["want deletion", "drop listing"])
+@pytest.mark.parametrize("event", ["want deletion", "drop listing", "overtake replies"])
 def test_an_invalidation_does_not_make_linux_ignore_a_new_mode(mount: MemoryMount, event: str):
     """Linux ignores the reply to a GETATTR that an invalidation has overtaken, and checks by the mode that it has."""
     mount.tell("skip group")

@@ -249,6 +249,13 @@ class _Kernel(KernelConnection):
         except Failed as failed:
             return failed.errno
 
+    def refresh_attributes(self, node: int) -> Any:
+        if self.can_force_lookups():
+            with contextlib.suppress(Failed), self._mount.open_handle(node) as inode:
+                self._mount.refresh(inode)
+                return inode.access[:3], 0
+        return None
+
     def open_control(self) -> None:
         if self._mount.is_attached:
             self.walk([NAME])
