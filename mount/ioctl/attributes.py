@@ -8,7 +8,7 @@ from typing import Any
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.attr_x import NewAttrX, set_attr_x
-from scoutfs.files.caller import Capability
+from scoutfs.files.caller import ROOT, Capability
 from scoutfs.files.errors import NotPermitted, Refused, Unsupported
 from scoutfs.format import ioctl as abi
 from scoutfs.mount.ioctl.call import Call, check_flags
@@ -40,13 +40,17 @@ async def get(call: Call, mask: int, flags: int, **values: int) -> int:
 
 
 async def change(call: Call, mask: int, flags: int, **values: int) -> int:
-    """Set the inode attributes selected by `mask`.  Attributes that only the filesystem may set are ignored."""
+    """Set the inode attributes selected by `mask`.  Attributes that only the filesystem may set are ignored.
+
+    A call by inode number in an envelope gets the new inode item in the buffer, and its size as the result.
+    """
     runner = call.writable()
     if not call.may_write:
         # Skip the check if we cannot inspect the descriptor: an administrator could make a bind mount writable anyway.
         with suppress(NotPermitted):
             await call.thread.need_writable_mount()
-    call.thread.need(Capability.SYS_ADMIN)
+    if not call.is_by_number:  # otherwise it has been checked
+        call.thread.need(Capability.SYS_ADMIN)
     given = _selected(mask, flags, values)
     if not given:
         return 0
@@ -56,13 +60,17 @@ async def change(call: Call, mask: int, flags: int, **values: int) -> int:
     if new.retention:
         # Write back any dirty mapped pages now, because retention makes the file immutable.
         await runner.cache.pages.drop(call.ino)
-    await runner.run(set_attr_x, call.ino, new, call.thread.caller)
+    inode = await runner.run(set_attr_x, call.ino, new, ROOT)
     runner.cache.changed(call.ino)
     if new.size:
         await runner.cache.growth.resized(call.ino)
     if new.crtime is not None:
         await runner.cache.birth_times.refresh(call.ino)
-    return 0
+    if not (call.is_by_number and call.envelope):
+        return 0
+    item = inode.encode(call.volume.fmt_vers)
+    await call.write(abi.BUFFER_AT, item)
+    return len(item)
 
 
 async def setattr_more(call: Call, flags: int, **values: int) -> int:

@@ -39,10 +39,11 @@ def for_inode(serve: Callable[..., Awaitable[int]], *, even_if_unlinked: bool = 
 
     async def handler(call: Call, ino: int, **fields: int) -> int:
         with call.in_use(ino) as cached:
-            # An orphan that is not open on this node may already be partly deleted.
-            inode = await call.inode(ino)
-            if not (inode.nlink or cached.opens or even_if_unlinked):
-                raise NotFound(f"inode {ino} was deleted")
+            # An orphan that no program on this node holds may already be partly deleted.
+            if ino not in call.runner().linkable:
+                inode = await call.inode(ino)
+                if not (inode.nlink or cached.opens or even_if_unlinked):
+                    raise NotFound(f"inode {ino} was deleted")
             call.ino = ino
             call.may_write = True
             call.is_by_number = True

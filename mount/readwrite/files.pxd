@@ -12,7 +12,6 @@ from scoutfs.mount.readwrite.open_file cimport ReadWriteOpenFile
 cdef class ReadWriteFiles(FileLookup):
     cdef readonly object runner
     cdef bint _needs_flush
-    cdef set _linkable
 
     cdef tuple _opened(self, InodeItem inode, flags, Request request, bint is_new)
     cdef Entry _created(self, dir_ino, bytes name, InodeItem inode, pid)

@@ -111,14 +111,11 @@ class ReadWriteFiles(FileLookup):
         may_recall: Callable[[], bool] = lambda: True,
     ) -> None:
         self._needs_flush = needs_flush
-        # O_TMPFILE files that have never had a link.  Only they may be linked without having a name.  The kernel's own
-        # check is not enough, because another node may have removed the last link of a file.
-        self._linkable: set[int] = set()
         self.runner = OperationRunner(client, cache, log, preallocation, device, lost_changes, mode, may_recall)
         super().__init__(client, cache, self.runner.staging, root, report, acl=acl)
 
     def forget(self, ino: int, count: int) -> None:
-        self._linkable.discard(ino)
+        self.runner.linkable.discard(ino)
         self._cache.forget(ino, count)
 
     async def setattr(self, ino: int, new: NewAttributes, size: int | None, request: Request) -> Entry:
@@ -251,8 +248,8 @@ class ReadWriteFiles(FileLookup):
         self._cache.known(ino).inode_lock_seen()
         if self.runner.lost_changes.has_names:
             await before_link(self._client, self.runner.lost_changes, ino)
-        inode = await self._client.run(link, ino, dir_ino, name, revive=ino in self._linkable)
-        self._linkable.discard(ino)
+        inode = await self._client.run(link, ino, dir_ino, name, revive=ino in self.runner.linkable)
+        self.runner.linkable.discard(ino)
         generation = self._client.generation(dir_ino)
         entry = self._entry(inode, dir_ino, 0.0)
         try:
@@ -388,7 +385,7 @@ class ReadWriteFiles(FileLookup):
         entry.entry_timeout = _NAMELESS_TIMEOUT
         self._cache.created(ino)
         if not flags & os.O_EXCL:
-            self._linkable.add(ino)
+            self.runner.linkable.add(ino)
         file, info = self._opened(inode, flags, request, True)
         return file, info, entry
 

@@ -77,6 +77,12 @@ class OperationRunner:
         self.write_order = WriteOrder()
         self.buffers = ReplyBuffers()
         self.prefetcher = Prefetcher(self.buffers, client.dirty_data.read)
+        self.linkable: set[int] = set()
+        """O_TMPFILE files that the kernel still holds, and that have never had a link.
+
+        Only they may be linked without having a name.  The kernel's own check is not enough, because another node may
+        have removed the last link of a file.
+        """
 
     async def run(self, operation: Callable[Concatenate[WriteBatch, P], Result], *a: P.args, **k: P.kwargs) -> Result:
         """Run an operation on the volume client, finishing any pending truncate first."""

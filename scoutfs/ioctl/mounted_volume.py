@@ -301,9 +301,13 @@ class MountedVolume:
             raise ScoutfsError(f"{len(data)} bytes of attributes do not fit one request", errno.E2BIG)
         self._call(abi.SET_HIDDEN, os.O_RDONLY, data, ino=ino, data_version=data_version, room=len(data))
 
-    def set_attributes(self, ino: int, *, size_offline: bool = False, **new: int) -> None:
-        """Set `ctime`, `crtime`, `retention` or `project_id`, and for a new file also `data_version` and `size`."""
-        self._call(abi.SET_INODE_ATTR_X, ino=ino, flags=size_offline, **abi.attribute_fields(new))
+    def set_attributes(self, ino: int, *, size_offline: bool = False, **new: int) -> Inode | None:
+        """Set `ctime`, `crtime`, `retention` or `project_id`, and for a new file also `data_version` and `size`.
+
+        Returns the changed inode; None if nothing is given, or if the node runs version 0.3.0.
+        """
+        size, _, item = self._call(abi.SET_INODE_ATTR_X, ino=ino, flags=size_offline, **abi.attribute_fields(new))
+        return decode_inode(ino, item[:size], 2) if size else None
 
     def release(self, ino: int, offset: int, length: int, data_version: int) -> None:
         """Take whole blocks offline, discarding their data.  Fails with ESTALE if `data_version` does not match."""
