@@ -48,6 +48,7 @@ CONFLICTS_NAMED_MAX = 100
 RECALLING = "recalling"
 """Name of the only job that every host runs."""
 START = "run systemctl enable --now scoutfs-archive"
+RESTORE_INCOMPLETE = "the restore of this volume is incomplete: run it again"
 STOPPED = "the archiver's jobs and the quota totals have stopped"
 
 
@@ -124,7 +125,10 @@ class ArchiveStatus(NamedTuple):
             ("this host" if name == RECALLING else self.worker, text): name for name, text in self.errors.items()
         }
         for (host, text), name in failing.items():
-            yield f"{name} is failing on {host}: {text}" if host else f"{name} is failing: {text}"
+            if text in (READS_ONLY, RESTORE_INCOMPLETE):
+                yield f"no files are copied, because {text}"
+            else:
+                yield f"{name} is failing on {host}: {text}" if host else f"{name} is failing: {text}"
         yield from {f"programs are waiting for {waiter['for']}" for waiter in self.waiters if waiter["is_fault"]}
         if self.is_late:
             age = age_text(self.oldest_age)
@@ -199,7 +203,7 @@ def read_status(root: str, *others: str) -> ArchiveStatus | None:
         }
         errors |= service["errors"] if is_working else {}
         if policy and not head.get("volume"):
-            errors = {"copying": "the restore of this volume is incomplete: run it again" if restore else READS_ONLY}
+            errors = {"copying": RESTORE_INCOMPLETE if restore else READS_ONLY}
         waiters = [waiter for it in local for waiter in it.get("waiters", ())]
         recalled = recall_meter.last_hour(read_notes(records, fsid, recall_meter.NOTES).values(), now)
         return ArchiveStatus(
