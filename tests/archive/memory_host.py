@@ -162,7 +162,8 @@ class MemoryOs:
 
     def close(self, fd: int) -> None:
         volume, ino = self._open.pop(fd)
-        volume.drop_if_orphan(ino)
+        if (volume, ino) not in self._open.values():
+            volume.drop_if_orphan(ino)
 
     @contextmanager
     def fdopen(self, fd: int, mode: str) -> Iterator[SimpleNamespace]:

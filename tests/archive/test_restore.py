@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
 import resource
 import shutil
@@ -11,6 +12,7 @@ import subprocess
 import tracemalloc
 from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -237,6 +239,42 @@ def test_a_restore_that_is_killed_at_any_call_resumes(catalog: WrittenCatalog, t
         volume.restore()
         assert (state(volume), volume.problems, volume.note("restore")) == (expected, {}, {}), calls
     assert calls > 50
+
+
+def test_threads_keep_directories_links_warnings_and_failures_apart(
+    catalog: WrittenCatalog, volume: DirectoryVolume, monkeypatch: pytest.MonkeyPatch
+):
+    def submit(pool: object, make: Any, *arguments: Any) -> SimpleNamespace:
+        """Create the file as late as a thread could."""
+        queued.append(name := arguments[2])
+        return SimpleNamespace(result=lambda: os.close(-1) if name == b"fails" else make(*arguments))
+
+    queued: list[bytes] = []
+    monkeypatch.setattr(builder, "THREADS_AFTER", 0)
+    monkeypatch.setattr(builder.ThreadPoolExecutor, "submit", submit)
+    linked = copied(6, 3, "one")._replace(names=[[3, "one"], [3, "two"]])
+    catalog.full(copied(2, 1, "a"), directory(3, 1, "b"), copied(4, 3, "c"), copied(5, 3, "fails"), linked)
+    catalog.append(copied(7, 1, "saved"), copied(8, 1, "z"))
+    catalog.append(uncopied(9, 1, "saved"), deleted(7))
+    assert sorted(volume.restore()) == ["a", "b/c", "b/one", "b/two", "saved", "z"]
+    assert queued == [b"a", b"c", b"fails", b"z"]
+    assert volume.problems == {"b/fails": os.strerror(errno.EBADF), "saved": EARLIER_VERSION}
+    assert volume.note("restore")
+    assert (volume.root / "b").stat().st_mtime_ns == 3
+
+
+def test_a_restore_works_on_a_node_that_refuses_closed_unnamed_files(
+    catalog: WrittenCatalog, volume: DirectoryVolume, monkeypatch: pytest.MonkeyPatch
+):
+    def apply(volume: Any, fd: int, *arguments: Any) -> None:
+        if fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_PATH:
+            raise ScoutfsError("it was deleted", errno.ENOENT)
+        original(volume, fd, *arguments)
+
+    original = new_inodes.apply_attributes
+    monkeypatch.setattr(new_inodes, "apply_attributes", apply)
+    catalog.full(copied(2, 1, "f", 2))
+    assert (volume.restore(), volume.problems) == ({"f": 2}, {})
 
 
 def test_a_restore_resumes_with_the_catalog_that_it_began_with(catalog: WrittenCatalog, volume: DirectoryVolume):

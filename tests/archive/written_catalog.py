@@ -199,7 +199,9 @@ class DirectoryVolume:
             raise ScoutfsError("it is retained", errno.EPERM)
         new["flags"] = InodeFlag.RETENTION if retention else 0
         if size_offline:
-            os.truncate(self._path_of(ino), new.pop("size"))
+            before = (path := self._path_of(ino)).stat()
+            os.truncate(path, new.pop("size"))
+            os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
             new["offline_blocks"] = 1
         self._fields[ino] |= new
 

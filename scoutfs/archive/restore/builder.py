@@ -8,6 +8,7 @@ import os
 import sqlite3
 import stat
 from collections.abc import Callable, Collection, Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from itertools import islice
 from typing import NamedTuple
@@ -47,6 +48,12 @@ FOREIGN_DIRECTORY = (
     " move it away, or use undelete --at with --to"
 )
 
+THREADS = 3
+"""Number of files that are created at once, so that this process and the node do not wait for each other."""
+THREADS_AFTER = 100
+"""Number of entries that are created one by one.  Threads do not pay for fewer."""
+
+_QUEUED_MAX = 16
 _PATH_MAX = 4096
 _SHOWN_NAMES = 4
 """Number of components kept at each end of a shortened path."""
@@ -134,6 +141,9 @@ class TreeRestorer:
         self._path: list[_Level] = []
         self._fd = -1
         self._named: Collection[Names] = ()
+        self._pool = ThreadPoolExecutor(THREADS)
+        self._queued: dict[bytes, Future[int]] = {}
+        """Files that threads are creating in the current directory, by name."""
         # Rows of the unfinished directories on the current path.  Together they may be too large for memory.
         database.execute("CREATE TABLE unfinished (depth INTEGER PRIMARY KEY, data)")
         # Newly created inodes that have several hard links or need the retention flag.  Names that must have
@@ -155,13 +165,16 @@ class TreeRestorer:
             for entry in entries:
                 if entry.depth <= len(self._path):  # otherwise one of its ancestors failed
                     self._leave(entry.depth)
+                    self._await_files(0 if entry.name in self._queued else _QUEUED_MAX)
                     with self._reporting(entry.name):
                         self._make(entry)
+            self._await_files()
             self._leave(1)
             self._retain()
             self._finish(self._fd, self._path[0], 0)
             self._trees.finish()
         finally:
+            self._pool.shutdown(cancel_futures=True)
             os.close(self._fd)
 
     @contextmanager
@@ -205,6 +218,7 @@ class TreeRestorer:
 
     def _enter(self, entry: TreeEntry) -> None:
         """Descend into a directory, creating it if necessary."""
+        self._await_files()
         name = entry.name
         file = entry.file
         is_new = False
@@ -259,6 +273,7 @@ class TreeRestorer:
     def _leave(self, depth: int) -> None:
         """Ascend to the directory whose entries are at `depth`, finishing each directory on the way up."""
         while len(self._path) > depth:
+            self._await_files()
             level = self._path.pop()
             below = self._fd
             self._fd = self._open_parent(below, self._path[-1].ino)
@@ -299,6 +314,12 @@ class TreeRestorer:
         if missing and self._is_undelete:
             raise ScoutfsError(f"not restored: {missing}", errno.ENOENT)
         new = self._in_project(row, self._path[-1].project)
+        differences = _differences(file, restorable, row)
+        # A warning must not wait in the queue: after a kill, the next run would not repeat it.
+        is_plain = stat.S_ISREG(row.mode) and not (missing or differences or _is_remembered(file, row))
+        if is_plain and self.count >= THREADS_AFTER:
+            self._queued[name] = self._pool.submit(new_inodes.make_regular, self._volume, self._fd, name, new)
+            return
         if ino := self._made_for(file, row):
             if row.retention:  # an earlier run may have set the flag, which forbids new links
                 self._volume.set_attributes(ino, retention=False)
@@ -311,7 +332,16 @@ class TreeRestorer:
         if missing:
             self._failed(self._names(name), missing)
         else:
-            self._report(self._names(name), _differences(file, restorable, row))
+            self._report(self._names(name), differences)
+
+    def _await_files(self, left: int = 0) -> None:
+        """Wait until only `left` files are queued.  The current directory must not change while there are any."""
+        while len(self._queued) > left:
+            name = next(iter(self._queued))
+            with self._reporting(name):
+                self._queued.pop(name).result()
+                self.count += 1
+                self._report(self._names(name), "")
 
     def _check_existing(self, name: bytes, file: CatalogFile) -> None:
         """Compare a file that already exists at the destination with its catalog entry.
@@ -377,7 +407,7 @@ class TreeRestorer:
         return self._packs.problem(record) if record else ""
 
     def _remember(self, file: CatalogFile, row: CatalogRow, ino: int) -> None:
-        if file.has_links or row.retention:
+        if _is_remembered(file, row):
             values = *file.inode, repr(InodeAccess.of_row(row)), ino, row.retention
             self._database.execute("INSERT OR IGNORE INTO made VALUES (?, ?, ?, ?, ?)", values)
 
@@ -392,6 +422,10 @@ class TreeRestorer:
             found = self._volume.describe(ino)
             if found and not found.inode.retention:
                 self._volume.set_attributes(ino, retention=True)
+
+
+def _is_remembered(file: CatalogFile, row: CatalogRow) -> bool:
+    return file.has_links or row.retention
 
 
 def _rule(file: CatalogFile | None, inherited: bytes) -> bytes:

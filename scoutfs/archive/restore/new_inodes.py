@@ -13,7 +13,7 @@ import errno
 import os
 import stat
 import struct
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 
 from scoutfs.api import TREE_XATTR, AclTag, ScoutfsError
 from scoutfs.archive.catalog.access import ACCESS_ACL
@@ -21,6 +21,8 @@ from scoutfs.archive.catalog.rows import CatalogRow, to_bytes
 from scoutfs.archive.files import marks
 from scoutfs.archive.files.descriptors import closing_fd
 from scoutfs.archive.files.volume import ArchivedVolume
+from scoutfs.archive.jobs.projects import described
+from scoutfs.archive.targets.packs import CopyRecord
 
 UNFINISHED = stat.S_ISVTX | stat.S_IRWXU
 """Mode that marks a directory whose attributes are not restored yet.  Sticky and owner-only has no other use."""
@@ -32,17 +34,18 @@ _ACL_ENTRY = struct.Struct("<HHI")
 
 def make_regular(volume: ArchivedVolume, parent: int, name: bytes, row: CatalogRow) -> int:
     """Create a regular file, offline unless it is empty, in the directory fd `parent`.  Return its inode number."""
-    with closing_fd(os.open(".", os.O_WRONLY | os.O_TMPFILE, 0o600, dir_fd=parent)) as fd:
-        ino = os.fstat(fd).st_ino
-        if row.size and (record := row.copy):
-            volume.set_attributes(ino, size=row.size, data_version=record.version, size_offline=True)
-            new = volume.describe(ino)
-            if new is None:
-                raise ScoutfsError("its new inode has vanished", errno.ESTALE)
-            volume.set_hidden(ino, {marks.RECORD: record.bound(volume.fsid, new.inode).build()})
-        apply_attributes(volume, fd, row)
-        _link(volume, fd, parent, name)
-    return ino
+    # Without an open file, the node need not pass the new size and link count to the kernel, which takes threads.
+    with _unnamed_file(parent, row) as opened:
+        fd = os.open(_path_of(opened), os.O_PATH)
+    try:
+        with closing_fd(fd):
+            return _complete_regular(volume, fd, parent, name, row)
+    except ScoutfsError as error:
+        if error.errno != errno.ENOENT:
+            raise
+    # A node of version 0.3.0 takes an unnamed file for deleted once it is closed.
+    with _unnamed_file(parent, row) as opened:
+        return _complete_regular(volume, opened, parent, name, row)
 
 
 def make_special(volume: ArchivedVolume, parent: int, name: bytes, row: CatalogRow) -> int:
@@ -85,8 +88,11 @@ def is_unfinished(directory: os.stat_result, row: CatalogRow) -> bool:
     return is_marked and directory.st_uid in (os.geteuid(), row.uid)
 
 
-def apply_attributes(volume: ArchivedVolume, fd: int, row: CatalogRow) -> None:
-    """Apply a row's owner, xattrs, times, project and mode to an inode without data.  The mode comes last."""
+def apply_attributes(volume: ArchivedVolume, fd: int, row: CatalogRow, offline: CopyRecord | None = None) -> None:
+    """Apply a row's owner, xattrs, times, project and mode to an inode without data.  The mode comes last.
+
+    offline: make a new file offline, with this copy.  That follows the chown, which it would slow down.
+    """
     path = _path_of(fd)
     is_symlink = stat.S_ISLNK(row.mode)
     if not is_symlink:
@@ -99,10 +105,27 @@ def apply_attributes(volume: ArchivedVolume, fd: int, row: CatalogRow) -> None:
         if name != TREE_XATTR:  # `ImportedTrees` decides that
             os.setxattr(path, name, _without_access(value) if name == ACCESS_ACL else value)
     os.utime(path, ns=(row.atime, row.mtime))
+    found = os.fstat(fd)
     project = {"project_id": row.project} if row.project else {}  # otherwise keep the project inherited from the parent
-    volume.set_attributes(os.fstat(fd).st_ino, size_offline=False, crtime=row.crtime, **project)
-    if not is_symlink:
+    contents = {"size": row.size, "data_version": offline.version} if offline else {}
+    inode = volume.set_attributes(found.st_ino, size_offline=bool(offline), crtime=row.crtime, **project, **contents)
+    if offline:
+        record = offline.bound(volume.fsid, inode or described(volume, found.st_ino).inode)
+        volume.set_hidden(found.st_ino, {marks.RECORD: record.build()})
+    if not is_symlink and found.st_mode != row.mode:
         os.chmod(path, stat.S_IMODE(row.mode))
+
+
+def _unnamed_file(parent: int, row: CatalogRow) -> AbstractContextManager[int]:
+    """Open a new O_TMPFILE.  Nobody else can reach it, so it gets its permissions at once, which may save a chmod."""
+    return closing_fd(os.open(".", os.O_WRONLY | os.O_TMPFILE, row.mode & 0o777 | 0o600, dir_fd=parent))
+
+
+def _complete_regular(volume: ArchivedVolume, fd: int, parent: int, name: bytes, row: CatalogRow) -> int:
+    ino = os.fstat(fd).st_ino
+    apply_attributes(volume, fd, row, row.copy if row.size else None)
+    _link(volume, fd, parent, name)
+    return ino
 
 
 def _link(volume: ArchivedVolume, fd: int, parent: int, name: bytes) -> None:

@@ -15,8 +15,10 @@ from pathlib import Path
 
 import pytest
 
-from scoutfs.api import MountedVolume
+from scoutfs.api import MountedVolume, ScoutfsError
 from scoutfs.archive.files import marks
+from scoutfs.archive.files.descriptors import closing_fd
+from scoutfs.archive.targets.packs import CopyRecord
 from tests.mounted.archive.servers import conda_program
 from tests.mounted.archive.site import MIB, Site, inode_of, read, tree_of
 from tests.mounted.cluster import Cluster, wait_until
@@ -72,12 +74,52 @@ def test_a_killed_restore_resumes_and_cannot_be_adopted_until_it_completes(clust
             process.kill()
     assert not (new.root / "c").exists()
     assert "it was interrupted" in new.refusal("adopt", new.root)
+    new.await_problem("no files are copied, because the restore of this volume is incomplete")
 
     new.archive("restore", new.root, old.target)
+    new.await_problem("no files are copied, because this volume has read-only access")
     new.archive("adopt", new.root)
     new.archive("recall", new.root)
     assert tree_of(new.root) == tree_of(old.root)
     assert inode_of(new.root / "c/link").retention
+
+
+def test_a_restore_takes_few_requests_and_binds_each_record_to_its_inode(clusters: Clusters):
+    old, new = Site(clusters("old")).init(), Site(clusters("new"))
+    files = 150
+    for number in range(files):
+        path, _ = old.file(f"d/{number}", 1 + number)
+        os.chown(path, 5, 6)
+        path.chmod({1: 0o4755, 2: 0o400, 3: 0o666}.get(number, 0o600))
+    old.archive("copy", old.root)
+
+    before = new.mount.request_counts()
+    new.archive("restore", new.root, old.target)
+    counts = new.mount.request_counts() - before
+    assert [kind for kind in ("ioctl", "lookup", "setattr") if counts[kind] >= 3 * files] == [], counts
+    with MountedVolume(new.root) as volume:
+        for path in (new.root / "d").iterdir():
+            file = volume.describe(path.stat().st_ino)
+            assert file
+            record, inode = CopyRecord.parse(file.xattrs[marks.RECORD]), file.inode
+            assert record
+            assert (record.ino, record.version, record.data_seq) == (inode.ino, inode.data_version, inode.data_seq)
+            assert (path.stat().st_size, path.stat().st_nlink) == (1 + int(path.name), 1)
+    new.archive("recall", new.root)
+    assert tree_of(new.root / "d") == tree_of(old.root / "d")
+
+
+def test_a_closed_file_without_links_takes_attributes_only_if_it_never_had_one(clusters: Clusters):
+    site = Site(clusters("site"))
+    with closing_fd(os.open(site.root, os.O_WRONLY | os.O_TMPFILE)) as opened:
+        fd = os.open(f"/proc/self/fd/{opened}", os.O_PATH)
+    with closing_fd(fd), MountedVolume(site.root) as volume, closing_fd(os.open(site.root, os.O_PATH)) as root:
+        ino = os.fstat(fd).st_ino
+        volume.set_attributes(ino, crtime=7)
+        os.link(f"/proc/self/fd/{fd}", "file", dst_dir_fd=root)
+        os.unlink("file", dir_fd=root)
+        with pytest.raises(ScoutfsError, match="was deleted"):
+            volume.set_attributes(ino, crtime=8)
 
 
 def test_a_drill_finds_a_missing_pack_and_merge_adds_to_rescued_files(clusters: Clusters):
