@@ -69,24 +69,25 @@ class Ratio:
 
 @dataclass(frozen=True)
 class Figure:
-    """Measured value and its upper limit, if there is a target."""
+    """Measured value and its target, if it has one: an upper limit, unless `is_minimum`."""
 
     what: str
     value: float
     target: float | None
     unit: str
     remark: str = ""
+    is_minimum: bool = False
 
     @property
     def ok(self) -> bool:
-        return self.target is None or self.value <= self.target
+        return self.target is None or (self.value >= self.target if self.is_minimum else self.value <= self.target)
 
     def __str__(self) -> str:
         is_small = self.unit in ("s", "%", "times", "CPU ms", "commits", "requests")
         digits = 0 if self.unit in ("ms", "runs") else 2 if is_small else 1
         text = f"{self.what:58} {self.value:8.{digits}f} {self.unit:4}"
         if self.target is not None:
-            text += f" <= {self.target:>5g}  {'ok' if self.ok else 'MISS':4}"
+            text += f" {'>=' if self.is_minimum else '<='} {self.target:>5g}  {'ok' if self.ok else 'MISS':4}"
         return f"{text}  {self.remark}".rstrip()
 
 
@@ -96,6 +97,8 @@ def report(result: Ratio | Figure, **more: object) -> None:
     row = {name: getattr(result, name) for name in ("what", "value", "unit", "target", "ok")}
     if isinstance(result, Ratio):
         row |= {"ours": statistics.median(result.ours), "other": statistics.median(result.others)}
+    elif result.is_minimum:
+        row["is_minimum"] = True
     with acting_as(0), open(os.getenv(ROWS_VARIABLE, os.devnull), "a") as file:
         print(json.dumps(row | more), file=file)
 

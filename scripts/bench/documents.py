@@ -131,7 +131,8 @@ def _images(rows: list[Row]) -> str:
 
 def _targets(rows: list[Row]) -> str:
     def cells(row: Row) -> list[str]:
-        sign, unit = ("≥", "") if "ours" in row else ("≤", f" {row['unit']}")
+        sign = "≥" if "ours" in row or row.get("is_minimum") else "≤"
+        unit = "" if "ours" in row else f" {row['unit']}"
         target = f"{sign}{row['target']:g}{'' if row['ok'] else ', **missed**'}"
         size = f", {row['files']:,} files" if "files" in row else ""
         return [row["what"].replace(" : ", " vs. ") + size, _number(row["value"]) + unit, target]
