@@ -11,7 +11,7 @@ from pathlib import Path
 from scoutfs.cli import COMMANDS
 from scoutfs.counters import COUNTER_NAMES
 from scoutfs.keys.files import KEY_FILE
-from tests.hosts.cluster import GuideSteps, install_blocks
+from tests.hosts.cluster import GuideSteps, UpgradeSteps, install_blocks
 
 ROOT = Path(__file__).parents[1]
 README = (ROOT / "README.md").read_text()
@@ -34,6 +34,11 @@ def test_the_readme_sets_up_hosts_with_the_commands_that_test_hosts_runs() -> No
     assert commands.startswith(
         "\n".join((steps.package, steps.check, steps.mkfs, steps.key, steps.fstab, steps.mount, ""))
     )
+
+
+def test_the_upgrade_has_the_steps_that_test_hosts_runs() -> None:
+    steps = UpgradeSteps.read()
+    assert (steps.package, steps.key_option) == (GuideSteps.read().package, f"key_file={KEY_FILE}")
 
 
 def test_the_fstab_lines_use_the_key_that_the_readme_creates() -> None:

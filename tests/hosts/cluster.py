@@ -19,6 +19,7 @@ from typing import NamedTuple, TypeVar
 
 from scoutfs.storage.creation import single_device_split
 from tests.hosts.guests import NETWORKS, Guest, eventually
+from tests.mounted.archive import servers
 
 README = Path(__file__).parents[2] / "README.md"
 GUIDE = README.parent / "docs/how-to/iscsi-cluster.md"
@@ -32,7 +33,7 @@ _WWNS = tuple(f"6001405{lun:08}{0:017}" for lun in range(3))
 """Names that the target derives from the serial numbers of the devices."""
 
 _PART_SIZE = 64 << 30
-"""Smallest size in bytes for metadata, and for data."""
+"""Size in bytes of each of two LUNs.  A single one is twice as large, which is the least that version 0.3.0 accepts."""
 
 _Result = TypeVar("_Result")
 
@@ -53,6 +54,11 @@ def on_all(hosts: Iterable[Guest], action: Callable[[Guest], _Result]) -> list[_
 def indented_blocks(text: str) -> list[str]:
     """Return the indented blocks of a document."""
     return [textwrap.dedent(block).strip() for block in re.findall(r"(?<=\n\n)(?: {4,}.*\n)+", text)]
+
+
+def section(text: str, heading: str) -> str:
+    """Return the text between the first such heading of a document and the next heading."""
+    return text.partition(f"\n{heading}\n")[2].partition("\n#")[0]
 
 
 def install_blocks(readme: str) -> list[str]:
@@ -77,6 +83,31 @@ class GuideSteps(NamedTuple):
     def read(cls) -> GuideSteps:
         """Read them from the page."""
         return cls(*indented_blocks(GUIDE.read_text()))
+
+
+class UpgradeSteps(NamedTuple):
+    """Commands and parts of fstab for an upgrade, from the changelog and the guides to which it refers."""
+
+    unmount: str
+    package: str
+    mount: str
+    bind_line: str
+    key_option: str
+    reload: str
+    intent_log: str
+
+    @classmethod
+    def read(cls) -> UpgradeSteps:
+        """Read them from the pages."""
+        (commands,) = indented_blocks(section(GUIDE.with_name("install.md").read_text(), "## Upgrade"))
+        unmount, package, mount = commands.splitlines()
+        quoted = re.findall(r"`(.*?)`", section(README.with_name("CHANGELOG.md").read_text(), "### Upgrade"))
+        (bind_line,), (key_option,), (reload,) = (
+            {text for text in quoted if word in text} for word in ("bind", "key_file", "reload")
+        )
+        databases = GUIDE.with_name("databases-and-mail.md").read_text()
+        (intent_log,) = indented_blocks(section(databases, "## Speed up fsync"))
+        return cls(unmount, package, mount, bind_line, key_option, reload, intent_log)
 
 
 class Writer:
@@ -148,7 +179,7 @@ class Cluster:
             )
             for n in (1, 2, 3)
         ]
-        self._clone = Guest("clone", 4, image, directory, ["mem=1G", "systemd.setenv=NUMBER=4"])
+        self._fourth = Guest("host4", 4, image, directory, ["mem=1G", "systemd.setenv=NUMBER=4"])
         self.devices: list[str] = []
         self.spare = ""
         self.layout: Layout | None = None
@@ -209,23 +240,29 @@ class Cluster:
         self.connect_storage(layout)
         steps = GuideSteps.read()
         self.run_on_all(f"cd /packages; {steps.package}")
-        check = steps.check.replace(LUN, " ".join(self.devices))
-        for output in on_all(self.hosts[:2], lambda host: host.run(check)):
-            assert output.splitlines()[-1].startswith("Fencing by reservations works")
-        # The guests have no ssh, so the last line is done from outside.
-        create, _, _ = steps.key.rpartition("\n")
-        key = self.hosts[0].run(f"({create}) >/dev/null; cat {KEY}")
-        copy = f"mkdir -p /etc/scoutfs; (umask 077; echo '{key}' >{KEY})"
-        on_all(self.hosts[1:], lambda host: host.run(copy))
+        self.check_fencing(steps.check.replace(LUN, " ".join(self.devices)))
+        create_key(steps.key, self.hosts)
         fstab = steps.fstab.replace(LUN, self.data).replace(" 0 0", f"{self._metadata_option()} 0 0")
         self.create_volume(steps.mkfs.replace(LUN, " ".join(self.devices)), fstab, steps.mount)
         self.layout = layout
+
+    def check_fencing(self, command: str) -> None:
+        """Run the command on two hosts at the same time, and check its verdict."""
+        for output in on_all(self.hosts[:2], lambda host: host.run(command)):
+            assert output.splitlines()[-1].startswith("Fencing by reservations works")
 
     def create_volume(self, mkfs: str, fstab: str, mount: str) -> None:
         """Run `mkfs` on one host, then add the line `fstab` and run `mount` on all."""
         assert self.hosts[0].run(mkfs).splitlines()[-1].startswith("Fencing is built in")
         self.run_on_all(f"echo '{fstab}' >>/etc/fstab; sync; {mount}")
         self.hosts[0].run("mkdir /mnt/shared; scoutfs sync /mnt")
+
+    def create_archive(self, address: str, credentials: str, init: str, check: str) -> None:
+        """Follow the last three blocks of a README, with the S3 server at `address`."""
+        credentials = credentials.replace("KEY", servers.KEY).replace("SECRET", servers.SECRET)
+        self.run_on_all(f"umask 077; mkdir ~root/.aws; echo '{credentials}' >~root/.aws/credentials; sync")
+        self.hosts[0].run(init.replace("https://SERVER", f"http://{address}").replace("BUCKET", "bucket"))
+        self.run_on_all(f"until {check}; do sleep 1; done")
 
     def enlarge_first_lun(self, by: int) -> None:
         """Add bytes to the LUN.  The target restarts, because its disks cannot grow while it runs."""
@@ -235,7 +272,7 @@ class Cluster:
 
     def power_off(self) -> None:
         """End all guests."""
-        for guest in (*self.hosts, self._clone, self.target):
+        for guest in (*self.hosts, self._fourth, self.target):
             guest.power_off()
 
     def run_on_all(self, script: str) -> list[str]:
@@ -252,19 +289,23 @@ class Cluster:
         """Copy the system disk of a running host, for `clone`."""
         host.run("sync -f /")
         host.freeze()
-        disks = [self._directory / f"{guest}.cow" for guest in (host, self._clone)]
+        disks = [self._directory / f"{guest}.cow" for guest in (host, self._fourth)]
         subprocess.run(["cp", "--sparse=always", *disks], check=True)
         host.thaw()
+
+    def power_on_fourth_host(self, *, identity: int = 4, address: int = 4) -> Guest:
+        """Start a host without a slot.  It has a new disk, unless `copy_disk` has given it one."""
+        names = f"systemd.hostname=host{identity}", f"systemd.machine_id={identity:032}"
+        self._fourth.power_on(*names, f"systemd.setenv=CLUSTER_NUMBER={address}")
+        return self._fourth
 
     @contextlib.contextmanager
     def clone(self, *, identity: int, address: int) -> Iterator[Guest]:
         """Boot the copied disk with the initiator name and machine ID of a host number, and the address of another."""
-        names = f"systemd.hostname=host{identity}", f"systemd.machine_id={identity:032}"
-        self._clone.power_on(*names, f"systemd.setenv=CLUSTER_NUMBER={address}")
         try:
-            yield self._clone
+            yield self.power_on_fourth_host(identity=identity, address=address)
         finally:
-            self._clone.power_off()
+            self._fourth.power_off()
 
     def shut_down(self, host: Guest) -> float:
         """Shut a host down; return the seconds that this took."""
@@ -313,9 +354,15 @@ class Cluster:
         eventually(f"keys of {hosts}", lambda: self.keys(hosts[0]) == expected)
 
     @contextlib.contextmanager
-    def writing(self, *hosts: Guest) -> Iterator[dict[Guest, Writer]]:
-        """Run a writer on each of the hosts, by default on all, and print their longest pauses at the end."""
-        writers = {host: Writer(host, f"{host}-{next(self._numbers)}w") for host in hosts or self.hosts}
+    def writing(self, *hosts: Guest, apart: bool = False) -> Iterator[dict[Guest, Writer]]:
+        """Run a writer on each of the hosts, by default on all, and print their longest pauses at the end.
+
+        apart: give each its own subdirectory, so that it need not commit to pass a lock on
+        """
+        if apart:
+            on_all(hosts or self.hosts, lambda host: host.run(f"mkdir -p /mnt/shared/{host}"))
+        separator = "/" if apart else "-"
+        writers = {host: Writer(host, f"{host}{separator}{next(self._numbers)}w") for host in hosts or self.hosts}
         for writer in writers.values():
             writer.goes_on()
             writer.longest_pause = 0.0
@@ -343,7 +390,7 @@ class Cluster:
 
     def save_logs(self, name: str) -> None:
         """Copy the journals of the running hosts to the directory."""
-        for host in self.hosts:
+        for host in (*self.hosts, self._fourth):
             if host.is_on:
                 host.thaw()
                 journal = host.attempt("journalctl --no-pager -q -o short-precise -n 3000")[1]
@@ -352,6 +399,13 @@ class Cluster:
     def _metadata_option(self) -> str:
         """Return the mount option that a volume on two devices needs, with a comma before it."""
         return "" if self.data == self.meta else f",metadev_path={self.meta}"
+
+
+def create_key(commands: str, hosts: list[Guest]) -> None:
+    """Run a guide's commands on the first host.  The guests have no ssh, so the key is copied from outside."""
+    create = "\n".join(line for line in commands.splitlines() if not re.search(r"\b(ssh|scp)\b", line))
+    key = hosts[0].run(f"({create}) >/dev/null; cat {KEY}")
+    on_all(hosts[1:], lambda host: host.run(f"mkdir -p /etc/scoutfs; (umask 077; echo '{key}' >{KEY})"))
 
 
 def go_on(writers: dict[Guest, Writer], *, without: Guest | None = None) -> None:

@@ -1,7 +1,8 @@
-"""The guests that scenarios.py and upgrade.py share."""
+"""The guests and the S3 server that scenarios.py and upgrade.py share."""
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from tests.hosts.cluster import Cluster, empty_directory
-from tests.hosts.guests import make_networks
+from tests.hosts.guests import OWN_ADDRESS, make_networks
+from tests.mounted.archive.servers import SeaweedFS
 
 
 @pytest.fixture(scope="session")
@@ -27,3 +29,9 @@ def guests(_cluster: Cluster) -> Iterator[Cluster]:
     finally:
         _cluster.power_off()
         _cluster.layout = None
+
+
+@pytest.fixture
+def s3(tmp_path: Path) -> Iterator[SeaweedFS]:
+    with contextlib.closing(SeaweedFS(tmp_path / "s3", OWN_ADDRESS)) as server:
+        yield server

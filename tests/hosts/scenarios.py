@@ -6,17 +6,15 @@ The volume is on one LUN with one path, unless the scenario has "two_luns" or "m
 
 from __future__ import annotations
 
-import contextlib
 import re
 import time
 from collections.abc import Callable, Iterator
-from pathlib import Path
 
 import pytest
 
 from tests.hosts.cluster import README, Cluster, Layout, Writer, go_on, install_blocks, on_all
-from tests.hosts.guests import OWN_ADDRESS, STEP_TIMEOUT, Guest, eventually
-from tests.mounted.archive.servers import KEY, SECRET, SeaweedFS
+from tests.hosts.guests import STEP_TIMEOUT, Guest, eventually
+from tests.mounted.archive.servers import SeaweedFS
 
 pytestmark = pytest.mark.timeout(1800)
 
@@ -391,20 +389,11 @@ def test_client_leaves_last(cluster: Cluster) -> None:
     cluster.run_on_all("systemctl start /mnt")
 
 
-@pytest.fixture
-def s3(tmp_path: Path) -> Iterator[SeaweedFS]:
-    with contextlib.closing(SeaweedFS(tmp_path / "s3", OWN_ADDRESS)) as server:
-        yield server
-
-
 def test_archive_as_in_the_readme(s3: SeaweedFS, cluster: Cluster) -> None:
-    on_every_host, credentials, on_one_host, check = install_blocks(README.read_text())[-4:]
+    on_every_host, *archive = install_blocks(README.read_text())[-4:]
     leader, second, third = cluster.leader_first()
     cluster.run_on_all(on_every_host)
-    credentials = credentials.replace("KEY", KEY).replace("SECRET", SECRET)
-    cluster.run_on_all(f"mkdir ~root/.aws; echo '{credentials}' >~root/.aws/credentials; sync")
-    leader.run(on_one_host.replace("https://SERVER", f"http://{s3.address}").replace("BUCKET", "bucket"))
-    cluster.run_on_all(f"until {check.strip()}; do sleep 1; done")
+    cluster.create_archive(s3.address, *archive)
     digest = leader.run("head -c 5M /dev/urandom | tee /mnt/cold | md5sum")
 
     def release(host: Guest) -> None:
