@@ -59,6 +59,7 @@ Request handlers report events to this package, and never assign its fields.  Th
     kernel_size          decisions about file sizes
     file_size            threads and waits that carry out these decisions
     growth               announcements of new sizes to other nodes
+    directory_modes      delivery of a directory's new mode and owner if Linux has ignored a reply
     birth_times          replacement of birth times that have changed
     follow_ups           repeated and deferred notifications
     pruning              eviction of unused inodes, which would keep other nodes from deleting files

@@ -25,15 +25,14 @@ from scoutfs.files.namespace.rename import Names
 from scoutfs.format.keys import FsType, Zone
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.host.memory import scaled
-from scoutfs.host.workers import Tier, offload
 from scoutfs.locks.messages import may_read
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.fuse.notify import BlockingNotifications, Notifications
-from scoutfs.mount.fuse.protocol import node_of
 from scoutfs.mount.host.malloc import return_freed_memory
 from scoutfs.mount.kernel_cache.birth_times import BirthTimes
 from scoutfs.mount.kernel_cache.dentries import CachedDentries, DirectoryDentries
 from scoutfs.mount.kernel_cache.directories import DirectoryCache
+from scoutfs.mount.kernel_cache.directory_modes import DirectoryModes
 from scoutfs.mount.kernel_cache.directory_names import DirectoryNames
 from scoutfs.mount.kernel_cache.file_size import FileSizes
 from scoutfs.mount.kernel_cache.follow_ups import NAMES_TIMEOUT, FollowUps
@@ -67,8 +66,6 @@ NAMES_MAX = KNOWN_MAX * 3 // 2
 """Maximum number of recorded dentries."""
 RECIPIENTS_MAX = 1000
 """Number of threads whose latest reply with a cacheable dentry is remembered."""
-REFRESH_TIMEOUT = 5.0
-"""Seconds for which the node tries to make the kernel accept the new mode and owner of a directory."""
 REACH_INTERVAL = 10.0
 """Seconds for which the node relies on a finding that it can, or cannot, force lookups."""
 
@@ -141,6 +138,7 @@ class KernelInodeCache:
         self.pages = PageCacheInvalidator(client, self.known, self._inodes, self._blocking_notifications, end_loans)
         self.sizes = FileSizes(client, self.known, self.pages, self._blocking_notifications, device)
         self.growth = GrowthAnnouncer(client, self._inodes, self.sizes)
+        self.directory_modes = DirectoryModes(notifications)
         self.birth_times = BirthTimes(self._inodes, notifications, self.pages.defer)
         self.watched: set[int] = set()
         """Files whose dentries the kernel must not cache, because requests are waiting for their offline data."""
@@ -261,19 +259,6 @@ class KernelInodeCache:
     def watching(self, ino: int) -> AbstractContextManager[list[int]]:
         """Return a context that collects the invalidations of an inode; see `Notifications.watching`."""
         return self._notifications.watching(ino)
-
-    async def refresh_directory(self, ino: int) -> bool:
-        """Give the kernel the mode and owner of a directory while a GETATTR for it waits; return True on success.
-
-        Only reading them back shows that, because a listed directory under a contended lock is invalidated constantly.
-        """
-        found = self.known(ino)
-        with trio.move_on_after(REFRESH_TIMEOUT):
-            while cached := await offload(self._notifications.refresh_attributes, node_of(ino), tier=Tier.REQUEST_CALL):
-                permissions, _ = cached
-                if permissions == found.permissions():
-                    return True
-        return False
 
     def written(self, ino: int) -> None:
         """Invalidate the attributes of a setuid or setgid file after a write, which may have cleared those bits.

@@ -177,7 +177,7 @@ class FileLookup:
         with self._cache.watching(ino) as invalidations:
             entry = await self._current_attributes(ino, request)
         if invalidations and any(earlier) and found.permissions() != earlier:
-            if S_ISDIR(entry.st_mode) and await self._cache.refresh_directory(ino):
+            if S_ISDIR(entry.st_mode) and await self._cache.directory_modes.deliver(ino, found, request.pid):
                 return entry
             # An invalidation has overtaken this reply, so the kernel will ignore it and check permissions against the
             # old mode.  ESTALE makes it retry the call instead (spec 05 §10.5).
