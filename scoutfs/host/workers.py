@@ -49,7 +49,7 @@ _Result = TypeVar("_Result")
 _limiters = trio.lowlevel.RunVar[defaultdict[str, trio.CapacityLimiter]]("limiters")
 """The default limiters for `offload` in the current event loop, by function name."""
 _thread = threading.local()
-"""Thread-local state of a running `start_in_thread` function: the trio `token` and the job's `cancelled` list."""
+"""State of a worker: `is_isolated`, and for a `start_in_thread` function the trio `token` and the `cancelled` list."""
 
 
 class Tier(enum.Enum):
@@ -189,6 +189,7 @@ class WorkerPool:
 
     installed: ClassVar[Mapping[Tier, WorkerPool]] = {}
     """The pools of this process, by tier.  A tier without a pool uses trio's threads."""
+    _is_isolated = False
 
     def __init__(self, reserve: int, log: Log) -> None:
         self._log = log
@@ -213,7 +214,9 @@ class WorkerPool:
         self._grow()
 
     def _grow(self) -> None:
-        if not self._lacks_threads.is_set() and not self._add_thread():
+        # A thread shares the descriptor table of the thread that starts it.  That of `_retry` is always the right one.
+        has_other_table = self._is_isolated or getattr(_thread, "is_isolated", False)
+        if not self._lacks_threads.is_set() and (has_other_table or not self._add_thread()):
             self._lacks_threads.set()
 
     def _add_thread(self) -> bool:
@@ -237,6 +240,7 @@ class WorkerPool:
 
     def _work(self, timeout: float) -> None:
         """Run jobs until the thread has been idle for `timeout` seconds, or forever if `timeout` is -1."""
+        _thread.is_isolated = self._is_isolated
         wake = threading.Lock()
         wake.acquire()
         job = self._next(wake)
@@ -286,6 +290,8 @@ class IsolatedPool(WorkerPool):
     outcomes are delivered by a thread outside the pool.
     """
 
+    _is_isolated = True
+
     def __init__(self, reserve: int, log: Log) -> None:
         self._outgoing: SimpleQueue[Callable[[], object]] = SimpleQueue()
         start_thread(self._relay)
@@ -303,10 +309,6 @@ class IsolatedPool(WorkerPool):
 
     def start(self, function: Callable[[], object], deliver: _Deliver) -> None:
         super().start(function, self._relayed(deliver))
-
-    def _grow(self) -> None:
-        # A thread shares the table of the thread that starts it.
-        self._lacks_threads.set()
 
     def _relayed(self, function: Callable[..., object]) -> Callable[..., None]:
         return lambda *arguments: self._outgoing.put(partial(function, *arguments))

@@ -9,6 +9,7 @@ import weakref
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
+from typing import Any
 
 import pytest
 import trio
@@ -155,3 +156,12 @@ async def test_a_failed_job_frees_its_arguments_without_the_garbage_collector(ru
         await until(lambda: reference() is None)
     finally:
         gc.enable()
+
+
+def test_a_job_that_an_isolated_thread_starts_has_the_descriptors_of_the_process(limit: Limit) -> None:
+    """Its thread stays in the pool, and would fail the writes of later commits."""
+    reserve_threads({Tier.STORAGE: 0, Tier.REQUEST_CALL: 1}, lambda level, text: None, [Tier.REQUEST_CALL])
+    results: queue.SimpleQueue[Any] = queue.SimpleQueue()
+    with open(__file__, "rb") as file:
+        start_job(partial(start_job, partial(file.read, 3), results.put), lambda _: None, Tier.REQUEST_CALL)
+        assert results.get(timeout=DEADLINE).unwrap() == b'"""'
