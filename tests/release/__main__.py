@@ -55,6 +55,7 @@ def main(root: Path, checks: Sequence[ReleaseCheck], words: Sequence[str]) -> in
             run.store()
             trio.run(_run_until_signal, run, selected)
         verdicts = [run.report(check) for check in selected]
+        run.require_same_code()
         return 0 if all(verdicts) else 1
     except* CannotCheck as errors:
         print(f"release-checks: {_first(errors)}", file=sys.stderr)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import itertools
 import re
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from tests.release.checks import ReleaseCheck
@@ -40,14 +40,19 @@ class StepRecord(NamedTuple):
     seconds: int
     machine: str
     was_idle: bool
+    failed_before: Sequence[str] = ()
+    """Tests that failed in earlier runs of the step, with the same product."""
 
 
 def with_record(records: Iterable[StepRecord], new: StepRecord) -> list[StepRecord]:
-    """Add a result.  It replaces that of the same step, and those of its check for another product."""
-    kept = [
-        old for old in records if old.check != new.check or (old.product == new.product and old.command != new.command)
-    ]
-    return sorted([*kept, new])
+    """Append a result.  It replaces that of the same step, and those of its check for another product."""
+    kept = []
+    for old in records:
+        if (old.check, old.product, old.command) == (new.check, new.product, new.command):
+            new = new._replace(failed_before=sorted({*old.failed_before, *old.failed} - {*new.failed}))
+        elif old.check != new.check or old.product == new.product:
+            kept.append(old)
+    return [*kept, new]
 
 
 def due_steps(
@@ -80,8 +85,11 @@ def steps_of(check: ReleaseCheck, records: Iterable[StepRecord]) -> dict[str, St
     return steps
 
 
-def summary(check: ReleaseCheck, records: Iterable[StepRecord], explained: Collection[str]) -> str:
-    """Return the result of a check in words, with the names of the tests whose failure is not explained."""
+def summary(check: ReleaseCheck, records: Iterable[StepRecord], product: str, explained: Collection[str]) -> str:
+    """Return the result of a check in words, with the names of the tests whose failure is not explained.
+
+    product: digest of the newest product
+    """
     steps = steps_of(check, records)
     done = [record for record in steps.values() if record]
     if not done:
@@ -92,10 +100,14 @@ def summary(check: ReleaseCheck, records: Iterable[StepRecord], explained: Colle
         text += f", {skipped:,} skipped"
     if len(done) < len(steps):
         text = f"incomplete, {len(done)} of {len(steps)} steps: {text}"
+    if done[0].product != product:
+        text = f"outdated: {text}"
     if not all(record.was_idle for record in done):
         text += ", beside other load"
-    if names := [f"`{re.sub('[`|]', '', test)}`" for test in failed if test not in explained]:
-        text += f"; failures: {', '.join(names[:NAMED_FAILURES])}" + ", ..." * (len(names) > NAMED_FAILURES)
+    before = [test for record in done for test in record.failed_before]
+    for label, tests in ("failures", failed), ("failed in an earlier run", before):
+        if names := [f"`{re.sub('[`|]', '', test)}`" for test in tests if test not in explained]:
+            text += f"; {label}: {', '.join(names[:NAMED_FAILURES])}" + ", ..." * (len(names) > NAMED_FAILURES)
     return text
 
 
@@ -105,14 +117,14 @@ def explained_failures(document: str) -> set[str]:
     return {test for cell in re.findall(r"^\| (.*?) \|", table, re.MULTILINE) for test in cell.split(", ")}
 
 
-def with_table(document: str, checks: Iterable[ReleaseCheck], records: Collection[StepRecord]) -> str:
+def with_table(document: str, checks: Iterable[ReleaseCheck], records: Sequence[StepRecord]) -> str:
     """Return the text of docs/conformance.md with a new table of results."""
     lines = ["| check | result | minutes | date | commit |", "|---|---|--:|---|---|"]
     for check in checks:
         done = [record for record in steps_of(check, records).values() if record]
         cells = [
             check.title,
-            summary(check, records, explained_failures(document)),
+            summary(check, records, records[-1].product if records else "", explained_failures(document)),
             f"{sum(record.seconds for record in done) / 60:.0f}" if done else "",
             max((record.date for record in done), default=""),
             ", ".join(sorted({f"`{record.commit}`" for record in done})),

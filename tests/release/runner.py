@@ -30,17 +30,11 @@ from tests.release.records import (
 )
 
 DOCUMENT, RECORDS, LOGS = "docs/conformance.md", "tests/release/results.json", "build/release-checks"
-PRODUCT = (
-    *("format/", "scoutfs/", "mount/", "pyproject.toml", "scripts/compile", "scripts/constraints.txt"),
-    *(
-        "scripts/install",
-        "scripts/pyfuse3.patch",
-        "scripts/systemd/",
-        "scripts/packages/deb",
-        "scripts/packages/services",
-    ),
+PRODUCT = re.compile(
+    r"(format|scoutfs|mount)/|pyproject\.toml"
+    r"|scripts/(compile|completion|constraints|functions|install|list-bundled|pyfuse3|setup|systemd/|packages/(?!test))"
 )
-"""Prefixes of the paths that determine what users install."""
+"""Pattern of the paths that determine what users install."""
 
 CLEANUP_TIMEOUT = 120.0
 """Seconds in which an interrupted step removes its mounts and guests."""
@@ -80,7 +74,7 @@ class ReleaseRun:
 
         if not next_step():
             return
-        self._require_same_code()
+        self.require_same_code()
         await self._require_idle_machine()
         processors = sorted(os.sched_getaffinity(0), reverse=True)
         if check.preparation:
@@ -96,8 +90,7 @@ class ReleaseRun:
     def report(self, check: ReleaseCheck) -> bool:
         """Print the state of a check; return True if it is complete for this code, and has no unexplained failure."""
         done = [record for record in steps_of(check, self._records).values() if record]
-        is_outdated = any(record.product != self._revision.product for record in done)
-        print(f"{check.name:16} {'outdated: ' * is_outdated}{summary(check, self._records, self._explained)}")
+        print(f"{check.name:16} {summary(check, self._records, self._revision.product, self._explained)}")
         return not self._due(check) and all(self._explained.issuperset(record.failed) for record in done)
 
     def store(self) -> None:
@@ -106,6 +99,15 @@ class ReleaseRun:
         self._replace(RECORDS, f"[\n{lines}\n]\n")
         self._replace(DOCUMENT, with_table((self._root / DOCUMENT).read_text(), self._checks, self._records))
 
+    def require_same_code(self) -> None:
+        """Raise CannotCheck unless the checkout is still the commit under test, apart from the results."""
+        if changed := [line[3:] for line in self._git("status", "--porcelain") if line[3:] not in (DOCUMENT, RECORDS)]:
+            raise CannotCheck(
+                f"{changed[0]} is not committed, so a result would belong to no commit: commit or stash it"
+            )
+        if self._read_revision().sources != self._revision.sources:
+            raise CannotCheck("the checkout has changed during the run: start again, best in a clone of its own")
+
     def _due(self, check: ReleaseCheck) -> list[str]:
         return due_steps(check, self._records, self._revision, self._explained, is_idle=self._is_idle)
 
@@ -113,13 +115,13 @@ class ReleaseRun:
         _say(check, f"running {command}")
         began = time.monotonic()
         status, log = await self._execute(check, command, processor)
-        self._require_same_code()
+        self.require_same_code()
         passed, skipped, failed = check.tally(log.read_text(errors="replace"))
         if status is None:
             failed.append(f"{command} hung")
-        elif status != 0 and not failed:
+        elif status not in ((0, 1, 2) if failed else (0,)):
             failed.append(f"{command} exited with {status}")
-        elif not passed and not failed:
+        elif not passed and self._explained.issuperset(failed):
             failed.append(f"{command} passed no test")
         machine = f"Linux {os.uname().release.partition('-')[0]}, {os.cpu_count()} processors"
         circumstances = time.strftime("%F"), math.ceil(time.monotonic() - began), machine, self._is_idle
@@ -131,7 +133,7 @@ class ReleaseRun:
     async def _execute(self, check: ReleaseCheck, command: str, processor: int) -> tuple[int | None, Path]:
         """Run a shell command; return its exit status, or None if it hung, and the file with its output."""
         name = re.sub(r"\W+", "-", command).strip("-")[:100]
-        log = self._root / LOGS / self._revision.commit / check.name / f"{name}.log"
+        log = self._root / LOGS / self._revision.commit / check.name / f"{time.strftime('%m%d-%H%M%S')}-{name}.log"
         log.parent.mkdir(parents=True, exist_ok=True)
         # These would select tests or change their options, such as the ARGS of the make that has started this process.
         inherited = re.compile(r"ARGS|MAKE.*|MFLAGS|PYTEST_.*|SCOUTFS_.*|PACKAGE|PREVIOUS|PREEMPT|SLOWDOWN|.*COLORS?")
@@ -161,17 +163,9 @@ class ReleaseRun:
                 return
         raise CannotCheck("the machine is not idle: stop the other work, or give --busy")
 
-    def _require_same_code(self) -> None:
-        if changed := [line[3:] for line in self._git("status", "--porcelain") if line[3:] not in (DOCUMENT, RECORDS)]:
-            raise CannotCheck(
-                f"{changed[0]} is not committed, so a result would belong to no commit: commit or stash it"
-            )
-        if self._read_revision().sources != self._revision.sources:
-            raise CannotCheck("the checkout has changed during the run: start again, best in a clone of its own")
-
     def _read_revision(self) -> Revision:
         files = [line.split("\t") for line in self._git("ls-tree", "-r", "HEAD")]
-        product = [(blob, path) for blob, path in files if path.startswith(PRODUCT)]
+        product = [(blob, path) for blob, path in files if PRODUCT.match(path)]
         sources = [(blob, path) for blob, path in files if path not in (DOCUMENT, RECORDS)]
         digests = (hashlib.sha256(json.dumps(each).encode()).hexdigest()[:12] for each in (product, sources))
         return Revision(self._git("rev-parse", "--short=8", "HEAD")[0], *digests)
@@ -200,8 +194,10 @@ def read_records(root: Path) -> list[StepRecord]:
 async def _interrupt(process: trio.Process) -> None:
     with contextlib.suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGINT)
-        await trio.sleep(CLEANUP_TIMEOUT)
-        os.killpg(process.pid, signal.SIGKILL)
+        try:
+            await trio.sleep(CLEANUP_TIMEOUT)  # cancelled when the shell exits
+        finally:
+            os.killpg(process.pid, signal.SIGKILL)
 
 
 def _busy_seconds() -> float:

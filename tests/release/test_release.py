@@ -95,7 +95,10 @@ def test_a_failed_step_is_repeated_only_after_a_change(checkout: Checkout) -> No
     assert checkout.row() == ("1 passed, 1 failed; failures: `two`", checkout.first)
     second = checkout.commit("tests/test_two.py")
     assert checkout.run(check) == (0, "1")
-    assert checkout.row() == ("2 passed, 0 failed", "`, `".join(sorted([checkout.first, second])))
+    assert checkout.row() == (
+        "2 passed, 0 failed; failed in an earlier run: `two`",
+        "`, `".join(sorted([checkout.first, second])),
+    )
 
 
 def test_results_for_different_products_are_not_added_up(checkout: Checkout) -> None:
@@ -128,8 +131,20 @@ def test_a_failed_preparation_leaves_the_check_due(checkout: Checkout) -> None:
 
 
 def test_an_explained_failure_is_counted_and_accepted(checkout: Checkout) -> None:
-    assert checkout.run(sample(FAIL.replace("two", "known"))) == (0, "0")
-    assert checkout.row()[0] == "0 passed, 1 failed"
+    known = f"{PASS}; echo 'FAILED: known, 1 s'"
+    assert checkout.run(sample(f"{known}; exit 1")) == (0, "0")
+    assert checkout.row()[0] == "1 passed, 1 failed"
+    assert checkout.run(sample(f"{known}; kill -KILL $$")) == (1, "0")
+
+
+def test_a_change_of_the_product_outdates_the_results(checkout: Checkout) -> None:
+    check, other = sample(PASS), replace(sample(PASS), name="other", title="Other")
+    assert checkout.run(check) == (0, "0")
+    checkout.write("scripts/functions", "")
+    assert checkout.run(check) == (2, "")
+    checkout.commit("scripts/functions")
+    assert main(checkout.root, [check, other], ["--busy", "other"]) == 0
+    assert checkout.row() == ("outdated: 1 passed, 0 failed", checkout.first)
 
 
 def test_parallel_steps_run_once_each(checkout: Checkout) -> None:
