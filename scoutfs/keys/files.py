@@ -28,7 +28,10 @@ def unused_key_text(*, has_kernel_hosts: bool) -> str:
     if has_kernel_hosts:
         reason = "the volume is shared with the kernel module, which cannot use a key"
         return f"{text}: {reason}: use a firewall, and rename the file"
-    remedy = f"copy it to all hosts, add key_file={KEY_FILE} there, unmount on all of them, and only then mount again"
+    remedy = (
+        f"copy it to all hosts, add key_file={KEY_FILE} there, run systemctl daemon-reload,"
+        " unmount on all of them, and only then mount again"
+    )
     return f"{text}: the option key_file is missing: {remedy}; if the key is for another volume, rename the file"
 
 
