@@ -158,7 +158,8 @@ async def test_a_recorded_connection_and_changed_bytes_are_refused():
         server.ended.clear()
         last_record = recorded.sent[-(5 + len(GREETING) + 1 + 16) :]
         await recorded.send_all(last_record)
-        assert "bad record mac" in await server.refusal()
+        # Newer versions of OpenSSL report the second.
+        assert await server.refusal() in ("TLS: decryption failed or bad record mac", "TLS: record layer failure")
         assert server.greetings == 1
 
 

@@ -192,6 +192,7 @@ def _threads(scheduler: Scheduler) -> dict[Any, Any]:
 
     return {
         threading.Lock: Lock,
+        threading._allocate_lock: Lock,  # another object since Python 3.13
         threading.RLock: threading._PyRLock,
         threading.Thread: Thread,
         threading.get_native_id: lambda: scheduler.current.tid,

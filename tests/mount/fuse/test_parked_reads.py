@@ -198,8 +198,11 @@ async def test_reads_that_the_kernel_refuses_are_done_by_a_thread(mount: Mount) 
 
 
 async def test_a_hung_device_does_not_block_other_requests(
-    mount: Mount, nursery: trio.Nursery, autojump_clock: Any
+    mount: Mount, nursery: trio.Nursery, autojump_clock: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # In a container, there is no real thread 2.
+    monkeypatch.setattr("scoutfs.mount.session.inflight.has_ended", lambda pid: False)
+
     def handle(number: int) -> Any:
         if number == 3:
             mount.dispatcher.turn = 0

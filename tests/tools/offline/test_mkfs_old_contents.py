@@ -159,7 +159,8 @@ def test_a_signature_at_the_end_of_a_single_device(capsys):
     with open("v", "r+b") as file:
         offset = 256 * MIB - 8192
         file.seek(offset)
-        file.write(struct.pack("<2I120xQ", 0xA92B4EFC, 1, 0) + struct.pack("<QQ", offset // 512, offset // 512))
+        fields = 0xA92B4EFC, 1, offset // 512, offset // 512  # magic, version, size of the data, own sector
+        file.write(struct.pack("<2I128x2Q64xI", *fields, sum(fields)))
     assert "linux_raid_member" in _blkid("v")
     mkfs_runs(capsys, "-A", "-f", "-d", "64M", *SLOT, "v")
     assert "linux_raid_member" not in _blkid("v")
