@@ -203,6 +203,19 @@ async def test_a_crash_at_any_write_leaves_a_whole_backup_with_all_finished_comm
     assert Server({"meta": copy, "data": running.images["data"]}).items() == [index_key(1), index_key(2)]
 
 
+def test_a_new_server_makes_the_superblock_durable_that_the_last_one_did_not_flush() -> None:
+    images = new_images()
+    commit(server(images), mount(1))
+    base = images["meta"].copy()
+    io = Recording(images)
+    commit(OpenTransactions(Volume.open("data", "meta", io=io)), count)
+    assert io.log.pop() is None, "the server dies before this flush"
+    successor = OpenTransactions(Volume.open("data", "meta", io=io))
+    for seed in range(8):
+        found = {super_seq(image) for place, image in crashes(base, io.log, seed) if place == len(io.log)}
+        assert found == {successor.stable.raw.hdr.seq}
+
+
 def test_a_crash_after_a_crash_that_left_the_backup_ahead() -> None:
     images = new_images()
     commit(server(images), mount(1))

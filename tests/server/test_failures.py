@@ -88,7 +88,11 @@ def test_a_read_error_fails_the_start_and_the_next_start_succeeds(kind: str, rec
         if io.happened is None:
             assert seen[-1] is ServerStatus.UP
             break
-        if kind == "short":
+        if io.happened == "flush":
+            assert seen[-1] is ServerStatus.DOWN
+            (error,) = log.errors
+            assert re.match("server failed to .* m: flushing: ", error)
+        elif kind == "short":
             assert seen[-1] is ServerStatus.UP  # the rest is read with the next call
         else:
             assert seen[-1] is ServerStatus.DOWN

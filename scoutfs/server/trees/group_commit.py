@@ -112,6 +112,9 @@ class OpenTransactions:
         self.reader = BlockReader(volume.meta, volume.fsid)
         self.seqs = SequenceNumbers()
         volume.read_meta_blocks()  # the server may need to write to any block
+        # The last server may have died before it flushed its superblock.  We will acknowledge that commit if a node
+        # resends it, and reuse the blocks that it has freed.
+        volume.meta.flush()
         self.current = self._opened(volume.read_super())
 
     @property
