@@ -16,6 +16,7 @@ from trio.testing import MockClock, memory_stream_pair, wait_all_tasks_blocked
 from scoutfs.client.connection.client import Client
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
+from scoutfs.format.block import FormatError
 from scoutfs.format.net import Command, Greeting
 from scoutfs.format.payloads import LockMode
 from scoutfs.format.quorum import Event, QuorumConfig, SlotAddress
@@ -48,7 +49,10 @@ class NoLocks:
         pass
 
     def asked(self, request: PeerRequest) -> bytes:
-        return {Command.LOCK_RECOVER: bytes(8), Command.SYNC_LOG_TREES: b""}[request.command]
+        payloads = {Command.LOCK_RECOVER: bytes(8), Command.SYNC_LOG_TREES: b""}
+        if request.command not in payloads:
+            raise FormatError(f"unexpected request {request.command.name}")
+        return payloads[request.command]
 
     def answered(self, response: Response) -> None:
         self.responses.append(response)
