@@ -84,8 +84,8 @@ def test_a_read_error_fails_the_start_and_the_next_start_succeeds(kind: str, rec
             server.stop()
             while statuses.get(timeout=DEADLINE) is not ServerStatus.DOWN:
                 pass
-        assert io.images == before, "a server writes nothing"
-        if io.happened is None:
+        assert io.images == before, "a server changes nothing"
+        if io.happened in (None, "pwrite"):  # it rewrites the superblock only once it is up
             assert seen[-1] is ServerStatus.UP
             break
         if io.happened == "flush":
@@ -100,7 +100,7 @@ def test_a_read_error_fails_the_start_and_the_next_start_succeeds(kind: str, rec
             assert error.startswith("server failed to ")
             assert re.search("m: reading (4096|65536) bytes at", error)
             failed += 1
-    assert io.happened is None
+    assert io.happened in (None, "pwrite")
     assert failed >= (0 if kind == "short" else 3 + 1), "three quorum blocks and the super block"
 
 
