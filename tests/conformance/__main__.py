@@ -135,6 +135,7 @@ def main() -> int:
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
     logs = args.logs or Path(tempfile.mkdtemp(prefix="scoutfs-conformance-logs-"))
     logs.mkdir(parents=True, exist_ok=True)
+    logs.chmod(logs.stat().st_mode | 0o011)  # the users of xfstests must reach its mounts there
     directory = Path(tempfile.mkdtemp(prefix="scoutfs-conformance-"))
     all_well = True
     try:
