@@ -251,9 +251,9 @@ class Volume(VolumeSizes):
             found = read_super_block(self.data)
             if found.is_meta or found.fsid != self.fsid or found.generation.lead(generation) not in (-1, 0):
                 return False
-            if found.generation != generation:
-                found.raw.id = generation.id
-                self.data.write(SUPER_OFFSET, found.build(), durable=True)
+            # Write even if it reads as raised: after a failed attempt, that may be true only of a cache.
+            found.raw.id = generation.id
+            self.data.write(SUPER_OFFSET, found.build(), durable=True)
         except (VolumeError, DeviceError):
             return False
         return True
