@@ -452,6 +452,10 @@ class Transactions:
         if not transaction.is_outcome_unknown:
             return False
         await self._server.wait_usable()
+        # The server may still be committing, and its superblock can be read before it is durable.  GET_LAST_SEQ queues
+        # behind that commit.  The second one queues behind the server's only retry, that of an announced commit.
+        for _ in range(2):
+            await self._server.ask(Command.GET_LAST_SEQ, b"")
         is_committed = await self._mutex.in_thread(transaction.is_recorded)
         await self._end_unflushed(transaction, is_committed=is_committed)
         return is_committed
