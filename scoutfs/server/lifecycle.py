@@ -421,12 +421,13 @@ class ServerRun:
         self._check_version(transactions.stable.quorum_config)
         transactions.reader.report_damage = DamageLog(server.log)
         recorded = await self._step("read the volume's records", offload(_read_recorded, transactions))
+        # Like every commit, the next two steps are awaited even if the server is told to stop.  A leader that has
+        # recorded its stop is not fenced, so a late write would land among those of the next leader.
+        await self._step("rewrite the superblock", run_in_thread(transactions.current.rewrite_super))
         if recorded and all(node.rid != own.rid for node in recorded):
             # Our node is new, so its data device could be a recent snapshot.  The running nodes compare generations
             # when they connect, which happens before our node joins.  Without this step they would see no mismatch and
             # keep running alongside the snapshot.
-            # Like every commit, it is awaited even if the server is told to stop.  A leader that has recorded its stop
-            # is not fenced, so a late write would land among those of the next leader.
             await self._step("advance the generation", run_in_thread(step_now, transactions))
         elif len(recorded) > 1:
             # The previous server may have failed to make the step that a joining node is waiting for.

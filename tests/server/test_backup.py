@@ -203,37 +203,6 @@ async def test_a_crash_at_any_write_leaves_a_whole_backup_with_all_finished_comm
     assert Server({"meta": copy, "data": running.images["data"]}).items() == [index_key(1), index_key(2)]
 
 
-def test_a_new_server_makes_the_superblock_durable_that_the_last_one_did_not_flush() -> None:
-    images = new_images()
-    commit(server(images), mount(1))
-    base = images["meta"].copy()
-    io = Recording(images)
-    commit(OpenTransactions(Volume.open("data", "meta", io=io)), count)
-    assert io.log.pop() is None, "the server dies before this flush"
-    successor = OpenTransactions(Volume.open("data", "meta", io=io))
-    for seed in range(8):
-        found = {super_seq(image) for place, image in crashes(base, io.log, seed) if place == len(io.log)}
-        assert found == {successor.stable.raw.hdr.seq}
-
-
-def test_a_new_server_rewrites_the_superblock_before_it_acknowledges_a_resent_commit() -> None:
-    images = new_images()
-    commit(server(images), mount(1))
-    base = images["meta"].copy()
-    io = Recording(images)
-    commit(OpenTransactions(Volume.open("data", "meta", io=io)), count)
-    # The last flush has failed.  The target's page cache returns both pages, but will never write them.
-    assert [entry and len(entry[1]) for entry in io.log[-4:]] == [None, 4096, 4096, None]
-    del io.log[-3:]
-    successor = OpenTransactions(Volume.open("data", "meta", io=io))
-    commit(successor, lambda volume: None)
-    *_, (_, image) = crashes(base, io.log, 0)
-    assert super_seq(image) == successor.stable.raw.hdr.seq
-    io.log.clear()
-    commit(successor, lambda volume: None)
-    assert io.log == []
-
-
 def test_a_crash_after_a_crash_that_left_the_backup_ahead() -> None:
     images = new_images()
     commit(server(images), mount(1))

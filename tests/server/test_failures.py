@@ -85,22 +85,18 @@ def test_a_read_error_fails_the_start_and_the_next_start_succeeds(kind: str, rec
             while statuses.get(timeout=DEADLINE) is not ServerStatus.DOWN:
                 pass
         assert io.images == before, "a server changes nothing"
-        if io.happened in (None, "pwrite"):  # it rewrites the superblock only once it is up
+        if io.happened is None:
             assert seen[-1] is ServerStatus.UP
             break
-        if io.happened == "flush":
-            assert seen[-1] is ServerStatus.DOWN
-            (error,) = log.errors
-            assert re.match("server failed to .* m: flushing: ", error)
-        elif kind == "short":
+        if kind == "short":
             assert seen[-1] is ServerStatus.UP  # the rest is read with the next call
         else:
             assert seen[-1] is ServerStatus.DOWN
             (error,) = log.errors
             assert error.startswith("server failed to ")
-            assert re.search("m: reading (4096|65536) bytes at", error)
+            assert re.search("m: (reading|writing) (4096|65536) bytes at", error)
             failed += 1
-    assert io.happened in (None, "pwrite")
+    assert io.happened is None
     assert failed >= (0 if kind == "short" else 3 + 1), "three quorum blocks and the super block"
 
 

@@ -158,7 +158,6 @@ def test_a_stale_block_is_reported_as_damage() -> None:
 
 def test_nothing_is_written_when_nothing_changes() -> None:
     world = World()
-    world.run(mount(1))  # or else the server would rewrite the superblock that it started from
     world.io.log.clear()
     world.run(recorded_nodes, refused)
     assert world.io.log == []

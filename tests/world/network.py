@@ -51,6 +51,15 @@ class Network:
         """Fraction of the datagrams that get lost on links that work."""
         self.delay = DELAY
         self.ports = itertools.count(40_000)
+        self.connected: list[StreamSocket] = []
+        """The connecting end of each connection."""
+
+    def reset_connections(self) -> None:
+        """Reset both ends of every TCP connection, like `ss --kill`."""
+        for each in self.connected:
+            if each.family != socket.AF_UNIX:
+                each._fail(errno.ECONNRESET)
+                each.peer._fail(errno.ECONNRESET)
 
     def reaches(self, source: str, destination: str) -> bool:
         """Return True if a packet gets from one host to another."""
@@ -289,6 +298,7 @@ class StreamSocket(Socket):
             self.peer.peer = self
             self.peer.address = address
             listener._accepted.append(self.peer)
+            self.network.connected.append(self)
             listener.notify()
         else:
             self.failure = errno.ECONNREFUSED

@@ -23,9 +23,8 @@ class BackupWriter:
         self._meta = meta
         found = Backup.at(meta, place, stable.fsid)
         self._page = found.page if found else Page(stable.fsid, place, secrets.randbits(64), NO_SAMPLE, 0, b"")
-        block = stable.build()
-        if found and found.page.super_block != block:
-            self._page = replace(self._page, super_block=block)
+        if found:  # even if it reads as equal, which may be true only of a cache
+            self._page = replace(self._page, super_block=stable.build())
             meta.write(found.offset, self._page.build(), durable=True)
 
     def copy_blocks(self, super_block: bytes) -> None:

@@ -112,10 +112,7 @@ class OpenTransactions:
         self.reader = BlockReader(volume.meta, volume.fsid)
         self.seqs = SequenceNumbers()
         volume.read_meta_blocks()  # the server may need to write to any block
-        # The last server may have died before it flushed its superblock, and we build on that commit.
-        volume.meta.flush()
         self.current = self._opened(volume.read_super())
-        self._inherited_seq: int | None = self.stable.raw.hdr.seq
 
     @property
     def stable(self) -> SuperBlock:
@@ -184,7 +181,6 @@ class OpenTransactions:
     def _commit(self, *, force: bool = False, unwritten: Collection[BlocksOfNode] = ()) -> None:
         """Commit pending changes.  Raises ScoutfsError after a rollback, or VolumeLost if the outcome is unknown."""
         if not force and not self.current.is_changed:
-            self._rewrite_inherited_super()
             return
         before = self.stable.raw.hdr.seq
         blocks = _blocks(self.stable)
@@ -202,20 +198,6 @@ class OpenTransactions:
             self.current.events.clear()
             if _blocks(self.stable) != blocks:
                 self._reopen(self.stable)  # the watermarks depend on the size of the volume
-
-    def _rewrite_inherited_super(self) -> None:
-        """Write the last server's superblock again, unless this server has written one.  Raises ScoutfsError.
-
-        A resent commit changes nothing, but its response promises durability.  If the last server's flush has failed, a
-        page cache below us may return a superblock that it will never write.
-        """
-        if self.stable.raw.hdr.seq == self._inherited_seq:
-            try:
-                self.current.write_super(self.stable.build())
-            except ScoutfsError as error:
-                self._check_device(error)
-                raise
-            self._inherited_seq = None
 
     def _check_device(self, error: ScoutfsError) -> None:
         """Raise VolumeLost if `error` is an I/O error and a test write to the device also fails.

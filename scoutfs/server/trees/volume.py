@@ -158,8 +158,7 @@ class ServerVolume:
         renews_backup = has_new_nodes or not self._has_committed
         if renews_backup and self.allocator.backup_place is None:
             self.allocator.reserve_backup()
-        if self._backup is None and self.allocator.backup_place is not None:
-            self._backup = BackupWriter(device, self.allocator.backup_place, self.stable)
+        self._open_backup()
         self.allocator.prepare(clients)
         self.writer.write()
         super_block = self._next_super()
@@ -197,6 +196,19 @@ class ServerVolume:
         device.write(SUPER_OFFSET, block)
         self._backup.write(block, sample)
         device.flush(since=failed_flushes)
+
+    def rewrite_super(self) -> None:
+        """Make the last server's commit durable, before this one acknowledges it or builds on it.  Raises DeviceError.
+
+        That server may have died before it wrote the backup or flushed.  If its flush has failed, a page cache below us
+        can return a superblock that it will never write, so another flush is not enough.
+        """
+        self.write_super(self.stable.build())
+        self._open_backup()
+
+    def _open_backup(self) -> None:
+        if self._backup is None and self.allocator.backup_place is not None:
+            self._backup = BackupWriter(self.writer.reader.device, self.allocator.backup_place, self.stable)
 
     def _next_super(self) -> SuperBlock:
         """Return a superblock that refers to the current trees."""

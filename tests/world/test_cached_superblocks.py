@@ -1,0 +1,120 @@
+"""Nobody acknowledges or builds on a superblock that can be read, but is not yet durable."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Callable
+
+import pytest
+
+from scoutfs.storage.backup import Backup
+from scoutfs.storage.volume import SUPER_OFFSET
+from tests.memory import PAGE
+from tests.world import steps
+from tests.world.machine import Machine
+from tests.world.storage import DATA, META
+from tests.world.system_calls import SystemCalls
+from tests.world.world import World, simulated
+
+
+def after_next_superblock(world: World, path: str, action: Callable[[], object]) -> list[bytes]:
+    """Call a function once the next superblock can be read; return a list of the superblocks that are written later.
+
+    If its writeback has failed, a page cache in the target returns that block, but only a later write makes it durable.
+    """
+    write = world.storage.write
+    pending = [action]
+    later: list[bytes] = []
+
+    def write_and_act(to: str, offset: int, data: bytes, is_durable: bool) -> None:
+        write(to, offset, data, is_durable)
+        if (to, offset) == (path, SUPER_OFFSET):
+            if pending:
+                pending.pop()()
+            else:
+                later.append(data)
+
+    world.storage.write = write_and_act
+    return later
+
+
+def fail() -> None:
+    raise OSError(errno.EIO, "writeback has failed")
+
+
+def start_fsync(host: Machine, observe: Callable[[], object]):
+    """Start an fsync of "file", whose result is what `observe` returns immediately afterwards."""
+
+    def sync(calls: SystemCalls) -> object:
+        with calls.opened("file", os.O_RDONLY) as file:
+            calls.fsync(file)
+            return observe()
+
+    return host.start(sync)
+
+
+def write_on_quiet_volume(world: World, host: Machine) -> None:
+    steps.write(host, "first")
+    world.sleep(15)
+    host.run(SystemCalls.write_file, "file", b"data")
+
+
+@simulated
+def test_new_server_rewrites_superblock_and_backup_before_it_acknowledges_a_resent_commit(world: World) -> None:
+    leader, writer, _ = steps.start(world, 3)
+    write_on_quiet_volume(world, writer)
+    later = after_next_superblock(world, META, lambda: leader.kill("scoutfs-member"))
+
+    def observe() -> tuple[bytes, bytes, list[bytes]]:
+        volume = world.volume()
+        return volume.meta.read(SUPER_OFFSET, PAGE), Backup.find(volume.meta, volume.fsid).page.super_block, later[-1:]
+
+    super_block, backup, rewritten = start_fsync(writer, observe).result(steps.DEADLINE)
+    assert rewritten == [super_block]
+    assert backup == super_block
+
+
+@simulated
+def test_new_server_rewrites_the_superblock_before_it_advances_the_generation(world: World) -> None:
+    [host] = steps.start(world, 1)
+    steps.reboot(host)
+    log = world.storage.start_log()
+    steps.mount_all(host)
+    writes = [entry for entry in log if getattr(entry, "offset", None) == SUPER_OFFSET]
+    assert [(write.device, write.durable) for write in writes[:2]] == [("meta", True), ("data", True)]
+
+
+@simulated
+def test_retry_of_a_failed_step_writes_the_data_superblock_again(world: World) -> None:
+    [host] = steps.start(world, 1)
+    world.sleep(15)
+    steps.write(host, "file")
+    later = after_next_superblock(world, DATA, fail)
+    world.sleep(60)
+    assert later == [world.storage.images[DATA].read(SUPER_OFFSET, PAGE)]
+
+
+@pytest.mark.parametrize("slow_flush", [1, 2])
+@simulated
+def test_fsync_awaits_the_commit_of_its_own_server_after_a_reconnect(world: World, slow_flush: int) -> None:
+    [host] = steps.start(world, 1)
+    write_on_quiet_volume(world, host)
+    flush = host.adapter.flush
+    flushed: list[int] = []
+    log = world.storage.start_log()
+
+    def flush_slowly(fd: int) -> None:
+        is_server = world.scheduler.current.process.name == "scoutfs-member"
+        if is_server and len(flushed) + 1 == slow_flush:
+            world.network.reset_connections()
+            world.sleep(0.5)
+        flush(fd)
+        if is_server:
+            flushed.append(fd)
+
+    host.adapter.flush = flush_slowly
+    flushes, entries = start_fsync(host, lambda: (len(flushed), list(log))).result(steps.DEADLINE)
+    assert flushes == 2, "one before the superblock, and one after it"
+    blocks = [(entry.device, entry.offset) for entry in entries if len(getattr(entry, "data", b"")) > PAGE]
+    assert len(blocks) == len(set(blocks)), "the blocks of a commit that succeeds are not written again"
