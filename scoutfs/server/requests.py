@@ -264,7 +264,7 @@ class VolumeRequests:
         if rid in self._asked_at:
             self._commit_delays[rid] = now - self._asked_at.pop(rid)
         self._delaying_merge = tuple(awaited for awaited in self._delaying_merge if awaited[0] != rid)
-        if rid != self._own_rid or not self.recovered.is_set():
+        if rid != self._own_rid:
             # Parse inside the change, because it modifies the parsed item and may run more than once.
             committed = self._volume.begin(lambda volume: commit_transaction(volume, rid, LogTrees.parse(payload)))
             opened = self._volume.begin(partial(open_ahead, rid=rid)) if self._may_open_ahead(rid) else None
@@ -335,8 +335,8 @@ class VolumeRequests:
             commit_transaction(volume, rid, LogTrees.parse(payload))
 
         committed = self._volume.begin(commit, unwritten)
-        is_recalled = rid in self._recalls
-        opened = self._volume.begin(lambda volume: None if is_recalled else open_ahead(volume, rid), unwritten)
+        must_wait = rid in self._recalls or not self.recovered.is_set()
+        opened = self._volume.begin(lambda volume: None if must_wait else open_ahead(volume, rid), unwritten)
         return _OwnCommit(payload, committed, opened, blocks, respond or (lambda: None))
 
     async def get_last_seq(self, rid: int, payload: bytes) -> bytes:

@@ -177,12 +177,12 @@ async def test_no_transaction_is_opened_ahead_if_a_merge_is_due(autojump_clock: 
         assert own.trees.nr == 2, "the first one is merged"
 
 
-@pytest.mark.parametrize("phase", ["recovering", "closing"])
+@pytest.mark.parametrize(("phase", "own_rid"), [("recovering", None), ("recovering", 1), ("closing", None)])
 async def test_no_transaction_is_opened_ahead_while_requests_for_one_wait(
-    autojump_clock: MockClock, phase: str
+    autojump_clock: MockClock, phase: str, own_rid: int | None
 ) -> None:
     """During recovery, its seq could be below that of a lock.  A closing server waits for nodes without one."""
-    async with Server(images()).running() as server:
+    async with Server(images(), own_rid=own_rid).running() as server:
         server.extended.add(1)
         node = await server.mounted(1)
         await node.begin()

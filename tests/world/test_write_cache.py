@@ -1,4 +1,4 @@
-"""Nobody acknowledges or builds on a superblock that can be read, but is not yet durable."""
+"""Nobody acknowledges or builds on a block that can be read, but is not yet durable."""
 
 from __future__ import annotations
 
@@ -118,3 +118,48 @@ def test_fsync_awaits_the_commit_of_its_own_server_after_a_reconnect(world: Worl
     assert flushes == 2, "one before the superblock, and one after it"
     blocks = [(entry.device, entry.offset) for entry in entries if len(getattr(entry, "data", b"")) > PAGE]
     assert len(blocks) == len(set(blocks)), "the blocks of a commit that succeeds are not written again"
+
+
+@pytest.mark.parametrize("is_recovering", [False, True])
+@simulated
+def test_own_node_rewrites_the_blocks_that_a_failed_flush_has_lost(world: World, is_recovering: bool) -> None:
+    leader, other, late = steps.start(world, 1, 2, options="")
+    shells = {host: host.shell() for host in (leader, other)}
+    for host in shells:
+        host.run(SystemCalls.mkdir, f"dir{host.nr}")
+    for host in shells:
+        steps.write(host, f"dir{host.nr}/file")
+    world.sleep(3)
+    files = {host: shell.call("open", f"dir{host.nr}/file", os.O_RDWR) for host, shell in shells.items()}
+    data = b"N" * 400_000
+    for host, shell in shells.items():
+        shell.call("write", files[host], 0, data)
+    if is_recovering:
+        late.pause()
+        leader.kill("scoutfs-member")
+        world.wait_until(lambda: not leader.inside.client.connected, "the end of the server", interval=0.001)
+        world.wait_until(lambda: all(host.inside.client.connected for host in shells), "a server", interval=0.01)
+        world.sleep(0.2)
+    adapter = leader.adapter
+    flush = adapter.flush
+
+    def fail_slowly(fd: int) -> None:
+        adapter.flush = flush
+        world.sleep(0.05)
+        adapter.failing.add((META, "flush"))
+        try:
+            flush(fd)
+        finally:
+            adapter.failing.clear()
+
+    adapter.flush = fail_slowly
+    shells[other].start("fsync", files[other])
+    world.wait_until(lambda: adapter.flush is flush, "the flush for the other node", interval=0.001)
+    shells[leader].call("fsync", files[leader])
+    assert adapter.failures
+    for host in world.hosts:
+        host.power_off()
+    world.heal()
+    steps.mount_all(leader, other, late)
+    reader = other.shell()
+    assert reader.call("read", reader.call("open", f"dir{leader.nr}/file", os.O_RDONLY), 0, len(data)) == data
