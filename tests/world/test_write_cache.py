@@ -155,7 +155,9 @@ def test_own_node_rewrites_the_blocks_that_a_failed_flush_has_lost(world: World,
     adapter.flush = fail_slowly
     shells[other].start("fsync", files[other])
     world.wait_until(lambda: adapter.flush is flush, "the flush for the other node", interval=0.001)
+    began = world.now
     shells[leader].call("fsync", files[leader])
+    assert world.now < began + 5, "it does not wait for the paused node"
     assert adapter.failures
     for host in world.hosts:
         host.power_off()
@@ -163,3 +165,26 @@ def test_own_node_rewrites_the_blocks_that_a_failed_flush_has_lost(world: World,
     steps.mount_all(leader, other, late)
     reader = other.shell()
     assert reader.call("read", reader.call("open", f"dir{leader.nr}/file", os.O_RDONLY), 0, len(data)) == data
+
+
+@simulated
+def test_commit_that_a_new_own_server_declines_does_not_wait_for_lock_recovery(world: World) -> None:
+    leader, dead = steps.start(world, 1, 1, options="", can_fence=False)
+    flush = leader.adapter.flush
+
+    def fail_once(fd: int) -> None:
+        if world.scheduler.current.process.name == "scoutfs-member":
+            leader.adapter.flush = flush
+            fail()
+        flush(fd)
+
+    steps.write(leader, "file")
+    world.sleep(2)
+    leader.adapter.flush = fail_once
+    write_on_quiet_volume(world, leader)
+    dead.power_off()
+    leader.adapter.delay_next("write", META, 0.05, "mount.scoutfs")
+    syncing = start_fsync(leader, lambda: None)
+    world.sleep(0.02)
+    leader.kill("scoutfs-member")
+    syncing.result(20)

@@ -476,6 +476,9 @@ class Transactions:
         the request is resent to the next server, and a server that runs the kernel module rejects it as a duplicate.
         The seq of the last commit in the log tree shows whether this has happened.
         """
+        own = self._server.own
+        if own is not None and own.has_own_server:
+            return False  # it accepts duplicates, and GET_LOG_TREES would wait for the end of lock recovery
         committed = LogTrees.parse(payload)
         found = LogTrees.parse(await self._server.ask(Command.GET_LOG_TREES, b""))
         return bool(found.nr == committed.nr and found.commit_trans_seq == committed.get_trans_seq)
