@@ -33,3 +33,7 @@ class Health:
     def flush_failed(self) -> None:
         """Record that a flush or a durable write has failed."""
         self._failures[0] += 1
+
+    def share_failed_flushes(self, other: Health) -> None:
+        """Use the count of `other`, which belongs to another open file of the same device."""
+        self._failures = other._failures

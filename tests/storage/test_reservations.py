@@ -513,3 +513,16 @@ def test_the_records_keep_the_latest_keys() -> None:
     raw = block.build()
     assert raw[:48] == b"SCFENCED" + struct.pack("<5Q", 7, 2, 510, 511, 3)
     assert (len(raw), RecordBlock.parse(raw, 7), RecordBlock.parse(raw, 8)) == (4096, block, RecordBlock(8))
+
+
+def test_a_failed_write_of_a_record_counts_as_a_failed_flush_of_the_node(
+    storage: Storage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*arguments: object, **options: object) -> int:
+        raise OSError(errno.EIO, "writeback has failed")
+
+    node = Mount(storage, 1, "a", joins=False)
+    monkeypatch.setattr(node.host, "pwrite", fail)
+    with pytest.raises(DeviceError):
+        node.key.join(frozenset())
+    assert node.volume.data.health.failed_flushes

@@ -150,6 +150,7 @@ class NodeKey:
         self.initiators = {name: unit.vocabulary() for unit in units for name in sorted(unit.initiators())}
         # Open the device again, because writes through the node's open file wait for the lease and for a valid key.
         self._own_data = Device.open(data.path, writable=True, start=data.start, io=data.io)
+        self._own_data.health.share_failed_flushes(data.health)
         self._records = FenceRecords(self._own_data, fsid)
         shared = cast("MutableSequence[int]", memoryview(mmap.mmap(-1, 16)).cast("Q"))
         self._registrant = Registrant(rid, units, self._records, shared)
