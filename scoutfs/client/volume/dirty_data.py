@@ -395,22 +395,26 @@ class DirtyData:
             self._in_flush = BlockRuns()
 
     def _newer(self, pieces: Sequence[Piece]) -> tuple[list[tuple[int, memoryview]], int]:
-        """Find the dirty blocks among `pieces`.  Return their (byte offset, contents) pairs and total size in bytes.
+        """Find the blocks among `pieces` that are not durable, and that a failed flush may thus have lost.
+
+        Returns their (byte offset, contents) pairs, older contents first, and the size in bytes of the dirty ones.
 
         Call this before reading the device.  Otherwise a block could be written back between the read and this call,
         and the reader would be left with the old contents.
         """
         found: list[tuple[int, memoryview]] = []
-        if not self.count:
-            return found, 0
         blocks_before = 0
         size = 0
         with self._changing:
+            if not (self._dirty.count or self._unflushed.count or self._in_flush.count):
+                return found, 0
             for blkno, length in pieces:
                 if blkno:  # 0 stands for a hole
-                    for run in self._dirty.find(blkno, blkno + length):
-                        found.append(((blocks_before + run.start - blkno) * BLOCK_SIZE, run.data))
-                        size += (run.end - run.start) * BLOCK_SIZE
+                    for runs in (self._in_flush, self._unflushed, self._dirty):
+                        for run in runs.find(blkno, blkno + length):
+                            found.append(((blocks_before + run.start - blkno) * BLOCK_SIZE, run.data))
+                            if runs is self._dirty:
+                                size += (run.end - run.start) * BLOCK_SIZE
                 blocks_before += length
         return found, size
 

@@ -98,6 +98,19 @@ async def test_write_back_in_several_transfers(count: int, step: int, length: in
     assert disk.read(0, len(expected)) == expected
 
 
+async def test_reads_do_not_trust_the_device_with_unflushed_blocks() -> None:
+    """A failed flush of the server may have lost them, and a partial write would build on what it reads."""
+    disk, _ = device()
+    data = DirtyData(disk)
+    data.write(3, b"a" * 2 * BLOCK)
+    await data.write_back()
+    data.write(4, b"b" * BLOCK)
+    disk.write(3 * BLOCK, b"?" * 3 * BLOCK)
+    assert await read(data, Piece(3, 3)) == b"a" * BLOCK + b"b" * BLOCK + b"?" * BLOCK
+    await data.write_back()
+    assert await read(data, Piece(3, 2)) == b"a" * BLOCK + b"b" * BLOCK
+
+
 async def test_reads_combine_memory_device_and_holes() -> None:
     disk, _ = device()
     data = DirtyData(disk)
