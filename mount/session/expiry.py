@@ -19,6 +19,7 @@ from scoutfs.client.connection.renewals import Renewals
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.inode import SIZE_MAX
 from scoutfs.format.superblock import ROOT_INO
+from scoutfs.host.waiting import interpreted
 from scoutfs.mount.fuse.notify import BlockingNotifications
 from scoutfs.mount.kernel_cache.inode_state import outside
 from scoutfs.mount.session.access import KernelCaches
@@ -49,7 +50,7 @@ async def invalidate_without_lease(
         await renewals.wait_expired()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_invalidate_pages, use, notifications)
-            nursery.start_soon(cache.invalidate_inodes)
+            nursery.start_soon(interpreted, cache.invalidate_inodes)
             nursery.start_soon(_expire_root, use, cache)
             try:
                 await renewals.wait_valid()

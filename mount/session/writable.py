@@ -17,6 +17,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.files.data.allocation import Preallocation
 from scoutfs.format.uses import FileUse
 from scoutfs.host.memory import usable_memory
+from scoutfs.host.waiting import interpreted
 from scoutfs.log import Log
 from scoutfs.metadata.block_cache import cache_limit
 from scoutfs.mount.control.running_options import RunningOptions
@@ -152,9 +153,9 @@ class ReadWriteAccess:
         async with trio.open_nursery() as nursery:
             await nursery.start(self._client.serve)
             nursery.start_soon(self._background.run)
-            nursery.start_soon(self.cache.run)
+            nursery.start_soon(interpreted, self.cache.run)
             nursery.start_soon(self.runner.staging.run)
-            nursery.start_soon(self.runner.access_times.run)
+            nursery.start_soon(interpreted, self.runner.access_times.run)
             if not self._kernel.is_fuseblk:
                 nursery.start_soon(self._commit_often)
             task_status.started()

@@ -75,6 +75,19 @@ def install(scheduler: Scheduler, table: Descriptors, network: Network) -> None:
     # trio shuffles runnable tasks.  These are the hooks that it has for Hypothesis.
     trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING = True
     trio._core._run._r.seed(scheduler.random.getrandbits(64))
+    _forbid_compiled_tasks()
+
+
+def _forbid_compiled_tasks() -> None:
+    """Fail when a compiled coroutine becomes a task, and not only in the rare case that it waits for a `trio.Lock`."""
+    spawn = trio._core._run.Runner.spawn_impl
+
+    def checked(*arguments: Any, **options: Any) -> trio.lowlevel.Task:
+        task = spawn(*arguments, **options)
+        assert isinstance(task.coro, types.CoroutineType), f"start {task.name} through scoutfs.host.waiting.interpreted"
+        return task
+
+    trio._core._run.Runner.spawn_impl = checked
 
 
 def _replace_everywhere(replacements: dict[int, Any]) -> None:

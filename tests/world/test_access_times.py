@@ -6,6 +6,7 @@ import random
 import time
 
 import pytest
+import trio
 
 from scoutfs.files.attributes import NewAttributes, set_attributes
 from scoutfs.files.caller import ROOT
@@ -201,3 +202,19 @@ def test_older_versions_are_not_asked(world: World, monkeypatch: pytest.MonkeyPa
     add_client(world).shell().call("open", "other")
     own, other = asker.inside.call(asker.inside.files.uses.ask, inos)
     assert (own.is_open, other) == (True, FileUse())
+
+
+@simulated
+def test_store_waits_for_a_busy_node(world: World) -> None:
+    _, host = start_clients(world, 1)
+    ino = old_file(host)
+    host.run(open_all, ["file"])
+
+    async def be_busy() -> None:
+        async with host.inside.files._mutex.lock():
+            stdlib.EPOCH += HOUR
+            await trio.sleep(3 * ROUND)
+
+    host.inside.call(be_busy)
+    world.sleep(ROUND)
+    assert atime(host, ino) > OLD
