@@ -29,6 +29,7 @@ from scoutfs.files.inode import BLOCK_SIZE, SIZE_MAX
 from scoutfs.files.items import key_fields
 from scoutfs.files.store import LockRequest, inode_request
 from scoutfs.format.payloads import LockMode
+from scoutfs.host.waiting import interpreted
 from scoutfs.locks.messages import may_read
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.callers.progress import ThreadProgress
@@ -694,7 +695,7 @@ class PageCacheInvalidator:
                 deferred = self._deferred
                 self._deferred = []
                 for invalidate in deferred:
-                    nursery.start_soon(invalidate)
+                    nursery.start_soon(interpreted, invalidate)
 
     def _group(self, ino: int) -> _Group:
         return self._groups[ino // LOCK_GROUP]
