@@ -94,8 +94,9 @@ def test_a_read_error_fails_the_start_and_the_next_start_succeeds(kind: str, rec
             assert seen[-1] is ServerStatus.DOWN
             (error,) = log.errors
             assert error.startswith("server failed to ")
-            assert re.search("m: (reading|writing) (4096|65536) bytes at", error)
-            failed += 1
+            is_read = io.happened != "pwrite"
+            assert re.search("m: reading (4096|65536) bytes at" if is_read else "m: writing 4096 bytes at", error)
+            failed += is_read
     assert io.happened is None
     assert failed >= (0 if kind == "short" else 3 + 1), "three quorum blocks and the super block"
 
