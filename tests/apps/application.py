@@ -156,6 +156,7 @@ def run(*command: object, quiet: bool = True, **options: Any) -> str:
 @contextlib.contextmanager
 def started(*command: object, **options: Any) -> Iterator[subprocess.Popen[str]]:
     """Yield a running command, and kill it afterwards.  By default its output goes to the log of the worker."""
+    options.setdefault("stdin", subprocess.DEVNULL)  # ctdbd and smbd exit if they inherit a pipe that is closed
     with subprocess.Popen(list(map(str, command)), text=True, **options) as process:
         try:
             yield process

@@ -84,7 +84,7 @@ class Samba(Application):
         with started("ctdbd", "--interactive") as ctdbd:
             await_ready(ctdbd, lambda: _succeeds("ctdb", "runstate", "running"))
             command = ("smbd", "-F", "-l", site.local, "-s", site.local / "smb.conf")
-            with started(*command, stdin=subprocess.DEVNULL) as smbd:
+            with started(*command) as smbd:
                 await_ready(smbd, lambda: _succeeds(*_client(site, site.host), "-c", "exit"))
                 yield smbd
 
