@@ -63,7 +63,14 @@ def test_a_call_that_needs_offline_data_fails(site: Site, offline: Path, code: s
     assert not inode_of(offline).online_blocks
 
 
-@pytest.mark.parametrize("flags", [mmap.MAP_SHARED, mmap.MAP_PRIVATE, mmap.MAP_SHARED | mmap.MAP_POPULATE])
+@pytest.mark.parametrize(
+    "flags",
+    [
+        mmap.MAP_SHARED,
+        mmap.MAP_PRIVATE,
+        pytest.param(mmap.MAP_SHARED | mmap.MAP_POPULATE, marks=pytest.mark.real_kernel),
+    ],
+)
 def test_a_mapping_neither_shows_zeros_nor_spins(site: Site, offline: Path, flags: int):
     ends = {signal.SIGBUS, signal.SIGKILL} if flags & mmap.MAP_POPULATE else {signal.SIGBUS}
     assert -python(site, offline, f"mmap.mmap(fd, 0, {flags}, mmap.PROT_READ)[0]").returncode in ends
