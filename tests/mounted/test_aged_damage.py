@@ -21,7 +21,7 @@ from tests.fsck.corruption import LARGE, SUPER, Corruption, blocks_below
 from tests.mounted.ageing import Aged, aged_volumes, tree_of
 from tests.mounted.cluster import cluster_in
 from tests.repair.random_damage import damage_block, leaves_of_inodes, used_blocks
-from tests.repair.test_damage import files_before, repair
+from tests.repair.test_damage import files_before, repair, repair_as_advised
 from tests.repair.trees import assert_right_or_named, files
 
 pytestmark = [soak, pytest.mark.timeout(600)]
@@ -50,7 +50,7 @@ def test_after_a_repair_each_file_is_intact_or_reported(aged: Aged, part: int):
     for seed in range(SEED + part * TRIALS, SEED + (part + 1) * TRIALS):
         c, hit = _damaged(name, seed)
         where = f"seed {seed}, blocks {sorted(hit)}"
-        result = repair(c)
+        result = repair_as_advised(c, len(hit))
         assert not result.after.report.errors, (where, result.reason)
         after = files(c.meta, c.data)
         assert_right_or_named(before, after, result, where)

@@ -70,6 +70,12 @@ def repair(c: Corruption, **options: Any) -> Repaired:
         return repair_volume(meta, data, check_volume(meta, data), now=0, **options)
 
 
+def repair_as_advised(c: Corruption, faults: int) -> Repaired:
+    """Repair a volume, and merge all leaves if fsck asks for that, which it must not do for a single fault."""
+    result = repair(c)
+    return repair(c, may_mix=True) if faults > 1 and "--merge-all-leaves" in result.reason else result
+
+
 @functools.lru_cache(maxsize=3)
 def files_before(name: str) -> dict[bytes, dict[str, Any]]:
     """Return the files of a volume without damage."""

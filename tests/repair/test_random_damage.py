@@ -14,7 +14,7 @@ from tests.budget import SEED, budget, soak
 from tests.fsck.corruption import SMALL, Corruption
 from tests.fsck.damage import DAMAGE
 from tests.repair.random_damage import damage_block, leaves_of_inodes, used_blocks
-from tests.repair.test_damage import LEFT, files_before, repair
+from tests.repair.test_damage import LEFT, files_before, repair, repair_as_advised
 from tests.repair.trees import assert_right_or_named, files
 
 pytestmark = pytest.mark.long
@@ -42,7 +42,7 @@ def test_random_damage(name, part):
         hit = set(rng.sample(used, min(rng.choice((1, 2, 5, 20)), len(used))))
         for blkno in hit:
             damage_block(c, rng, blkno, used)
-        result = repair(c)
+        result = repair_as_advised(c, len(hit))
         where = f"{name}, seed {seed}, blocks {sorted(hit)}"
         assert not result.after.report.errors, (where, [finding.text for finding in result.after.report.findings()][:9])
         after = files(c.meta, c.data)
