@@ -55,7 +55,7 @@ pytestmark = pytest.mark.long
 
 META_BLOCKS = 1 << 15
 """Size of a volume whose nodes get 255 free metadata blocks, and so have a log in every transaction."""
-TINY = 1 << 11
+TINY = 3072
 """Size of a volume with a few hundred metadata blocks to spare."""
 
 
