@@ -29,7 +29,7 @@ from tests.hosts.cluster import (
 from tests.hosts.guests import Guest, eventually
 from tests.mounted.archive.servers import SeaweedFS
 
-pytestmark = pytest.mark.timeout(3600)
+pytestmark = pytest.mark.timeout(1800)
 
 PREVIOUS = "/packages/previous"
 """Directory of the guests with the package and the README of the previous release."""
