@@ -107,7 +107,7 @@ deb: ## Build a Debian package into dist/, for this host's release
 test-deb: ## Build, install, use, upgrade and purge the package in chroots of Debian 12 and 13 (root, 20 minutes); ARGS=trixie selects one
 	@scripts/packages/test-deb $(ARGS)
 
-test-hosts: $(ready) deb ## Inject faults into virtual hosts on iSCSI and NVMe targets (root, an hour); ARGS="-k freeze" selects tests
+test-hosts: $(ready) deb ## Inject faults into virtual hosts on iSCSI and NVMe targets (root, hours); ARGS="-k freeze" selects tests
 	@scripts/test-hosts $(ARGS)
 
 test-preempt: $(ready) ## Check coherence on a preemptible kernel, emulated by QEMU (root); ARGS go to pytest
