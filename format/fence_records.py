@@ -28,6 +28,9 @@ The epoch is a random number.  It changes whenever the device is newly reserved,
 DEAD_INDEX = EPOCH_INDEX + 1
 """Index of the last block, which holds the keys of dead nodes.  Any host may write it, so updates can be lost."""
 
+FORMER_NODES = int.from_bytes(b"SCFORMER")
+"""Key that stands for fenced nodes whose records are gone.  No host can prove it dead."""
+
 KEYS_PER_BLOCK = (SMALL_BLOCK_SIZE - 24) // 8
 
 _MAGIC = b"SCFENCED"

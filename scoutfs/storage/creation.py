@@ -36,6 +36,7 @@ from scoutfs.format.quorum import QuorumBlock, QuorumConfig, SlotAddress, config
 from scoutfs.format.superblock import INTENT_LOG, ROOT_INO, SuperBlockStruct, SuperFlag
 from scoutfs.storage.backup import erase_backups
 from scoutfs.storage.device import Device
+from scoutfs.storage.reservations.reservations import FenceRecords
 from scoutfs.storage.volume import QUORUM_OFFSET, SUPER_OFFSET
 
 FIRST_FREE_INO = 1024
@@ -84,6 +85,7 @@ class NewVolume:
     zone_blocks: option data_alloc_zone_blocks, or 0
     root_owner: user and group ID of the root directory
     uses_reservations, has_kernel_hosts, has_intent_log: see `SuperBlock`
+    inherits_fences: True if fenced nodes of an earlier volume on the devices may still have writes in flight
     """
 
     fsid: int
@@ -98,6 +100,7 @@ class NewVolume:
     uses_reservations: bool = False
     has_kernel_hosts: bool = False
     has_intent_log: bool = False
+    inherits_fences: bool = False
 
     @property
     def quorum_config(self) -> QuorumConfig:
@@ -247,6 +250,8 @@ def write_volume(meta: Device, data: Device, new: NewVolume) -> None:
     invalidate(meta)
     invalidate(data)
     erase_backups(meta)
+    if new.inherits_fences:
+        FenceRecords(data, new.fsid).inherit_fences()
     for offset, block in new.metadata_blocks():
         meta.write(offset, block)
     meta.flush()

@@ -97,13 +97,10 @@ def test_tools_work_with_reservations(cluster: Cluster) -> None:
     assert "NO registered" in first.run(f"sg_persist -nk {spare}")
 
     # a repair and mkfs fence a mount that still runs
-    for tool, refusal, left in (
-        (
-            f"fsck.scoutfs -y --offline {spare} || [ $? = 1 ]",
-            "a tool such as fsck.scoutfs has fenced this node",
-            f"1 registered reservation key follows:\n    {PLACEHOLDER}",
-        ),
-        (f"mkfs.scoutfs -ffA {slot} {spare}", "now holds a different volume", "NO registered"),
+    left = f"1 registered reservation key follows:\n    {PLACEHOLDER}"
+    for tool, refusal in (
+        (f"fsck.scoutfs -y --offline {spare} || [ $? = 1 ]", "a tool such as fsck.scoutfs has fenced this node"),
+        (f"mkfs.scoutfs -ffA {slot} {spare}", "now holds a different volume"),
     ):
         second.run(f"{mount}; echo text >/srv/file; scoutfs sync /srv")
         second.freeze()
@@ -113,6 +110,9 @@ def test_tools_work_with_reservations(cluster: Cluster) -> None:
         second.run(f"until grep -qs '{refusal}' /srv/.scoutfs/waiting; do sleep 1; done; umount /srv")
         assert left in first.run(f"sg_persist -nk {spare}; fsck.scoutfs -n {spare}")
         wait_for_fenced_mounts(cluster)
+
+    assert left in second.run(f"{mount}; umount /srv; sg_persist -nk {spare}")
+    assert "NO registered" in first.run(f"scoutfs change-fencing daemon {spare}; sg_persist -nk {spare}")
 
     first.run(f"wipefs -a {spare}; echo , | sfdisk -q {spare}; udevadm wait {spare}-part1")
     assert "is a partition" in first.run(f"mkfs.scoutfs -fA {slot} {spare}-part1")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import itertools
 import os
 from collections.abc import Callable
 from pathlib import Path
@@ -16,10 +17,10 @@ from scoutfs.mount.session.preflight import MountRequest, prepare_volume
 from scoutfs.storage import SystemIO
 from scoutfs.storage.reservations.reservation_rules import PLACEHOLDER, KeyRemoved, Reserved
 from scoutfs.tools import fsck
-from scoutfs.tools.offline import change_fencing, change_quorum_config
+from scoutfs.tools.offline import change_fencing, change_quorum_config, prepare_empty_data_device
 from tests.reservation_model import Initiator, Traits, describe_linux_target
 from tests.storage import test_reservations
-from tests.storage.test_reservations import SLOTS, Mount, Storage, is_reserved
+from tests.storage.test_reservations import SLOTS, Mount, Storage, fail, is_reserved
 
 blank, storage = test_reservations.blank, test_reservations.storage
 
@@ -104,13 +105,76 @@ def change(storage: Storage, method: str) -> int:
     return change_fencing.main([method, storage.paths[1], storage.paths[0]], io=Initiator(storage.target, "tool"))
 
 
-@pytest.mark.parametrize("tool", [lambda storage: storage.mkfs("-ff"), lambda storage: change(storage, "daemon")])
-def test_a_tool_fences_a_forgotten_node(storage: Storage, tool: Callable[[Storage], int]) -> None:
+@pytest.mark.parametrize(
+    ("tool", "left"),
+    [
+        (lambda storage: storage.mkfs("-ff"), {PLACEHOLDER}),
+        (lambda storage: storage.mkfs("-ff", "--fencing=daemon"), set()),
+        (lambda storage: change(storage, "daemon"), set()),
+    ],
+    ids=["mkfs", "mkfs-daemon", "change-fencing"],
+)
+def test_a_tool_fences_a_forgotten_node(storage: Storage, tool: Callable[[Storage], int], left: set[int]) -> None:
     mount = Mount(storage, 1, "a")
     assert tool(storage) == 0
     with pytest.raises(KeyRemoved):
         mount.key.keep()
+    assert storage.target.registered() == left
+
+
+def fence_and_leave(storage: Storage) -> None:
+    """Leave an unmounted volume with a fenced node on host "b", where a write may still be waiting."""
+    leader, victim = Mount(storage, 1, "a"), Mount(storage, 2, "b")
+    leader.key.fence(0, victim.rid)
+    leader.key.leave()
+
+
+@pytest.mark.parametrize("was_fenced", [False, True], ids=["frozen", "fenced"])
+def test_a_late_write_cannot_reach_a_new_volume(storage: Storage, was_fenced: bool) -> None:
+    if was_fenced:
+        fence_and_leave(storage)
+    else:
+        Mount(storage, 2, "b")
+    assert storage.mkfs("-f" if was_fenced else "-ff") == 0
+    assert is_reserved(storage, "b") == [True, True]
+    Mount(storage, 3, "a").key.leave()
+    assert is_reserved(storage, "b") == [True, True]
+    assert change(storage, "daemon") == 0
     assert storage.target.registered() == set()
+
+
+@pytest.mark.long
+def test_a_fence_persists_if_mkfs_fails_at_any_point(storage: Storage) -> None:
+    for number in itertools.count():
+        storage.reset()
+        assert storage.mkfs("-f") == 0
+        fence_and_leave(storage)
+        tool, commands = Initiator(storage.target, "tool"), itertools.count(-number)
+        tool.before = lambda commands=commands: None if next(commands) else fail()  # type: ignore[misc]
+        storage.mkfs("-f", "--fencing=reservations", io=tool)
+        assert {disk.reserved for disk in storage.target.disks.values()} == {Reserved.FOR_REGISTRANTS}, number
+        if next(commands) <= 0:
+            break
+    assert number > 20
+
+
+def test_a_new_volume_on_idle_devices_is_not_left_reserved(storage: Storage) -> None:
+    assert storage.mkfs("-f") == 0
+    Mount(storage, 1, "a").key.leave()
+    assert storage.target.registered() == set()
+
+
+@pytest.mark.parametrize("was_fenced", [False, True])
+def test_a_fence_outlasts_the_data_device(storage: Storage, monkeypatch: pytest.MonkeyPatch, was_fenced: bool) -> None:
+    monkeypatch.setattr(prepare_empty_data_device, "is_image", lambda device: False)
+    if was_fenced:
+        fence_and_leave(storage)
+    storage.paths[1] += ".new"
+    Path(storage.paths[1]).touch()
+    os.truncate(storage.paths[1], 1 << 30)
+    assert prepare_empty_data_device.main(storage.paths, io=Initiator(storage.target, "tool")) == 0
+    Mount(storage, 3, "a").key.leave()
+    assert is_reserved(storage, "b") == [was_fenced, was_fenced]
 
 
 @pytest.mark.parametrize("is_tool", [False, True], ids=["leader", "tool"])

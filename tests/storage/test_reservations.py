@@ -313,7 +313,7 @@ def test_a_tool_writes_after_a_crash_with_another_login(storage: Storage) -> Non
     for rid, path in enumerate(("tool/2", "tool/3", "a", "b"), 1):
         Mount(storage, rid, path)
     assert storage.mkfs("-ff", io=Initiator(storage.target, "tool/1")) == 0
-    assert storage.target.registered() == set()
+    assert storage.target.registered() == {PLACEHOLDER}
 
 
 def test_the_reservation_persists_while_the_only_host_reregisters(storage: Storage) -> None:

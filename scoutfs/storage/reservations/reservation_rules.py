@@ -340,6 +340,7 @@ class Visitor:
         self.key = key
         self.unit = unit
         self.stays_reserved = False
+        self._has_excluded = False
         self._is_registered = False
 
     def enter(self) -> None:
@@ -351,7 +352,13 @@ class Visitor:
                     self.unit.register(path, self.key, replace=False)
 
     def exclude_others(self, record: Callable[[int], None] = lambda key: None) -> None:
-        """Reserve the device until `leave`, and fence all other keys.  For `record`, see `Registrant.fence`."""
+        """Reserve the device until `leave`, and fence all other keys.  For `record`, see `Registrant.fence`.
+
+        An existing reservation may be holding back a late write, so it sets `stays_reserved`.
+        """
+        if not self._has_excluded:
+            self.stays_reserved |= self.unit.read().reserved is Reserved.FOR_REGISTRANTS
+            self._has_excluded = True
         self._is_registered = True
         refused = self.unit.paths() - register_paths(self.unit, self.key, from_scratch=True)
         if refused:

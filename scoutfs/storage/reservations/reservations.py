@@ -15,7 +15,7 @@ from typing import Any, TypeVar, cast
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import SMALL_BLOCK_SIZE, SUPER_BLKNO, BlockError
-from scoutfs.format.fence_records import DEAD_INDEX, EPOCH_INDEX, RECORDS_BLKNO, TOOLS_INDEX, RecordBlock
+from scoutfs.format.fence_records import DEAD_INDEX, EPOCH_INDEX, FORMER_NODES, RECORDS_BLKNO, TOOLS_INDEX, RecordBlock
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.format.twins import InitiatorUse, build_initiators, initiator_id, initiator_offset, parse_initiators
 from scoutfs.host import linux
@@ -65,7 +65,6 @@ def fence_all_nodes(meta: Device, data: Device, fsid: int, *, release: bool = Fa
     visitors = [device.visitor for device in distinct(meta, data) if device.visitor is not None]
     for visitor in visitors:
         if visitor.unit.read().reserved is Reserved.FOR_REGISTRANTS:
-            visitor.stays_reserved = True
             visitor.exclude_others(partial(records.add, TOOLS_INDEX))
             visitor.stays_reserved = not release and records.read().needs_reservation
 
@@ -97,6 +96,10 @@ class FenceRecords:
         """Durably add `key` to a record block.  `index` is a quorum slot, `TOOLS_INDEX` or `DEAD_INDEX`."""
         with self._adding:
             self._write(index, self._read(index).with_key(key))
+
+    def inherit_fences(self) -> None:
+        """Record that nodes which were fenced before these records began may still have writes in flight."""
+        self.add(TOOLS_INDEX, FORMER_NODES)
 
     def add_dead(self, key: int) -> None:
         """Record that the node with this key is dead."""

@@ -62,7 +62,6 @@ def end_nodes(device: Device, super_block: SuperBlock, rids: Collection[int], ne
     _confirm(device, super_block.fsid, old, dead)  # a paused node ends when it finds this
     # The next server removes the keys from a separate data device, before it gives the nodes' blocks to others.
     if device.visitor is not None and device.visitor.unit.read().reserved is Reserved.FOR_REGISTRANTS:
-        device.visitor.stays_reserved = True
         device.visitor.exclude_others()
     mark_members_stopped(device, super_block)
     # A leader that finds its STOP renews no lease, neither its own nor those of its clients.

@@ -31,9 +31,11 @@ def choose_method(
     """Choose the fencing method of a new volume.  Return (method, message for the user or "").
 
     The caller must have claimed the devices exclusively.  If nodes of a previous volume have reserved them, `force` is
-    required, and those nodes lose their keys.  Raises ScoutfsError.
+    required, and those nodes lose their keys.  Their writes may still be in flight, so the devices then stay reserved,
+    unless the daemon is chosen.  Raises ScoutfsError.
     """
-    for visitor in filter(None, (device.visitor for device in devices)):
+    visitors = [device.visitor for device in devices if device.visitor]
+    for visitor in visitors:
         if _has_mounts(visitor):
             if not force:
                 text = "hosts have reserved the device: if none of them needs its contents, -f removes their keys"
@@ -41,6 +43,14 @@ def choose_method(
             visitor.exclude_others()
             text = "hosts had reserved the device: their keys are removed, and nodes that still use it will fail"
             print(f"warning: {visitor.unit.name}: {text}", file=sys.stderr)
+    method, note = _select(wanted, devices, slots)
+    if method == DAEMON:
+        for visitor in visitors:
+            visitor.stays_reserved = False  # its nodes register no keys, so they could not write
+    return method, note
+
+
+def _select(wanted: str, devices: Sequence[Device], slots: Mapping[int, SlotAddress]) -> tuple[str, str]:
     if wanted == DAEMON:
         return DAEMON, ""
     addresses = [slot.address for slot in slots.values()]

@@ -347,6 +347,7 @@ def _make(request: _Request, io: SystemIO, environment: Mapping[str, str]) -> No
             method == RESERVATIONS,
             request.kernel_hosts,
             request.has_intent_log,
+            inherits_fences=any(device.visitor and device.visitor.stays_reserved for device in whole),
         )
         write_volume(meta, data, new)
         if request.force:

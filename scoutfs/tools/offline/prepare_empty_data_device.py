@@ -14,7 +14,7 @@ from scoutfs.host.sizes import size_text
 from scoutfs.storage import Device, SystemIO
 from scoutfs.storage.identity import intact_super_block, metadata_fsid
 from scoutfs.storage.reservations.reservation_rules import Reserved
-from scoutfs.storage.reservations.reservations import is_image, require_reservations
+from scoutfs.storage.reservations.reservations import FenceRecords, is_image, require_reservations
 from scoutfs.storage.volume import SUPER_OFFSET, unproven_text
 from scoutfs.tools.arguments import Option, scan_names
 from scoutfs.tools.offline.contents import has_super_block, identify_for_writing, refuse_signatures
@@ -121,7 +121,7 @@ def _prepare(request: _Request, io: SystemIO, is_dead: IsDead) -> None:
             with open_device(request.paths[1], "data", io, read_only=request.check) as data:
                 _check_new(meta, data, super_block, request)
                 if super_block.uses_reservations and not is_image(meta):
-                    _check_fencing(data)
+                    _prepare_fencing(meta, data, super_block.fsid)
                 if not request.check:
                     data.write(SUPER_OFFSET, _data_super(super_block), durable=True)
                     print(_summary(meta, data, super_block))
@@ -129,17 +129,20 @@ def _prepare(request: _Request, io: SystemIO, is_dead: IsDead) -> None:
         print("All checks passed.")
 
 
-def _check_fencing(data: Device) -> None:
-    """Raise ScoutfsError if the new device cannot fence a host.  If opened read-only, only its type is checked."""
+def _prepare_fencing(meta: Device, data: Device, fsid: int) -> None:
+    """Carry earlier fences over to the new device, or raise ScoutfsError if it cannot fence a host.
+
+    If it was opened read-only, only its type is checked.
+    """
     remedy = "use another device, or run 'scoutfs change-fencing daemon DEVICES' first"
     (unit,) = require_reservations([data], remedy)
     if data.visitor is None:
         return
     refuse_mounted([data], f"remove the keys with {unit.vocabulary().clear}")
-    # Keep a reservation left by an earlier fence: it still guards against a late write from the fenced host.
-    data.visitor.stays_reserved = unit.read().reserved is Reserved.FOR_REGISTRANTS
     if obstacle := try_reservations([data]):
         raise ScoutfsError(f"the volume is fenced by persistent reservations: {obstacle}: {remedy}", errno.EOPNOTSUPP)
+    if data.visitor.stays_reserved or (meta.visitor and meta.visitor.unit.read().reserved is Reserved.FOR_REGISTRANTS):
+        FenceRecords(data, fsid).inherit_fences()
 
 
 def _check_new(meta: Device, data: Device, super_block: SuperBlock, request: _Request) -> None:
