@@ -36,7 +36,7 @@ from scoutfs.format.quorum import QuorumBlock, QuorumConfig, SlotAddress, config
 from scoutfs.format.superblock import INTENT_LOG, ROOT_INO, SuperBlockStruct, SuperFlag
 from scoutfs.storage.backup import erase_backups
 from scoutfs.storage.device import Device
-from scoutfs.storage.reservations.reservations import FenceRecords
+from scoutfs.storage.reservations.reservations import FenceRecords, fence_all_nodes
 from scoutfs.storage.volume import QUORUM_OFFSET, SUPER_OFFSET
 
 FIRST_FREE_INO = 1024
@@ -242,7 +242,7 @@ def single_device_split_max(size: int) -> int:
 
 
 def write_volume(meta: Device, data: Device, new: NewVolume) -> None:
-    """Write a new volume over the old contents of the devices; raises DeviceError.
+    """Write a new volume over the old contents of the devices; raises ScoutfsError.
 
     An interruption never leaves a half-written volume that can be opened: the old superblocks are erased first, and the
     new ones are written last, ending with the one on the metadata device.
@@ -252,6 +252,8 @@ def write_volume(meta: Device, data: Device, new: NewVolume) -> None:
     erase_backups(meta)
     if new.inherits_fences:
         FenceRecords(data, new.fsid).inherit_fences()
+        # A node of the earlier volume could register again until its superblocks were erased.
+        fence_all_nodes(meta, data, new.fsid)
     for offset, block in new.metadata_blocks():
         meta.write(offset, block)
     meta.flush()

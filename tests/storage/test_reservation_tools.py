@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import itertools
 import os
@@ -14,7 +15,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.mount.options import parse_options
 from scoutfs.mount.session import resources
 from scoutfs.mount.session.preflight import MountRequest, prepare_volume
-from scoutfs.storage import SystemIO
+from scoutfs.storage import Device, Sharing, SystemIO
 from scoutfs.storage.reservations.reservation_rules import PLACEHOLDER, KeyRemoved, Reserved
 from scoutfs.tools import fsck
 from scoutfs.tools.offline import change_fencing, change_quorum_config, prepare_empty_data_device
@@ -122,6 +123,20 @@ def test_a_tool_fences_a_forgotten_node(storage: Storage, tool: Callable[[Storag
     assert storage.target.registered() == left
 
 
+def replace_data_device(storage: Storage) -> None:
+    storage.paths[1] += ".new"
+    Path(storage.paths[1]).touch()
+    os.truncate(storage.paths[1], 1 << 30)
+
+
+def frozen_during_a_sweep(storage: Storage) -> Mount:
+    """Return a node on host "b" that would blame a missing key on the sweep, and register again."""
+    leader, frozen = Mount(storage, 1, "a"), Mount(storage, 2, "b")
+    Mount(storage, 3, "c")
+    assert leader.key.fence(0, 4, {frozen.rid}) == {3}
+    return frozen
+
+
 def fence_and_leave(storage: Storage) -> None:
     """Leave an unmounted volume with a fenced node on host "b", where a write may still be waiting."""
     leader, victim = Mount(storage, 1, "a"), Mount(storage, 2, "b")
@@ -149,13 +164,73 @@ def test_a_fence_persists_if_mkfs_fails_at_any_point(storage: Storage) -> None:
         storage.reset()
         assert storage.mkfs("-f") == 0
         fence_and_leave(storage)
-        tool, commands = Initiator(storage.target, "tool"), itertools.count(-number)
-        tool.before = lambda commands=commands: None if next(commands) else fail()  # type: ignore[misc]
-        storage.mkfs("-f", "--fencing=reservations", io=tool)
+        tool = Mount(storage, 9, "tool", joins=False)
+        happened = tool.at_command(number, fail)
+        storage.mkfs("-f", io=tool.host)
         assert {disk.reserved for disk in storage.target.disks.values()} == {Reserved.FOR_REGISTRANTS}, number
-        if next(commands) <= 0:
+        if not happened:
             break
     assert number > 20
+
+
+def test_a_node_does_not_trust_the_records_of_a_replaced_volume(storage: Storage) -> None:
+    frozen = frozen_during_a_sweep(storage)
+    replace_data_device(storage)
+    assert storage.mkfs("-ff") == 0
+    assert frozen.writes() == [False, False]
+
+
+def test_a_fenced_node_does_not_take_erased_records_for_empty_ones(storage: Storage) -> None:
+    leader, victim = Mount(storage, 1, "a"), Mount(storage, 2, "b")
+    leader.key.fence(0, victim.rid)
+    leader.volume.data.write(0, bytes(1 << 20))
+    assert victim.writes() == [False, False]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_node_first", [False, True], ids=["during_mkfs", "around_mkfs"])
+def test_no_registration_survives_mkfs(storage: Storage, is_node_first: bool) -> None:
+    def register() -> None:
+        with contextlib.suppress(ScoutfsError):
+            frozen.key.keep()
+
+    def create() -> None:
+        assert storage.mkfs("-ff", io=tool.host) == 0
+
+    for number in itertools.count():
+        storage.reset()
+        assert storage.mkfs("-f") == 0
+        frozen, tool = frozen_during_a_sweep(storage), Mount(storage, 9, "tool", joins=False)
+        if is_node_first:
+            frozen.host.paths.append("new")
+            replace_data_device(storage)
+            happened = frozen.at_command(number, create)
+            register()
+        else:
+            happened = tool.at_command(number, register)
+            create()
+        if not happened:
+            break
+        assert frozen.writes() == [False, False], number
+    assert number > 10
+
+
+def test_a_fence_persists_if_the_last_node_leaves_while_a_tool_has_a_key(storage: Storage) -> None:
+    leader = Mount(storage, 1, "a")
+    leader.key.fence(0, 2)
+    with Device.open(storage.paths[0], writable=True, sharing=Sharing.EXCLUSIVE, io=Initiator(storage.target, "tool")):
+        leader.key.leave()
+    assert is_reserved(storage) == [True, True]
+
+
+def test_the_data_device_is_not_replaced_while_a_node_has_a_key(
+    storage: Storage, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(prepare_empty_data_device, "is_image", lambda device: False)
+    Mount(storage, 1, "a")
+    replace_data_device(storage)
+    assert prepare_empty_data_device.main(storage.paths, io=Initiator(storage.target, "tool")) == 1
+    assert "may be mounted on other hosts" in capsys.readouterr().err
 
 
 def test_a_new_volume_on_idle_devices_is_not_left_reserved(storage: Storage) -> None:
@@ -169,9 +244,7 @@ def test_a_fence_outlasts_the_data_device(storage: Storage, monkeypatch: pytest.
     monkeypatch.setattr(prepare_empty_data_device, "is_image", lambda device: False)
     if was_fenced:
         fence_and_leave(storage)
-    storage.paths[1] += ".new"
-    Path(storage.paths[1]).touch()
-    os.truncate(storage.paths[1], 1 << 30)
+    replace_data_device(storage)
     assert prepare_empty_data_device.main(storage.paths, io=Initiator(storage.target, "tool")) == 0
     Mount(storage, 3, "a").key.leave()
     assert is_reserved(storage, "b") == [was_fenced, was_fenced]

@@ -162,9 +162,18 @@ class Registrant:
 
     units: in the same order on all hosts, so that the first unit decides between two nodes that fence each other
     shared: two 64-bit numbers, initially 0, in memory shared by all of the node's processes
+    check_volume: raises KeyRemoved unless all devices still hold the volume, without which its records mean nothing
     """
 
-    def __init__(self, key: int, units: Sequence[Unit], records: Records, shared: MutableSequence[int]) -> None:
+    def __init__(
+        self,
+        key: int,
+        units: Sequence[Unit],
+        records: Records,
+        shared: MutableSequence[int],
+        check_volume: Callable[[], None],
+    ) -> None:
+        self._check_volume = check_volume
         self._key = key
         self._units = units
         self._records = records
@@ -325,6 +334,7 @@ class Registrant:
         recorded = self._records.read()
         if self._key in recorded.fenced:
             raise KeyRemoved(f"{self._units[0].name}: another host has fenced this node")
+        self._check_volume()
         return recorded
 
 
@@ -376,7 +386,9 @@ class Visitor:
         """Remove the tool's key, on a best-effort basis."""
         if self._is_registered:
             self._is_registered = False
-            withdraw_key(self.unit, self.key, lambda others: self.stays_reserved)
+            # The last node may have left meanwhile, and relied on our key to keep the device reserved.
+            is_guest = not self._has_excluded
+            withdraw_key(self.unit, self.key, lambda others: self.stays_reserved or (is_guest and not others))
 
 
 def register_paths(unit: Unit, key: int, *, from_scratch: bool) -> set[str]:

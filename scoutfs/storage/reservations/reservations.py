@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, TypeVar, cast
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.format.block import SMALL_BLOCK_SIZE, SUPER_BLKNO, BlockError
+from scoutfs.format.block import SMALL_BLOCK_SIZE, SUPER_BLKNO, BlockError, BlockHeader
 from scoutfs.format.fence_records import DEAD_INDEX, EPOCH_INDEX, FORMER_NODES, RECORDS_BLKNO, TOOLS_INDEX, RecordBlock
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.format.twins import InitiatorUse, build_initiators, initiator_id, initiator_offset, parse_initiators
@@ -154,9 +154,10 @@ class NodeKey:
         # Open the device again, because writes through the node's open file wait for the lease and for a valid key.
         self._own_data = Device.open(data.path, writable=True, start=data.start, io=data.io)
         self._own_data.health.share_failed_flushes(data.health)
+        self._own_meta = Device.open(meta.path, start=meta.start, io=meta.io)
         self._records = FenceRecords(self._own_data, fsid)
         shared = cast("MutableSequence[int]", memoryview(mmap.mmap(-1, 16)).cast("Q"))
-        self._registrant = Registrant(rid, units, self._records, shared)
+        self._registrant = Registrant(rid, units, self._records, shared, partial(self._check_volume, fsid))
         self._writes = _ProcessesLock()
         self._sweeping = threading.Lock()
 
@@ -179,7 +180,7 @@ class NodeKey:
     @property
     def descriptors(self) -> tuple[int, ...]:
         """Open file descriptors, which a forked child must keep open when it closes all others."""
-        return (*self._own_data.descriptors, self._writes.fd)
+        return (*self._own_meta.descriptors, *self._own_data.descriptors, self._writes.fd)
 
     def initiator_uses(self) -> dict[str, InitiatorUse]:
         """Return the last node that registered under each of this host's initiator names."""
@@ -240,8 +241,16 @@ class NodeKey:
 
     def close(self) -> None:
         """Close the descriptors, leaving the key registered."""
+        self._own_meta.close()
         self._own_data.close()
         self._writes.close()
+
+    def _check_volume(self, fsid: int) -> None:
+        for device in (self._own_meta, self._own_data):
+            # The checksum is ignored, because a commit can tear this read.  It never changes the fsid.
+            block = device.read(SUPER_BLKNO * SMALL_BLOCK_SIZE, SMALL_BLOCK_SIZE)
+            if BlockHeader.parse(block[: BlockHeader.sizeof()]).fsid != fsid:
+                raise KeyRemoved(f"{device.path}: the volume's superblock was overwritten")
 
     def _record_initiators(self) -> None:
         for name in self.initiators:

@@ -140,7 +140,7 @@ def _refuse_used(devices: Sequence[Device], units: Sequence[TrialUnit]) -> None:
         if state.reserved is not Reserved.NOT or not all(map(is_trial_key, state.keys)):
             words = unit.vocabulary()
             text = f"the device has keys or a reservation, so it may be in use: see {words.show}"
-            remedy = f"if no host needs them, remove them with {words.clear}"
+            remedy = f"if no host needs them, and all fenced hosts have restarted, remove them with {words.clear}"
             raise ScoutfsError(f"{device.path}: {text}; {remedy}", errno.EBUSY)
 
 

@@ -69,6 +69,9 @@ def _select(wanted: str, devices: Sequence[Device], slots: Mapping[int, SlotAddr
         )
     if wanted == RESERVATIONS:
         raise no_reservations(obstacle)
+    if any(device.visitor and device.visitor.stays_reserved for device in devices):
+        text = f"the reservation that keeps out the hosts of the old volume would end, because {obstacle}"
+        raise ScoutfsError(f"{text}: correct that, or restart those hosts and use --fencing daemon", errno.EBUSY)
     remedy = "For several hosts, set up scoutfs-fenced(8), or use devices that pass 'scoutfs check-fencing DEVICES'."
     return DAEMON, f"Fencing is not built in: {obstacle}. {remedy}"
 
