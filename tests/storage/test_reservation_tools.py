@@ -223,6 +223,12 @@ def test_a_fence_persists_if_the_last_node_leaves_while_a_tool_has_a_key(storage
     assert is_reserved(storage) == [True, True]
 
 
+def test_tools_do_not_accumulate_placeholders(storage: Storage) -> None:
+    fence_and_leave(storage)
+    assert change_quorum_config.main(["-F", *SLOTS, storage.paths[0]], io=Initiator(storage.target, "tool")) == 0
+    assert [disk.keys for disk in storage.target.disks.values()] == [{"a": PLACEHOLDER}] * 2
+
+
 def test_the_data_device_is_not_replaced_while_a_node_has_a_key(
     storage: Storage, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -387,8 +387,10 @@ class Visitor:
         if self._is_registered:
             self._is_registered = False
             # The last node may have left meanwhile, and relied on our key to keep the device reserved.
-            is_guest = not self._has_excluded
-            withdraw_key(self.unit, self.key, lambda others: self.stays_reserved or (is_guest and not others))
+            may_be_last = not self._has_excluded
+            with contextlib.suppress(ScoutfsError):
+                may_be_last = may_be_last and PLACEHOLDER not in self.unit.read().keys
+            withdraw_key(self.unit, self.key, lambda others: self.stays_reserved or (may_be_last and not others))
 
 
 def register_paths(unit: Unit, key: int, *, from_scratch: bool) -> set[str]:

@@ -138,7 +138,7 @@ def _prepare_fencing(meta: Device, data: Device, fsid: int) -> None:
     (unit,) = require_reservations([data], remedy)
     if data.visitor is None:
         return
-    refuse_mounted([meta, data], f"remove the keys with {unit.vocabulary().clear}")
+    refuse_mounted([meta, data], f"restart them, and remove the keys with {unit.vocabulary().clear}")
     if obstacle := try_reservations([data]):
         raise ScoutfsError(f"the volume is fenced by persistent reservations: {obstacle}: {remedy}", errno.EOPNOTSUPP)
     if data.visitor.stays_reserved or (meta.visitor and meta.visitor.unit.read().reserved is Reserved.FOR_REGISTRANTS):
