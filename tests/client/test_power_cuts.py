@@ -79,6 +79,13 @@ def test_power_cuts_with_archive_operations() -> None:
     assert_usable(last, SEED, ArchiveTree)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("seed", [1, 2, 3])
+def test_long_block_lists_leave_blocks_for_a_merge(seed: int) -> None:
+    """Several nodes get new lists in one commit.  `record` fails if a request is refused for lack of space."""
+    record(administered, seed, 10, ArchiveTree)
+
+
 @simulated
 def test_writes_to_moved_blocks_do_not_change_the_old_file(world: World) -> None:
     [host] = world.start(1)
