@@ -152,13 +152,15 @@ class NodeKey:
         self._address = address
         self.initiators = {name: unit.vocabulary() for unit in units for name in sorted(unit.initiators())}
         # Open the device again, because writes through the node's open file wait for the lease and for a valid key.
-        self._own_data = Device.open(data.path, writable=True, start=data.start, io=data.io)
+        with contextlib.ExitStack() as stack:
+            self._own_data = stack.enter_context(Device.open(data.path, writable=True, start=data.start, io=data.io))
+            self._own_meta = stack.enter_context(Device.open(meta.path, start=meta.start, io=meta.io))
+            self._writes = _ProcessesLock()
+            stack.pop_all()
         self._own_data.health.share_failed_flushes(data.health)
-        self._own_meta = Device.open(meta.path, start=meta.start, io=meta.io)
         self._records = FenceRecords(self._own_data, fsid)
         shared = cast("MutableSequence[int]", memoryview(mmap.mmap(-1, 16)).cast("Q"))
         self._registrant = Registrant(rid, units, self._records, shared, partial(self._check_volume, fsid))
-        self._writes = _ProcessesLock()
         self._sweeping = threading.Lock()
 
     @staticmethod
