@@ -11,6 +11,7 @@ from typing import Any
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.files.acl import set_attribute
 from scoutfs.files.attr_x import NewAttrX, set_attr_x
+from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import ROOT
 from scoutfs.files.data.archive import punch_offline, release, release_past_eof, stage
 from scoutfs.files.data.extents import DataExtent, read_extents
@@ -23,6 +24,7 @@ from scoutfs.files.namespace.linking import link, unlink
 from scoutfs.files.quota import add_rule, delete_rule
 from scoutfs.files.quota_rules import Rule, RuleName
 from scoutfs.files.store import inode_request
+from scoutfs.files.versions import is_open
 from scoutfs.format.acl import ACCESS_NAME, DEFAULT_NAME
 from scoutfs.format.extent import ExtentFlag
 from scoutfs.format.payloads import LockMode
@@ -106,7 +108,9 @@ class ArchiveTree(Tree):
             node.xattrs[ACCESS_NAME] = build_acl(node.mode)
 
     async def _look(self, files: VolumeClient, ino: int) -> tuple[Inode, list[DataExtent]]:
-        """Return an inode and its extents."""
+        """Return an inode and its extents.  Like the ioctls, this never reports a data version that is still open."""
+        if is_open(item := await files.run(WriteBatch.open, ino)):
+            await files.with_durable_version(item)
         async with files.locked(inode_request(ino // LOCK_GROUP, LockMode.READ)) as held:
             return await held.ask(_inode_and_extents, ino)
 
