@@ -19,7 +19,7 @@ from scoutfs.storage import Device, Sharing, SystemIO
 from scoutfs.storage.reservations.reservation_rules import PLACEHOLDER, KeyRemoved, Reserved
 from scoutfs.tools import fsck
 from scoutfs.tools.offline import change_fencing, change_quorum_config, prepare_empty_data_device
-from tests.reservation_model import Initiator, Traits, describe_linux_target
+from tests.reservation_model import Initiator, ModelUnit, Traits, describe_linux_target
 from tests.storage import test_reservations
 from tests.storage.test_reservations import SLOTS, Mount, Storage, fail, is_reserved
 
@@ -156,6 +156,26 @@ def test_a_late_write_cannot_reach_a_new_volume(storage: Storage, was_fenced: bo
     assert is_reserved(storage, "b") == [True, True]
     assert change(storage, "daemon") == 0
     assert storage.target.registered() == set()
+
+
+@pytest.mark.parametrize(("slot", "status"), [("2,127.0.0.1,6000", 0), ("2,192.0.2.1,6001", 1)])
+def test_no_automatic_choice_ends_a_fence(storage: Storage, slot: str, status: int) -> None:
+    fence_and_leave(storage)
+    assert storage.mkfs("-f", "-Q", slot) == status
+    assert is_reserved(storage, "b") == [True, True]
+
+
+def test_mkfs_refuses_a_file_beside_a_reserved_device(storage: Storage, capsys: pytest.CaptureFixture[str]) -> None:
+    class WithFile(Initiator):
+        def logical_unit(self, fd: int, path: str) -> ModelUnit:
+            if path == storage.paths[0]:
+                SystemIO().logical_unit(fd, path)
+            return super().logical_unit(fd, path)
+
+    fence_and_leave(storage)
+    assert storage.mkfs("-f", io=WithFile(storage.target, "tool")) == 1
+    assert "restart those hosts and use --fencing daemon" in capsys.readouterr().err
+    assert is_reserved(storage, "b") == [True, True]
 
 
 @pytest.mark.long

@@ -32,7 +32,7 @@ def choose_method(
 
     The caller must have claimed the devices exclusively.  If nodes of a previous volume have reserved them, `force` is
     required, and those nodes lose their keys.  Their writes may still be in flight, so the devices then stay reserved,
-    unless the daemon is chosen.  Raises ScoutfsError.
+    unless `wanted` is the daemon.  Raises ScoutfsError.
     """
     visitors = [device.visitor for device in devices if device.visitor]
     for visitor in visitors:
@@ -55,7 +55,8 @@ def _select(wanted: str, devices: Sequence[Device], slots: Mapping[int, SlotAddr
         return DAEMON, ""
     addresses = [slot.address for slot in slots.values()]
     is_local = any(ipaddress.ip_address(address).is_loopback for address in addresses)
-    if wanted == AUTO and (is_local or not all(device.is_block_device or device.visitor for device in devices)):
+    has_file = not all(device.is_block_device or device.visitor for device in devices)
+    if wanted == AUTO and (is_local or has_file) and not stays_reserved(devices):
         return DAEMON, ""
     if len(set(addresses)) < len(addresses):
         obstacle = "several quorum slots are on one host, which has only one key"
@@ -69,11 +70,16 @@ def _select(wanted: str, devices: Sequence[Device], slots: Mapping[int, SlotAddr
         )
     if wanted == RESERVATIONS:
         raise no_reservations(obstacle)
-    if any(device.visitor and device.visitor.stays_reserved for device in devices):
+    if stays_reserved(devices):
         text = f"the reservation that keeps out the hosts of the old volume would end, because {obstacle}"
         raise ScoutfsError(f"{text}: correct that, or restart those hosts and use --fencing daemon", errno.EBUSY)
     remedy = "For several hosts, set up scoutfs-fenced(8), or use devices that pass 'scoutfs check-fencing DEVICES'."
     return DAEMON, f"Fencing is not built in: {obstacle}. {remedy}"
+
+
+def stays_reserved(devices: Sequence[Device]) -> bool:
+    """Return True if any of the devices has a reservation that must outlast the tool."""
+    return any(device.visitor and device.visitor.stays_reserved for device in devices)
 
 
 def try_reservations(devices: Sequence[Device]) -> str:

@@ -53,7 +53,14 @@ from scoutfs.tools.offline.change_kernel_hosts import (
     module_size_warnings,
 )
 from scoutfs.tools.offline.contents import refuse_contents, running_node_warnings, wipe_signatures
-from scoutfs.tools.offline.fencing_method import AUTO, DAEMON, RESERVATIONS, backstore_warnings, choose_method
+from scoutfs.tools.offline.fencing_method import (
+    AUTO,
+    DAEMON,
+    RESERVATIONS,
+    backstore_warnings,
+    choose_method,
+    stays_reserved,
+)
 from scoutfs.tools.offline.live_mounts import refuse_mounted
 from scoutfs.tools.offline.super_blocks import parse_format_version
 from scoutfs.tools.quorum_slots import add_slot, resolve_slots, slot_lines, slot_warnings
@@ -347,7 +354,7 @@ def _make(request: _Request, io: SystemIO, environment: Mapping[str, str]) -> No
             method == RESERVATIONS,
             request.kernel_hosts,
             request.has_intent_log,
-            inherits_fences=any(device.visitor and device.visitor.stays_reserved for device in whole),
+            inherits_fences=stays_reserved(whole),
         )
         write_volume(meta, data, new)
         if request.force:
