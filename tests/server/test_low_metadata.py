@@ -7,10 +7,12 @@ from functools import partial
 import pytest
 
 from scoutfs.format.extent import Extent
+from scoutfs.format.logs import LogTrees
 from scoutfs.format.net import Command
 from scoutfs.metadata.block_lists import BlockList, ListHead, ListNode
 from scoutfs.server.trees import allocator as server_allocator
 from scoutfs.server.trees import get_log_trees
+from scoutfs.server.trees.client_space import Space
 from scoutfs.server.trees.volume import ServerVolume
 from tests.budget import budget, soak
 from tests.server.mounts import GIB, Server, new_images, on_one_device
@@ -71,6 +73,24 @@ async def test_the_room_for_a_repair_is_kept_below_64_gib(gib, data_gib, devices
         await mount.begin()
         assert bool(mount.trees.meta_avail.flags) == is_full
         assert mount.trees.meta_avail.first_nr >= 128, "a complete intent log"
+
+
+@pytest.mark.parametrize("clients", [2, 3, 4])
+async def test_refills_in_one_commit_leave_blocks_for_a_merge(clients, autojump_clock):
+    """The volume is almost empty, but most of its blocks are in the tree that is only usable after the commit."""
+
+    def refill(volume: ServerVolume) -> None:
+        allocator, left = volume.allocator, volume.targets.merging(clients) + 100
+        while allocator.meta_avail.total_len > left:
+            allocator.meta_freed.insert(allocator.meta_avail.allocate(allocator.meta_avail.total_len - left))
+        for _ in range(clients):
+            space = Space(volume, LogTrees.parse(bytes(LogTrees.sizeof())))
+            space.give_metadata(volume, clients)
+            assert space.meta_avail.head.total_nr >= volume.targets.client
+        assert allocator.meta_avail.total_len >= volume.targets.merge
+
+    async with Server(new_images(GIB, GIB)).running() as server:
+        await server.volume.change(refill)
 
 
 def _fill_freed_lists(volume: ServerVolume) -> None:
