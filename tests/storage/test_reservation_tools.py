@@ -18,7 +18,7 @@ from scoutfs.mount.session.preflight import MountRequest, prepare_volume
 from scoutfs.storage import Device, Sharing, SystemIO
 from scoutfs.storage.reservations.reservation_rules import PLACEHOLDER, KeyRemoved, Reserved
 from scoutfs.tools import fsck
-from scoutfs.tools.offline import change_fencing, change_quorum_config, prepare_empty_data_device
+from scoutfs.tools.offline import change_fencing, change_quorum_config, mkfs, prepare_empty_data_device
 from tests.reservation_model import Initiator, ModelUnit, Traits, describe_linux_target
 from tests.storage import test_reservations
 from tests.storage.test_reservations import SLOTS, Mount, Storage, fail, is_reserved
@@ -188,6 +188,22 @@ def test_a_fence_persists_if_mkfs_fails_at_any_point(storage: Storage) -> None:
         happened = tool.at_command(number, fail)
         storage.mkfs("-f", io=tool.host)
         assert {disk.reserved for disk in storage.target.disks.values()} == {Reserved.FOR_REGISTRANTS}, number
+        if not happened:
+            break
+    assert number > 20
+
+
+@pytest.mark.long
+def test_no_failed_command_makes_mkfs_overlook_a_node(storage: Storage) -> None:
+    for number in itertools.count():
+        storage.reset()
+        assert storage.mkfs("-f") == 0
+        Mount(storage, 2, "b")
+        tool = Mount(storage, 9, "tool", joins=False)
+        happened = tool.at_command(number, fail)
+        if mkfs.main(["-Aff", "-Q", "0,127.0.0.1,6000", storage.paths[0]], io=tool.host) == 0:
+            with Device.open(storage.paths[0], io=Initiator(storage.target, "c")) as device:
+                assert 2 not in device.logical_unit().read().keys, number
         if not happened:
             break
     assert number > 20

@@ -361,6 +361,13 @@ class Visitor:
                 with contextlib.suppress(ReservationError):
                     self.unit.register(path, self.key, replace=False)
 
+    def is_reserved(self) -> bool:
+        """Return True if the device is reserved for registrants.  If it does not answer, return what `enter` found."""
+        try:
+            return self.unit.read().reserved is Reserved.FOR_REGISTRANTS
+        except ReservationError:
+            return self._is_registered
+
     def exclude_others(self, record: Callable[[int], None] = lambda key: None) -> None:
         """Reserve the device until `leave`, and fence all other keys.  For `record`, see `Registrant.fence`.
 

@@ -15,7 +15,6 @@ from scoutfs.storage.reservations.logical_units import NoReservations
 from scoutfs.storage.reservations.reservation_rules import (
     ReservationError,
     Reserved,
-    Visitor,
     reserved_otherwise,
     try_fence,
 )
@@ -36,7 +35,7 @@ def choose_method(
     """
     visitors = [device.visitor for device in devices if device.visitor]
     for visitor in visitors:
-        if _has_mounts(visitor):
+        if visitor.is_reserved():
             if not force:
                 text = "hosts have reserved the device: if none of them needs its contents, -f removes their keys"
                 raise ScoutfsError(f"{visitor.unit.name}: {text}", errno.EBUSY)
@@ -116,10 +115,3 @@ def no_reservations(obstacle: str) -> ScoutfsError:
     """Return the error that tells the user why reservations cannot be used; `obstacle` is from `try_reservations`."""
     remedy = "use whole SCSI or NVMe devices that pass 'scoutfs check-fencing DEVICES', or fence with scoutfs-fenced(8)"
     return ScoutfsError(f"cannot use reservations: {obstacle}: {remedy}", errno.EOPNOTSUPP)
-
-
-def _has_mounts(visitor: Visitor) -> bool:
-    try:
-        return visitor.unit.read().reserved is Reserved.FOR_REGISTRANTS
-    except ReservationError:
-        return False
