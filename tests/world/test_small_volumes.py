@@ -111,6 +111,22 @@ def test_transactions_stay_large_while_the_log_tree_grows(world: World) -> None:
     assert commits(host) - before <= 1
 
 
+@pytest.mark.long
+@simulated
+def test_three_writers_on_the_least_metadata_have_large_transactions(world: World) -> None:
+    def create(calls: SystemCalls, directory: str) -> None:
+        calls.mkdir(directory)
+        for number in range(150):
+            calls.write_file(f"{directory}/{number}", b"")
+            calls.xattr(f"{directory}/{number}", "setxattr", b"user.a", bytes(30_000))
+
+    world.has_intent_log = True
+    hosts = world.start(3, meta_blocks=4096)
+    for job in [host.start(create, f"d{host.nr}") for host in hosts]:
+        job.result(600.0)
+    assert sum(map(commits, hosts)) < 30
+
+
 @simulated
 def test_a_commit_that_splits_every_leaf_stays_within_its_estimate(world: World) -> None:
     """A commit or a replay that runs out of blocks can never succeed."""

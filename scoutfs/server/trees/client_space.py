@@ -86,8 +86,8 @@ class Space(Lists):
             cost = _BLOCKS_PER_LEAF * max(1, clients)
             leaves = _spare_blocks(volume, clients, cost * min(log_leaves(volume, self._item), limit)) // cost
         # Until the next commit, all lists are filled from one of the two trees, which must last for the others.
-        room = max(0, volume.allocator.meta_avail.total_len - targets.merging(clients))
-        leaves = min(leaves, room // _BLOCKS_PER_LEAF)
+        share = max(0, volume.allocator.meta_avail.total_len - targets.server) // (1 + clients)
+        leaves = min(leaves, (self.meta_avail.head.total_nr + share) // _BLOCKS_PER_LEAF)
         low, target = targets.shared_by(clients).client_refill(leaves)
         if self.meta_avail.head.total_nr > 2 * target:
             volume.allocator.take_back(self.meta_avail)  # the list was filled when there were fewer nodes
