@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 import pytest
+import trio
 
 from scoutfs.format.extent import Extent
 from scoutfs.format.logs import LogTrees
@@ -75,22 +76,39 @@ async def test_the_room_for_a_repair_is_kept_below_64_gib(gib, data_gib, devices
         assert mount.trees.meta_avail.first_nr >= 128, "a complete intent log"
 
 
+def _leave_in_active_tree(volume: ServerVolume, blocks: int) -> None:
+    active = volume.allocator.meta_avail
+    while active.total_len > blocks:
+        volume.allocator.meta_freed.insert(active.allocate(active.total_len - blocks))
+
+
+def _fill_new_list(volume: ServerVolume, clients: int) -> None:
+    space = Space(volume, LogTrees.parse(bytes(LogTrees.sizeof())))
+    space.give_metadata(volume, clients)
+    assert space.meta_avail.head.total_nr >= volume.targets.client
+
+
 @pytest.mark.parametrize("clients", [2, 3, 4])
 async def test_refills_in_one_commit_leave_blocks_for_a_merge(clients, autojump_clock):
     """The volume is almost empty, but most of its blocks are in the tree that is only usable after the commit."""
 
     def refill(volume: ServerVolume) -> None:
-        allocator, left = volume.allocator, volume.targets.merging(clients) + 100
-        while allocator.meta_avail.total_len > left:
-            allocator.meta_freed.insert(allocator.meta_avail.allocate(allocator.meta_avail.total_len - left))
+        _leave_in_active_tree(volume, volume.targets.merging(clients) + 100)
         for _ in range(clients):
-            space = Space(volume, LogTrees.parse(bytes(LogTrees.sizeof())))
-            space.give_metadata(volume, clients)
-            assert space.meta_avail.head.total_nr >= volume.targets.client
-        assert allocator.meta_avail.total_len >= volume.targets.merge
+            _fill_new_list(volume, clients)
+        assert volume.allocator.meta_avail.total_len >= volume.targets.merge
 
     async with Server(new_images(GIB, GIB)).running() as server:
         await server.volume.change(refill)
+
+
+async def test_a_burst_of_refills_continues_with_the_other_tree(autojump_clock):
+    """The trees were last compared when there was only one node."""
+    async with Server(new_images(GIB, GIB)).running() as server:
+        await server.volume.change(partial(_leave_in_active_tree, blocks=2000))
+        async with trio.open_nursery() as nursery:
+            for _ in range(20):
+                nursery.start_soon(server.volume.change, partial(_fill_new_list, clients=20))
 
 
 def _fill_freed_lists(volume: ServerVolume) -> None:

@@ -161,6 +161,11 @@ class ServerAllocator:
         if available < wanted and self.meta_freed.total_len > available:
             self._avail_tree = 1 - self._avail_tree
 
+    @property
+    def needs_other_tree(self) -> bool:
+        """True if `meta_avail` may not last for another refill, and a commit would swap it for the larger tree."""
+        return self.meta_avail.total_len < min(self.targets.merging(1), self.meta_freed.total_len)
+
     def fields(self) -> dict[str, Any]:
         """Return the fields of the superblock that describe free metadata blocks."""
         avail = [self._active.avail, self.other_avail.head]

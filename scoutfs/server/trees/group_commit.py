@@ -164,10 +164,12 @@ class OpenTransactions:
 
     def _has_room(self) -> bool:
         allocator = self.current.allocator
+        if allocator.needs_other_tree:
+            return False
         return min(allocator.remaining_avail, allocator.remaining_freed) >= self.current.targets.of_change
 
     def _make_room(self) -> None:
-        """Make an empty commit if the active block lists are nearly exhausted, to switch to refilled lists."""
+        """Make an empty commit if the active block lists or free tree are nearly exhausted, to switch to the others."""
         if self._has_room():
             return
         self.current.failed_flushes = self._volume.meta.health.failed_flushes
