@@ -165,6 +165,16 @@ def test_no_automatic_choice_ends_a_fence(storage: Storage, slot: str, status: i
     assert is_reserved(storage, "b") == [True, True]
 
 
+def test_kernel_hosts_end_a_fence_only_on_request(storage: Storage, capsys: pytest.CaptureFixture[str]) -> None:
+    fence_and_leave(storage)
+    assert storage.mkfs("-f", "--kernel-hosts") == 1
+    assert "restart those hosts and use --fencing daemon" in capsys.readouterr().err
+    assert is_reserved(storage, "b") == [True, True]
+    assert storage.mkfs("-f", "--kernel-hosts", "--fencing", "daemon") == 0
+    assert "can overwrite the new volume" in capsys.readouterr().err
+    assert is_reserved(storage, "b") == [False, False]
+
+
 def test_mkfs_refuses_a_file_beside_a_reserved_device(storage: Storage, capsys: pytest.CaptureFixture[str]) -> None:
     class WithFile(Initiator):
         def logical_unit(self, fd: int, path: str) -> ModelUnit:

@@ -25,7 +25,7 @@ AUTO = "auto"
 
 
 def choose_method(
-    wanted: str, devices: Sequence[Device], slots: Mapping[int, SlotAddress], *, force: bool
+    wanted: str, devices: Sequence[Device], slots: Mapping[int, SlotAddress], *, force: bool, has_kernel_hosts: bool
 ) -> tuple[str, str]:
     """Choose the fencing method of a new volume.  Return (method, message for the user or "").
 
@@ -42,22 +42,28 @@ def choose_method(
             visitor.exclude_others()
             text = "hosts had reserved the device: their keys are removed, and nodes that still use it will fail"
             print(f"warning: {visitor.unit.name}: {text}", file=sys.stderr)
-    method, note = _select(wanted, devices, slots)
-    if method == DAEMON:
+    method, note = _select(wanted, devices, slots, has_kernel_hosts)
+    if method == DAEMON and stays_reserved(devices):
+        text = "the reservation ends, so a frozen host of the old volume can overwrite the new volume"
+        print(f"warning: {text}: restart any such host before you mount", file=sys.stderr)
         for visitor in visitors:
             visitor.stays_reserved = False  # its nodes register no keys, so they could not write
     return method, note
 
 
-def _select(wanted: str, devices: Sequence[Device], slots: Mapping[int, SlotAddress]) -> tuple[str, str]:
+def _select(
+    wanted: str, devices: Sequence[Device], slots: Mapping[int, SlotAddress], has_kernel_hosts: bool
+) -> tuple[str, str]:
     if wanted == DAEMON:
         return DAEMON, ""
     addresses = [slot.address for slot in slots.values()]
     is_local = any(ipaddress.ip_address(address).is_loopback for address in addresses)
     has_file = not all(device.is_block_device or device.visitor for device in devices)
-    if wanted == AUTO and (is_local or has_file) and not stays_reserved(devices):
+    if wanted == AUTO and (is_local or has_file or has_kernel_hosts) and not stays_reserved(devices):
         return DAEMON, ""
-    if len(set(addresses)) < len(addresses):
+    if has_kernel_hosts:
+        obstacle = "--kernel-hosts rules out reservations"
+    elif len(set(addresses)) < len(addresses):
         obstacle = "several quorum slots are on one host, which has only one key"
     else:
         obstacle = try_reservations(devices)

@@ -221,7 +221,6 @@ def _parse(arguments: Sequence[str], program: str) -> _Request:
             raise UsageError(obstacle)
         if len(request.paths) == 1:
             raise UsageError(_MAP_TWO_DEVICES)
-        request.fencing = DAEMON
     return request
 
 
@@ -336,7 +335,9 @@ def _make(request: _Request, io: SystemIO, environment: Mapping[str, str]) -> No
             warnings.append(f"warning: {text} {os.geteuid()}:{os.getegid()}")
         if request.force == 1:
             refuse_mounted(whole, "give -f twice")
-        method, note = choose_method(request.fencing, whole, request.slots, force=bool(request.force))
+        method, note = choose_method(
+            request.fencing, whole, request.slots, force=bool(request.force), has_kernel_hosts=request.kernel_hosts
+        )
         if request.force:
             warnings += [f"warning: {line}" for line in running_node_warnings(meta)]
             for device in whole:
