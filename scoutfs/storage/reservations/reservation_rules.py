@@ -386,6 +386,7 @@ class Visitor:
                 record(key)
             remove_key(self.unit, self.key, key)
             register_paths(self.unit, self.key, from_scratch=True)
+            reserve(self.unit, self.key)  # the reservation has ended if the last node left while we had no key
         if not self.unit.read().admits(self.key):
             raise ReservationError(f"{self.unit.name}: the device accepts a reservation, but does not keep it")
 
