@@ -17,8 +17,10 @@ from scoutfs.mount.session import resources
 from scoutfs.mount.session.preflight import MountRequest, prepare_volume
 from scoutfs.storage import Device, Sharing, SystemIO
 from scoutfs.storage.reservations.reservation_rules import PLACEHOLDER, KeyRemoved, Reserved
+from scoutfs.storage.reservations.reservations import FenceRecords
+from scoutfs.storage.volume import Volume
 from scoutfs.tools import fsck
-from scoutfs.tools.offline import change_fencing, change_quorum_config, mkfs, prepare_empty_data_device
+from scoutfs.tools.offline import change_fencing, change_quorum_config, fencing_method, mkfs, prepare_empty_data_device
 from tests.reservation_model import Initiator, ModelUnit, Traits, describe_linux_target
 from tests.storage import test_reservations
 from tests.storage.test_reservations import SLOTS, Mount, Storage, fail, is_reserved
@@ -124,7 +126,8 @@ def test_a_tool_fences_a_forgotten_node(storage: Storage, tool: Callable[[Storag
 
 
 def replace_data_device(storage: Storage) -> None:
-    storage.paths[1] += ".new"
+    old = Path(storage.paths[1])
+    storage.paths[1] = str(old.with_name(f"data{len(os.listdir(old.parent))}"))
     Path(storage.paths[1]).touch()
     os.truncate(storage.paths[1], 1 << 30)
 
@@ -163,6 +166,7 @@ def test_no_automatic_choice_ends_a_fence(storage: Storage, slot: str, status: i
     fence_and_leave(storage)
     assert storage.mkfs("-f", "-Q", slot) == status
     assert is_reserved(storage, "b") == [True, True]
+    assert storage.open().super.uses_reservations
 
 
 def test_kernel_hosts_end_a_fence_only_on_request(storage: Storage, capsys: pytest.CaptureFixture[str]) -> None:
@@ -173,6 +177,31 @@ def test_kernel_hosts_end_a_fence_only_on_request(storage: Storage, capsys: pyte
     assert storage.mkfs("-f", "--kernel-hosts", "--fencing", "daemon") == 0
     assert "can overwrite the new volume" in capsys.readouterr().err
     assert is_reserved(storage, "b") == [False, False]
+
+
+@pytest.mark.parametrize("option", ["--kernel-hosts", "--quorum-slot=2,192.0.2.1,6001"])
+def test_mkfs_removes_no_key_if_its_options_rule_out_reservations(storage: Storage, option: str) -> None:
+    mount = Mount(storage, 2, "b")
+    assert storage.mkfs("-ff", option) == 1
+    assert (storage.target.registered(), mount.writes()) == ({2}, [True, True])
+
+
+@pytest.mark.parametrize("devices", [1, 2])
+def test_the_old_volume_keeps_the_fence_of_a_failed_mkfs(
+    storage: Storage, devices: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    paths, tool = storage.paths[:devices], Initiator(storage.target, "tool")
+    assert mkfs.main(["-Af", *SLOTS, *paths], io=tool) == 0
+    with Device.open(paths[0], io=Initiator(storage.target, "b")) as device:
+        unit = device.logical_unit()
+        unit.register("b", 2, replace=False)
+        unit.reserve(2)
+    monkeypatch.setattr(fencing_method, "try_fence", lambda unit, key: fail())
+    assert mkfs.main(["-Aff", *SLOTS, *paths], io=tool) == 1
+    monkeypatch.undo()
+    assert storage.target.registered() == {PLACEHOLDER}
+    with Volume.open(paths[-1], paths[0] if devices == 2 else None, sharing=Sharing.NONE, io=tool) as volume:
+        assert FenceRecords(volume.data, volume.fsid).read().fenced == {2}
 
 
 def test_mkfs_refuses_a_file_beside_a_reserved_device(storage: Storage, capsys: pytest.CaptureFixture[str]) -> None:
@@ -234,8 +263,12 @@ def test_a_fenced_node_does_not_take_erased_records_for_empty_ones(storage: Stor
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("is_node_first", [False, True], ids=["during_mkfs", "around_mkfs"])
-def test_no_registration_survives_mkfs(storage: Storage, is_node_first: bool) -> None:
+@pytest.mark.parametrize(
+    ("is_node_first", "has_new_data"),
+    [(False, False), (False, True), (True, True)],
+    ids=["during_mkfs", "during_mkfs_with_new_data", "around_mkfs"],
+)
+def test_no_registration_survives_mkfs(storage: Storage, is_node_first: bool, has_new_data: bool) -> None:
     def register() -> None:
         with contextlib.suppress(ScoutfsError):
             frozen.key.keep()
@@ -247,9 +280,10 @@ def test_no_registration_survives_mkfs(storage: Storage, is_node_first: bool) ->
         storage.reset()
         assert storage.mkfs("-f") == 0
         frozen, tool = frozen_during_a_sweep(storage), Mount(storage, 9, "tool", joins=False)
+        if has_new_data:
+            replace_data_device(storage)
         if is_node_first:
             frozen.host.paths.append("new")
-            replace_data_device(storage)
             happened = frozen.at_command(number, create)
             register()
         else:

@@ -9,15 +9,20 @@ import sys
 from collections.abc import Mapping, Sequence
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.format.fence_records import TOOLS_INDEX
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.storage import Device
+from scoutfs.storage.identity import intact_super_block
 from scoutfs.storage.reservations.logical_units import NoReservations
 from scoutfs.storage.reservations.reservation_rules import (
     ReservationError,
     Reserved,
+    Visitor,
     reserved_otherwise,
     try_fence,
 )
+from scoutfs.storage.reservations.reservations import FenceRecords
+from scoutfs.tools.offline.super_blocks import data_part
 
 RESERVATIONS = "reservations"
 DAEMON = "daemon"
@@ -33,39 +38,26 @@ def choose_method(
     required, and those nodes lose their keys.  Their writes may still be in flight, so the devices then stay reserved,
     unless `wanted` is the daemon.  Raises ScoutfsError.
     """
-    visitors = [device.visitor for device in devices if device.visitor]
-    for visitor in visitors:
-        if visitor.is_reserved():
-            if not force:
-                text = "hosts have reserved the device: if none of them needs its contents, -f removes their keys"
-                raise ScoutfsError(f"{visitor.unit.name}: {text}", errno.EBUSY)
-            visitor.exclude_others()
-            text = "hosts had reserved the device: their keys are removed, and nodes that still use it will fail"
-            print(f"warning: {visitor.unit.name}: {text}", file=sys.stderr)
-    method, note = _select(wanted, devices, slots, has_kernel_hosts)
-    if method == DAEMON and stays_reserved(devices):
-        text = "the reservation ends, so a frozen host of the old volume can overwrite the new volume"
-        print(f"warning: {text}: restart any such host before you mount", file=sys.stderr)
-        for visitor in visitors:
-            visitor.stays_reserved = False  # its nodes register no keys, so they could not write
-    return method, note
-
-
-def _select(
-    wanted: str, devices: Sequence[Device], slots: Mapping[int, SlotAddress], has_kernel_hosts: bool
-) -> tuple[str, str]:
+    reserved = [device.visitor for device in devices if device.visitor and device.visitor.is_reserved()]
+    if reserved and not force:
+        text = "hosts have reserved the device: if none of them needs its contents, -f removes their keys"
+        raise ScoutfsError(f"{reserved[0].unit.name}: {text}", errno.EBUSY)
     if wanted == DAEMON:
+        _fence_old_nodes(devices, reserved, "a frozen one can overwrite the new volume: restart it before you mount")
+        for visitor in reserved:
+            visitor.stays_reserved = False  # the new nodes register no keys, so they could not write
         return DAEMON, ""
     addresses = [slot.address for slot in slots.values()]
     is_local = any(ipaddress.ip_address(address).is_loopback for address in addresses)
     has_file = not all(device.is_block_device or device.visitor for device in devices)
-    if wanted == AUTO and (is_local or has_file or has_kernel_hosts) and not stays_reserved(devices):
+    if wanted == AUTO and (is_local or has_file or has_kernel_hosts) and not reserved:
         return DAEMON, ""
     if has_kernel_hosts:
         obstacle = "--kernel-hosts rules out reservations"
     elif len(set(addresses)) < len(addresses):
         obstacle = "several quorum slots are on one host, which has only one key"
     else:
+        _fence_old_nodes(devices, reserved, "nodes that still use it will fail")
         obstacle = try_reservations(devices)
     if not obstacle:
         but = ", but your data is AT RISK: see the warning" if backstore_warnings(devices) else ""
@@ -75,11 +67,37 @@ def _select(
         )
     if wanted == RESERVATIONS:
         raise no_reservations(obstacle)
-    if stays_reserved(devices):
+    if reserved or stays_reserved(devices):
         text = f"the reservation that keeps out the hosts of the old volume would end, because {obstacle}"
         raise ScoutfsError(f"{text}: correct that, or restart those hosts and use --fencing daemon", errno.EBUSY)
     remedy = "For several hosts, set up scoutfs-fenced(8), or use devices that pass 'scoutfs check-fencing DEVICES'."
     return DAEMON, f"Fencing is not built in: {obstacle}. {remedy}"
+
+
+def _fence_old_nodes(devices: Sequence[Device], reserved: Sequence[Visitor], effect: str) -> None:
+    """Remove the other hosts' keys from the `reserved` devices, and warn of the `effect`.
+
+    The old volume survives if mkfs fails later.  Without a record of the keys, its next user would end the reservation.
+    """
+
+    def record(key: int) -> None:
+        for records in filter(None, map(_old_records, devices)):
+            records.add(TOOLS_INDEX, key)
+
+    for visitor in reserved:
+        visitor.exclude_others(record)
+        text = f"hosts had reserved the device: their keys are removed, and {effect}"
+        print(f"warning: {visitor.unit.name}: {text}", file=sys.stderr)
+
+
+def _old_records(device: Device) -> FenceRecords | None:
+    """Return the fence records of the volume whose data a device holds, if any."""
+    # mkfs must be able to overwrite a volume that it cannot read.
+    with contextlib.suppress(ScoutfsError):
+        found = intact_super_block(device)
+        if found and (data := data_part(device, found) if found.is_meta else device):
+            return FenceRecords(data, found.fsid)
+    return None
 
 
 def stays_reserved(devices: Sequence[Device]) -> bool:
