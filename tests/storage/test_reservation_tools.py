@@ -186,16 +186,21 @@ def test_mkfs_removes_no_key_if_its_options_rule_out_reservations(storage: Stora
     assert (storage.target.registered(), mount.writes()) == ({2}, [True, True])
 
 
+def reserve_for_b(storage: Storage) -> None:
+    """Reserve the first device with the key 2 on host "b"."""
+    with Device.open(storage.paths[0], io=Initiator(storage.target, "b")) as device:
+        unit = device.logical_unit()
+        unit.register("b", 2, replace=False)
+        unit.reserve(2)
+
+
 @pytest.mark.parametrize("devices", [1, 2])
 def test_the_old_volume_keeps_the_fence_of_a_failed_mkfs(
     storage: Storage, devices: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     paths, tool = storage.paths[:devices], Initiator(storage.target, "tool")
     assert mkfs.main(["-Af", *SLOTS, *paths], io=tool) == 0
-    with Device.open(paths[0], io=Initiator(storage.target, "b")) as device:
-        unit = device.logical_unit()
-        unit.register("b", 2, replace=False)
-        unit.reserve(2)
+    reserve_for_b(storage)
     monkeypatch.setattr(fencing_method, "try_fence", lambda unit, key: fail())
     assert mkfs.main(["-Aff", *SLOTS, *paths], io=tool) == 1
     monkeypatch.undo()
@@ -211,10 +216,19 @@ def test_mkfs_refuses_a_file_beside_a_reserved_device(storage: Storage, capsys: 
                 SystemIO().logical_unit(fd, path)
             return super().logical_unit(fd, path)
 
-    fence_and_leave(storage)
-    assert storage.mkfs("-f", io=WithFile(storage.target, "tool")) == 1
+    mount = Mount(storage, 2, "b")
+    assert storage.mkfs("-ff", io=WithFile(storage.target, "tool")) == 1
     assert "restart those hosts and use --fencing daemon" in capsys.readouterr().err
-    assert is_reserved(storage, "b") == [True, True]
+    assert (is_reserved(storage), mount.writes()) == ([True, True], [True, True])
+
+
+def test_mkfs_overwrites_a_reserved_volume_that_has_lost_its_records(storage: Storage) -> None:
+    path, tool = storage.paths[0], Initiator(storage.target, "tool")
+    assert mkfs.main(["-Af", *SLOTS, path], io=tool) == 0
+    reserve_for_b(storage)
+    os.truncate(path, (384 << 20) + (68 << 10))  # the device now ends with the data superblock
+    assert mkfs.main(["-Aff", *SLOTS, path], io=tool) == 0
+    assert storage.target.registered() == {PLACEHOLDER}
 
 
 @pytest.mark.long

@@ -57,7 +57,8 @@ def choose_method(
     elif len(set(addresses)) < len(addresses):
         obstacle = "several quorum slots are on one host, which has only one key"
     else:
-        _fence_old_nodes(devices, reserved, "nodes that still use it will fail")
+        if all(device.visitor for device in devices):  # otherwise the trial fails before it changes anything
+            _fence_old_nodes(devices, reserved, "nodes that still use it will fail")
         obstacle = try_reservations(devices)
     if not obstacle:
         but = ", but your data is AT RISK: see the warning" if backstore_warnings(devices) else ""
@@ -81,23 +82,16 @@ def _fence_old_nodes(devices: Sequence[Device], reserved: Sequence[Visitor], eff
     """
 
     def record(key: int) -> None:
-        for records in filter(None, map(_old_records, devices)):
-            records.add(TOOLS_INDEX, key)
+        for device in devices:
+            with contextlib.suppress(ScoutfsError):  # a damaged volume must not keep mkfs from overwriting it
+                found = intact_super_block(device)
+                if found and (data := data_part(device, found) if found.is_meta else device):
+                    FenceRecords(data, found.fsid).add(TOOLS_INDEX, key)
 
     for visitor in reserved:
         visitor.exclude_others(record)
         text = f"hosts had reserved the device: their keys are removed, and {effect}"
         print(f"warning: {visitor.unit.name}: {text}", file=sys.stderr)
-
-
-def _old_records(device: Device) -> FenceRecords | None:
-    """Return the fence records of the volume whose data a device holds, if any."""
-    # mkfs must be able to overwrite a volume that it cannot read.
-    with contextlib.suppress(ScoutfsError):
-        found = intact_super_block(device)
-        if found and (data := data_part(device, found) if found.is_meta else device):
-            return FenceRecords(data, found.fsid)
-    return None
 
 
 def stays_reserved(devices: Sequence[Device]) -> bool:
