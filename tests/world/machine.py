@@ -160,6 +160,10 @@ class NodeHistory:
         """True once it has reported that it will not rejoin, because a tool has fenced it."""
         self._process = machine.command.process
         self._key = self._registered_key()
+        # A successor that waits for lost file locks can be fenced before it has begun to answer Linux.
+        for line in machine.log:
+            if "all requests fail" in line and self._is_own(line):
+                self.logged(line)
 
     @property
     def is_dead(self) -> bool:
