@@ -100,6 +100,8 @@ class VolumeRequests:
         """The (rid, seq) of each transaction that was delaying a merge when the last GET_LOG_TREES was answered."""
         self._merging: dict[int, int] = {}
         """The seq of the merge part that this server has assigned to each node, by rid."""
+        self._fenced: set[int] = set()
+        """The rids for which `end_commits` was called, until they are reclaimed."""
         self._has_merged_trees = trio.Event()
         self._has_merged_trees.set()
 
@@ -136,10 +138,19 @@ class VolumeRequests:
         """Return True if the volume has a record of the node."""
         return await self._volume.change(partial(is_recorded, rid=rid))
 
+    async def end_commits(self, rid: int) -> None:
+        """Refuse further commits of a fenced node, and wait for those that it has already sent.
+
+        Its locks must be kept until then, or their next holder could read the items as they were before such a commit.
+        """
+        self._fenced.add(rid)
+        await self._volume.drain()
+
     async def reclaim(self, rid: int) -> None:
         """Return all of a node's resources to the volume.  The node must no longer be able to write."""
         while not await self._volume.change(partial(reclaim, rid=rid)):
             pass
+        self._fenced.discard(rid)
         self._recalls.end(rid)
         self._merging.pop(rid, None)
         for by_node in (self._asked, self._asked_at, self._commit_delays, self._renewed_at):
@@ -259,6 +270,8 @@ class VolumeRequests:
         With the extension COMMITS, the same server commit opens the node's next transaction, and the response doubles
         as the response to GET_LOG_TREES.  It is empty if the node has to send that request after all.
         """
+        if rid in self._fenced:
+            raise Declined(f"node {rid:016x} tried to commit after it was fenced", errno.EIO)
         now = trio.current_time()
         self._renewed_at[rid] = now
         if rid in self._asked_at:

@@ -542,6 +542,7 @@ class Service:
             request = next(view for view in fenced if view.rid == rid)
             if not request.replay_error:
                 self._history.fenced(request, trio.current_time(), is_member=node is None or node.member)
+            await self._requests.end_commits(rid)
             if not await self._replays.attempt(request):
                 self._locks.leave(rid, self._replays.needed_locks(rid))
                 self._clients_changed()

@@ -271,6 +271,18 @@ async def test_resources_of_a_node_are_reclaimed(autojump_clock: MockClock) -> N
         assert raised.value.errno == 5, "a fenced mount must not get a success for this commit"
 
 
+async def test_a_commit_that_arrives_after_the_fence_is_refused(autojump_clock: MockClock) -> None:
+    """The node's locks may already have gone to others, although it has not been reclaimed yet."""
+    async with Server(images()).running() as server:
+        mount = await server.mounted(1)
+        await mount.begin()
+        mount.write((1,))
+        await server.requests.end_commits(1)
+        with pytest.raises(ScoutfsError, match="after it was fenced"):
+            await mount.commit()
+        assert server.items() == []
+
+
 async def test_last_seq(autojump_clock: MockClock) -> None:
     async with Server(images()).running() as server:
         one, two = [await server.mounted(rid) for rid in (1, 2)]

@@ -287,6 +287,7 @@ class GroupCommit:
         self._run_in_thread = run_in_thread
         self._queue: list[Pending[Any]] = []
         self._wanted = trio.Event()
+        self._last_done: trio.Event | None = None
 
     @property
     def stable(self) -> SuperBlock:
@@ -323,8 +324,14 @@ class GroupCommit:
         """
         pending = Pending(make, blocks)
         self._queue.append(pending)
+        self._last_done = pending.done
         self._wanted.set()
         return pending
+
+    async def drain(self) -> None:
+        """Wait until each change that has been queued so far is committed, or has failed."""
+        if self._last_done is not None and not self._last_done.is_set():
+            await self._last_done.wait()
 
     async def run(self) -> None:
         """Commit queued changes until cancelled.  A commit in progress is always completed.
