@@ -352,6 +352,7 @@ class Transactions:
         async with self._mutex.lock():
             self.is_open = False
             self._committing = True
+            self._is_empty_commit = False  # not known until the intent log is idle
             self._opened = trio.Event()
             self._wanted = trio.Event()  # this commit satisfies all requests made so far
             self._count_shortage(transaction)

@@ -147,6 +147,17 @@ async def test_a_commit_includes_all_changes_and_is_shared(autojump_clock: MockC
         assert world.transactions.commits == 1
 
 
+async def test_a_commit_that_waits_for_the_intent_log_is_not_taken_for_empty(autojump_clock: MockClock) -> None:
+    """An unmount without a server would abandon it."""
+    async with running() as world:
+        await world.transactions.commit()
+        await world.make(b"file")
+        async with world.transactions.logging:
+            world.transactions.want_commit()
+            await until(lambda: not world.transactions.is_open)
+            assert not world.transactions.has_nothing_to_lose
+
+
 @pytest.mark.parametrize("executes", [True, False])
 async def test_a_lost_response_from_the_local_server(executes: bool, autojump_clock: MockClock) -> None:
     async with running() as world:
