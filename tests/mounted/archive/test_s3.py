@@ -15,7 +15,7 @@ import pytest
 
 from tests.mounted.archive.servers import Exchange, Proxy, SeaweedFS, credentials, s3_client
 from tests.mounted.archive.site import MIB, Site, read
-from tests.mounted.cluster import SLOWDOWN, Cluster, cluster_in, wait_until
+from tests.mounted.cluster import Cluster, cluster_in, wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -184,7 +184,7 @@ def test_a_host_that_cannot_reach_the_target_hands_over_the_background_jobs(
         failure = f"is failing on {socket.gethostname()}: "
         wait_until(lambda: failure in site.archive("status", other.directory, check=False).stdout, "the report", 60)
         site.serve(other)
-        wait_until(lambda: site.state(path) == "copied", "the copy by the other host", 60 * SLOWDOWN)
+        wait_until(lambda: site.state(path) == "copied", "the copy by the other host", 60)
         site.await_problem("recalling is failing on this host")
     wait_until(lambda: site.status()["problems"] == [], "the recovery", 60)
 
