@@ -24,8 +24,8 @@ from scoutfs.files.filesystem import Filesystem
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE, BlockError, Magic, seal
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.format.superblock import SuperBlock
-from scoutfs.fsck.check import check_volume
 from scoutfs.fsck.kinds import Kind, Severity
+from scoutfs.fsck.replayed import check_replayed
 from scoutfs.storage import Device, Volume, VolumeError
 from scoutfs.storage.creation import NewVolume, write_volume
 from scoutfs.storage.volume import QUORUM_OFFSET, SUPER_OFFSET
@@ -40,6 +40,7 @@ from scoutfs.tools.offline import (
     undo,
 )
 from tests.budget import budget, soak
+from tests.client.recovery import replayed_volume
 from tests.memory import PAGE, Image, MemoryIO
 from tests.world.steps import AUTO, unmount, write
 from tests.world.world import PORT, World, simulate
@@ -98,18 +99,18 @@ class State:
 def errors(state: State) -> Counter[Kind]:
     devices = state.devices()
     with Device.open("meta", io=devices) as meta, Device.open("data", io=devices) as data:
-        counts = check_volume(meta, data).report.counts
+        counts = check_replayed(meta, data).report.counts
     return Counter({kind: count for kind, count in counts.items() if kind.severity is Severity.ERROR})
 
 
 @functools.lru_cache(256)
 def files(state: State) -> dict[bytes, tuple[bytes, list[int]]] | None:
-    """Return contents and block numbers by name, after a repair if that is needed; None without a volume."""
+    """Return contents and block numbers by name, after any repair or replay that is due; None without a volume."""
     devices = state.devices()
     if errors(state):
         fsck.main(["-y", "--offline", "--accept-data-device", *BOTH], io=devices)
     with contextlib.suppress(ScoutfsError), Volume.open("data", "meta", io=devices) as volume:
-        found = Filesystem(volume)
+        found = Filesystem(replayed_volume(volume))
         return {
             entry.name: (
                 b"".join(data for _, data in found.contents(entry.ino)),
@@ -289,6 +290,7 @@ QUICK = [
     ("files", "change-quorum-config", "nothing"),
     ("files", "undo", "power cut"),
     ("empty", "change-format-version", "killed mount"),
+    ("empty", "mkfs -f", "killed mount"),  # only mkfs turns the intent log on
 ]
 
 
