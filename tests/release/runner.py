@@ -10,6 +10,7 @@ import os
 import re
 import signal
 import subprocess
+import tempfile
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -138,6 +139,11 @@ class ReleaseRun:
         # These would select tests or change their options, such as the ARGS of the make that has started this process.
         inherited = re.compile(r"ARGS|MAKE.*|MFLAGS|PYTEST_.*|SCOUTFS_.*|PACKAGE|PREVIOUS|PREEMPT|SLOWDOWN|.*COLORS?")
         environment = {name: value for name, value in os.environ.items() if not inherited.fullmatch(name)}
+        if check.is_parallel:
+            # Two runs of pytest that exit together race to remove the same stale link, and one of them crashes.
+            directory = Path(tempfile.gettempdir(), f"step-{processor}")
+            directory.mkdir(exist_ok=True)
+            environment["PYTEST_DEBUG_TEMPROOT"] = str(directory)
         with log.open("wb") as output, trio.move_on_after(check.timeout):
             done = await trio.run_process(
                 ["env", "--default-signal", f"PROCESSOR={processor}", "bash", "-c", command],
