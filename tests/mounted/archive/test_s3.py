@@ -160,9 +160,12 @@ def test_a_host_that_cannot_reach_the_target_hands_over_the_background_jobs(
     def refuse_first_host(exchange: Exchange) -> None:
         if "first-host" in exchange.user_agent:
             exchange.refuse(403, "InvalidAccessKeyId")
+        elif exchange.method == "PUT":
+            uploaded.set()
 
-    site = Site(cluster)
+    site, uploaded = Site(cluster), threading.Event()
     cluster.constants |= {"scoutfs.archive.jobs.probe.PATIENCE": 0, "scoutfs.archive.jobs.probe.PAUSE": 2}
+    del cluster.constants["scoutfs.archive.service.TICK"]  # two services that poll quickly saturate a slow processor
     site.archive("init", site.root, f"s3://bucket/{tmp_path.name}", "copy-after=1s", "--endpoint-url", proxy.url)
     other = cluster.mount(site.volume)
 
@@ -184,7 +187,8 @@ def test_a_host_that_cannot_reach_the_target_hands_over_the_background_jobs(
         failure = f"is failing on {socket.gethostname()}: "
         wait_until(lambda: failure in site.archive("status", other.directory, check=False).stdout, "the report", 60)
         site.serve(other)
-        wait_until(lambda: site.state(path) == "copied", "the copy by the other host", 60)
+        # Before the upload, a command for each poll would only slow down the services.
+        wait_until(lambda: uploaded.is_set() and site.state(path) == "copied", "the copy by the other host", 60)
         site.await_problem("recalling is failing on this host")
     wait_until(lambda: site.status()["problems"] == [], "the recovery", 60)
 
