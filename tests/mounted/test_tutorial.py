@@ -52,13 +52,16 @@ def follow(page: Path, cluster: Cluster) -> None:
 
 
 def run(script: str, cluster: Cluster) -> str:
-    """Return what a script prints until it ends or times out, and kill its background jobs."""
+    """Return what a script prints until it ends or no command finishes for two minutes; kill its background jobs."""
     log = cluster.directory / "output"
     with log.open("w") as output:
         streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
         shell = subprocess.Popen(["bash", "-c", script], env=cluster.environment, start_new_session=True, **streams)
-    with contextlib.suppress(subprocess.TimeoutExpired):
-        shell.wait(240)
+    separators = -1
+    while shell.poll() is None and (now := log.read_bytes().count(b"\0")) > separators:
+        separators = now
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            shell.wait(120)
     with contextlib.suppress(ProcessLookupError):
         os.killpg(shell.pid, signal.SIGKILL)
     shell.wait(30)
