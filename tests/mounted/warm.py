@@ -30,6 +30,7 @@ MODULES = {
     "umount.scoutfs": "scoutfs.mount.commands.umount",
     "mkfs.scoutfs": "scoutfs.tools.offline.mkfs",
     "fsck.scoutfs": "scoutfs.tools.fsck",
+    "scoutfs-fenced": "scoutfs.tools.fenced",
     "scoutfs": "scoutfs.cli",
     "host_view": "tests.mounted.host_view",
     "detached_fenced": "tests.mounted.detached_fenced",
