@@ -34,14 +34,15 @@ def follow(page: Path, cluster: Cluster) -> None:
     steps = re.findall(r"^# (.*)\n((?:(?!# ).*\n)*)", session, re.MULTILINE)
     assert len(steps) > 10
     try:
-        output = run("".join(f"{command}\nprintf '\\0%d\\0' $?\n" for command, _ in steps), cluster)
+        output = run("".join(f"{command}\nprintf '\\0%d %d\\0' $? $SECONDS\n" for command, _ in steps), cluster)
         # on a busy machine, an unmount takes long enough to say what it waits for
         output = re.sub(r"umount\.scoutfs: .*: waits: .*\n", "", output)
-        results = re.findall(r"([^\0]*)\0(\d+)\0", output)
-        for (command, shown), (printed, status) in zip(steps, results):
+        results = re.findall(r"([^\0]*)\0(\d+) (\d+)\0", output)
+        for (command, shown), (printed, status, _) in zip(steps, results):
             assert status == "0", f"{command}: {printed}"
             assert re.fullmatch(".*".join(map(re.escape, shown.split("..."))), printed, re.DOTALL), command
-        assert len(results) == len(steps), f"{steps[len(results)][0]} hangs"
+        timeline = "".join(f"\n{end:>4} s  {command}" for (command, _), (*_, end) in zip(steps, results))
+        assert len(results) == len(steps), f"{steps[len(results)][0]} did not finish; the others did at:{timeline}"
         assert list(tmp.iterdir()) == []
     finally:
         for left in tmp.glob("*/cluster.json"):
@@ -52,16 +53,13 @@ def follow(page: Path, cluster: Cluster) -> None:
 
 
 def run(script: str, cluster: Cluster) -> str:
-    """Return what a script prints until it ends or no command finishes for two minutes; kill its background jobs."""
+    """Return what a script prints until it ends or times out, and kill its background jobs."""
     log = cluster.directory / "output"
     with log.open("w") as output:
         streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
         shell = subprocess.Popen(["bash", "-c", script], env=cluster.environment, start_new_session=True, **streams)
-    separators = -1
-    while shell.poll() is None and (now := log.read_bytes().count(b"\0")) > separators:
-        separators = now
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            shell.wait(120)
+    with contextlib.suppress(subprocess.TimeoutExpired):
+        shell.wait(240)
     with contextlib.suppress(ProcessLookupError):
         os.killpg(shell.pid, signal.SIGKILL)
     shell.wait(30)
