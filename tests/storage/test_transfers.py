@@ -138,8 +138,12 @@ async def test_a_read_that_the_device_fails_is_an_error(disk: Disk) -> None:
     assert not then.called
 
 
+@pytest.mark.parametrize("is_first", [False, True])
 @pytest.mark.parametrize("end", ["renewed", "ended", "cancelled"])
-async def test_a_write_waits_for_the_lease(disk: Disk, end: str) -> None:
+async def test_a_write_waits_for_the_lease(disk: Disk, end: str, is_first: bool) -> None:
+    if not is_first:  # the first transfer creates the AIO context, and has a check of its own
+        await disk.transfers.read([(0, memory(BLOCK))]).wait()
+        disk.threads.reset_mock()
     disk.time = 2
 
     async def write() -> None:
