@@ -163,8 +163,6 @@ class StagingWaits:
                     must_wait = is_explicit or (is_write_back and locks.pages is not None)
                     if not (must_wait or self._may_recall()):
                         self._log_refusal(error.ino)
-                        if op is Waits.WRITE and locks.pages is not None:
-                            pages.invalidate_after_reply(error.ino, *locks.pages)  # they have the refused data
                         raise
                     waiter = self.waiters.add(error, op, locks, waiter)
                 except QuotaExceeded:

@@ -126,6 +126,9 @@ class Write:
                 self.runner.write_order.remove(self.ino, self)
             else:
                 self.cached.writes_received()
+                if not is_complete:
+                    # The unwritten data is already in the pages, where programs on this node would see it.
+                    self.cache.pages.invalidate_after_reply(self.ino, *whole_blocks(self.offset, length))
             if self._answered is not None:
                 self._answered.set()
 
@@ -245,12 +248,7 @@ class Write:
         ino = self.ino
         start, end = whole_blocks(self.offset, len(self.data))
         self._add_pages()
-        try:
-            done = await cache.pages.write(ino, start, end, self._in_steps, of_program=not self.pages)
-        except NotPermitted:
-            # The rejected data is already in the pages, where programs on this node would see it.
-            cache.pages.invalidate_after_reply(ino, start, end)
-            raise
+        done = await cache.pages.write(ino, start, end, self._in_steps, of_program=not self.pages)
         # A revocation in the meantime would have cleared the record of cached pages.
         self._add_pages()
         if self._is_misplaced and self.cached.may_have(start, end):

@@ -63,6 +63,26 @@ def refusal(call) -> int | None:
     return None
 
 
+@pytest.mark.parametrize("offset, length", [(0, 8192), (5000, 10)])
+def test_a_write_over_quota_does_not_stay_in_the_page_cache(mounts: list[Mount], offset: int, length: int):
+    """Linux copies the data into its pages before it asks the node.  A mapping shows them even if they are invalid."""
+    path, before = mounts[0].directory / f"refused{offset}", b"b" * 8192
+    path.write_bytes(before)
+    os.setxattr(path, f"scoutfs.totl.used.1.2.{offset}", b"100")
+    rule = f"  2 1,L,- 2,L,- {offset},L,- D 1 -"
+    with path.open("r+b", buffering=0) as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as mapping:
+        os.fsync(file)
+        scoutfs("quota-add", "-p", path, "-r", rule)
+        try:
+            wait_until(lambda: refusal(lambda: os.pwrite(file.fileno(), b"b", 0)) == errno.EDQUOT, "the quota")
+            wait_until(lambda: mapping[:] == before, "the contents")
+            assert refusal(lambda: os.pwrite(file.fileno(), b"r" * length, offset)) == errno.EDQUOT
+            wait_until(lambda: mapping[:] == before, "the old contents")
+            assert path.read_bytes() == before
+        finally:
+            scoutfs("quota-del", "-p", path, "-r", rule)
+
+
 def test_quota_rules_apply_on_all_nodes(mounts: list[Mount]):
     first, second = mounts
     file = first.directory / "file"

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from unittest import mock
 
 import pytest
 import trio
 
+from scoutfs.files.errors import NotPermitted, QuotaExceeded
 from scoutfs.mount.kernel_cache import file_size, pages
 from scoutfs.mount.kernel_cache.file_size import GRACE
 from scoutfs.mount.kernel_cache.inode_state import REFILLS_MAX
+from scoutfs.mount.readwrite.write import Write
 from tests.mount.kernel_cache.linux_model import PAGE, Thread
 from tests.mount.kernel_cache.model_file import File
+from tests.mount.requests import Failed
 
 
 async def read_and_sleep(file: File, offset: int, length: int) -> bytes:
@@ -162,8 +166,9 @@ async def test_a_cached_write_does_not_wait_for_a_page_that_was_read_and_dropped
 
 async def test_a_cached_write_does_not_wait_for_a_page_that_a_truncate_has_removed(file: File, autojump_clock):
     """Rule 15.  As above, but Linux removes the page by itself."""
-    await file.read()
     writer = (await file.open(os.O_RDWR)).fh
+    await file.read()
+    await file.linux.mounted.cache.pages.drop(file.linux.ino)  # from now on, the node notes the pages that are read
     await read_and_sleep(file, 0, 10_000)
     await file.linux.setattr(file.thread, size=100)
     await write_without_invalidation(file, writer, 0)
@@ -190,3 +195,29 @@ async def test_a_cached_write_does_not_wait_for_a_page_that_linux_has_evicted(fi
     with trio.fail_after(pages.LONGEST_HOLD_BACK / 2):
         await file.linux.write(file.thread, writer, 0, b"w")
     assert await read_and_sleep(file, 0, 2) == b"wx"
+
+
+@pytest.mark.parametrize("error", [QuotaExceeded("over"), NotPermitted("retained"), OSError(errno.EIO, "unreadable")])
+@pytest.mark.parametrize("offset", [0, 4 * PAGE], ids=["before EOF", "past EOF"])
+async def test_the_page_of_a_failed_write_is_dropped(file: File, autojump_clock, error: Exception, offset: int):
+    """The page has the refused data.  Mappings show it, and so do reads if Linux still takes the page for valid."""
+    writer = (await file.open(os.O_RDWR)).fh
+    with (
+        mock.patch.object(Write, "_at_once", return_value=False),
+        mock.patch.object(Write, "_in_steps", side_effect=error),
+        pytest.raises(Failed),
+    ):
+        await file.linux.write(file.thread, writer, offset, b"w" * PAGE)
+    await trio.sleep(pages.LONGEST_HOLD_BACK)
+    assert offset // PAGE not in file.linux.pages
+
+
+async def test_the_page_of_a_short_write_is_dropped(file: File, autojump_clock):
+    writer = (await file.open(os.O_RDWR)).fh
+    with (
+        mock.patch.object(Write, "_at_once", return_value=False),
+        mock.patch.object(Write, "_in_steps", side_effect=[100, QuotaExceeded("over")]),
+    ):
+        await file.linux.write(file.thread, writer, 0, b"w" * PAGE)
+    await trio.sleep(pages.LONGEST_HOLD_BACK)
+    assert 0 not in file.linux.pages
