@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import mmap
 import os
+import weakref
 from collections.abc import Callable
+from unittest import mock
 
 import pytest
 import trio
@@ -22,7 +24,7 @@ from scoutfs.files.data.truncate import finish_truncate, set_size
 from scoutfs.files.inode import read_inode
 from scoutfs.files.namespace.linking import link, unlink
 from scoutfs.files.namespace.rename import Names
-from scoutfs.files.store import inode_request
+from scoutfs.files.store import CommitNeeded, inode_request
 from scoutfs.format.payloads import LockMode
 from scoutfs.member.orders import Order, Verb
 from scoutfs.metadata.snapshot import Roots
@@ -136,6 +138,31 @@ def test_operations_that_need_not_wait_do_not_suspend(world: World) -> None:
         get_mode(other)
     one.inside.call(check_mutex_and_commit, one.files)
     assert get_mode(one) == 0o644
+    steps.finish(world)
+
+
+@simulated
+def test_an_operation_that_waits_keeps_no_memory_of_its_last_attempt(world: World) -> None:
+    """A write from the spool loads its data in each attempt, and thousands of them may be waiting."""
+    (one,) = start(world, 1)
+    transactions = one.files.transactions
+    commit = transactions.commit
+    loaded: list[weakref.ref[memoryview]] = []
+    kept = []
+
+    def operation(batch: object) -> None:
+        data = memoryview(bytes(100))
+        loaded.append(weakref.ref(data))
+        if len(loaded) == 1:
+            raise CommitNeeded
+
+    async def look_and_commit() -> None:
+        kept.extend(each() is not None for each in loaded)
+        await commit()
+
+    with mock.patch.object(transactions, "commit", look_and_commit):
+        one.run(operation)
+    assert kept == [False]
     steps.finish(world)
 
 
