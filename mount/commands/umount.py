@@ -23,6 +23,7 @@ from scoutfs.host.mount_table import FUSE_TYPES, MountEntry, mount_table, mounte
 from scoutfs.host.paths import absolute
 from scoutfs.host.standard_streams import open_missing_streams
 from scoutfs.host.threads import NoThread, start_thread
+from scoutfs.host.waiting import within
 from scoutfs.mount.commands import kernel_module
 from scoutfs.mount.commands.mount_process import ANSWER_TIMEOUT, MountProcess, live_records, registered, registered_pids
 from scoutfs.mount.commands.usage import handle_help_or_version
@@ -57,7 +58,7 @@ were unmounted, and others were not
 """
 
 BUSY_TIMEOUT = 1.0
-"""Seconds to keep retrying a busy mount point.  The fence daemon regularly opens files in it for a moment."""
+"""Seconds to keep retrying a busy mount point.  The archiver and the fence daemon regularly open files in it."""
 
 _BUSY_PAUSE = 0.02
 _TOGETHER_TIMEOUT = 2.0
@@ -311,14 +312,19 @@ def _reasons_to_wait(target: str, delay: float) -> Iterator[Callable[[str], None
 
 def detach_with_retries(target: str) -> None:
     """Detach a mount point, retrying for up to `BUSY_TIMEOUT` seconds while it is busy.  Raises AttachError."""
-    deadline = time.monotonic() + BUSY_TIMEOUT
+    deadline = None
     while True:
         try:
             syscalls.detach(target)
             return
         except syscalls.AttachError as error:
-            if error.errno != errno.EBUSY or time.monotonic() >= deadline:
+            if error.errno != errno.EBUSY or (deadline is not None and time.monotonic() >= deadline):
                 raise
+        if deadline is None:
+            # When a node stops answering, a service's poll waits for the root directory.  Wait behind it.
+            with contextlib.suppress(OSError, ScoutfsError):
+                within(ANSWER_TIMEOUT, partial(os.stat, os.path.join(target, ".scoutfs", "pids")))
+            deadline = time.monotonic() + BUSY_TIMEOUT
         time.sleep(_BUSY_PAUSE)
 
 

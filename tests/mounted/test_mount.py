@@ -17,6 +17,7 @@ import pytest
 from scoutfs.counters import COUNTER_NAMES
 from scoutfs.host.mount_table import FUSE_TYPES
 from scoutfs.host.waiting import within
+from scoutfs.mount.commands import umount
 from scoutfs.mount.control.tree import FIRST_INO
 from scoutfs.mount.host import syscalls
 from tests.mounted.cluster import Cluster, Mount, in_mount_namespace, wait_until, waits_for_answer
@@ -579,3 +580,25 @@ def test_volume_options_are_live(cluster: Cluster):
         other.control(name).write_text(str(1 << 40))
     other.control(name).write_text("\n")
     assert (mount.read(name), other.read(name)) == ("", "")
+
+
+def test_umount_outlasts_a_poll_that_waits_for_a_frozen_node(cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
+    """The archiver and the fence daemon poll `.scoutfs`.  Here the outage begins just before the first attempt."""
+    volume = cluster.volume(1, loop=False)
+    mount, other = cluster.mount(volume, 0, "wait=30"), cluster.mount(volume, None, "wait=30")
+    detach = syscalls.detach
+
+    def detach_during_a_poll(target: str) -> None:
+        monkeypatch.setattr(syscalls, "detach", detach)
+        other.directory.chmod(0o755)  # takes the lock of the root directory
+        other.kill(signal.SIGSTOP, "mount")
+        poll = cluster.start("cat", str(mount.control("waiting")))
+        wait_until(lambda: waits_for_answer(poll.pid), "the poll")
+        detach(target)
+
+    monkeypatch.setattr(syscalls, "detach", detach_during_a_poll)
+    try:
+        umount.detach_with_retries(str(mount.directory))
+    finally:
+        other.kill(signal.SIGCONT, "mount")
+    assert not mount.is_mounted()
