@@ -63,7 +63,7 @@ def refusal(call) -> int | None:
     return None
 
 
-@pytest.mark.parametrize("offset, length", [(0, 8192), (5000, 10)])
+@pytest.mark.parametrize(("offset", "length"), [(0, 8192), (5000, 10)])
 def test_a_write_over_quota_does_not_stay_in_the_page_cache(mounts: list[Mount], offset: int, length: int):
     """Linux copies the data into its pages before it asks the node.  A mapping shows them even if they are invalid."""
     path, before = mounts[0].directory / f"refused{offset}", b"b" * 8192
