@@ -105,7 +105,11 @@ class Write:
             if self._at_once():
                 done = length
             else:
-                done = await self._with_waits()
+                try:
+                    done = await self._with_waits()
+                finally:
+                    if self._done < length and not self.direct:
+                        await self._drop_unwritten()
                 await self.cache.sizes.wait_for_readers(self.found, self.offset + done)
             suspects = None if self.direct else self.cached.take_suspects(self.offset, self.offset + done, request.pid)
             if suspects:  # rule 15
@@ -126,11 +130,17 @@ class Write:
                 self.runner.write_order.remove(self.ino, self)
             else:
                 self.cached.writes_received()
-                if not is_complete:
-                    # The unwritten data is already in the pages, where programs on this node would see it.
-                    self.cache.pages.invalidate_after_reply(self.ino, *whole_blocks(self.offset, length))
             if self._answered is not None:
                 self._answered.set()
+
+    async def _drop_unwritten(self) -> None:
+        """Invalidate the pages in which the kernel has put data that a cached write could not write.
+
+        This cannot wait until after the reply.  Linux then marks even dirty pages invalid, so a read would undo stores.
+        """
+        start, end = self.offset + self._done, self.offset + len(self.data)
+        self._add_pages()
+        await self.cache.pages.drop_suspects(self.ino, [(start, end)], start, end)
 
     async def _write_back(self) -> int:
         """Write dirty pages.  On failure, invalidate them, or the kernel would keep serving the lost data."""
