@@ -99,7 +99,7 @@ def test_a_failed_write_to_a_dirty_page_changes_nothing(mounts: list[Mount], len
                 assert os.pread(file.fileno(), 4096, 0) == expected
                 mapping.flush()
                 assert there.read_bytes() == expected + bytes(2 * 4096)
-    scoutfs("quota", "set", "--directory", here.parent, "0")
+    scoutfs("quota-wipe", "-p", here.parent)
 
 
 def test_quota_rules_apply_on_all_nodes(mounts: list[Mount]):
