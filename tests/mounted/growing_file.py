@@ -11,7 +11,6 @@ import mmap
 import multiprocessing
 import os
 import random
-import re
 import sys
 import time
 
@@ -27,12 +26,8 @@ GROWTHS = {
 }
 """Flags of open(2) for each way to extend the file."""
 _LIBC = ctypes.CDLL(None, use_errno=True)
-_LINUX = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
-_WRITE_BACK_CLEARS_WRITES = (6, 17) <= _LINUX < (7, 3)
-"""True if Linux may zero a cached write at EOF on any FUSE filesystem, when it writes back a store to that page.
-
-See docs/reference/limits.md.  The fault was seen with 6.18, and not with 7.3.  FUSE's write-back uses iomap since 6.17.
-"""
+WITHOUT_STORES = {"write-rdwr"} if os.uname().release.startswith("6.18.") else set()
+"""Growths beside which nobody stores to a mapping, because this kernel would zero data (docs/reference/limits.md)."""
 
 
 class GrowingFile:
@@ -86,7 +81,7 @@ class GrowingFile:
             with mmap.mmap(fd, written, access=mmap.ACCESS_WRITE if flags else mmap.ACCESS_READ) as mapping:
                 for _ in range(3):
                     assert mapping[-1] == ord("x"), f"a zero at {written - 1}"
-                    if flags and not (self._how == "write-rdwr" and _WRITE_BACK_CLEARS_WRITES):
+                    if flags and self._how not in WITHOUT_STORES:
                         mapping[-1] = ord("x")
                     time.sleep(0.001)
 

@@ -19,7 +19,7 @@ from tests.conformance.coherence.syscalls import fallocate
 from tests.conformance.coherence.ways import PAGE, READS, Handle, Request
 from tests.conformance.posix import PROJECT
 from tests.mounted.cluster import Cluster, wait_until
-from tests.mounted.growing_file import GROWTHS
+from tests.mounted.growing_file import GROWTHS, WITHOUT_STORES
 
 SIZE = 2 * PAGE
 PROMPTLY = 1.0
@@ -133,6 +133,8 @@ def test_a_file_that_grows_on_one_node_shows_no_zeros_and_no_errors(cluster: Clu
     seconds = budget(1, 120)
     cluster.environment["PYTHONPATH"] = str(PROJECT)
     cluster.run(sys.executable, "-m", "tests.mounted.growing_file", str(file), how, str(seconds), timeout=seconds + 60)
+    if how in WITHOUT_STORES:
+        pytest.skip("checked only without stores to the mapping: with them, Linux 6.18 zeroes data")
 
 
 @pytest.mark.parametrize("how", ["ftruncate", "fallocate"])
