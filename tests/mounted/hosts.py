@@ -102,8 +102,10 @@ class Hosts:
     def start(self, *more: str) -> list[int]:
         """Mount all hosts; when all are usable, return their numbers: the leader, the followers, the clients."""
         at_once(*(partial(self.mount, host.nr, *more) for host in self))
-        leader = self.await_leader(*self._slots)
+        self.await_leader(*self._slots)
         self.clusters[0].await_usable(list(self.mounts.values()))
+        # With two slots, each member can elect itself, so the first leader may have been deposed before it served.
+        leader = self.await_leader(*self._slots)
         wait_until(lambda: self.mounts[leader].status["server_event"] == "3", "the record of the leader's fencing")
         return [leader, *(host.nr for host in self if host.nr != leader)]
 
