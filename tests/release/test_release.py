@@ -61,7 +61,8 @@ class Checkout:
 
 
 @pytest.fixture
-def checkout(tmp_path: Path) -> Checkout:
+def checkout(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Checkout:
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path_factory.mktemp("steps")))
     return Checkout(tmp_path)
 
 
