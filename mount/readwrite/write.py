@@ -314,7 +314,8 @@ class Write:
             self._written(old_size, self.offset + done, actual_offset, length)
             done += length
         if self.appends and not self.direct:
-            self._answered = self._answered or trio.Event()
+            if self._answered is None:
+                self._answered = trio.Event()
             self.cache.pages.appended(self.ino, self.offset, done, self.request.pid, self._answered)
         return done
 

@@ -19,6 +19,7 @@ from scoutfs.files.attributes import NewAttributes, set_attributes
 from scoutfs.files.caller import ROOT, Capability
 from scoutfs.files.data.truncate import finish_truncate, set_size
 from scoutfs.files.data.writing import RUNS_MAX, write
+from scoutfs.files.errors import NoSpace
 from scoutfs.files.namespace.create import create
 from scoutfs.files.namespace.deletion import delete_some
 from scoutfs.files.namespace.linking import unlink
@@ -313,6 +314,23 @@ async def test_a_write_without_enough_space_returns_the_written_length(mounted):
     _, handle = await mounted.new()
     assert await mounted.operations.write(handle, 0, b"x" * 200_000) == 20 * 4096
     await refused(errno.ENOSPC, mounted.operations.write(handle, 20 * 4096, b"x"))
+
+
+@pytest.mark.parametrize("access", [os.O_WRONLY, os.O_RDWR], ids=["direct", "cached"])
+async def test_an_append_continues_if_space_was_freed_after_its_first_part(mounted, access):
+    mounted.world.space.run_max = 1
+    ino, handle = await mounted.new(flags=access)
+    contents = os.urandom((RUNS_MAX + 3) * BLOCK)
+    failures = [NoSpace("for a moment")]
+
+    def write_unless_full(batch, ino, offset, *arguments):
+        if offset and failures:
+            raise failures.pop()
+        return write(batch, ino, offset, *arguments)
+
+    with mock.patch("scoutfs.mount.readwrite.write.write", write_unless_full):
+        assert await mounted.operations.write(handle, 0, contents, access | os.O_APPEND, CALLER) == len(contents)
+    assert (mounted.world.contents(ino), failures) == (contents, [])
 
 
 async def test_an_interrupted_write_returns_the_written_length(mounted):
