@@ -346,6 +346,7 @@ class ReadWriteFiles(FileLookup):
             if flags & os.O_TRUNC:
                 await self.runner.truncate(ino, 0, writer(request), request.pid)
             inode = await self.inode(ino)
+            _check_retention(inode, flags, request)
             if self._cache.known(ino).opens or (self._cache.known(ino).has_pages and flags & os.O_RDWR):
                 # The file is in use here under another name, and this reply would change the kernel's size without the
                 # inode lock.  ESTALE makes the kernel retry with a LOOKUP and an OPEN.
@@ -400,6 +401,7 @@ class ReadWriteFiles(FileLookup):
             for dropped in list(pages.discarding[ino]):
                 await dropped.wait()
         inode = await self.inode(ino)
+        _check_retention(inode, flags, request)
         if inode.offline_blocks and flags & os.O_APPEND and flags & os.O_ACCMODE and not flags & os.O_NONBLOCK:
             # The append would wait for the data while holding the inode lock.  Wait now, while no kernel lock is held.
             inode = await self._staging.once_staged(Waits.WRITE, KernelLocks(request.pid), partial(self._online, ino))
@@ -515,6 +517,16 @@ class ReadWriteFiles(FileLookup):
         if inode is not None and not inode.nlink:
             self._client.ino_pools.removed(inode.ino)
             self._cache.may_be_unlinked(inode.ino)
+
+
+def _check_retention(inode: InodeItem, flags: int, request: Request) -> None:
+    """Raise NotPermitted if an open would let an ordinary user map a retained file for writing (spec 06 §11.1).
+
+    FUSE cannot refuse a store to a mapping, and all readers on the node would see it.  Callers with CAP_SYS_ADMIN are
+    exempt, because they can end the retention anyway, and archivers open files for writing to release and stage them.
+    """
+    if flags & os.O_ACCMODE == os.O_RDWR and inode.retention and not has_capability(request, Capability.SYS_ADMIN):
+        raise NotPermitted(f"inode {inode.ino} is retained")
 
 
 async def _as_owner(

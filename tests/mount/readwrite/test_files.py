@@ -15,6 +15,7 @@ import pytest
 import trio
 
 from scoutfs.files.acl import remove_attribute, set_attribute
+from scoutfs.files.attr_x import NewAttrX, set_attr_x
 from scoutfs.files.attributes import NewAttributes, set_attributes
 from scoutfs.files.caller import ROOT, Capability
 from scoutfs.files.data.truncate import finish_truncate, set_size
@@ -331,6 +332,28 @@ async def test_an_append_continues_if_space_was_freed_after_its_first_part(mount
     with mock.patch("scoutfs.mount.readwrite.write.write", write_unless_full):
         assert await mounted.operations.write(handle, 0, contents, access | os.O_APPEND, CALLER) == len(contents)
     assert (mounted.world.contents(ino), failures) == (contents, [])
+
+
+@pytest.mark.parametrize("request_name", ["open", "create"])
+async def test_only_an_administrator_opens_a_retained_file_so_that_it_can_be_mapped_for_writing(mounted, request_name):
+    """Linux would accept stores to such a mapping, and show them to all readers on the node."""
+    inode = mounted.other_mount(create, 1, b"file", mounted.world.new_ino(), REGULAR | 0o666, ROOT)
+    mounted.other_mount(set_attributes, inode.ino, NewAttributes(uid=USER.uid), ROOT)
+    mounted.other_mount(set_attr_x, inode.ino, NewAttrX(retention=True), ROOT)
+
+    async def open_and_close(flags: int) -> None:
+        if request_name == "open":
+            info = await mounted.operations.open(inode.ino, flags, USER)
+        else:
+            info, _ = await mounted.operations.create(1, b"file", REGULAR, flags | os.O_CREAT, USER)
+        await mounted.operations.release(info.fh)
+
+    await refused(errno.EPERM, open_and_close(os.O_RDWR))
+    await refused(errno.EPERM, open_and_close(os.O_RDWR | os.O_APPEND))
+    await open_and_close(os.O_RDONLY)
+    await open_and_close(os.O_WRONLY)
+    with mock.patch("scoutfs.mount.readwrite.files.has_capability", lambda _, wanted: wanted == Capability.SYS_ADMIN):
+        await open_and_close(os.O_RDWR)
 
 
 async def test_an_interrupted_write_returns_the_written_length(mounted):
