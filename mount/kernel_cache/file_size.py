@@ -47,7 +47,7 @@ READAHEAD_PATIENCE = 0.05
 LATE = 0.02
 """Seconds without progress after which we assume that a request's own caller holds the inode lock, as lseek does."""
 OVERDUE = 0.5
-"""Seconds without progress after which an announced size grows without the inode lock.
+"""Seconds without progress after which the size grows without the inode lock, for an announcement or beside an append.
 
 The holder of that lock may be waiting for the node that sent the announcement.
 """
@@ -301,7 +301,7 @@ class FileSizes:
         is_quiet = not pages.is_read_at(size.low()) and trio.current_time() - pages.last_page_read_at > LATE
         # Rule 14.  Busy readers may keep the page from ever being quiet.
         has_had_chances = pages.last_page_reads - wait.last_page_reads >= CHANCES
-        timeout = OVERDUE if need is Need.GROWTH else LATE
+        timeout = OVERDUE if need is Need.GROWTH or size.is_appending else LATE  # rule 32
         is_late = (is_quiet or has_had_chances) and wait.stuck > timeout
         return size.action(need, end, is_late)
 

@@ -8,7 +8,7 @@ cdef long long _NEVER
 @cython.final
 cdef class KernelSize:
     cdef readonly long long size, setter
-    cdef readonly bint is_unreachable, has_access, has_shrunk, is_lock_busy
+    cdef readonly bint is_unreachable, has_access, has_shrunk, is_lock_busy, is_appending
     cdef long long _low, _high, _promised, _hidden_from, _write_end, _set_size, _set_cut, _growing
     cdef long long _writer, _failed_writer, _failed_low, _drops, _drops_awaited, _growth_kept, _owed, _shrunk_from
     cdef int _doomed, _hiding, _cached_writers, _writes
@@ -26,7 +26,7 @@ cdef class KernelSize:
     cpdef attributes_answered(self, long long size)
     cpdef thread_seen(self, long long thread)
     cpdef set_ended(self)
-    cpdef write_arrived(self, long long thread, bint is_direct)
+    cpdef write_arrived(self, long long thread, bint is_direct, bint appends)
     cpdef written(self, long long size, long long end, bint may_be_async)
     cpdef write_answered(self, bint has_hidden, bint has_failed)
     cdef _write_ended(self)

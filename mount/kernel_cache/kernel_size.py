@@ -123,6 +123,8 @@ class KernelSize:
         """Thread that sent the latest WRITE."""
         self._write_end = 0
         """Largest end offset of the writes whose system call may not have returned yet, or 0."""
+        self.is_appending = False
+        """True if the latest WRITE is a cached append, and its system call may not have returned yet (rule 32)."""
         self._failed_writer = -1
         """Thread with a failed O_DIRECT request, or -1.  All threads outside our PID namespace have the ID 0."""
         self._failed_low = 0
@@ -262,6 +264,8 @@ class KernelSize:
         # The lock is not needed if a WRITE is pending and our locker waits for the lock: that writer has already
         # cleared its gap, and the next writer is queued after the locker.
         is_next_in_line = self._writes > 0 and self._locker is not None and self._locker.is_blocked
+        # Rule 32.  But a cached append puts its data at the stale EOF, where growth would expose it.
+        is_next_in_line = is_next_in_line and not self.is_appending
         if self.may_leave_gap() and not (holds_inode_lock or is_next_in_line or self.is_unreachable):
             return self._lock_inode()
 
@@ -509,7 +513,7 @@ class KernelSize:
         self._set_size = 0
         self._set_cut = _NEVER
 
-    def write_arrived(self, thread: int, is_direct: bool) -> None:
+    def write_arrived(self, thread: int, is_direct: bool, appends: bool) -> None:
         """Record the arrival of a program's WRITE, which is either direct or cached.
 
         The kernel splits a large call into several requests, and raises its size only after the last one.  So only a
@@ -522,6 +526,7 @@ class KernelSize:
                 self._failed_writer = -1
         self._writes += 1
         self._writer = thread
+        self.is_appending = appends and not is_direct
         # Rule 17.  A reader takes the padded last page, and the kernel removes that page at the end of a direct write.
         # A cached write would extend the file in a new page.  It holds the inode lock, so the removal is complete.
         if self._may_drop_pages and not is_direct:
@@ -574,6 +579,7 @@ class KernelSize:
 
     def _write_ended(self) -> None:
         """Record that all earlier write calls have returned, so the kernel has applied their sizes."""
+        self.is_appending = False
         if self._write_end:
             self._may_rise_to(self._write_end)
             self._low = self._promised

@@ -421,8 +421,8 @@ class PageCacheInvalidator:
     async def drop_suspects(self, ino: int, suspects: list[tuple[int, int]], start: int, end: int) -> None:
         """Invalidate the ranges that a buffered write of `start` to `end` may have left stale, before replying to it.
 
-        `suspects` is the result of `Pages.take_suspects`, or the part of the write that has failed.  The bytes of the
-        write are left out if the kernel writes those pages back.
+        `suspects` is the result of `Pages.take_suspects`, or the part of the write that has failed or was misplaced.
+        The bytes of the write are left out if the kernel writes those pages back.
         """
         # A writer keeps a partly written last page locked until we reply, unless that page is valid.  Its invalidation
         # would then wait for the reply, so it runs separately.  Otherwise the other pages would still count as stale

@@ -79,7 +79,7 @@ class Write:
             self.cache.pages.will_cache(ino)
         if len(data) and not self.pages:
             # The size rules rely on the order of arrival, and `run` may start after later requests.
-            self.size.write_arrived(request.pid, self.direct)
+            self.size.write_arrived(request.pid, self.direct, self.appends)
             if self.direct:
                 runner.write_order.add(ino, self)
 
@@ -108,14 +108,15 @@ class Write:
                 try:
                     done = await self._with_waits()
                 finally:
-                    if self._done < length and not self.direct:
+                    if not self.direct and (self._done < length or self._is_misplaced):
                         await self._drop_unwritten()
                 await self.cache.sizes.wait_for_readers(self.found, self.offset + done)
             suspects = None if self.direct else self.cached.take_suspects(self.offset, self.offset + done, request.pid)
             if suspects:  # rule 15
                 await self.cache.pages.drop_suspects(self.ino, suspects, self.offset, self.offset + done)
                 await self.cache.sizes.wait_for_readers(self.found, self.offset + done)
-            if self._announces:
+            # Rule 32.  The node that made our offset stale may be waiting for our size to grow, and so for this reply.
+            if self._announces and (self.direct or not self._is_misplaced):
                 await self.cache.growth.announce_write(self.ino)
             if request.flags & os.O_SYNC == os.O_SYNC:
                 await self.runner.client.fsync(self.ino)
@@ -134,11 +135,12 @@ class Write:
                 self._answered.set()
 
     async def _drop_unwritten(self) -> None:
-        """Invalidate the pages in which the kernel has put data that a cached write could not write.
+        """Invalidate the pages in which the kernel has put data that a cached write did not write at that offset.
 
-        This cannot wait until after the reply.  Linux then marks even dirty pages invalid, so a read would undo stores.
+        This cannot wait until after the reply.  After a failure, Linux marks even dirty pages invalid, so a read would
+        undo stores.  After an append, it raises its size over the misplaced data (rule 29).
         """
-        start, end = self.offset + self._done, self.offset + len(self.data)
+        start, end = self.offset + (0 if self._is_misplaced else self._done), self.offset + len(self.data)
         self._add_pages()
         await self.cache.pages.drop_suspects(self.ino, [(start, end)], start, end)
 
@@ -261,12 +263,6 @@ class Write:
         done = await cache.pages.write(ino, start, end, self._in_steps, of_program=not self.pages)
         # A revocation in the meantime would have cleared the record of cached pages.
         self._add_pages()
-        if self._is_misplaced and self.cached.may_have(start, end):
-            # The kernel cached the data at the wrong offset.  Full pages can be dropped now.  A partial page may stay
-            # locked until the reply, but is not valid in that case.
-            with trio.CancelScope(shield=True):  # the data is written
-                await cache.pages.drop(ino, *self._filled_pages())
-            cache.pages.invalidate_after_reply(ino, start, end)
         return done
 
     def _add_pages(self) -> None:

@@ -232,12 +232,12 @@ class FileInode:
         await thread.sleep(b"S", self.requests.write(handle, offset, data, os.O_WRONLY | os.O_DIRECT, thread.who))
         self.version += 1
 
-    async def write(self, thread: KernelThread, handle: int, offset: int, data: bytes) -> bytes:
+    async def write(self, thread: KernelThread, handle: int, offset: int, data: bytes, flags: int = 0) -> bytes:
         """Write to one page of the cache; return the bytes that the mount has got."""
 
         async def send() -> bytes:
             sent = bytes(page.data[part])
-            await self.requests.write(handle, offset, sent, os.O_RDWR, thread.who)
+            await self.requests.write(handle, offset, sent, os.O_RDWR | flags, thread.who)
             return sent
 
         part = slice(offset % PAGE, offset % PAGE + len(data))

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import errno
 import os
+from collections.abc import Awaitable, Callable
+from functools import partial
 from unittest import mock
 
 import pytest
@@ -12,6 +14,7 @@ import trio
 from scoutfs.files.errors import NotPermitted, QuotaExceeded
 from scoutfs.mount.kernel_cache import file_size, pages
 from scoutfs.mount.kernel_cache.file_size import GRACE
+from scoutfs.mount.kernel_cache.growth import GrowthAnnouncer
 from scoutfs.mount.kernel_cache.inode_state import REFILLS_MAX
 from scoutfs.mount.readwrite.write import Write
 from tests.mount.kernel_cache.linux_model import PAGE, Thread
@@ -221,3 +224,57 @@ async def test_the_page_of_a_short_write_is_dropped(file: File, autojump_clock):
         await file.linux.write(file.thread, writer, 0, b"w" * PAGE)
     await trio.sleep(pages.LONGEST_HOLD_BACK)
     assert 0 not in file.linux.pages
+
+
+async def prepare_a_stale_append(file: File) -> Callable[[], Awaitable[bytes]]:
+    """Extend the file to 10,100 bytes on another node; return a cached append at the old size of 10,000."""
+    linux, writer = file.linux, (await file.open(os.O_RDWR)).fh
+    await file.resize_elsewhere(10_100)
+    # The last page is valid, as it is if the lock leaves while the append waits for it.
+    linux.pages[2] = linux.new_page()
+    linux.pages[2].is_uptodate = True
+    linux.mounted.cache.known(linux.ino).pages().add(2 * PAGE, 3 * PAGE)
+    return partial(linux.write, Thread(linux, "appender"), writer, 10_000, b"ours", os.O_APPEND)
+
+
+@pytest.mark.parametrize("seconds", [0.005, file_size.OVERDUE / 2])
+async def test_growth_does_not_expose_a_pending_append(file: File, autojump_clock, seconds: float):
+    """Rule 32.  Linux has copied the data to the old EOF, where the bytes of another node belong."""
+    linux, append = file.linux, await prepare_a_stale_append(file)
+    async with trio.open_nursery() as nursery:
+        with file.writes_held_up():
+            nursery.start_soon(append)
+            await trio.sleep(0.001)
+            nursery.start_soon(linux.mounted.cache.files_grown, {linux.ino: 10_100})
+            nursery.start_soon(Thread(linux).request, "getattr", linux.ino)
+            await trio.sleep(seconds)
+            assert linux.size == 10_000
+    assert await file.read() == file.contents()
+    assert file.contents()[10_000:] == bytes(100) + b"ours"
+
+
+async def test_the_reply_to_a_misplaced_append_does_not_expose_its_page(file: File, autojump_clock):
+    """Rule 29.  The reply raises the kernel's size over the data, so an invalidation after it comes too late."""
+    append = await prepare_a_stale_append(file)
+    with mock.patch.object(pages.PageCacheInvalidator, "invalidate_after_reply"):
+        await append()
+    assert 2 not in file.linux.pages
+
+
+async def test_a_misplaced_append_is_answered_even_if_its_pages_cannot_be_dropped(file: File, autojump_clock):
+    """A READ may hold one of them and wait for the lock, whose revocation waits for the last page of the append."""
+    linux, writer = file.linux, (await file.open(os.O_RDWR)).fh
+    await file.resize_elsewhere(10_100)
+    started = trio.current_time()
+    with mock.patch.object(linux, "invalidate_pages", lambda _: trio.sleep(10)):
+        await file.thread.request("write", writer, 10_000, b"a" * 2 * PAGE, os.O_RDWR | os.O_APPEND)
+    assert trio.current_time() - started < 2 * pages.LONGEST_HOLD_BACK
+    assert file.contents()[10_100:] == b"a" * 2 * PAGE
+
+
+async def test_a_misplaced_append_does_not_wait_for_its_announcement(file: File, autojump_clock):
+    """Rule 32.  The other node may be in an append too, and then cannot grow its size before this one has."""
+    append = await prepare_a_stale_append(file)
+    with mock.patch.object(GrowthAnnouncer, "announce_write") as announce_write:
+        await append()
+    announce_write.assert_not_called()
