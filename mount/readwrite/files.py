@@ -520,12 +520,13 @@ class ReadWriteFiles(FileLookup):
 
 
 def _check_retention(inode: InodeItem, flags: int, request: Request) -> None:
-    """Raise NotPermitted if an open would let an ordinary user map a retained file for writing (spec 06 §11.1).
+    """Raise NotPermitted if an ordinary user opens a retained file for writing (spec 06 §11.1).
 
-    FUSE cannot refuse a store to a mapping, and all readers on the node would see it.  Callers with CAP_SYS_ADMIN are
-    exempt, because they can end the retention anyway, and archivers open files for writing to release and stage them.
+    A store to a mapping or a cached write changes the pages before the node can refuse it, and all readers on the node
+    would see that.  Callers with CAP_SYS_ADMIN are exempt, because they can end the retention anyway, and archivers
+    open files for writing to release and stage them.
     """
-    if flags & os.O_ACCMODE == os.O_RDWR and inode.retention and not has_capability(request, Capability.SYS_ADMIN):
+    if flags & os.O_ACCMODE and inode.retention and not has_capability(request, Capability.SYS_ADMIN):
         raise NotPermitted(f"inode {inode.ino} is retained")
 
 

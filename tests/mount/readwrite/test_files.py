@@ -335,8 +335,8 @@ async def test_an_append_continues_if_space_was_freed_after_its_first_part(mount
 
 
 @pytest.mark.parametrize("request_name", ["open", "create"])
-async def test_only_an_administrator_opens_a_retained_file_so_that_it_can_be_mapped_for_writing(mounted, request_name):
-    """Linux would accept stores to such a mapping, and show them to all readers on the node."""
+async def test_only_an_administrator_opens_a_retained_file_for_writing(mounted, request_name):
+    """Linux would put stores and refused writes into its pages, and show them to all readers on the node."""
     inode = mounted.other_mount(create, 1, b"file", mounted.world.new_ino(), REGULAR | 0o666, ROOT)
     mounted.other_mount(set_attributes, inode.ino, NewAttributes(uid=USER.uid), ROOT)
     mounted.other_mount(set_attr_x, inode.ino, NewAttrX(retention=True), ROOT)
@@ -350,8 +350,8 @@ async def test_only_an_administrator_opens_a_retained_file_so_that_it_can_be_map
 
     await refused(errno.EPERM, open_and_close(os.O_RDWR))
     await refused(errno.EPERM, open_and_close(os.O_RDWR | os.O_APPEND))
+    await refused(errno.EPERM, open_and_close(os.O_WRONLY))
     await open_and_close(os.O_RDONLY)
-    await open_and_close(os.O_WRONLY)
     with mock.patch("scoutfs.mount.readwrite.files.has_capability", lambda _, wanted: wanted == Capability.SYS_ADMIN):
         await open_and_close(os.O_RDWR)
 
