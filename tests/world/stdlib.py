@@ -19,6 +19,7 @@ import random
 import secrets
 import select
 import socket
+import subprocess
 import sys
 import threading
 import time
@@ -233,6 +234,7 @@ def _processes(scheduler: Scheduler) -> dict[Any, Any]:
     def refuse(*arguments: object, **keywords: object) -> NoReturn:
         raise error(errno.EAGAIN)
 
+    subprocess._USE_POSIX_SPAWN = False  # Python 3.13 would start blkid with the function that is refused below
     return {
         os.getpid: lambda: scheduler.current.process.pid,
         os.kill: lambda tid, number: scheduler.current.process.machine.send_signal(tid, number),
