@@ -47,7 +47,7 @@ READAHEAD_PATIENCE = 0.05
 LATE = 0.02
 """Seconds without progress after which we assume that a request's own caller holds the inode lock, as lseek does."""
 OVERDUE = 0.5
-"""Seconds without progress after which the size grows without the inode lock, for an announcement or beside an append.
+"""Seconds without progress after which the size grows without the inode lock, for an announcement or after an append.
 
 The holder of that lock may be waiting for the node that sent the announcement.
 """
@@ -79,6 +79,7 @@ class _Wait:
     """State of one request while it waits for the kernel's size of a file.
 
     stuck: total seconds during which no step was making progress
+    excused: value of `stuck` when a cached append was last pending
     pause: seconds to wait before the next check
     next_probe: earliest time at which this request may start another probe
     last_page_reads: value of `Pages.last_page_reads` when the wait began
@@ -89,6 +90,7 @@ class _Wait:
         self.ino = ino
         self.found = found
         self.stuck = 0.0
+        self.excused = 0.0
         self.pause = FIRST_PAUSE
         self.next_probe = float("-inf")
         self.last_page_reads = found.pages().last_page_reads
@@ -301,8 +303,11 @@ class FileSizes:
         is_quiet = not pages.is_read_at(size.low()) and trio.current_time() - pages.last_page_read_at > LATE
         # Rule 14.  Busy readers may keep the page from ever being quiet.
         has_had_chances = pages.last_page_reads - wait.last_page_reads >= CHANCES
-        timeout = OVERDUE if need is Need.GROWTH or size.is_appending else LATE  # rule 32
-        is_late = (is_quiet or has_had_chances) and wait.stuck > timeout
+        # Rule 32.  A pending append has put its data at the stale EOF.  A size that is late is better than wrong bytes.
+        if size.has_pending_append():
+            wait.excused = wait.stuck
+        timeout = OVERDUE if need is Need.GROWTH or size.is_appending else LATE
+        is_late = (is_quiet or has_had_chances) and wait.stuck - wait.excused > timeout
         return size.action(need, end, is_late)
 
     async def _step(self, wait: _Wait, action: Action, patience: float = PATIENCE) -> bool:

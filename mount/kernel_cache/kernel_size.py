@@ -308,6 +308,10 @@ class KernelSize:
         is_locked = self._is_inode_locked or self._is_changing  # rule 12
         return self._cached_writers > 0 and self._promised < self.size and not is_locked
 
+    def has_pending_append(self) -> bool:
+        """Return True if a cached append is unanswered, so that its caller certainly holds the inode lock."""
+        return self.is_appending and self._writes > 0
+
     def would_expose(self, size: int) -> bool:
         """Return True if giving the kernel `size` could expose cleared bytes in a page that is not dropped yet.
 

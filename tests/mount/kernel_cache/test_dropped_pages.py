@@ -237,7 +237,7 @@ async def prepare_a_stale_append(file: File) -> Callable[[], Awaitable[bytes]]:
     return partial(linux.write, Thread(linux, "appender"), writer, 10_000, b"ours", os.O_APPEND)
 
 
-@pytest.mark.parametrize("seconds", [0.005, file_size.OVERDUE / 2])
+@pytest.mark.parametrize("seconds", [0.005, 2 * file_size.PATIENCE])
 async def test_growth_does_not_expose_a_pending_append(file: File, autojump_clock, seconds: float):
     """Rule 32.  Linux has copied the data to the old EOF, where the bytes of another node belong."""
     linux, append = file.linux, await prepare_a_stale_append(file)
@@ -253,6 +253,17 @@ async def test_growth_does_not_expose_a_pending_append(file: File, autojump_cloc
     assert file.contents()[10_000:] == bytes(100) + b"ours"
 
 
+async def test_growth_does_not_overtake_the_next_request_of_an_append(file: File, autojump_clock):
+    """Rule 32.  Linux splits a call, and puts the next part at a stale offset too.  The caller is preempted before."""
+    linux, append = file.linux, await prepare_a_stale_append(file)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(append)
+        await linux.stop("appender", "reply", file_size.OVERDUE / 2).wait()
+        nursery.start_soon(Thread(linux).request, "getattr", linux.ino)
+        await trio.sleep(file_size.OVERDUE / 4)
+        assert linux.size == 10_000
+
+
 async def test_the_reply_to_a_misplaced_append_does_not_expose_its_page(file: File, autojump_clock):
     """Rule 29.  The reply raises the kernel's size over the data, so an invalidation after it comes too late."""
     append = await prepare_a_stale_append(file)
@@ -265,8 +276,12 @@ async def test_a_misplaced_append_is_answered_even_if_its_pages_cannot_be_droppe
     """A READ may hold one of them and wait for the lock, whose revocation waits for the last page of the append."""
     linux, writer = file.linux, (await file.open(os.O_RDWR)).fh
     await file.resize_elsewhere(10_100)
+
+    async def blocked(_: object) -> None:
+        await trio.sleep(10)
+
     started = trio.current_time()
-    with mock.patch.object(linux, "invalidate_pages", lambda _: trio.sleep(10)):
+    with mock.patch.object(linux, "invalidate_pages", blocked):
         await file.thread.request("write", writer, 10_000, b"a" * 2 * PAGE, os.O_RDWR | os.O_APPEND)
     assert trio.current_time() - started < 2 * pages.LONGEST_HOLD_BACK
     assert file.contents()[10_100:] == b"a" * 2 * PAGE
