@@ -265,8 +265,7 @@ def test_synced_data_exists_after_the_node_was_killed(cluster: Cluster, volume: 
     before = described(synced)
     os.pwrite(fd, b"unsynced", 200_000)
     os.mkdir(mount.directory / "unsynced")
-    for pid in mount.pids.values():
-        os.kill(pid, signal.SIGKILL)
+    mount.kill()
     with contextlib.suppress(OSError):
         os.close(fd)
     subprocess.run(["umount", "-l", mount.directory], check=True, timeout=30)
