@@ -227,8 +227,7 @@ def test_small_files_in_any_order_take_a_tenth_of_the_requests(store: Store, cou
     with ThreadPoolExecutor(threads) as pool:
         list(pool.map(lambda file: read(reader, file), files))
     assert len(store.downloads) <= count / 10
-    # The windows that precede the largest add up to 1.15 MiB, or 45% of the smallest pack.
-    assert sum(store.downloads) <= 1.5 * store.path.stat().st_size
+    assert sum(store.downloads) <= 1.4 * store.path.stat().st_size
 
 
 def test_an_isolated_read_downloads_only_its_file(store: Store):
