@@ -11,7 +11,6 @@ import mmap
 import multiprocessing
 import os
 import random
-import re
 import sys
 import time
 
@@ -27,12 +26,8 @@ GROWTHS = {
 }
 """Flags of open(2) for each way to extend the file."""
 _LIBC = ctypes.CDLL(None, use_errno=True)
-_LINUX = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
-WITHOUT_STORES = {"write-rdwr"} if _LINUX >= (6, 17) else set()
-"""Growths beside which nobody stores to a mapping, because this kernel can zero data (docs/reference/limits.md).
-
-The bug came with commit ef7e7cbb323f of Linux, "fuse: use iomap for writeback".  It is reported up to 7.4-rc4.
-"""
+WITHOUT_STORES = {"write-rdwr"} if os.uname().release.startswith("6.18.") else set()
+"""Growths beside which nobody stores to a mapping, because this kernel would zero data (docs/reference/limits.md)."""
 
 
 class GrowingFile:

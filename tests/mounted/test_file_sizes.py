@@ -134,7 +134,7 @@ def test_a_file_that_grows_on_one_node_shows_no_zeros_and_no_errors(cluster: Clu
     cluster.environment["PYTHONPATH"] = str(PROJECT)
     cluster.run(sys.executable, "-m", "tests.mounted.growing_file", str(file), how, str(seconds), timeout=seconds + 60)
     if how in WITHOUT_STORES:
-        pytest.skip("checked only without stores to the mapping: with them, Linux 6.17 and later can zero data")
+        pytest.skip("checked only without stores to the mapping: with them, Linux 6.18 zeroes data")
 
 
 @pytest.mark.parametrize("how", ["ftruncate", "fallocate"])
