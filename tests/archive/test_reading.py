@@ -230,6 +230,17 @@ def test_small_files_in_any_order_take_a_tenth_of_the_requests(store: Store, cou
     assert sum(store.downloads) <= 1.4 * store.path.stat().st_size
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(("count", "size"), [(1000, 2000), (200, 20_000)])
+def test_the_smaller_windows_add_little_to_the_download_of_a_pack(store: Store, count: int, size: int, seed: int):
+    files, reader = store.pack([size] * count), store.reader(SharedWindows())
+    Random(seed).shuffle(files)
+    for file in files:
+        read(reader, file)
+    assert sum(store.downloads) <= 1.4 * store.path.stat().st_size
+
+
 def test_an_isolated_read_downloads_only_its_file(store: Store):
     read(store.reader(SharedWindows()), store.pack([10_000] * 500)[250])
     assert store.downloads == [10_000]

@@ -135,7 +135,8 @@ class SharedWindows(PackWindows):
     """
 
     CAPACITY = 10 * WINDOW_MAX
-    GROWTH = 8
+    SIZES = (WINDOW_MAX // 64, WINDOW_MAX // 8, WINDOW_MAX)
+    """Sizes of the windows in bytes.  Each downloads the smaller ones in its range again, so the steps are large."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -144,8 +145,8 @@ class SharedWindows(PackWindows):
     def _range_for(self, others: Sequence[Window], start: int, end: int) -> Segment:
         if not others:
             return start, end
-        wanted = self.GROWTH * max(end - start, *(it.end - it.start for it in others))
-        size = min(1 << (wanted - 1).bit_length(), WINDOW_MAX)
+        largest = max(end - start, *(it.end - it.start for it in others))
+        size = next((it for it in self.SIZES if it >= 2 * largest), WINDOW_MAX)
         if size > self._credit:
             return start, end
         self._credit -= size
