@@ -234,6 +234,8 @@ class TestIscsi:
             assert [found for found, _ in site.check_on_both()] == [status, status]
             fencer.run(f"udevadm settle; {persist} --register -S 1; {persist} --reserve -K 1 -T 7")
             fenced.run(f"udevadm settle; {persist} --register -S 2")
+            # udev probes a device after sg_persist has closed it, and that read must not hang in place of the write
+            on_all(site.hosts, lambda host: host.run("udevadm settle"))
             server.run("udevadm settle; dmsetup suspend --nolockfs slow; dmsetup message disk 0 switch_group 2")
             with fenced.start(f"echo old | {write}") as hung:
                 inflight = f"/sys/block/$(basename $(realpath {disk_with_a_slow_path}))/inflight"
