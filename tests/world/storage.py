@@ -166,6 +166,10 @@ class Adapter(MemoryIO):
         is_slow = self._scheduler.now < self._slow_until
         return is_slow or self.is_hung or self.is_failing or bool(self.sick or self.write_error or self.failing)
 
+    def is_registered(self) -> bool:
+        """Return True if a device has a reservation key of this host.  Unlike a node's log, this never lags."""
+        return any(path in disk.keys for disk in self.target.disks.values() for path in self.paths)
+
     def clear_delays(self) -> None:
         self._delays.clear()
 

@@ -73,7 +73,7 @@ def test_the_result_is_the_union_of_the_responses_of_other_nodes(world: World) -
 @pytest.mark.parametrize("end", ["farewell", "fence"])
 @simulated
 def test_a_slow_node_releases_locks_and_is_awaited_until_it_is_gone(world: World, end: str) -> None:
-    _, first, second = start_with_slow_node(world, 5)
+    leader, first, second = start_with_slow_node(world, 5)
     announcement = first.announce(5)
     world.wait_until(lambda: second.calls, "the announcement")
     Operations(second.host).make(b"second")
@@ -83,7 +83,11 @@ def test_a_slow_node_releases_locks_and_is_awaited_until_it_is_gone(world: World
         steps.unmount(world, second.host)
     else:
         second.host.kill()
+        assert second.host.adapter.is_registered()
     assert announcement.result() == set()
+    assert not second.host.adapter.is_registered()
+    if end == "fence":
+        world.await_log(leader, "fenced rid")
     assert steps.fenced(world) == ([] if end == "farewell" else [second.host])
 
 
