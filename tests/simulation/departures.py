@@ -65,6 +65,7 @@ class Departures:
         cluster = self._cluster
         mount = self._mounts.get(member)
         if mount is None or mount.server_term == 0:
+            self._mounts.pop(member, None)
             member.unmount()
         elif mount.leaves_since is None:
             cluster.tell(member, "mount", "asks to leave")

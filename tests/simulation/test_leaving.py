@@ -93,6 +93,19 @@ def test_a_leader_without_a_successor_leaves(case: Callable[[], None]) -> None:
     case()
 
 
+def test_a_member_whose_unmount_fails_before_any_server_runs_greets_no_later_one() -> None:
+    scene = Scene(1, members=3, evicts=True, writers=2)
+    scene.start_all()
+    scene.run(0.1)
+    leaving = scene.members[2]
+    scene.fault(FaultKind.STORAGE_FAILS, seconds=15.0)
+    scene.run(1.0)
+    scene.fault(FaultKind.UNMOUNT, leaving.slot)
+    scene.run(30.0)
+    assert scene.serving_leader is not None
+    assert leaving.rid not in scene.departures.recorded_members
+
+
 @pytest.mark.parametrize("gap", [0.0, 0.3, 2.0])
 @pytest.mark.parametrize("order", list(permutations(range(3))))
 def test_members_leave_in_any_order(order: tuple[int, ...], gap: float) -> None:
