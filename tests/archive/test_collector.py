@@ -8,7 +8,8 @@ import pytest
 
 from scoutfs.api import ScoutfsError
 from scoutfs.archive import administration
-from scoutfs.archive.catalog import rows
+from scoutfs.archive.catalog import catalog, rows
+from scoutfs.archive.files.lock_files import RECORDS
 from scoutfs.archive.jobs import collector, expiry
 from scoutfs.archive.targets.targets import TargetError
 from tests.archive.memory_volume import MemoryVolume
@@ -234,6 +235,35 @@ def test_an_audit_replaces_a_damaged_catalog(model: ArchiveModel):
     model.collect()
     model.damage_catalog(1, "flip")
     assert collect_after(model, 1, is_scheduled=True).problems
+    assert model.restore_to(MemoryVolume(model.host)) == {}
+
+
+def test_an_audit_replaces_the_newest_object_of_the_catalog(model: ArchiveModel):
+    model.add_released("a")
+    model.damage_catalog(0, "flip")
+    assert collect_after(model, 1, is_scheduled=True).problems
+    assert model.restore_to(MemoryVolume(model.host)) == {}
+
+
+@pytest.mark.parametrize("remedy", ["mirror", "adopt"])
+def test_a_damaged_object_whose_write_is_unconfirmed_stops_all_writes(model: ArchiveModel, remedy: str):
+    """Only the token in that object could show that no other volume has written it."""
+    ino = model.add_released("a")
+    with model.volume.locked(RECORDS):
+        catalog.append(model.volume, ())
+    model.volume.lose_power()
+    intact = dict(model.store.data)
+    model.damage_catalog(0, "flip")
+    with pytest.raises(rows.DamagedCatalog):
+        collector.collect(model.volume)
+    assert model.store.data.keys() == intact.keys()
+    model.recall([ino])
+    assert model.state(ino) == "copied"
+    if remedy == "mirror":
+        model.store.data.update(intact)
+    else:
+        administration.adopt(model.volume, force=True)
+    model.add_released("b")
     assert model.restore_to(MemoryVolume(model.host)) == {}
 
 
