@@ -16,6 +16,7 @@ from scoutfs.fsck.kinds import Severity
 from scoutfs.repair.policy import MOUNTS
 from scoutfs.repair.repair import Repaired, repair_volume
 from scoutfs.storage.device import Device
+from scoutfs.storage.identity import identify
 from tests import kernel_images
 from tests.budget import budget, soak
 from tests.fsck.corruption import SMALL, SUPER, Corruption
@@ -60,13 +61,15 @@ MOVED = frozenset(
 """Damage of names: files are as before, but some are in lost+found or have a further name."""
 
 
-def repair(c: Corruption, **options: Any) -> Repaired:
-    """Check and repair a volume."""
+def repair(c: Corruption, *, is_identified: bool = False, **options: Any) -> Repaired:
+    """Check and repair a volume.  Only for identified devices, as the command has, is a lost superblock replaced."""
     io = MemoryIO({"meta": c.meta, "data": c.data})
     with (
         Device.open("meta", writable=True, io=io) as meta,
         Device.open("data", writable=True, io=io) as data,
     ):
+        if is_identified:
+            options["identity"] = identify([meta, data])
         return repair_volume(meta, data, check_volume(meta, data), now=0, **options)
 
 

@@ -10,6 +10,7 @@ import struct
 import pytest
 
 from scoutfs.format.block import BlockError
+from scoutfs.fsck.kinds import Kind
 from tests.budget import SEED, budget, soak
 from tests.fsck.corruption import SMALL, Corruption
 from tests.fsck.damage import DAMAGE
@@ -64,11 +65,30 @@ def test_several_kinds_of_damage_together(part):
     names = [name for name, damage in DAMAGE.items() if damage.volume == SMALL and name not in LEFT]
     first = SEED + 20 * part
     for seed in range(first, first + budget(2, 20)):
-        c = Corruption(SMALL)
-        done = []
-        for name in random.Random(seed).sample(names, 5):
-            # Damage cannot be done to structures that other damage has made unreadable.
-            with contextlib.suppress(BlockError, LookupError, StopIteration, ValueError, struct.error):
-                DAMAGE[name].do(c)
-                done.append(name)
-        assert not repair(c).after.report.errors, (seed, done)
+        _assert_repaired_together(random.Random(seed).sample(names, 5))
+
+
+def test_a_corrupt_superblock_beside_a_leaked_block():
+    _assert_repaired_together(["super_checksum", "block_in_use_is_listed_as_free"])
+
+
+def _assert_repaired_together(names: list[str]) -> None:
+    result = repair(c := _damaged(names))
+    if "cannot be recovered" in result.reason:
+        # A leaked block could belong to a tree whose root was lost with the superblock, so fsck must ask first.
+        others = [name for name in names if name != "super_checksum"]
+        assert Kind.BLOCK_LEAKED in repair(_damaged(others)).before.report.counts, names
+        refused = repair(c, is_identified=True)
+        assert "--merge-all-leaves" in refused.reason, names
+        assert not refused.changed, names
+        result = repair(c, is_identified=True, may_mix=True)
+    assert not result.after.report.errors, names
+
+
+def _damaged(names: list[str]) -> Corruption:
+    c = Corruption(SMALL)
+    for name in names:
+        # Damage cannot be done to structures that other damage has made unreadable.
+        with contextlib.suppress(BlockError, LookupError, StopIteration, ValueError, struct.error):
+            DAMAGE[name].do(c)
+    return c
