@@ -218,22 +218,10 @@ class Checker:
 
     def flip_catalog(self, nr: int) -> None:
         """Flip a bit in an object of the catalog, which a full catalog must then replace."""
-
-        def keys() -> list[str]:
-            listing = self.server.client.list_objects_v2(Bucket="bucket", Prefix="soak/catalog/")
-            return [each["Key"] for each in listing["Contents"]]
-
-        def is_clean() -> bool:
-            return not self.run(nr, "collect", self.roots[nr], check=False).returncode
-
-        key = self.dice.choice(listed := keys())
-        if key == listed[-1]:
-            # After a crash, its write may be unconfirmed.  Damage would then need an administrator (spec 08 §6).
-            wait_until(is_clean, "a clean round", 200)
-            key = keys()[-1]
+        listing = self.server.client.list_objects_v2(Bucket="bucket", Prefix="soak/catalog/")
         with contextlib.suppress(self.server.client.exceptions.NoSuchKey):  # a service has collected it
-            self._flip(key)
-        wait_until(is_clean, "a clean round", 200)
+            self._flip(self.dice.choice(listing["Contents"])["Key"])
+        wait_until(lambda: not self.run(nr, "collect", self.roots[nr], check=False).returncode, "a clean round", 200)
 
     def throttle(self, nr: int) -> None:
         """Answer each request for a pack with 503, which is no damage."""
