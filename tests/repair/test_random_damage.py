@@ -11,6 +11,7 @@ import pytest
 
 from scoutfs.format.block import BlockError
 from scoutfs.fsck.kinds import Kind
+from scoutfs.repair.suspect_inodes import Reason
 from tests.budget import SEED, budget, soak
 from tests.fsck.corruption import SMALL, Corruption
 from tests.fsck.damage import DAMAGE
@@ -72,6 +73,20 @@ def test_a_corrupt_superblock_beside_a_leaked_block():
     _assert_repaired_together(["super_checksum", "block_in_use_is_listed_as_free"])
 
 
+def test_a_superblock_that_is_lost_during_a_change_of_version():
+    """Nodes refuse such a volume, so all its items are still of the version that the data device has."""
+    c = Corruption("rich-v1")
+    c.change_super(lambda parsed: parsed.update({"fmt_vers": 2}))
+    for name in ("leaked_block", "super_checksum"):
+        DAMAGE[name].do(c)
+    assert "--merge-all-leaves" in repair(c, is_identified=True).reason
+    result = repair(c, is_identified=True, may_mix=True)
+    assert not result.after.report.errors
+    assert not [file for file in result.files() if Reason.LOST_ATTRIBUTES in file.reasons]
+    found = {fields["ino"]: fields["crtime"] for fields in files(c.meta, c.data).values()}
+    assert {fields["ino"]: fields["crtime"] for fields in files_before("rich-v1").values()}.items() <= found.items()
+
+
 def _assert_repaired_together(names: list[str]) -> None:
     result = repair(c := _damaged(names))
     if "cannot be recovered" in result.reason:
@@ -81,6 +96,10 @@ def _assert_repaired_together(names: list[str]) -> None:
         refused = repair(c, is_identified=True)
         assert "--merge-all-leaves" in refused.reason, names
         assert not refused.changed, names
+        if "interrupted_change_of_version" in names:
+            # The merge trusts the version on the data device (docs/reference/limits.md).  This damage makes that older
+            # than the items, which a real interruption cannot do: the test above has that case.
+            c = _damaged([name for name in names if name != "interrupted_change_of_version"])
         result = repair(c, is_identified=True, may_mix=True)
     assert not result.after.report.errors, names
 
