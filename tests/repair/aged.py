@@ -42,6 +42,8 @@ _META_BLOCKS = 6000
 _INODES = 250
 _STEPS_PER_TURN = 50
 _TURNS_PER_MERGE = 9
+_SPARE_MERGES = 20
+"""The server may free the inputs of a merge in the commit that ends it, so not every merge shows all states."""
 
 
 class AgingTree(Tree):
@@ -88,7 +90,7 @@ class AgingTree(Tree):
 
 
 def age(world: World, turns: int, *, has_intent_log: bool) -> dict[str, Images]:
-    """Let three nodes change one tree in turns, and return the devices in each of the `STATES`."""
+    """Let three nodes change one tree for at least so many turns, and return the devices in each of the `STATES`."""
     world.has_intent_log = has_intent_log
     hosts = world.start(1, 2, meta_blocks=_META_BLOCKS)
     # Merges leave the leaves of the cold tree as they are.
@@ -115,10 +117,14 @@ def age(world: World, turns: int, *, has_intent_log: bool) -> dict[str, Images]:
     hosts[2].inside.call(cold.work, hosts[2].inside.files, 800)
     merge()
     hosts[0].inside.call(tree.begin, hosts[0].inside.files)
-    for turn in range(1, turns + 1):
+    for turn in range(1, turns + _SPARE_MERGES * _TURNS_PER_MERGE):
         work(hosts[turn % 3], _STEPS_PER_TURN)
         if not turn % _TURNS_PER_MERGE:
             merge()
+        if turn >= turns and len(states) == len(_MERGE_STATES):
+            break
+    else:
+        raise AssertionError(f"the merges were committed only in the states {list(states)}")
     work(hosts[1], 40, syncs=True)
     copy("crashed")
     steps.unmount(world, *hosts)
