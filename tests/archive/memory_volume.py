@@ -244,7 +244,8 @@ class MemoryVolume(ArchivedVolume):
         self.host.step("set_hidden")
         self._check_version(ino, data_version or self.inode(ino).data_version)
         merged = {**self.nodes[ino].xattrs, **xattrs}
-        self.replace(ino, xattrs={name: value for name, value in merged.items() if value is not None})
+        kept = {name: value for name, value in merged.items() if value is not None}
+        self.replace(ino, xattrs=kept, version=self.inode(ino).version + 1)
 
     def set_attributes(self, ino: int, *, size_offline: bool = False, **new: int) -> None:
         self.host.step("set_attributes")

@@ -10,9 +10,9 @@ from scoutfs.archive import administration
 from scoutfs.archive.catalog import rows
 from scoutfs.archive.catalog.catalog import CatalogKeeper
 from scoutfs.archive.files.comparison import DataConflict
-from scoutfs.archive.files.contents import BadCopy
+from scoutfs.archive.files.contents import BadCopy, FileChanged
 from scoutfs.archive.files.lock_files import ROOT_INO
-from scoutfs.archive.files.marks import REPAIRED
+from scoutfs.archive.files.marks import FETCHED, REPAIRED
 from scoutfs.archive.files.policy import DAY
 from scoutfs.archive.jobs import collector, copier, releaser
 from scoutfs.archive.jobs.reconcile import reconcile
@@ -42,6 +42,18 @@ def test_different_contents_under_the_same_version_prevent_release(model: Archiv
     model.let_days_pass(*MONTHS)
     assert (model.state(ino), model.recorded_pack(ino)) == ("conflict", pack)
     assert not model.volume.inode(ino).offline_blocks
+
+
+def test_a_conflict_is_found_again_if_a_mark_has_invalidated_the_comparison(model: ArchiveModel):
+    model.rot(ino := model.add_copied("a"))
+    pack = model.recorded_pack(ino)
+    with model.host.once("get packs/", lambda: model.volume.set_hidden(ino, {FETCHED: b""})):
+        ((_, error),) = releaser.verify(model.volume, [ino])
+    assert isinstance(error, FileChanged)
+    model.let_days_pass(*MONTHS)
+    assert (model.state(ino), model.recorded_pack(ino)) == ("copied", pack)
+    model.verify([ino])
+    assert (model.state(ino), model.recorded_pack(ino)) == ("conflict", pack)
 
 
 def test_a_conflict_survives_a_write(model: ArchiveModel):
