@@ -190,11 +190,19 @@ class Checker:
     def rot(self, nr: int) -> None:
         """Flip a bit of online data under the same version.  The good copy must outlast two collections."""
         cluster, rotten = self.hosts.clusters[nr], self.hosts.directory / "rotten"
+
+        def is_noticed() -> bool:
+            # If a service marks the file during the comparison, verify asks to be run again.
+            verified = self.run(nr, "verify", path, check=False)
+            assert verified.returncode == 1
+            assert re.search("it has different contents|it changed during", verified.stderr), verified.stderr
+            return "it has different contents" in verified.stderr
+
         with self._pinned_file(nr) as path:
             rotten.write_bytes(flipped((self.model / path.name).read_bytes()))
             version = cluster.run("scoutfs", "get-attr-x", "-v", str(path)).stdout.strip()
             cluster.run("scoutfs", "stage", "-V", version, str(rotten), str(path))
-            assert self.run(nr, "verify", path, check=False).returncode == 1
+            wait_until(is_noticed, "the conflict", 200)
             for action in ("copy", "collect", "collect"):
                 self.run(nr, action, self.roots[nr], check=False)
             assert self._listed(nr, path)["state"] == "conflict"
