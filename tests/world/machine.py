@@ -178,6 +178,8 @@ class NodeHistory:
         return self.was_stopped_uncleanly or self.is_dead or is_fenced
 
     def logged(self, line: str) -> None:
+        if "has waited for" in line:
+            return  # this warning quotes the reason for a wait, which can be the fence of a predecessor
         if "all requests fail" in line or "forcing unmount" in line:
             self.was_stopped_uncleanly = True
             self.fails_since = min(self.fails_since, self.machine.scheduler.now)
