@@ -50,7 +50,6 @@ class Delays:
         self.waits: list[Wait] = []
         self._world = world
         self._sick: set[Machine] = set()
-        self._slow: set[Machine] = set()
         self._failed_at: dict[Machine, float] = {}
         """By host, the latest time at which it or one of its processes died."""
 
@@ -83,12 +82,9 @@ class Delays:
         """
         now = self._world.now
         is_promised = is_promised and self.has_majority_without(sick)
-        # The completion of a slow command is progress, which restarts the evict timeout even if another fault follows.
-        slow = {host for host in sick if host.adapter.is_slow}
-        if sick != self._sick or self._slow - slow:
+        if sick != self._sick:
             self.restart()
         self._sick = sick
-        self._slow = slow
         for wait in self.waits:
             wait.counts = is_promised and wait.host not in sick and not wait.is_excused()
             if not wait.counts:

@@ -161,14 +161,10 @@ class Adapter(MemoryIO):
         return bool(self._delays)
 
     @property
-    def is_slow(self) -> bool:
-        """True while a command that `delay_next` has delayed is on its way."""
-        return self._scheduler.now < self._slow_until
-
-    @property
     def has_fault(self) -> bool:
         """True while some commands hang, fail or are slow."""
-        return self.is_slow or self.is_hung or self.is_failing or bool(self.sick or self.write_error or self.failing)
+        is_slow = self._scheduler.now < self._slow_until
+        return is_slow or self.is_hung or self.is_failing or bool(self.sick or self.write_error or self.failing)
 
     def is_registered(self) -> bool:
         """Return True if a device has a reservation key of this host.  Unlike a node's log, this never lags."""
