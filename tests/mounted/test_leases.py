@@ -17,6 +17,7 @@ from tests.mounted.cluster import Mount, Scenarios, at_once, wait_until, waits_f
 from tests.mounted.hosts import Hosts
 
 PAUSED = "the lease has expired"
+RENEWED = "the lease was renewed"
 FENCED = "error: this node was fenced: all requests fail"
 STAY = "on_fence=stay"
 SIZE = 1 << 20
@@ -98,9 +99,15 @@ def programs_on(hosts: Hosts) -> Iterator[Callable[..., Program]]:
 
 def pause(hosts: Hosts, nr: int) -> None:
     """Cut a host off, and wait until its lease has run out."""
-    before = hosts.log_file(nr).read_text().count(PAUSED)
+
+    def is_paused() -> bool:
+        log = hosts.log_file(nr).read_text()
+        return log.rfind(PAUSED) > log.rfind(RENEWED)
+
+    # A lease counts from when it was requested, so the first one after a pause can expire at once.
+    wait_until(lambda: not is_paused(), "the renewal of the lease")
     hosts[nr].cut()
-    wait_until(lambda: hosts.log_file(nr).read_text().count(PAUSED) > before, "the end of the lease")
+    wait_until(is_paused, "the end of the lease")
 
 
 def io_counts(hosts: Hosts, nr: int) -> list[str]:
