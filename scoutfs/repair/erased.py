@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 
 from scoutfs.format.backup import SAMPLED_BLKNO
-from scoutfs.format.block import Ref
-from scoutfs.format.extent import ExtentFlag
+from scoutfs.format.block import LARGE_BLOCK_SIZE, META_START_BLKNO, BlockError, Ref
+from scoutfs.format.btree import read_items
+from scoutfs.format.extent import Extent, ExtentFlag
 from scoutfs.format.keys import FsType, Key, Zone
 from scoutfs.format.superblock import SuperBlock
+from scoutfs.fsck.check import Progress
+from scoutfs.fsck.forest import problems
 from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.btree import Root
+from scoutfs.metadata.salvage import Search
 from scoutfs.metadata.snapshot import Roots, Snapshot
 from scoutfs.repair.rebuild import COUNTER_MAX, paths_of
 from scoutfs.repair.suspect_inodes import AffectedFiles, Reason
@@ -25,10 +30,11 @@ _UNREADABLE = Root(Ref(1, 0), 1)
 _FLAGS_AT = 8
 
 
-def searching_super_block(found: Identity) -> SuperBlock:
+def searching_super_block(found: Identity, progress: Callable[[Progress], None]) -> SuperBlock:
     """Return a substitute for a lost superblock that makes a rebuild scan the whole device for items.
 
     To that end, its log trees and free space records are deliberately unreadable, and its seq is marked as unknown.
+    It keeps the format version of the data device, unless an item needs a later one.
     """
     raw = rootless_super_block(found).raw
     raw.logs_root = _UNREADABLE.fields()
@@ -36,7 +42,24 @@ def searching_super_block(found: Identity) -> SuperBlock:
     raw.seq = COUNTER_MAX
     if found.data_super is None:
         raw.uuid = uuid.uuid4().bytes
+    elif not _has_later_items(found.meta, SuperBlock(raw), found.data_super.fmt_vers, progress):
+        raw.fmt_vers = found.data_super.fmt_vers
     return SuperBlock.parse(SuperBlock(raw).build())
+
+
+def _has_later_items(meta: Device, latest: SuperBlock, fmt_vers: int, progress: Callable[[Progress], None]) -> bool:
+    """Return True if any leaf on the device has an item that is valid for `latest`, but not in version `fmt_vers`."""
+    if fmt_vers == latest.fmt_vers:
+        return False
+    problem_then, problem_now = problems(fmt_vers), problems(latest.fmt_vers)
+    total = latest.total_meta_blocks
+    search = Search(meta, latest.fsid, lambda blkno: progress(Progress(1, blkno, total)))
+    for leaf in search.leaves([Extent(META_START_BLKNO, total - META_START_BLKNO)]):
+        with suppress(BlockError):
+            items = read_items(meta.read(leaf.ref.blkno * LARGE_BLOCK_SIZE, LARGE_BLOCK_SIZE), "").items
+            if any(problem_then(item) and not problem_now(item) for item in items):
+                return True
+    return False
 
 
 def files_in(

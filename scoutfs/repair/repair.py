@@ -208,7 +208,7 @@ class _Repair:
             if not self._may_mix:
                 result.reason = f"the superblock is lost, and has no current backup: {_NEEDS_MERGE}"
                 return False
-            before = self._checked_with(searching_super_block(self._identity))
+            before = self._checked_with(searching_super_block(self._identity, self._progress))
         if before is None or before.super_block is None:
             result.reason = "the superblock of the metadata device cannot be recovered"
             return False

@@ -83,14 +83,16 @@ def possible_super_blocks(meta: Device, data: Device) -> list[SuperBlock]:
     except ScoutfsError:
         other = None
     if other is not None:
-        fixed = raw.copy()
-        fixed.hdr = raw.hdr.copy()
-        fixed.hdr.fsid = other.fsid
-        fixed.update({name: other.raw[name] for name in _FIXED})
-        # The data device never has the VERSION_BITS, so keep our field, with those bits, if its version is intact.
-        if SuperBlock(raw).fmt_vers != other.fmt_vers:
-            fixed.fmt_vers = other.fmt_vers
-        possible.append(SuperBlock(fixed))
+        # The data device may have an earlier version than the items.  Later versions come first, so they win a tie.
+        for version in range(FORMAT_VERSION_MAX, other.fmt_vers - 1, -1):
+            fixed = raw.copy()
+            fixed.hdr = raw.hdr.copy()
+            fixed.hdr.fsid = other.fsid
+            fixed.update({name: other.raw[name] for name in _FIXED})
+            # The data device never has the VERSION_BITS, so keep our field, with those bits, if its version is intact.
+            if SuperBlock(raw).fmt_vers != version:
+                fixed.fmt_vers = version
+            possible.append(SuperBlock(fixed))
     for each in possible:
         each.raw.update(impossible_totals(meta, data, each) | possible_totals(meta, data, each))
     return [each for each in possible if FORMAT_VERSION_MIN <= each.fmt_vers <= FORMAT_VERSION_MAX]

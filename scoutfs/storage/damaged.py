@@ -93,7 +93,7 @@ def rootless_super_block(found: Identity) -> SuperBlock:
 
     The fields come from the data device's superblock, which dates from mkfs.  The volume may have grown since then, so
     the substitute covers the whole of both devices.  If both superblocks are lost, it has no quorum slots and a zero
-    UUID.
+    UUID.  It has the latest format version, which can read all items, because that of the data device may be outdated.
     """
     if found.data_super is not None:
         raw = found.data_super.raw.copy()
@@ -101,7 +101,7 @@ def rootless_super_block(found: Identity) -> SuperBlock:
     else:
         raw = SuperBlockStruct.parse(bytes(SMALL_BLOCK_SIZE))
         raw.hdr.update({"magic": int(Magic.SUPER), "fsid": found.fsid, "blkno": SUPER_BLKNO})
-        raw.fmt_vers = FORMAT_VERSION_MAX
+    raw.fmt_vers = FORMAT_VERSION_MAX
     raw.flags = int(raw.flags & EXTENSION_FLAGS | SuperFlag.IS_META_BDEV)
     end = raw.total_meta_blocks * LARGE_BLOCK_SIZE
     # Do not grow into a data part: `meta` may be a single-device volume whose data part was passed as a mapped device.
@@ -250,7 +250,7 @@ def _data(found: Identity, super_block: SuperBlock, report: Callable[[str, bool]
             contents = "any file's contents" if erased.is_unbounded else "the contents in its first MiB"
             text = f"{contents} may have been overwritten"
         report(f"{_damage_of(data, 'superblock of the data device')}: {text}", is_overwritten)
-    elif found.outdated or super_block.fmt_vers != found.data_super.fmt_vers:
+    elif found.outdated or (found.meta_super is not None and super_block.fmt_vers != found.data_super.fmt_vers):
         report(str(refusal), bool(found.outdated))
     if not data.reaches(size):
         text = f"it has only {data.size} of {size} bytes of data: contents beyond its end are lost"

@@ -96,10 +96,6 @@ def _assert_repaired_together(names: list[str]) -> None:
         refused = repair(c, is_identified=True)
         assert "--merge-all-leaves" in refused.reason, names
         assert not refused.changed, names
-        if "interrupted_change_of_version" in names:
-            # The merge trusts the version on the data device (docs/reference/limits.md).  This damage makes that older
-            # than the items, which a real interruption cannot do: the test above has that case.
-            c = _damaged([name for name in names if name != "interrupted_change_of_version"])
         result = repair(c, is_identified=True, may_mix=True)
     assert not result.after.report.errors, names
 

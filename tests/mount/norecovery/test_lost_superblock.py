@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from unittest import mock
 
+import pytest
 import trio
 
-from scoutfs.format.superblock import ROOT_INO
+from scoutfs.format.superblock import ROOT_INO, SuperBlock
 from scoutfs.metadata.forest import super_roots
 from scoutfs.mount.volume_reader import VolumeReader
 from scoutfs.storage.damaged import open_readable
@@ -15,8 +17,14 @@ from scoutfs.storage.volume import SUPER_OFFSET
 from tests.kernel_images import unpack_volume
 
 
-def test_a_query_that_begins_in_the_event_loop_still_scans_the_device(tmp_path: Path) -> None:
+@pytest.mark.parametrize("data_version", [1, 2])
+def test_a_query_that_begins_in_the_event_loop_still_scans_the_device(tmp_path: Path, data_version: int) -> None:
+    """The scan accepts items of any format version, because that of the data device may be outdated."""
     meta, data = unpack_volume("fresh-v2", tmp_path)
+    with data.open("r+b") as device:
+        super_block = SuperBlock.parse(os.pread(device.fileno(), 4096, SUPER_OFFSET))
+        super_block.raw.fmt_vers = data_version
+        os.pwrite(device.fileno(), super_block.build(), SUPER_OFFSET)
     with meta.open("r+b") as device:
         device.seek(SUPER_OFFSET)
         device.write(bytes(4096))
