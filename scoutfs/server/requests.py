@@ -29,7 +29,7 @@ from scoutfs.server.trees import (
     volume_options,
 )
 from scoutfs.server.trees.data_recall import Recalls
-from scoutfs.server.trees.get_log_trees import Next, Opened, get_log_trees, merge_wait, open_ahead
+from scoutfs.server.trees.get_log_trees import Next, NoRoom, Opened, get_log_trees, merge_wait, open_ahead
 from scoutfs.server.trees.group_commit import BlocksOfNode, GroupCommit, Pending
 from scoutfs.server.trees.items import Declined
 from scoutfs.server.trees.log_trees import commit_transaction, drain_freed_data, finalize, is_finalized, newest
@@ -98,6 +98,8 @@ class VolumeRequests:
         self._recalls = Recalls()
         self._delaying_merge: tuple[tuple[int, int], ...] = ()
         """The (rid, seq) of each transaction that was delaying a merge when the last GET_LOG_TREES was answered."""
+        self._unmerged: int | None = None
+        """The node that has been asked to finalize its log tree, to make room for a new node."""
         self._merging: dict[int, int] = {}
         """The seq of the merge part that this server has assigned to each node, by rid."""
         self._fenced: set[int] = set()
@@ -211,7 +213,9 @@ class VolumeRequests:
         delay = self._commit_delays.get(rid, 0.0)
         misses = 0
         pause = _FIRST_PAUSE
-        is_finalizing = False
+        is_finalizing = rid == self._unmerged
+        if is_finalizing:
+            self._unmerged = None
         while True:
             now = trio.current_time()
             is_recalled = rid in self._recalls
@@ -224,7 +228,13 @@ class VolumeRequests:
                 overdue=self._recalls.overdue(now),
                 needs_reserve=not self._shares_commits(rid),
             )
-            opened = await self._change(rid, step)
+            try:
+                opened = await self._change(rid, step)
+            except NoRoom as refusal:
+                self._unmerged = refusal.unmerged
+                if refusal.unmerged is not None:
+                    self._sync(refusal.unmerged)
+                raise
             is_finalizing = opened.is_finalizing
             misses = max(misses, opened.misses)
             self._ask_to_commit(opened)
@@ -293,7 +303,7 @@ class VolumeRequests:
     def _may_open_ahead(self, rid: int) -> bool:
         """Return True unless the node's next transaction has to go through the waits of `get_log_trees`."""
         is_blocked = not self.recovered.is_set() or self._reopened is not None
-        return self._shares_commits(rid) and not is_blocked and rid not in self._recalls
+        return self._shares_commits(rid) and not is_blocked and rid not in self._recalls and rid != self._unmerged
 
     async def _commit_own(self, payload: bytes) -> bytes:
         announced, self._announced = self._announced, None

@@ -7,6 +7,7 @@ import itertools
 import pytest
 import trio
 
+from scoutfs.client.volume.transactions import RETRY_PAUSE
 from scoutfs.files.acl import set_attribute
 from scoutfs.files.caller import ROOT
 from scoutfs.files.errors import NoSpace
@@ -68,6 +69,37 @@ def fill_metadata(world: World, host: Machine) -> None:
             world.sleep(30)
             if host.inside.files.transactions.current.low:
                 return
+
+
+@simulated
+def test_a_refused_node_causes_the_merge_that_frees_the_metadata_of_deleted_files(world: World) -> None:
+    leader, client, late = world.create(1, 2, meta_blocks=4096)
+    for host in leader, client:
+        host.mount(steps.AUTO)
+    needed = AllocatorWatermarks.of_volume(4096, world.volume().super.total_data_blocks).needed_to_join(3)
+    names = []
+    while server_free(world) > needed - 50:
+        names.append(str(len(names)))
+        client.inside.call(add_metadata, Operations(client).asynchronous, names[-1].encode(), 50)
+        client.inside.call(client.inside.files.commit)
+        world.sleep(15)
+    for name in names[:3]:
+        client.run(SystemCalls.unlink, name)
+    world.sleep(60)
+    late.cut()  # so that the mount command returns before the refusal, and the node keeps asking
+    assert late.start_mount().wait()
+    late.heal()
+    transactions = late.inside.files.transactions
+    world.wait_until(lambda: transactions.is_refused, "the refusal")
+    world.wait_until(lambda: not transactions.is_refused, "the admission", 3 * RETRY_PAUSE)
+    late.run(SystemCalls.write_file, "admitted", b"")
+    steps.unmount(world, leader, client, late)
+    world.check()
+
+
+def server_free(world: World) -> int:
+    """Return the number of free metadata blocks that no node holds."""
+    return sum(allocator.total_len for allocator in world.volume().read_super().raw.meta_alloc)
 
 
 @simulated

@@ -37,6 +37,17 @@ MERGE_WAIT_MAX = 20.0
 """Seconds up to which the wait for other nodes' commits grows; see `merge_wait`."""
 
 
+class NoRoom(NoBlocks):
+    """Refusal of a new node for lack of free metadata (ENOSPC).
+
+    unmerged: a node that should finalize its log tree, because the merge may free enough; None if there is no need
+    """
+
+    def __init__(self, text: str, unmerged: int | None) -> None:
+        super().__init__(text)
+        self.unmerged = unmerged
+
+
 class Next(Enum):
     """The caller's next action after a step of `get_log_trees`."""
 
@@ -81,11 +92,11 @@ def get_log_trees(
 ) -> Opened:
     """Run one step of GET_LOG_TREES for node `rid`.
 
-    Raises Declined (EINVAL) if the log tree is inconsistent, and NoBlocks if the node is new and the volume has no room
+    Raises Declined (EINVAL) if the log tree is inconsistent, and NoRoom if the node is new and the volume has no room
     for it.
 
     may_wait: True to wait for other nodes to commit so that a merge can start
-    is_finalizing: `Opened.is_finalizing` from the previous step
+    is_finalizing: True to finalize the node's log tree even if it is small; see `Opened.is_finalizing` and `NoRoom`
     is_recalled: True if another node needs this node's free data blocks
     overdue: nodes whose recall has timed out, and which are no longer waited for
     needs_reserve: see `Space.give_data`
@@ -96,7 +107,7 @@ def get_log_trees(
     held = _held_data(volume, rid, newest)
     clients = len(held)
     if current is None:
-        _check_room(volume, rid, clients)
+        _check_room(volume, logs, rid, clients)
     if current is not None and current.get_trans_seq < current.commit_trans_seq:
         text = f"transaction {current.get_trans_seq} of node {rid:016x} was committed as {current.commit_trans_seq}"
         raise Declined(text, errno.EINVAL)
@@ -205,16 +216,20 @@ def _held_data(volume: ServerVolume, rid: int, newest: Mapping[int, Any]) -> dic
     }
 
 
-def _check_room(volume: ServerVolume, rid: int, clients: int) -> None:
-    """Raise NoBlocks if the volume is too full to admit another node.
+def _check_room(volume: ServerVolume, logs: Sequence[Any], rid: int, clients: int) -> None:
+    """Raise NoRoom if the volume is too full to admit another node.
 
     Quorum members and a sole writer are always admitted, so that files can still be deleted from a full volume.
 
     clients: number of nodes, including the new node
     """
     has_room = volume.allocator.free_blocks >= volume.targets.needed_to_join(clients)
-    if not (has_room or clients == 1 or is_member(volume, rid)):
-        raise NoBlocks(f"too little free metadata for another node in addition to the {clients - 1} nodes")
+    if has_room or clients == 1 or is_member(volume, rid):
+        return
+    # Only a merge frees the metadata of deleted files, and idle nodes with small log trees would never start one.
+    is_merge_coming = read_status(volume) is not None or any(map(is_finalized, logs))
+    unmerged = None if is_merge_coming else next((trees.rid for trees in logs if trees.item_root.height), None)
+    raise NoRoom(f"too little free metadata for another node in addition to the {clients - 1} nodes", unmerged)
 
 
 def _is_large(volume: ServerVolume, trees: Any, clients: int) -> bool:
