@@ -254,7 +254,7 @@ def test_a_damaged_object_whose_write_is_unconfirmed_stops_all_writes(model: Arc
     model.volume.lose_power()
     intact = dict(model.store.data)
     model.damage_catalog(0, "flip")
-    with pytest.raises(rows.DamagedCatalog):
+    with pytest.raises(rows.DamagedCatalog, match=r"is unusable.*from a mirror.*adopt --force"):
         collector.collect(model.volume)
     assert model.store.data.keys() == intact.keys()
     model.recall([ino])

@@ -90,7 +90,7 @@ def owned_head(volume: ArchivedVolume) -> CatalogHead:
     if not volume.policy.fsid:
         volume.set_policy(volume.policy)  # adds the fsid, which makes version 0.2.0 refuse this archive
     last = max(objects(target, head.number), default=0)
-    if head.token and last == head.number + 1 and read(target, last)[0].token == head.token:
+    if head.token and last == head.number + 1 and _token_of(target, last) == head.token:
         # Our last write succeeded, but we were interrupted before we could record that.
         head = head._replace(number=last, token="")
     if last > head.number:
@@ -100,6 +100,18 @@ def owned_head(volume: ArchivedVolume) -> CatalogHead:
         remedy = "copy it back from a mirror; only if none has it, run scoutfs archive adopt DIR"
         raise TargetError(f"{text}: {remedy}, then scoutfs archive collect DIR", errno.EROFS)
     return head
+
+
+def _token_of(target: Target, number: int) -> str:
+    """Return the token of the newest catalog object.  Raises DamagedCatalog and TargetError."""
+    try:
+        return read(target, number)[0].token
+    except DamagedCatalog as error:
+        remedy = (
+            "copy it back from a mirror; only if none has it and no other volume uses the archive, run scoutfs archive"
+            " adopt --force DIR, then scoutfs archive collect DIR"
+        )
+        raise DamagedCatalog(number, f"{error.reason}; its writer is unknown: {remedy}") from error
 
 
 def is_repaired(volume: ArchivedVolume) -> bool:

@@ -27,6 +27,7 @@ class DamagedCatalog(ScoutfsError):
 
     def __init__(self, number: int, reason: object) -> None:
         super().__init__(f"{object_name(number)} of the archive is unusable: {reason}", errno.EBADMSG)
+        self.reason = reason
 
 
 class CatalogHeader(NamedTuple):
