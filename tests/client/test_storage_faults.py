@@ -50,23 +50,6 @@ def test_a_commit_is_written_again_and_reported_as_stalled(world: World, path: s
 
 
 @simulated
-def test_the_end_of_a_slow_write_is_no_progress_if_the_commit_then_fails(world: World) -> None:
-    _, host = start_clients(world, 1)
-    Operations(host).make(b"file", CONTENTS)
-    host.adapter.delay_next("write", META, 9.0, "mount.scoutfs")
-    host.adapter.failing = {(DATA, "flush")}
-    sync = host.inside.start(host.inside.files.sync)
-    world.sleep(8.0)
-    assert not host.inside.files.transactions.failing
-    world.await_log(host, "commit failed")
-    assert stalled_ms(host) >= 9000
-    host.adapter.failing = set()
-    sync.result()
-    assert stalled_ms(host) == 0
-    assert_kept(world)
-
-
-@simulated
 def test_hanging_writes_are_reported_as_stalled(world: World) -> None:
     _, host = start_clients(world, 1)
     Operations(host).make(b"file", CONTENTS)

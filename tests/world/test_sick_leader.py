@@ -64,20 +64,6 @@ def test_a_member_that_cannot_join_relieves_the_leader(world: World, effect: int
     steps.write(other, "file")
 
 
-@pytest.mark.parametrize("seconds", [19.5, 29.0])
-@simulated
-def test_a_slow_write_in_a_failing_commit_does_not_prolong_the_pause(world: World, seconds: float) -> None:
-    leader, follower, _ = steps.start(world, 3, 0, steps.FAST)
-    leader.run(SystemCalls.write_file, "unsynced", b"data")
-    leader.adapter.delay_next("write", META, seconds, "mount.scoutfs")
-    waiter = follower.start(SystemCalls.exists, "unsynced")
-    world.sleep(4.0)
-    leader.break_device(DATA, ["write"], errno.EIO)
-    leader.adapter.failing = {(DATA, "flush")}
-    world.wait_until(lambda: waiter.has_ended, "the end of the pause", 30.0 + 17.0 - 4.0)
-    assert steps.fenced(world) == [leader]
-
-
 @simulated
 def test_the_only_healthy_member_succeeds_the_leader(world: World) -> None:
     *sick, healthy = steps.start(world, 4, 0, OPTIONS)

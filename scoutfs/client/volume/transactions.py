@@ -531,7 +531,6 @@ class Transactions:
         """Call a function repeatedly until it succeeds.  Raises ScoutfsError only if the node is abandoned."""
         failures = RepeatFilter(self._log)
         while True:
-            begun = trio.current_time()
             try:
                 await function()
                 self.failing = ""
@@ -541,7 +540,7 @@ class Transactions:
                 if self._server.is_abandoned():
                     raise
                 if self._is_writing and self._unwritten_since is None:
-                    self._unwritten_since = begun  # a slow attempt that fails in the end was no progress either
+                    self._unwritten_since = trio.current_time()
                 self.failing = f"{what} failed, retrying every {RETRY_PAUSE:.0f} s: {error}"
                 failures.changed(what, logging.ERROR, self.failing)
                 if self._ending:
