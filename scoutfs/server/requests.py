@@ -302,8 +302,11 @@ class VolumeRequests:
 
     def _may_open_ahead(self, rid: int) -> bool:
         """Return True unless the node's next transaction has to go through the waits of `get_log_trees`."""
-        is_blocked = not self.recovered.is_set() or self._reopened is not None
-        return self._shares_commits(rid) and not is_blocked and rid not in self._recalls and rid != self._unmerged
+        return self._shares_commits(rid) and self._reopened is None and not self._must_wait(rid)
+
+    def _must_wait(self, rid: int) -> bool:
+        """Return True during recovery, or if the node has been asked for its free blocks or to start a merge."""
+        return not self.recovered.is_set() or rid in self._recalls or rid == self._unmerged
 
     async def _commit_own(self, payload: bytes) -> bytes:
         announced, self._announced = self._announced, None
@@ -358,7 +361,7 @@ class VolumeRequests:
             commit_transaction(volume, rid, LogTrees.parse(payload))
 
         committed = self._volume.begin(commit, unwritten)
-        must_wait = rid in self._recalls or not self.recovered.is_set()
+        must_wait = self._must_wait(rid)
         opened = self._volume.begin(lambda volume: None if must_wait else open_ahead(volume, rid), unwritten)
         return _OwnCommit(payload, committed, opened, blocks, respond or (lambda: None))
 

@@ -71,20 +71,22 @@ def fill_metadata(world: World, host: Machine) -> None:
                 return
 
 
+@pytest.mark.parametrize("role", ["client", "leader"])
 @simulated
-def test_a_refused_node_causes_the_merge_that_frees_the_metadata_of_deleted_files(world: World) -> None:
+def test_a_refused_node_causes_the_merge_that_frees_the_metadata_of_deleted_files(world: World, role: str) -> None:
     leader, client, late = world.create(1, 2, meta_blocks=4096)
     for host in leader, client:
         host.mount(steps.AUTO)
     needed = AllocatorWatermarks.of_volume(4096, world.volume().super.total_data_blocks).needed_to_join(3)
+    writer = leader if role == "leader" else client
     names = []
     while server_free(world) > needed - 50:
         names.append(str(len(names)))
-        client.inside.call(add_metadata, Operations(client).asynchronous, names[-1].encode(), 50)
-        client.inside.call(client.inside.files.commit)
+        writer.inside.call(add_metadata, Operations(writer).asynchronous, names[-1].encode(), 50)
+        writer.inside.call(writer.inside.files.commit)
         world.sleep(15)
     for name in names[:3]:
-        client.run(SystemCalls.unlink, name)
+        writer.run(SystemCalls.unlink, name)
     world.sleep(60)
     late.cut()  # so that the mount command returns before the refusal, and the node keeps asking
     assert late.start_mount().wait()
