@@ -14,12 +14,12 @@ from scoutfs.format.extent import Extent, ExtentFlag
 from scoutfs.format.keys import FsType, Key, Zone
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.fsck.check import Progress
-from scoutfs.fsck.forest import problems
 from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.btree import Root
 from scoutfs.metadata.salvage import Search
 from scoutfs.metadata.snapshot import Roots, Snapshot
 from scoutfs.repair.rebuild import COUNTER_MAX, paths_of
+from scoutfs.repair.surviving import needs_later_version
 from scoutfs.repair.suspect_inodes import AffectedFiles, Reason
 from scoutfs.storage.damaged import rootless_super_block
 from scoutfs.storage.device import Device
@@ -51,13 +51,12 @@ def _has_later_items(meta: Device, latest: SuperBlock, fmt_vers: int, progress: 
     """Return True if any leaf on the device has an item that is valid for `latest`, but not in version `fmt_vers`."""
     if fmt_vers == latest.fmt_vers:
         return False
-    problem_then, problem_now = problems(fmt_vers), problems(latest.fmt_vers)
     total = latest.total_meta_blocks
     search = Search(meta, latest.fsid, lambda blkno: progress(Progress(1, blkno, total)))
     for leaf in search.leaves([Extent(META_START_BLKNO, total - META_START_BLKNO)]):
         with suppress(BlockError):
             items = read_items(meta.read(leaf.ref.blkno * LARGE_BLOCK_SIZE, LARGE_BLOCK_SIZE), "").items
-            if any(problem_then(item) and not problem_now(item) for item in items):
+            if needs_later_version(items, fmt_vers):
                 return True
     return False
 

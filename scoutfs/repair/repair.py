@@ -13,7 +13,7 @@ from scoutfs.format.backup import WITNESS_BLKNO
 from scoutfs.format.block import SMALL_BLOCK_SIZE
 from scoutfs.format.generation import GENERATION_TAG_BITS
 from scoutfs.format.intent_log import Record
-from scoutfs.format.superblock import INTENT_LOG, SuperBlock
+from scoutfs.format.superblock import FORMAT_VERSION_MAX, INTENT_LOG, VERSION_BITS, SuperBlock
 from scoutfs.fsck import quorum
 from scoutfs.fsck.check import Outcome, Progress, check_volume
 from scoutfs.fsck.kinds import Kind
@@ -30,7 +30,7 @@ from scoutfs.repair.small_blocks import (
     possible_super_blocks,
     possible_totals,
 )
-from scoutfs.repair.surviving import LogRecords
+from scoutfs.repair.surviving import LogRecords, logged_items, needs_later_version
 from scoutfs.repair.suspect_inodes import AffectedFile, AffectedFiles
 from scoutfs.repair.transaction import Replacement, commit, count_write, counted
 from scoutfs.storage.backup import COPIED_BLOCKS, Backup
@@ -338,9 +338,14 @@ class _Repair:
             return None
         from scoutfs.server.trees.replay_view import read_logs
 
-        # The data device does not have the mark, so only the logs can show that the damage has cleared it.
-        if not best.super_block.has_intent_log and read_logs(self._meta, best.super_block).blocks:
-            best.super_block.raw.fmt_vers |= INTENT_LOG
+        # The checks have not read the logs.  Only those can show that the damage has cleared their mark, which the data
+        # device does not have, or that they hold the first items of a later format version.
+        raw = best.super_block.raw
+        logs = read_logs(self._meta, best.super_block)
+        if logs.blocks:
+            raw.fmt_vers |= INTENT_LOG
+        if any(needs_later_version(logged_items(each), best.super_block.fmt_vers) for each in logs.records.values()):
+            raw.fmt_vers = raw.fmt_vers & VERSION_BITS | FORMAT_VERSION_MAX
         return best
 
     def _rebuild(self, super_block: SuperBlock, before: Outcome, records: LogRecords, has_lost_log: bool) -> Rebuilt:

@@ -12,7 +12,7 @@ inodes in it that have not changed since are kept.  Every inode whose items may 
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, groupby
 from operator import itemgetter
 from typing import Any, NamedTuple
@@ -24,7 +24,7 @@ from scoutfs.format.checksum import checksum
 from scoutfs.format.extent import Extent, free_extent
 from scoutfs.format.intent_log import Record
 from scoutfs.format.keys import FsType, InodeIndexType, Key, Zone
-from scoutfs.format.superblock import SuperBlock
+from scoutfs.format.superblock import FORMAT_VERSION_MAX, SuperBlock
 from scoutfs.fsck.allocators import FREE_EXTENTS
 from scoutfs.fsck.blocks import Blocks
 from scoutfs.fsck.check import Evidence
@@ -138,11 +138,7 @@ class SurvivingItems:
 
     def _logged(self, records: Sequence[Record]) -> Iterator[BlockItem]:
         """Yield the valid filesystem items in the records of one node, in key order."""
-        items = latest_items(records)
-        for key, seq, flags, value in zip(items.keys, items.seqs, items.flags, items.values):
-            item = BlockItem(Key.from_sort_bytes(key), value, seq, flags, 0, 0, 0, 0, 0, 0)
-            if item.key.zone in _KEPT and self._problem_of(item) is None:
-                yield item
+        return (item for item in logged_items(records) if item.key.zone in _KEPT and self._problem_of(item) is None)
 
     def close(self) -> None:
         """Discard the items that were salvaged from unreachable leaves."""
@@ -313,6 +309,19 @@ class _Loss(NamedTuple):
             unreadable = [_EVERYTHING] if unreadable else []
             damaged = []
         return cls(tree, Ranges(unreadable), Ranges(damaged), has_parents)
+
+
+def logged_items(records: Sequence[Record]) -> Iterator[BlockItem]:
+    """Yield the latest version of each item in the records of one node, in key order."""
+    items = latest_items(records)
+    for key, seq, flags, value in zip(items.keys, items.seqs, items.flags, items.values):
+        yield BlockItem(Key.from_sort_bytes(key), value, seq, flags, 0, 0, 0, 0, 0, 0)
+
+
+def needs_later_version(items: Iterable[BlockItem], fmt_vers: int) -> bool:
+    """Return True if any item is valid in the latest format version, but not in `fmt_vers`."""
+    problem_then, problem_now = problems(fmt_vers), problems(FORMAT_VERSION_MAX)
+    return any(problem_then(item) and not problem_now(item) for item in items)
 
 
 def _versions(items: Iterator[BlockItem], order: int) -> Iterator[tuple[bytes, int, BlockItem]]:

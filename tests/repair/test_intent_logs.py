@@ -30,6 +30,7 @@ from scoutfs.repair.repair import Repaired, repair_volume
 from scoutfs.repair.transaction import count_write
 from scoutfs.server.trees.replay_view import replay_in_memory
 from scoutfs.storage.backup import erase_backups
+from scoutfs.storage.creation import NewVolume
 from scoutfs.storage.device import Device
 from scoutfs.storage.transfers import Transfers
 from scoutfs.storage.volume import SUPER_OFFSET, Volume
@@ -38,7 +39,8 @@ from scoutfs.tools.offline import change_fencing, trim, undo
 from scoutfs.tools.reading import cat, cp, df
 from tests.client.power_cuts import Flush, Write, cuts
 from tests.memory import PAGE, Image, MemoryIO
-from tests.world.steps import start, write
+from tests.world.steps import AUTO, start, unmount, write
+from tests.world.storage import DATA, META
 from tests.world.test_intent_log import append, area_of
 from tests.world.world import World, simulate
 
@@ -383,6 +385,42 @@ def test_the_logs_are_replayed_under_a_recovered_superblock(crashed: Crashed, fi
     assert not crashed.repair().after.report.errors
     assert crashed.files(replays=False) == SYNCED
     assert crashed.super.has_intent_log
+
+
+def _crash_after_a_change_of_version(world: World) -> tuple[dict[str, Image], list[LogArea]]:
+    """Leave a volume whose only items of format version 2 are in an intent log."""
+    [host] = world.create(1)
+    slots = world.volume().quorum_config.slots
+    world.format(NewVolume(1, bytes(16), 0, 1, 1 << 17, 1 << 18, slots, uses_reservations=True, has_intent_log=True))
+    host.mount(AUTO)
+    write(host, "old")
+    unmount(world, host)
+    for path in META, DATA:
+        image = world.storage.images[path]
+        changed = SuperBlock.parse(image.read(SUPER_OFFSET, PAGE))
+        changed.raw.fmt_vers += 1
+        image.write(SUPER_OFFSET, changed.build())
+    host.mount(AUTO)
+    host.run(append, "old", b"+new")
+    return world.storage.copy_volume(), [area_of(host)]
+
+
+@pytest.mark.parametrize("field", ["checksum", "version"])
+def test_a_recovered_superblock_gets_the_format_version_that_the_logs_need(field: str):
+    run = simulate(_crash_after_a_change_of_version)
+    assert not run.failure, run.report()
+    crashed = Crashed(*run.value)
+    assert crashed.files(replays=False) == {"old": b"data"}
+    outdated = SuperBlock.parse(crashed.images["data"].read(SUPER_OFFSET, PAGE))
+    outdated.raw.fmt_vers = 1
+    crashed.images["data"].write(SUPER_OFFSET, outdated.build())
+    damaged = crashed.super
+    damaged.raw.fmt_vers &= {"checksum": -1, "version": 0}[field]
+    crashed.images["meta"].write(SUPER_OFFSET, b"junk" + damaged.build()[4:])
+    erase_backups(crashed.meta)
+    assert not crashed.repair().after.report.errors
+    assert crashed.files(replays=False) == {"old": b"data+new"}
+    assert (crashed.super.fmt_vers, crashed.super.has_intent_log) == (2, True)
 
 
 def test_a_rebuilt_superblock_is_reported_to_lose_the_logs(crashed: Crashed, capsys):
