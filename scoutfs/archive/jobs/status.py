@@ -107,7 +107,7 @@ class ArchiveStatus(NamedTuple):
         if self.has_recaller:
             remedy = "mount one host without local_lock, or see journalctl -u scoutfs-archive"
             return f"{text}, although the archive service is running on this host: {remedy}"
-        return f"{text}: {START} on a host that mounts without local_lock"
+        return f"{text}: {START} on a host that mounts read-write and without local_lock"
 
     @property
     def is_late(self) -> bool:
