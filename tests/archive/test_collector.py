@@ -10,7 +10,7 @@ from scoutfs.api import ScoutfsError
 from scoutfs.archive import administration
 from scoutfs.archive.catalog import catalog, rows
 from scoutfs.archive.files.lock_files import RECORDS
-from scoutfs.archive.jobs import collector, expiry
+from scoutfs.archive.jobs import collector, expiry, recall
 from scoutfs.archive.targets.targets import TargetError
 from tests.archive.memory_volume import MemoryVolume
 from tests.archive.model import DAY, RECORD, ArchiveModel
@@ -101,6 +101,55 @@ def test_a_mostly_dead_pack_is_repacked(model: ArchiveModel, monkeypatch: pytest
     model.let_days_pass(0, KEEP_DELETED + 1, 2)
     assert pack not in model.store.data
     assert model.state(kept) == "offline"
+
+
+def snapshot_from_before_a_repack(model: ArchiveModel, monkeypatch: pytest.MonkeyPatch) -> tuple[MemoryVolume, bytes]:
+    """Return a snapshot in which the offline file `kept` refers to a pack that is gone, and that file's contents."""
+    monkeypatch.setattr(expiry, "REPACK_GAIN", 0)
+    kept = model.write("kept")
+    contents = model.volume.read(kept)
+    model.release([kept, model.write("deleted", "sparse")])
+    pack = model.recorded_pack(kept)
+    snapshot = model.volume.clone()
+    model.delete("deleted")
+    model.let_days_pass(0, 0, KEEP_DELETED + 1, 2)
+    assert pack not in model.store.data
+    return snapshot, contents
+
+
+def recalled(volume: MemoryVolume, path: str) -> bytes:
+    ino = volume.paths()[path]
+    assert list(recall.recall_all(volume, [ino])) == [(ino, None)]
+    return volume.read(ino)
+
+
+@pytest.mark.parametrize("repacked_by", ["this volume", "a restored one"])
+def test_an_old_snapshot_finds_the_copies_that_were_repacked_since(
+    model: ArchiveModel, monkeypatch: pytest.MonkeyPatch, repacked_by: str
+):
+    snapshot, contents = snapshot_from_before_a_repack(model, monkeypatch)
+    if repacked_by == "a restored one":
+        model.restore(adopt=True)
+        model.let_days_pass(0, KEEP_DELETED + 1, 2)
+    administration.adopt(snapshot, force=True)
+    assert "the copies of 1 files" in collector.collect(snapshot).problems[0]
+    administration.end_hold(snapshot)
+    for days in 0, KEEP_DELETED + 1, 2, KEEP_DELETED + 1, 2:
+        model.let_pass(days * DAY)
+        collector.collect(snapshot)
+    assert recalled(snapshot, "kept") == contents
+
+
+def test_a_file_does_not_give_up_its_missing_copy_for_a_damaged_one(
+    model: ArchiveModel, monkeypatch: pytest.MonkeyPatch
+):
+    snapshot, _ = snapshot_from_before_a_repack(model, monkeypatch)
+    ino = model.ino("kept")
+    record = snapshot.nodes[ino].xattrs[RECORD]
+    model.damage_pack(ino, "data")
+    administration.adopt(snapshot, force=True)
+    assert "the copies of 2 files" in collector.collect(snapshot).problems[0]
+    assert snapshot.nodes[ino].xattrs[RECORD] == record
 
 
 # -- doubts ------------------------------------------------------------------------------------------------------------

@@ -109,7 +109,7 @@ def survey(target: Target, first: int, head: CatalogHead, stored: dict[str, int]
                     continue
                 is_live = is_present and row.is_current
                 found.references.add(record, is_live=is_live)
-                if is_live and any(stored.get(name, -1) < size for name, size in record.min_object_sizes().items()):
+                if is_live and not record.is_in(stored):
                     found.suspects.add(row.ino)
         except DamagedCatalog as error:
             found.references.is_complete = False
