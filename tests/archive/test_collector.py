@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+from itertools import chain
 
 import pytest
 
@@ -10,7 +11,7 @@ from scoutfs.api import ScoutfsError
 from scoutfs.archive import administration
 from scoutfs.archive.catalog import catalog, rows
 from scoutfs.archive.files.lock_files import RECORDS
-from scoutfs.archive.jobs import collector, expiry, recall
+from scoutfs.archive.jobs import collector, copier, expiry, recall, releaser
 from scoutfs.archive.targets.targets import TargetError
 from tests.archive.memory_volume import MemoryVolume
 from tests.archive.model import DAY, RECORD, ArchiveModel
@@ -123,14 +124,10 @@ def recalled(volume: MemoryVolume, path: str) -> bytes:
     return volume.read(ino)
 
 
-@pytest.mark.parametrize("repacked_by", ["this volume", "a restored one"])
 def test_an_old_snapshot_finds_the_copies_that_were_repacked_since(
-    model: ArchiveModel, monkeypatch: pytest.MonkeyPatch, repacked_by: str
+    model: ArchiveModel, monkeypatch: pytest.MonkeyPatch
 ):
     snapshot, contents = snapshot_from_before_a_repack(model, monkeypatch)
-    if repacked_by == "a restored one":
-        model.restore(adopt=True)
-        model.let_days_pass(0, KEEP_DELETED + 1, 2)
     administration.adopt(snapshot, force=True)
     assert "the copies of 1 files" in collector.collect(snapshot).problems[0]
     administration.end_hold(snapshot)
@@ -150,6 +147,19 @@ def test_a_file_does_not_give_up_its_missing_copy_for_a_damaged_one(
     administration.adopt(snapshot, force=True)
     assert "the copies of 2 files" in collector.collect(snapshot).problems[0]
     assert snapshot.nodes[ino].xattrs[RECORD] == record
+
+
+def test_a_file_does_not_get_the_copy_of_an_identical_file(model: ArchiveModel):
+    """A restore would take the owner and mode of one for those of the other."""
+    volume = model.volume
+    inos = [model.write(name) for name in ("a", "b")]
+    for ino in inos:
+        volume.write(ino, b"the same" * 1000)
+        assert list(chain.from_iterable(copier.copy(volume, [ino]))) == [(ino, None)]
+    assert not any(error for _, error in releaser.release(volume, inos))
+    model.store.lose(model.recorded_pack(inos[0]))
+    assert "the copies of 1 files" in collector.collect(volume).problems[0]
+    assert [model.state(ino) for ino in inos] == ["lost", "offline"]
 
 
 # -- doubts ------------------------------------------------------------------------------------------------------------

@@ -9,7 +9,7 @@ The modules:
     lanes                      separate queues for large files
     collector, expiry          deletion of unreferenced packs, and the decisions behind it
     audit                      the check that the archive can restore the volume
-    relocation                 the search for another copy of a file whose pack is missing
+    relocation                 the search for another copy of a file whose own is bad
     reconcile                  comparison of a repaired volume with its catalog
     probe                      whether this host can reach the target
     heartbeat                  whether the background jobs are running

@@ -23,6 +23,7 @@ from scoutfs.archive.files.scanner import Ancestry, ChangeFeed
 from scoutfs.archive.files.volume import GONE, ArchivedVolume
 from scoutfs.archive.jobs import copier, releaser
 from scoutfs.archive.jobs.expiry import PackReferences
+from scoutfs.archive.jobs.relocation import relocate
 from scoutfs.archive.targets.targets import ColdObject, Target
 from scoutfs.host.quoting import shown
 
@@ -109,7 +110,7 @@ def survey(target: Target, first: int, head: CatalogHead, stored: dict[str, int]
                     continue
                 is_live = is_present and row.is_current
                 found.references.add(record, is_live=is_live)
-                if is_live and not record.is_in(stored):
+                if is_live and any(stored.get(name, -1) < size for name, size in record.min_object_sizes().items()):
                     found.suspects.add(row.ino)
         except DamagedCatalog as error:
             found.references.is_complete = False
@@ -132,7 +133,7 @@ def files_in(target: Target, head: CatalogHead, *groups: Collection[str]) -> lis
 
 
 def check_copies(volume: ArchivedVolume, inos: Iterable[int]) -> CopyChecks:
-    """Verify the copies of files, and replace the bad copies of online files.  Raises TargetError."""
+    """Verify the copies of files, and replace bad ones where that is possible.  Raises TargetError."""
     counts = Counter[str]()
     bad = InodeSet()
     unreadable = ""
@@ -147,6 +148,7 @@ def check_copies(volume: ArchivedVolume, inos: Iterable[int]) -> CopyChecks:
             counts["unreadable"] += 1
             if not unreadable:
                 unreadable = f"{volume.name}/{shown(path_of(volume, Ancestry(volume), ino))[-200:]}: {error}"
+    counts["bad"] -= relocate(volume, bad)
     for _ in copier.copy(volume, bad):
         pass
     problems = list(_problems(counts, unreadable))

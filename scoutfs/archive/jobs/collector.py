@@ -29,7 +29,6 @@ from scoutfs.archive.jobs import audit, copier, expiry
 from scoutfs.archive.jobs.audit import CatalogSurvey, CopyChecks, ScrubProgress
 from scoutfs.archive.jobs.expiry import CollectionPlan, FullRound, RoundLog
 from scoutfs.archive.jobs.reconcile import reconcile
-from scoutfs.archive.jobs.relocation import relocate
 from scoutfs.archive.targets import packs
 from scoutfs.archive.targets.targets import ColdObject, ObjectExists, Target, TargetError, UnreadableObject
 from scoutfs.host.sizes import size_text
@@ -149,7 +148,6 @@ class _Round:
             scrubbed, after = expiry.plan_scrub(survey.references.live, scrub.after, policy.scrub)
             sparse = {pack for pack in plan.repacked if _is_warm(volume.target, pack)}
             to_read, to_move = audit.files_in(volume.target, head, scrubbed, sparse)
-        relocate(volume, survey.suspects, self._stored)
         to_read.update(survey.suspects)
         to_read.update(ino for _, ino in volume.indexed(WorkQueue.LOST))  # their copies may have been put back
         checks = audit.check_copies(volume, to_read)

@@ -7,7 +7,7 @@ import re
 import stat
 import struct
 import tarfile
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from scoutfs.api import Inode
@@ -89,10 +89,6 @@ class CopyRecord(NamedTuple):
     def objects(self) -> list[str]:
         """Return the names of the objects that the copy needs."""
         return list(self.min_object_sizes())
-
-    def is_in(self, stored: Mapping[str, int]) -> bool:
-        """Return True if a listing of {name: size} has all objects of the copy, and none is too short."""
-        return all(stored.get(name, -1) >= size for name, size in self.min_object_sizes().items())
 
     def min_object_sizes(self) -> dict[str, int]:
         """Return {object name: minimum size in bytes} for the objects that hold the copy."""
