@@ -5,7 +5,15 @@ from __future__ import annotations
 import errno
 from collections.abc import Callable, Iterable, Iterator
 
-from scoutfs.archive.targets.targets import ColdObject, NoSuchObject, ObjectExists, StoredObject, Target, TargetError
+from scoutfs.archive.targets.targets import (
+    ColdObject,
+    NoSuchObject,
+    ObjectExists,
+    StoredObject,
+    Target,
+    TargetError,
+    UnreadableObject,
+)
 
 
 class MemoryStore:
@@ -22,6 +30,8 @@ class MemoryStore:
         self.throttled: tuple[str, ...] = ()
         """Folders whose objects cannot be read at present."""
         self.are_packs_cold = False
+        self.errors: dict[str, type[ColdObject | UnreadableObject]] = {}
+        """{object name: the error that reading it raises}."""
         self.downloads: list[int] = []
         """Size of each range that was read from a pack."""
 
@@ -61,6 +71,8 @@ class MemoryTarget(Target):
             raise TargetError(f"{self.url}: 503 SlowDown", errno.EIO)
         if name not in self._store.data:
             raise NoSuchObject(f"{self.url} has no {name}", errno.ENOENT)
+        if name in self._store.errors:
+            raise self._store.errors[name](f"{name} cannot be read", errno.EIO)
         data = self._store.data[name][offset : None if length is None else offset + length]
         if name.startswith("packs/"):
             if self._store.are_packs_cold:

@@ -11,8 +11,9 @@ from scoutfs.api import ScoutfsError
 from scoutfs.archive import administration
 from scoutfs.archive.catalog import catalog, rows
 from scoutfs.archive.files.lock_files import RECORDS
+from scoutfs.archive.files.scanner import FileMarker
 from scoutfs.archive.jobs import collector, copier, expiry, recall, releaser
-from scoutfs.archive.targets.targets import TargetError
+from scoutfs.archive.targets.targets import ColdObject, TargetError, UnreadableObject
 from tests.archive.memory_volume import MemoryVolume
 from tests.archive.model import DAY, RECORD, ArchiveModel
 
@@ -147,6 +148,98 @@ def test_a_file_does_not_give_up_its_missing_copy_for_a_damaged_one(
     administration.adopt(snapshot, force=True)
     assert "the copies of 2 files" in collector.collect(snapshot).problems[0]
     assert snapshot.nodes[ino].xattrs[RECORD] == record
+
+
+def collect_for_months(model: ArchiveModel, volume: MemoryVolume) -> collector.Collected:
+    """Run rounds until everything that can expire has been deleted, and return the result of the last."""
+    for days in KEEP_DELETED + 1, 2, KEEP_DELETED + 1, 2:
+        model.let_pass(days * DAY)
+        collected = collector.collect(volume)
+    return collected
+
+
+def test_a_repacked_copy_does_not_expire_before_the_search(model: ArchiveModel, monkeypatch: pytest.MonkeyPatch):
+    snapshot, contents = snapshot_from_before_a_repack(model, monkeypatch)
+    administration.adopt(snapshot, force=True)
+    administration.change(snapshot, ["keep-deleted=0"], force=True)
+    administration.end_hold(snapshot)
+    collect_for_months(model, snapshot)
+    assert recalled(snapshot, "kept") == contents
+
+
+def test_a_repacked_copy_does_not_expire_while_it_is_unreadable(model: ArchiveModel, monkeypatch: pytest.MonkeyPatch):
+    snapshot, contents = snapshot_from_before_a_repack(model, monkeypatch)
+    model.store.errors[model.recorded_pack(model.ino("kept"))] = UnreadableObject
+    administration.adopt(snapshot, force=True)
+    administration.end_hold(snapshot)
+    problems = collect_for_months(model, snapshot).problems
+    model.store.errors.clear()
+    assert not any("nothing is deleted" in text for text in collect_for_months(model, snapshot).problems)
+    assert recalled(snapshot, "kept") == contents
+    assert "nothing is deleted in this round, because the copy of volume/kept" in problems[0]
+
+
+@pytest.mark.parametrize(("size", "state"), [(None, "offline"), (100, "lost")])
+def test_a_cold_copy_replaces_a_missing_one_unless_it_is_short(
+    model: ArchiveModel, monkeypatch: pytest.MonkeyPatch, size: int | None, state: str
+):
+    snapshot, _ = snapshot_from_before_a_repack(model, monkeypatch)
+    ino = model.ino("kept")
+    model.store.truncate(model.recorded_pack(ino), size)
+    model.store.are_packs_cold = True
+    administration.adopt(snapshot, force=True)
+    collector.collect(snapshot)
+    assert FileMarker(snapshot).state(snapshot.describe(ino)).name.lower() == state
+
+
+def damaged_after_a_repack(model: ArchiveModel, monkeypatch: pytest.MonkeyPatch) -> tuple[str, str, bytes]:
+    """Repack the offline file `kept`, and damage its new copy.  Return its old pack, its new one, and its contents."""
+    monkeypatch.setattr(expiry, "REPACK_GAIN", 0)
+    administration.change(model.volume, ["scrub=100%"])
+    ino = model.write("kept")
+    contents = model.volume.read(ino)
+    model.release([ino, model.write("deleted", "sparse")])
+    old = model.recorded_pack(ino)
+    model.delete("deleted")
+    assert collect_after(model, 0).repacked == 1
+    model.damage_pack(ino, "data")
+    return old, model.recorded_pack(ino), contents
+
+
+def test_a_damaged_copy_and_a_cold_one_both_stay_until_that_is_verified(
+    model: ArchiveModel, monkeypatch: pytest.MonkeyPatch
+):
+    old, new, contents = damaged_after_a_repack(model, monkeypatch)
+    model.store.errors[old] = ColdObject
+    assert old in collect_for_months(model, model.volume).problems[0]
+    assert model.recorded_pack(model.ino("kept")) == new
+    model.store.errors.clear()
+    assert not collect_for_months(model, model.volume).problems
+    assert recalled(model.volume, "kept") == contents
+
+
+def test_a_damaged_second_copy_does_not_stop_deletions(model: ArchiveModel, monkeypatch: pytest.MonkeyPatch):
+    old, new, _ = damaged_after_a_repack(model, monkeypatch)
+    model.store.truncate(old, 100)
+    collect_for_months(model, model.volume)
+    assert model.store.names("packs") == [new]
+
+
+def test_a_file_does_not_get_a_copy_from_another_volume(model: ArchiveModel):
+    """A restore assigns new inode numbers, and files from the same clock tick have the same crtime."""
+    volume = model.volume
+    inos = [model.write(name) for name in ("b", "a")]
+    for ino in inos:
+        volume.write(ino, b"the same" * 1000)
+        volume.replace(ino, crtime=1, data_version=1)
+        assert list(chain.from_iterable(copier.copy(volume, [ino]))) == [(ino, None)]
+    model.collect()
+    restored = MemoryVolume(model.host)
+    model.restore_to(restored)
+    administration.adopt(restored)
+    assert restored.paths()["a"] == model.ino("b")
+    model.store.lose(model.recorded_pack(model.ino("a")))
+    assert "the copies of 1 files" in collector.collect(restored).problems[0]
 
 
 def test_a_file_does_not_get_the_copy_of_an_identical_file(model: ArchiveModel):

@@ -110,7 +110,7 @@ def survey(target: Target, first: int, head: CatalogHead, stored: dict[str, int]
                     continue
                 is_live = is_present and row.is_current
                 found.references.add(record, is_live=is_live)
-                if is_live and any(stored.get(name, -1) < size for name, size in record.min_object_sizes().items()):
+                if is_live and not record.is_complete_in(stored):
                     found.suspects.add(row.ino)
         except DamagedCatalog as error:
             found.references.is_complete = False
@@ -132,8 +132,11 @@ def files_in(target: Target, head: CatalogHead, *groups: Collection[str]) -> lis
     return found
 
 
-def check_copies(volume: ArchivedVolume, inos: Iterable[int]) -> CopyChecks:
-    """Verify the copies of files, and replace bad ones where that is possible.  Raises TargetError."""
+def check_copies(volume: ArchivedVolume, inos: Iterable[int], stored: dict[str, int]) -> CopyChecks:
+    """Verify the copies of files, and replace bad ones where that is possible.  Raises TargetError.
+
+    stored: result of `stored_packs`
+    """
     counts = Counter[str]()
     bad = InodeSet()
     unreadable = ""
@@ -148,7 +151,7 @@ def check_copies(volume: ArchivedVolume, inos: Iterable[int]) -> CopyChecks:
             counts["unreadable"] += 1
             if not unreadable:
                 unreadable = f"{volume.name}/{shown(path_of(volume, Ancestry(volume), ino))[-200:]}: {error}"
-    counts["bad"] -= relocate(volume, bad)
+    counts["bad"] -= relocate(volume, bad, stored)
     for _ in copier.copy(volume, bad):
         pass
     problems = list(_problems(counts, unreadable))

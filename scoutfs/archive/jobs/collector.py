@@ -21,16 +21,20 @@ from scoutfs.archive.catalog import catalog, index
 from scoutfs.archive.catalog.catalog import CatalogHead, CatalogKeeper
 from scoutfs.archive.catalog.rows import DamagedCatalog, object_name
 from scoutfs.archive.files.decisions import CopyPurpose
+from scoutfs.archive.files.inode_set import InodeSet
 from scoutfs.archive.files.lock_files import PACKS, RECORDS
 from scoutfs.archive.files.marks import WorkQueue
 from scoutfs.archive.files.policy import Policy
+from scoutfs.archive.files.scanner import Ancestry
 from scoutfs.archive.files.volume import ArchivedVolume, upload_number
 from scoutfs.archive.jobs import audit, copier, expiry
 from scoutfs.archive.jobs.audit import CatalogSurvey, CopyChecks, ScrubProgress
 from scoutfs.archive.jobs.expiry import CollectionPlan, FullRound, RoundLog
 from scoutfs.archive.jobs.reconcile import reconcile
+from scoutfs.archive.jobs.relocation import needed_copy
 from scoutfs.archive.targets import packs
 from scoutfs.archive.targets.targets import ColdObject, ObjectExists, Target, TargetError, UnreadableObject
+from scoutfs.host.quoting import shown
 from scoutfs.host.sizes import size_text
 
 _DAMAGE_NAMED_MAX = 3
@@ -135,7 +139,9 @@ class _Round:
                 is_collecting = self._write_full_catalog()
             policy = volume.policy
             head, survey, plan = self._plan(idle)
-            if not is_collecting:
+            doubtful = survey.suspects
+            doubtful.update(ino for _, ino in volume.indexed(WorkQueue.LOST))  # their copies may have been put back
+            if not is_collecting or self._would_expire_a_needed_copy(plan, doubtful):
                 plan = CollectionPlan()
             elif expiry.may_delete(policy, survey.references):
                 self._check_still_allowed(policy)
@@ -148,9 +154,8 @@ class _Round:
             scrubbed, after = expiry.plan_scrub(survey.references.live, scrub.after, policy.scrub)
             sparse = {pack for pack in plan.repacked if _is_warm(volume.target, pack)}
             to_read, to_move = audit.files_in(volume.target, head, scrubbed, sparse)
-        to_read.update(survey.suspects)
-        to_read.update(ino for _, ino in volume.indexed(WorkQueue.LOST))  # their copies may have been put back
-        checks = audit.check_copies(volume, to_read)
+        to_read.update(doubtful)
+        checks = audit.check_copies(volume, to_read, self._stored)
         self._problems += checks.problems
         if policy.scrub:
             volume.set_note("scrub", **scrub.advanced(after, begun, checks.has_gaps)._asdict())
@@ -166,6 +171,21 @@ class _Round:
         if count := sum(1 for _ in survey.suspects):
             self._problems.append(f"the target lacks the copies of {count} files: run scoutfs archive collect DIR")
         return self._result(plan, survey, CopyChecks(0, 0, [], has_gaps=False))
+
+    def _would_expire_a_needed_copy(self, plan: CollectionPlan, doubtful: InodeSet) -> bool:
+        """Return True, and note the problem, if an expired catalog object names a copy that may replace a bad one."""
+        volume = self._volume
+        found = needed_copy(volume, doubtful, plan.expired, self._stored)
+        if found is None:
+            return False
+        ino, record = found
+        path = f"{volume.name}/{shown(audit.path_of(volume, Ancestry(volume), ino))[-200:]}"
+        cause = f"the copy of {path} is bad, and {record.objects()[0]} has another one"
+        remedy = "if that is cold or unreadable, thaw it or copy it back from a mirror"
+        self._problems.append(
+            f"nothing is deleted in this round, because {cause}: {remedy}, then run scoutfs archive collect DIR"
+        )
+        return True
 
     def _check_still_allowed(self, policy: Policy) -> None:
         """Raise TargetError unless the volume still owns the archive and `policy` is still in effect."""

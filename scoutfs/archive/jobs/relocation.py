@@ -9,8 +9,9 @@ files must not share one just because their contents are equal.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
+from enum import Enum, auto
 
 from scoutfs.archive.catalog import catalog
 from scoutfs.archive.catalog.rows import CatalogRow, DamagedCatalog
@@ -30,60 +31,111 @@ _Wanted = dict[tuple[int, int], CopyRecord]
 """The records of bad copies, by the inode number and the crtime of their files."""
 
 
-def relocate(volume: ArchivedVolume, inos: Iterable[int]) -> int:
+class _Condition(Enum):
+    """Result of an attempt to verify a copy.  A COLD copy cannot be read, but its objects have the right sizes."""
+
+    INTACT = auto()
+    COLD = auto()
+    UNREADABLE = auto()
+    BAD = auto()
+
+
+def relocate(volume: ArchivedVolume, inos: Iterable[int], stored: Mapping[str, int]) -> int:
     """Give files with a bad copy another one that the catalog names, and return their number.  Raises TargetError.
 
-    Online files are left out, because they can be copied again, unless they are in conflict.
+    stored: {name: size} for the pack objects on the target
     """
     count = 0
-    for batch in catalog.batches(inos, FILES_MAX):
-        wanted = {
-            (file.inode.ino, file.inode.crtime): record
-            for file in readable_files(volume, batch)
-            if (file.inode.offline_blocks or marks.conflict(file)) and (record := marks.own_record(file, volume.policy))
-        }
-        for found in catalog.batches(_other_copies(volume, wanted), _RECORDS_PER_COMMIT):
+    for wanted in _wanted(volume, inos):
+        for found in catalog.batches(_replacements(volume, wanted, stored), _RECORDS_PER_COMMIT):
             count += _store(volume, dict(found))
     return count
 
 
-def _other_copies(volume: ArchivedVolume, wanted: _Wanted) -> Iterator[tuple[int, CopyRecord]]:
-    """Yield (inode, record with the place of an intact copy), and remove each such file from `wanted`."""
+def needed_copy(
+    volume: ArchivedVolume, inos: Iterable[int], numbers: Collection[int], stored: Mapping[str, int]
+) -> tuple[int, CopyRecord] | None:
+    """Return (inode, record) for a copy that may yet replace a bad one, or None.  Raises TargetError.
+
+    inos: the files whose own copies may be bad
+    numbers: the catalog objects to search
+    stored: as for `relocate`
+    """
     reader = PackReader(volume)
-    tried = set(wanted.values())
-    for row in _rows(volume.target) if wanted else ():
-        own = wanted.get((row.ino, row.crtime))
-        moved = own and _at_place_of(own, row.copy)
-        if moved is None or moved in tried:
-            continue
-        tried.add(moved)
-        if _is_intact(reader, moved):
+    for wanted in _wanted(volume, inos) if numbers else ():
+        for row, own, other in _other_copies(volume, wanted, numbers):
+            if _condition(reader, other, stored) is _Condition.BAD:
+                continue
+            if _condition(reader, own, stored) is not _Condition.INTACT:
+                return row.ino, other
+    return None
+
+
+def _wanted(volume: ArchivedVolume, inos: Iterable[int]) -> Iterator[_Wanted]:
+    """Yield batches of the files that are offline or in conflict.  The others can simply be copied again."""
+    for batch in catalog.batches(inos, FILES_MAX):
+        yield {
+            (file.inode.ino, file.inode.crtime): record
+            for file in readable_files(volume, batch)
+            if (file.inode.offline_blocks or marks.conflict(file)) and (record := marks.own_record(file, volume.policy))
+        }
+
+
+def _replacements(
+    volume: ArchivedVolume, wanted: _Wanted, stored: Mapping[str, int]
+) -> Iterator[tuple[int, CopyRecord]]:
+    """Yield (inode, record with the place of a better copy), and remove each such file from `wanted`."""
+    reader = PackReader(volume)
+    for row, own, other in _other_copies(volume, wanted, catalog.objects(volume.target)):
+        condition = _condition(reader, other, stored)
+        # A copy that is given up expires, and an unverified one could be worse than what is left of it.
+        is_gone = stored.keys().isdisjoint(own.objects())
+        if condition is _Condition.INTACT or (condition is _Condition.COLD and is_gone):
             del wanted[row.ino, row.crtime]
-            yield row.ino, moved
+            yield row.ino, other
 
 
-def _at_place_of(own: CopyRecord, other: CopyRecord | None) -> CopyRecord | None:
+def _other_copies(
+    volume: ArchivedVolume, wanted: _Wanted, numbers: Iterable[int]
+) -> Iterator[tuple[CatalogRow, CopyRecord, CopyRecord]]:
+    """Yield (row, own record, record with the row's place) once for each other copy of a file that is still wanted."""
+    tried = set(wanted.values())
+    for row in _rows(volume.target, numbers) if wanted else ():
+        own = wanted.get((row.ino, row.crtime))
+        # A restore keeps the crtime, which files can share, and assigns the same inode numbers in another order.
+        if own is None or row.copy is None or row.copy.fsid not in (own.fsid, volume.fsid):
+            continue
+        other = _at_place_of(own, row.copy)
+        if other is not None and other not in tried:
+            tried.add(other)
+            yield row, own, other
+
+
+def _at_place_of(own: CopyRecord, other: CopyRecord) -> CopyRecord | None:
     """Return `own` with the place of `other`, or None unless both have the same data version and contents.  Pure."""
-    if other is None or (own.version, own.size, own.digest) != (other.version, other.size, other.digest):
+    if (own.version, own.size, own.digest) != (other.version, other.size, other.digest):
         return None
     return own._replace(pack=other.pack, offset=other.offset, list_offset=other.list_offset)
 
 
-def _rows(target: Target) -> Iterator[CatalogRow]:
-    """Yield the rows of all usable objects of the catalog, newest object first."""
-    for number in sorted(catalog.objects(target), reverse=True):
+def _rows(target: Target, numbers: Iterable[int]) -> Iterator[CatalogRow]:
+    """Yield the rows of those catalog objects that are usable, newest object first."""
+    for number in sorted(numbers, reverse=True):
         with suppress(DamagedCatalog, UnreadableObject, ColdObject):
             yield from catalog.read(target, number)[1]
 
 
-def _is_intact(reader: PackReader, record: CopyRecord) -> bool:
-    """Return False for a copy that must not replace the bad one, which may still come back from a mirror."""
+def _condition(reader: PackReader, record: CopyRecord, stored: Mapping[str, int]) -> _Condition:
     try:
-        with suppress(ColdObject), reader.open(record) as copy:
+        with reader.open(record) as copy:
             copy.verify()
-    except (BadCopy, UnreadableObject):
-        return False
-    return True
+    except BadCopy:
+        return _Condition.BAD
+    except UnreadableObject:
+        return _Condition.UNREADABLE
+    except ColdObject:
+        return _Condition.COLD if record.is_complete_in(stored) else _Condition.BAD
+    return _Condition.INTACT
 
 
 def _store(volume: ArchivedVolume, records: Mapping[int, CopyRecord]) -> int:

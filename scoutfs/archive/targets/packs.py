@@ -7,7 +7,7 @@ import re
 import stat
 import struct
 import tarfile
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from scoutfs.api import Inode
@@ -95,6 +95,10 @@ class CopyRecord(NamedTuple):
         end = self.list_offset + self.pieces * LINE_SIZE
         numbers = range(self.offset // OBJECT_SIZE, end // OBJECT_SIZE + 1)
         return {object_name(self.pack, number): min(end - number * OBJECT_SIZE, OBJECT_SIZE) for number in numbers}
+
+    def is_complete_in(self, stored: Mapping[str, int]) -> bool:
+        """Return True if the listing `stored`, {object name: size}, has each object of the copy, and none is short."""
+        return all(stored.get(name, -1) >= size for name, size in self.min_object_sizes().items())
 
 
 class Checksum(NamedTuple):
