@@ -5,15 +5,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Callable, Iterable, Iterator
 
-from scoutfs.archive.targets.targets import (
-    ColdObject,
-    NoSuchObject,
-    ObjectExists,
-    StoredObject,
-    Target,
-    TargetError,
-    UnreadableObject,
-)
+from scoutfs.archive.targets.targets import ColdObject, NoSuchObject, ObjectExists, StoredObject, Target, TargetError
 
 
 class MemoryStore:
@@ -30,7 +22,7 @@ class MemoryStore:
         self.throttled: tuple[str, ...] = ()
         """Folders whose objects cannot be read at present."""
         self.are_packs_cold = False
-        self.errors: dict[str, type[ColdObject | UnreadableObject]] = {}
+        self.errors: dict[str, type[TargetError]] = {}
         """{object name: the error that reading it raises}."""
         self.downloads: list[int] = []
         """Size of each range that was read from a pack."""

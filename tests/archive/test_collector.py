@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import gzip
 from itertools import chain
 
 import pytest
@@ -13,7 +14,7 @@ from scoutfs.archive.catalog import catalog, rows
 from scoutfs.archive.files.lock_files import RECORDS
 from scoutfs.archive.files.scanner import FileMarker
 from scoutfs.archive.jobs import collector, copier, expiry, recall, releaser
-from scoutfs.archive.targets.targets import ColdObject, TargetError, UnreadableObject
+from scoutfs.archive.targets.targets import ColdObject, TargetError
 from tests.archive.memory_volume import MemoryVolume
 from tests.archive.model import DAY, RECORD, ArchiveModel
 
@@ -169,7 +170,7 @@ def test_a_repacked_copy_does_not_expire_before_the_search(model: ArchiveModel, 
 
 def test_a_repacked_copy_does_not_expire_while_it_is_unreadable(model: ArchiveModel, monkeypatch: pytest.MonkeyPatch):
     snapshot, contents = snapshot_from_before_a_repack(model, monkeypatch)
-    model.store.errors[model.recorded_pack(model.ino("kept"))] = UnreadableObject
+    model.store.errors[model.recorded_pack(model.ino("kept"))] = TargetError
     administration.adopt(snapshot, force=True)
     administration.end_hold(snapshot)
     problems = collect_for_months(model, snapshot).problems
@@ -192,8 +193,8 @@ def test_a_cold_copy_replaces_a_missing_one_unless_it_is_short(
     assert FileMarker(snapshot).state(snapshot.describe(ino)).name.lower() == state
 
 
-def damaged_after_a_repack(model: ArchiveModel, monkeypatch: pytest.MonkeyPatch) -> tuple[str, str, bytes]:
-    """Repack the offline file `kept`, and damage its new copy.  Return its old pack, its new one, and its contents."""
+def repacked(model: ArchiveModel, monkeypatch: pytest.MonkeyPatch) -> tuple[str, str, bytes]:
+    """Repack the offline file `kept`.  Return its old pack, its new one, and its contents."""
     monkeypatch.setattr(expiry, "REPACK_GAIN", 0)
     administration.change(model.volume, ["scrub=100%"])
     ino = model.write("kept")
@@ -202,14 +203,14 @@ def damaged_after_a_repack(model: ArchiveModel, monkeypatch: pytest.MonkeyPatch)
     old = model.recorded_pack(ino)
     model.delete("deleted")
     assert collect_after(model, 0).repacked == 1
-    model.damage_pack(ino, "data")
     return old, model.recorded_pack(ino), contents
 
 
 def test_a_damaged_copy_and_a_cold_one_both_stay_until_that_is_verified(
     model: ArchiveModel, monkeypatch: pytest.MonkeyPatch
 ):
-    old, new, contents = damaged_after_a_repack(model, monkeypatch)
+    old, new, contents = repacked(model, monkeypatch)
+    model.damage_pack(model.ino("kept"), "data")
     model.store.errors[old] = ColdObject
     assert old in collect_for_months(model, model.volume).problems[0]
     assert model.recorded_pack(model.ino("kept")) == new
@@ -219,10 +220,44 @@ def test_a_damaged_copy_and_a_cold_one_both_stay_until_that_is_verified(
 
 
 def test_a_damaged_second_copy_does_not_stop_deletions(model: ArchiveModel, monkeypatch: pytest.MonkeyPatch):
-    old, new, _ = damaged_after_a_repack(model, monkeypatch)
+    old, new, _ = repacked(model, monkeypatch)
+    model.damage_pack(model.ino("kept"), "data")
     model.store.truncate(old, 100)
     collect_for_months(model, model.volume)
     assert model.store.names("packs") == [new]
+
+
+@pytest.mark.parametrize(("error", "size"), [(TargetError, None), (ColdObject, 100)], ids=["unreadable", "cold, short"])
+def test_an_intact_copy_replaces_one_that_cannot_be_verified(
+    model: ArchiveModel, monkeypatch: pytest.MonkeyPatch, error: type[TargetError], size: int | None
+):
+    _, new, contents = repacked(model, monkeypatch)
+    model.store.errors[new] = error
+    model.store.truncate(new, size)
+    assert not collect_for_months(model, model.volume).problems
+    assert recalled(model.volume, "kept") == contents
+
+
+def test_a_copy_of_version_0_2_0_replaces_a_missing_one(model: ArchiveModel, monkeypatch: pytest.MonkeyPatch):
+    old, new, contents = repacked(model, monkeypatch)
+    store, owner = model.store, f' {model.volume.fsid} {model.ino("kept")}"'.encode()
+    for name in store.names("catalog"):
+        lines = gzip.decompress(store.data[name]).splitlines(keepends=True)
+        is_old = [old.removeprefix("packs/").removesuffix(".tar").encode() in line for line in lines]
+        store.data[name] = gzip.compress(b"".join(it.replace(owner, b'"', n) for it, n in zip(lines, is_old)))
+    store.lose(new)
+    assert not collector.collect(model.volume).problems
+    assert recalled(model.volume, "kept") == contents
+
+
+def test_a_catalog_object_that_cannot_be_searched_is_kept_and_named(model: ArchiveModel):
+    model.store.lose(model.recorded_pack(model.add_released("lost")))
+    model.collect()
+    first = model.store.names("catalog")[0]
+    model.store.errors[first] = TargetError
+    assert f"because {first} cannot be read" in collect_for_months(model, model.volume).problems[0]
+    model.store.lose(first)
+    assert "nothing is deleted" not in collect_after(model, 0).problems[0]
 
 
 def test_a_file_does_not_get_a_copy_from_another_volume(model: ArchiveModel):

@@ -24,7 +24,7 @@ from scoutfs.archive.files.volume import GONE, ArchivedVolume
 from scoutfs.archive.jobs import copier, releaser
 from scoutfs.archive.jobs.expiry import PackReferences
 from scoutfs.archive.jobs.relocation import relocate
-from scoutfs.archive.targets.targets import ColdObject, Target
+from scoutfs.archive.targets.targets import ColdObject, Target, UnreadableObject
 from scoutfs.host.quoting import shown
 
 
@@ -132,18 +132,20 @@ def files_in(target: Target, head: CatalogHead, *groups: Collection[str]) -> lis
     return found
 
 
-def check_copies(volume: ArchivedVolume, inos: Iterable[int], stored: dict[str, int]) -> CopyChecks:
+def check_copies(volume: ArchivedVolume, inos: Iterable[int], doubtful: InodeSet, stored: dict[str, int]) -> CopyChecks:
     """Verify the copies of files, and replace bad ones where that is possible.  Raises TargetError.
 
+    doubtful: the files whose copies are suspected to be bad, even if they are cold
     stored: result of `stored_packs`
     """
     counts = Counter[str]()
-    bad = InodeSet()
+    bad, replaceable = InodeSet(), InodeSet()
     unreadable = ""
     for ino, error in releaser.verify(volume, inos):
         counts["checked"] += 1
+        if isinstance(error, BadCopy | UnreadableObject) or (isinstance(error, ColdObject) and ino in doubtful):
+            replaceable.add(ino)
         if isinstance(error, BadCopy):
-            counts["bad"] += 1
             bad.add(ino)
         elif isinstance(error, DataConflict):
             counts["conflicts"] += 1
@@ -151,7 +153,7 @@ def check_copies(volume: ArchivedVolume, inos: Iterable[int], stored: dict[str, 
             counts["unreadable"] += 1
             if not unreadable:
                 unreadable = f"{volume.name}/{shown(path_of(volume, Ancestry(volume), ino))[-200:]}: {error}"
-    counts["bad"] -= relocate(volume, bad, stored)
+    counts["bad"] = sum(1 for _ in bad - relocate(volume, replaceable, stored))
     for _ in copier.copy(volume, bad):
         pass
     problems = list(_problems(counts, unreadable))

@@ -155,7 +155,7 @@ class _Round:
             sparse = {pack for pack in plan.repacked if _is_warm(volume.target, pack)}
             to_read, to_move = audit.files_in(volume.target, head, scrubbed, sparse)
         to_read.update(doubtful)
-        checks = audit.check_copies(volume, to_read, self._stored)
+        checks = audit.check_copies(volume, to_read, doubtful, self._stored)
         self._problems += checks.problems
         if policy.scrub:
             volume.set_note("scrub", **scrub.advanced(after, begun, checks.has_gaps)._asdict())
@@ -175,7 +175,12 @@ class _Round:
     def _would_expire_a_needed_copy(self, plan: CollectionPlan, doubtful: InodeSet) -> bool:
         """Return True, and note the problem, if an expired catalog object names a copy that may replace a bad one."""
         volume = self._volume
-        found = needed_copy(volume, doubtful, plan.expired, self._stored)
+        try:
+            found = needed_copy(volume, doubtful, plan.expired, self._stored)
+        except UnreadableObject as error:
+            remedy = "it may name a copy of a lost file, so copy it back from a mirror, or else delete it"
+            self._problems.append(f"nothing is deleted in this round, because {error}; {remedy}")
+            return True
         if found is None:
             return False
         ino, record = found

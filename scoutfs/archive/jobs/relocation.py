@@ -9,19 +9,21 @@ files must not share one just because their contents are equal.
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from enum import Enum, auto
 
 from scoutfs.archive.catalog import catalog
-from scoutfs.archive.catalog.rows import CatalogRow, DamagedCatalog
+from scoutfs.archive.catalog.rows import CatalogRow, DamagedCatalog, object_name
 from scoutfs.archive.files import marks
 from scoutfs.archive.files.contents import BadCopy, PackReader
+from scoutfs.archive.files.inode_set import InodeSet
 from scoutfs.archive.files.lock_files import RECORDS
 from scoutfs.archive.files.scanner import FileMarker, readable_files
 from scoutfs.archive.files.volume import ArchivedVolume
 from scoutfs.archive.targets.packs import CopyRecord
-from scoutfs.archive.targets.targets import ColdObject, Target, UnreadableObject
+from scoutfs.archive.targets.targets import ColdObject, Target, TargetError, UnreadableObject
 
 FILES_MAX = 100_000
 """Maximum number of files that one pass over the catalog looks for."""
@@ -40,22 +42,24 @@ class _Condition(Enum):
     BAD = auto()
 
 
-def relocate(volume: ArchivedVolume, inos: Iterable[int], stored: Mapping[str, int]) -> int:
-    """Give files with a bad copy another one that the catalog names, and return their number.  Raises TargetError.
+def relocate(volume: ArchivedVolume, inos: Iterable[int], stored: Mapping[str, int]) -> InodeSet:
+    """Give files with a bad copy another one that the catalog names, and return those files.  Raises TargetError.
 
     stored: {name: size} for the pack objects on the target
     """
-    count = 0
+    moved = InodeSet()
     for wanted in _wanted(volume, inos):
         for found in catalog.batches(_replacements(volume, wanted, stored), _RECORDS_PER_COMMIT):
-            count += _store(volume, dict(found))
-    return count
+            moved.update(_store(volume, dict(found)))
+    return moved
 
 
 def needed_copy(
     volume: ArchivedVolume, inos: Iterable[int], numbers: Collection[int], stored: Mapping[str, int]
 ) -> tuple[int, CopyRecord] | None:
-    """Return (inode, record) for a copy that may yet replace a bad one, or None.  Raises TargetError.
+    """Return (inode, record) for a copy that may yet replace a bad one, or None.
+
+    Raises UnreadableObject if one of the catalog objects cannot be searched, and TargetError.
 
     inos: the files whose own copies may be bad
     numbers: the catalog objects to search
@@ -86,13 +90,14 @@ def _replacements(
 ) -> Iterator[tuple[int, CopyRecord]]:
     """Yield (inode, record with the place of a better copy), and remove each such file from `wanted`."""
     reader = PackReader(volume)
-    for row, own, other in _other_copies(volume, wanted, catalog.objects(volume.target)):
-        condition = _condition(reader, other, stored)
-        # A copy that is given up expires, and an unverified one could be worse than what is left of it.
-        is_gone = stored.keys().isdisjoint(own.objects())
-        if condition is _Condition.INTACT or (condition is _Condition.COLD and is_gone):
-            del wanted[row.ino, row.crtime]
-            yield row.ino, other
+    with suppress(UnreadableObject):  # `needed_copy` keeps the rest of the catalog from expiring
+        for row, own, other in _other_copies(volume, wanted, catalog.objects(volume.target)):
+            condition = _condition(reader, other, stored)
+            # A copy that is given up expires, and an unverified one could be worse than what is left of it.
+            is_gone = stored.keys().isdisjoint(own.objects())
+            if condition is _Condition.INTACT or (condition is _Condition.COLD and is_gone):
+                del wanted[row.ino, row.crtime]
+                yield row.ino, other
 
 
 def _other_copies(
@@ -103,7 +108,8 @@ def _other_copies(
     for row in _rows(volume.target, numbers) if wanted else ():
         own = wanted.get((row.ino, row.crtime))
         # A restore keeps the crtime, which files can share, and assigns the same inode numbers in another order.
-        if own is None or row.copy is None or row.copy.fsid not in (own.fsid, volume.fsid):
+        # Records of version 0.2.0 have no fsid.
+        if own is None or row.copy is None or row.copy.fsid not in ("", volume.fsid):
             continue
         other = _at_place_of(own, row.copy)
         if other is not None and other not in tried:
@@ -119,10 +125,15 @@ def _at_place_of(own: CopyRecord, other: CopyRecord) -> CopyRecord | None:
 
 
 def _rows(target: Target, numbers: Iterable[int]) -> Iterator[CatalogRow]:
-    """Yield the rows of those catalog objects that are usable, newest object first."""
+    """Yield the rows of catalog objects, newest first.  Skips damaged objects, and raises UnreadableObject."""
     for number in sorted(numbers, reverse=True):
-        with suppress(DamagedCatalog, UnreadableObject, ColdObject):
+        try:
             yield from catalog.read(target, number)[1]
+        except DamagedCatalog:
+            continue
+        except TargetError as error:
+            target.check()
+            raise UnreadableObject(f"{object_name(number)} cannot be read: {error}", errno.EIO) from error
 
 
 def _condition(reader: PackReader, record: CopyRecord, stored: Mapping[str, int]) -> _Condition:
@@ -138,17 +149,19 @@ def _condition(reader: PackReader, record: CopyRecord, stored: Mapping[str, int]
     return _Condition.INTACT
 
 
-def _store(volume: ArchivedVolume, records: Mapping[int, CopyRecord]) -> int:
-    """Store the new record of each inode, unless it has got other contents meanwhile.  Return the number stored."""
-    count = 0
+def _store(volume: ArchivedVolume, records: Mapping[int, CopyRecord]) -> list[int]:
+    """Store the new record of each inode, unless it has got other contents meanwhile.  Return those stored."""
+    moved = []
     with volume.locked(RECORDS):
         catalog.owned_head(volume)
         marker = FileMarker(volume)
         for ino, record in records.items():
             file = volume.describe(ino)
             own = None if file is None else marks.own_record(file, volume.policy)
-            if file is not None and own is not None and _at_place_of(own, record) == record:
-                count += marker.mark(file, {marks.RECORD: record.build(), marks.FAILURE: None})
+            if file is None or own is None or _at_place_of(own, record) != record:
+                continue
+            if marker.mark(file, {marks.RECORD: record.build(), marks.FAILURE: None}):
+                moved.append(ino)
         volume.sync()
     catalog.append_in_turns(volume, records)
-    return count
+    return moved
