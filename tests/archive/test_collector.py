@@ -219,6 +219,19 @@ def test_a_damaged_copy_and_a_cold_one_both_stay_until_that_is_verified(
     assert recalled(model.volume, "kept") == contents
 
 
+def test_the_other_copy_of_a_file_in_conflict_does_not_expire(model: ArchiveModel, monkeypatch: pytest.MonkeyPatch):
+    old, _, _ = repacked(model, monkeypatch)
+    model.recall([ino := model.ino("kept")])
+    model.rot(ino)
+    model.verify([ino])
+    model.damage_pack(ino, "data")
+    model.store.errors[old] = ColdObject
+    assert old in collect_for_months(model, model.volume).problems[0]
+    model.store.errors.clear()
+    collector.collect(model.volume)
+    assert (model.state(ino), model.recorded_pack(ino)) == ("conflict", old)
+
+
 def test_a_damaged_second_copy_does_not_stop_deletions(model: ArchiveModel, monkeypatch: pytest.MonkeyPatch):
     old, new, _ = repacked(model, monkeypatch)
     model.damage_pack(model.ino("kept"), "data")

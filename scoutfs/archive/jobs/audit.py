@@ -15,11 +15,13 @@ from scoutfs.api import ScoutfsError
 from scoutfs.archive.catalog import catalog
 from scoutfs.archive.catalog.catalog import CatalogHead, CatalogKeeper
 from scoutfs.archive.catalog.rows import DamagedCatalog
+from scoutfs.archive.files import marks
 from scoutfs.archive.files.comparison import DataConflict
 from scoutfs.archive.files.contents import BadCopy
 from scoutfs.archive.files.inode_set import InodeSet
 from scoutfs.archive.files.lock_files import RECORDS
-from scoutfs.archive.files.scanner import Ancestry, ChangeFeed
+from scoutfs.archive.files.marks import WorkQueue
+from scoutfs.archive.files.scanner import Ancestry, ChangeFeed, readable_files
 from scoutfs.archive.files.volume import GONE, ArchivedVolume
 from scoutfs.archive.jobs import copier, releaser
 from scoutfs.archive.jobs.expiry import PackReferences
@@ -130,6 +132,13 @@ def files_in(target: Target, head: CatalogHead, *groups: Collection[str]) -> lis
                 if record and record.pack in packs:
                     inos.add(row.ino)
     return found
+
+
+def files_with_bad_copies(volume: ArchivedVolume) -> Iterator[int]:
+    """Yield the inode numbers of the lost files, and of the files in conflict whose copies were found to be bad."""
+    yield from (ino for _, ino in volume.indexed(WorkQueue.LOST))
+    in_conflict = InodeSet(ino for _, ino in volume.indexed(WorkQueue.CONFLICT))
+    yield from (file.inode.ino for file in readable_files(volume, in_conflict) if marks.failure(file))
 
 
 def check_copies(volume: ArchivedVolume, inos: Iterable[int], doubtful: InodeSet, stored: dict[str, int]) -> CopyChecks:

@@ -23,7 +23,6 @@ from scoutfs.archive.catalog.rows import DamagedCatalog, object_name
 from scoutfs.archive.files.decisions import CopyPurpose
 from scoutfs.archive.files.inode_set import InodeSet
 from scoutfs.archive.files.lock_files import PACKS, RECORDS
-from scoutfs.archive.files.marks import WorkQueue
 from scoutfs.archive.files.policy import Policy
 from scoutfs.archive.files.scanner import Ancestry
 from scoutfs.archive.files.volume import ArchivedVolume, upload_number
@@ -140,7 +139,7 @@ class _Round:
             policy = volume.policy
             head, survey, plan = self._plan(idle)
             doubtful = survey.suspects
-            doubtful.update(ino for _, ino in volume.indexed(WorkQueue.LOST))  # their copies may have been put back
+            doubtful.update(audit.files_with_bad_copies(volume))  # their copies may have been put back
             if not is_collecting or self._would_expire_a_needed_copy(plan, doubtful):
                 plan = CollectionPlan()
             elif expiry.may_delete(policy, survey.references):
