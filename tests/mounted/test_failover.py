@@ -206,6 +206,7 @@ def frozen_later(cluster: Cluster) -> Iterator[Path]:
         subprocess.run(["umount", str(directory)], check=True, timeout=30)
 
 
+@pytest.mark.real_kernel
 def test_a_node_waits_for_the_last_writes_of_a_killed_one(cluster: Cluster, frozen_later: Path):
     image, addresses = frozen_later / "volume.img", cluster.slot_addresses(1)
     with image.open("wb") as file:
@@ -216,7 +217,7 @@ def test_a_node_waits_for_the_last_writes_of_a_killed_one(cluster: Cluster, froz
     subprocess.run(["fsfreeze", "--freeze", str(frozen_later)], check=True, timeout=30)
     # the server writes for the first file of a mount
     cluster.start("touch", str(killed.directory / "file"))
-    wait_until(lambda: any(map(waits_for_device, killed.pids.values())), "a write to the device")
+    wait_until(lambda: any(map(waits_for_thaw, killed.pids.values())), "a write to the device")
     killed.kill()
     subprocess.run(["umount", "-l", str(killed.directory)], check=True, timeout=30)
     started = cluster.start("mount.scoutfs", "-o", volume.options(0, "wait=20"), str(image), str(killed.directory))
@@ -233,7 +234,9 @@ def test_a_node_waits_for_the_last_writes_of_a_killed_one(cluster: Cluster, froz
     again.umount()
 
 
-def waits_for_device(pid: int) -> bool:
-    """Return True if a thread of the process is in uninterruptible sleep."""
-    threads = Path(f"/proc/{pid}/task").glob("*/stat")
-    return any(thread.read_text().rpartition(")")[2].split()[0] == "D" for thread in threads)
+def waits_for_thaw(pid: int) -> bool:
+    """Return True if a thread of the process is blocked on a frozen filesystem.
+
+    Uninterruptible sleep alone does not show that: reads and flushes sleep too, but complete during a freeze.
+    """
+    return any("percpu_rwsem_wait" in stack.read_text() for stack in Path(f"/proc/{pid}/task").glob("*/stack"))
