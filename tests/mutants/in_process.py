@@ -51,5 +51,7 @@ def _edit(name: str) -> tuple[FunctionType, CodeType, CodeType]:
 def _functions(code: CodeType) -> Iterator[CodeType]:
     """Yield the code of the functions and methods in the code of a module or class, in source order."""
     for inner in code.co_consts:
-        if isinstance(inner, CodeType):
-            yield from [inner] if inner.co_flags & CO_NEWLOCALS else _functions(inner)
+        # The code that evaluates a function's annotations precedes it, and changes with its last line number.
+        if isinstance(inner, CodeType) and inner.co_name != "__annotate__":
+            is_function = inner.co_flags & CO_NEWLOCALS and not inner.co_name.startswith("<generic parameters")
+            yield from [inner] if is_function else _functions(inner)

@@ -26,6 +26,7 @@ import scoutfs.server.lifecycle  # noqa: F401 - the product imports it late, whi
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.fsck.check import check_volume
+from scoutfs.host import linux
 from scoutfs.member.orders import Order, send_order
 from scoutfs.storage import Device
 from scoutfs.storage.creation import NewVolume, write_volume
@@ -248,7 +249,7 @@ def simulate(scenario: Callable[[World], Any], seed: int = 1) -> Run:
 
 def _wait_for_child(child: int) -> int:
     """Return the exit status.  A child that stops using the processor blocks on a real lock, so it is ended."""
-    pidfd = os.pidfd_open(child)
+    pidfd = linux.pidfd_open(child)
     try:
         used = None
         while not select.select([pidfd], [], [], DEADLOCK_TIMEOUT)[0]:
