@@ -30,6 +30,8 @@ FAN_IN = 256
 
 _RECORD_COST = 45
 """Bytes of memory that a record takes in addition to its contents."""
+_BUFFER = 4096
+"""Bytes in the write buffer of a level.  Python's default of 128 KiB would exceed the limit of a small sorter."""
 _BATCH_LENGTH = struct.Struct("<Q")
 
 _Value = TypeVar("_Value")
@@ -113,7 +115,7 @@ class _Level:
         """The start and end offset of each run."""
         self._directory = _temporary_directory()
         with self._explained():
-            self._file = tempfile.TemporaryFile(dir=self._directory)  # noqa: SIM115 - open until `close`
+            self._file = tempfile.TemporaryFile(buffering=_BUFFER, dir=self._directory)  # noqa: SIM115 - see `close`
 
     def __len__(self) -> int:
         return len(self._spans)
