@@ -101,8 +101,8 @@ install: ## Install for mount -t scoutfs: PREFIX=/usr/local, DESTDIR= for packag
 uninstall: ## Remove the installed files
 	@PREFIX="$(PREFIX)" DESTDIR="$(DESTDIR)" scripts/uninstall
 
-deb: ## Build a Debian package into dist/, for this host's release
-	@scripts/packages/deb
+deb: ## Build a Debian package into dist/, for this host's release; PYTHON=python3.15 selects its Python
+	@PYTHON="$(PYTHON)" scripts/packages/deb
 
 test-deb: ## Build, install, use, upgrade and purge the package in chroots of Debian 12 and 13 (root, 20 minutes); ARGS=trixie selects one
 	@scripts/packages/test-deb $(ARGS)
@@ -125,7 +125,7 @@ test-kubernetes: $(ready) ## Run the Kubernetes guide on a real cluster with two
 release-checks: $(ready) ## Run or resume all checks for a release, and write docs/conformance.md (root, an idle machine, a day); ARGS=--help lists the options
 	@$(bin)/python -m tests.release $(ARGS)
 
-rpm: ## Build an RPM package into dist/; PYTHON=python3.12 selects its Python
+rpm: ## Build an RPM package into dist/; PYTHON=python3.15 selects its Python
 	@PYTHON="$(PYTHON)" scripts/packages/rpm
 
 clean: ## Remove all build output, including .venv

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -51,10 +52,11 @@ class Host:
         assert process.stdout.read(1) == b"x"  # /proc shows the command line only late in execve(2)
         return process.pid
 
-    def run(self, script: str, action: str) -> subprocess.CompletedProcess[str]:
-        """Run one of the Debian package's scripts, completed as by debhelper."""
+    def run(self, script: str, action: str, python: str = sys.executable) -> subprocess.CompletedProcess[str]:
+        """Run one of the Debian package's scripts, completed as by debhelper for a build with `python`."""
         services = (SCRIPTS / "packages/services").read_text() + f"\nruntime={self.directory}/run\n"
         text = (SCRIPTS / f"packages/debian/scoutfs.{script}").read_text().replace("#SERVICES#", services)
+        text = text.replace("#INTERPRETER#", (SCRIPTS / "packages/interpreter").read_text()).replace("#PYTHON#", python)
         environment = {
             "PATH": f"{self.directory}:{os.defpath}",
             "UNITS": str(self.directory),
@@ -145,13 +147,26 @@ def test_removal_stops_the_services(host: Host) -> None:
     assert host.states() == ["inactive"] * 3
 
 
+@pytest.mark.parametrize("action", ["install", "upgrade"])
+def test_a_host_without_the_python_of_the_package_is_refused_and_nothing_stops(host: Host, action: str) -> None:
+    done = host.run("preinst", action, "/nonexistent/python3.15")
+    assert done.returncode == 1
+    assert "built with /nonexistent/python3.15, which this host lacks" in done.stderr
+    assert host.states() == ["active"] * 3
+
+
+def test_the_python_of_the_distribution_is_left_to_the_dependencies(host: Host) -> None:
+    assert host.run("preinst", "install", "/usr/bin/python3.99").returncode == 0
+
+
 def make_rpm(directory: Path, python: str, missing: str) -> str:
-    """Run `make rpm`'s script on a host like RHEL 9, whose `rpmbuild` prints its arguments.  Return the errors."""
+    """Run `make rpm`'s script on a host like RHEL, whose `rpmbuild` prints its arguments.  Return the errors."""
     for tool in ("bash", "cat", "dirname", "grep", "mktemp", "rm", "sed", "tee"):
         (directory / tool).symlink_to(shutil.which(tool) or tool)
     programs = {
         "python3": "exit 1",
-        "python3.12": "exit 0",
+        "python3.15": "echo /usr/bin/python3.15",
+        "own-python": "echo /opt/own/bin/python3.15",
         "rpm": f'case " {missing} " in *" $3 "*) exit 1 ;; esac',
         "rpmbuild": 'echo "$@"; exit 1',
     }
@@ -165,14 +180,18 @@ def make_rpm(directory: Path, python: str, missing: str) -> str:
 
 
 def test_rpmbuild_gets_the_chosen_python(tmp_path: Path) -> None:
-    expected = f"--define python {tmp_path}/python3.12 --define python_package python3.12"
-    assert expected in make_rpm(tmp_path, "python3.12", "")
+    expected = "--define python /usr/bin/python3.15 --define python_package python3.15"
+    assert expected in make_rpm(tmp_path, "python3.15", "")
+
+
+def test_an_rpm_needs_no_package_of_a_python_from_elsewhere(tmp_path: Path) -> None:
+    assert "--define python /opt/own/bin/python3.15 --define _topdir" in make_rpm(tmp_path, "own-python", "python3.15-devel")
 
 
 def test_make_rpm_refuses_a_chosen_python_that_is_too_old(tmp_path: Path) -> None:
-    assert make_rpm(tmp_path, "python3", "") == "rpm: PYTHON=python3 is not Python 3.11 or later\n"
+    assert make_rpm(tmp_path, "python3", "") == "rpm: PYTHON=python3 is not Python 3.15 or later\n"
 
 
 def test_make_rpm_prints_the_command_for_missing_packages(tmp_path: Path) -> None:
-    missing = "rpm-build python3.12-devel fuse3-devel"
-    assert make_rpm(tmp_path, "python3.12", missing) == f"rpm: missing packages; as root: dnf install {missing}\n"
+    missing = "rpm-build python3.15-devel fuse3-devel"
+    assert make_rpm(tmp_path, "python3.15", missing) == f"rpm: missing packages; as root: dnf install {missing}\n"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -62,6 +63,12 @@ def test_a_mount_requires_the_modules_that_a_build_compiles() -> None:
     built = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["ext-modules"]
     assert dict(compiled_modules()).keys() == {module["name"] for module in built}
     assert all(module["optional"] for module in built)
+
+
+def test_no_compiled_module_lists_exceptions_without_parentheses() -> None:
+    """Cython reads `except A, B:` as `except A as B:`, without a warning."""
+    clause = re.compile(r"^ *except +[\w.]+ *,.*", re.MULTILINE)
+    assert [(name, found) for name, source in compiled_modules() for found in clause.findall(source.read_text())] == []
 
 
 WITHOUT_A_MOUNT = """

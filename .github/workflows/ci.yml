@@ -18,7 +18,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     container:
-      image: debian:12
+      image: python:3.15-slim-bookworm
       # The tests create loop devices, which appear only in the host's /dev, and wait until killed daemons have been reaped.
       options: --privileged --init
       volumes:

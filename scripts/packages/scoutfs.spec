@@ -1,9 +1,7 @@
-# Build it with `make rpm` in the top folder of the sources, which defines the macros python and python_package.
+# Build it with `make rpm` in the top folder of the sources. That defines the macro python, and python_package if
+# that Python is the distribution's.
 
-%{!?python: %global python /usr/bin/python3}
-%{!?python_package: %global python_package python3}
 %{!?_unitdir: %global _unitdir %{_prefix}/lib/systemd/system}
-%global abi %(%{python} -c 'import sys; print("%d.%d" % sys.version_info[:2])')
 
 # The package contains Python packages in a folder of its own: they are compiled already, and serve no other package.
 %global debug_package %{nil}
@@ -18,10 +16,8 @@ Version:        %(awk -F '"' '/^version = / { print $2 }' pyproject.toml)
 Release:        1%{?dist}
 Summary:        Clustered shared-block-device filesystem in user space
 License:        GPL-2.0-only
-BuildRequires:  %{python_package}-devel gcc patch pkgconf fuse3-devel libaio-devel systemd-rpm-macros
-Requires:       python(abi) = %{abi}
-Requires:       fuse3 fuse3-libs libaio util-linux
-Recommends:     %{python_package}-boto3
+BuildRequires:  %{?python_package:%{python_package}-devel} gcc patch pkgconf fuse3-devel libaio-devel systemd-rpm-macros
+Requires:       %{?python_package} fuse3 fuse3-libs libaio util-linux
 Suggests:       fence-agents-all
 
 %description
@@ -38,6 +34,8 @@ The Python libraries that it contains have their own licenses, which
 PYTHON=%{python} PREFIX=%{_prefix} DESTDIR=%{buildroot} scripts/install
 
 %pre
+%(cat scripts/packages/interpreter)
+require_python "%{python}"
 %(sed 1d scripts/packages/debian/scoutfs.prerm)
 %(cat scripts/packages/services)
 stop_services

@@ -13,9 +13,11 @@ import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from scoutfs.archive.files.volume import open_target
 from scoutfs.archive.targets import s3, targets
 from scoutfs.archive.targets.targets import MARKER, DirectoryTarget, ObjectExists, TargetError
 from tests.mounted.archive.servers import credentials
@@ -199,41 +201,9 @@ def test_a_response_is_accepted_only_for_the_requested_range(bucket: Bucket):
             get(*reply)
 
 
-WITHOUT_BUNDLED_BOTO3 = """
-import site, sys, types
-from scoutfs.archive.files import volume
-volume.EXTRAS = "/nonexistent"
-site.getsitepackages = lambda prefixes: ["host"] if prefixes == [sys.base_prefix] else []
-sys.path[:] = ["bundled", *(path for path in sys.path if path and "-packages" not in path)]
-try:
-    volume.open_target(types.SimpleNamespace(target="s3://bucket"))
-except volume.TargetError as error:
-    print(error)
-"""
-
-
-def open_s3_without_bundled_boto3(directory: Path) -> str:
-    """Open a target in a process whose own libraries are in `bundled`, and the distribution's in `host`."""
-    command = [sys.executable, "-c", WITHOUT_BUNDLED_BOTO3]
-    return subprocess.run(command, cwd=directory, stdout=subprocess.PIPE, text=True, timeout=120, check=True).stdout
-
-
-@pytest.mark.long
-def test_boto3_comes_from_the_distribution_but_bundled_libraries_win(tmp_path: Path):
-    modules = {
-        "host/boto3.py": "import both, contextlib\nwith contextlib.suppress(ImportError): import OpenSSL\nexit()",
-        "host/OpenSSL.py": "raise AttributeError('needs an older cryptography')",
-        "host/both.py": "print('host')",
-        "bundled/both.py": "print('bundled')",
-    }
-    for name, text in modules.items():
-        (tmp_path / name).parent.mkdir(exist_ok=True)
-        (tmp_path / name).write_text(text)
-    assert open_s3_without_bundled_boto3(tmp_path) == "bundled\n"
-
-
-@pytest.mark.long
-def test_the_advice_for_missing_boto3_names_the_package_and_our_python(tmp_path: Path):
-    advice = open_s3_without_bundled_boto3(tmp_path)
-    assert "install the package python3-boto3" in advice
-    assert f"{Path(sys.executable).resolve()} -m pip install" in advice
+def test_the_advice_for_missing_boto3_names_our_python(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setitem(sys.modules, "boto3", None)
+    monkeypatch.delitem(sys.modules, "scoutfs.archive.targets.s3", raising=False)
+    with pytest.raises(TargetError) as refusal:
+        open_target(SimpleNamespace(target="s3://bucket"))
+    assert f"{sys.executable} -m pip install boto3" in str(refusal.value)

@@ -11,10 +11,9 @@ from __future__ import annotations
 
 import errno
 import fcntl
-import importlib.util
+import importlib
 import json
 import os
-import site
 import struct
 import sys
 import threading
@@ -32,8 +31,6 @@ from scoutfs.archive.files.policy import XATTR, Policy
 from scoutfs.archive.files.quotas import QuotaLimits, current_limits
 from scoutfs.archive.targets.targets import DirectoryTarget, Target, TargetError
 
-EXTRAS = "/opt/scoutfs-extras"
-"""Directory in which the administrator can install boto3 if the distribution has none for our Python."""
 GONE = errno.ENOENT, errno.ESTALE
 """Errno values which mean that a file was deleted or changed concurrently."""
 
@@ -263,23 +260,10 @@ def open_target(policy: Policy) -> Target:
         return DirectoryTarget(policy.target, policy.archive)
     if not policy.target.startswith("s3://"):
         raise ScoutfsError(f"the target '{policy.target}' is neither s3://BUCKET/PREFIX nor an absolute path")
-    if importlib.util.find_spec("boto3") is None:
-        _add_host_libraries()
     try:
         from scoutfs.archive.targets.s3 import S3Target
     except ImportError as error:
-        importlib.invalidate_caches()
-        pip = f"{os.path.realpath(sys.executable)} -m pip install --target {EXTRAS} boto3"
-        text = f"S3 needs boto3 on this host: install the package python3-boto3; if that does not help, run {pip}"
+        importlib.invalidate_caches()  # so that a running service finds it later
+        text = f"S3 needs boto3, which this installation lacks: run {sys.executable} -m pip install boto3"
         raise TargetError(text, errno.ENOPKG) from error
     return S3Target(policy.target, policy.archive, policy.endpoint_url)
-
-
-def _add_host_libraries() -> None:
-    """Let this process import from `EXTRAS` and from the distribution's packages, but only what it does not bundle."""
-    for directory in (EXTRAS, *site.getsitepackages([sys.base_prefix])):
-        if directory not in sys.path:
-            sys.path.append(directory)
-    # botocore imports pyOpenSSL if the host has it, but does not need it.  The distribution's pyOpenSSL would load our
-    # newer cryptography, and fail with an AttributeError.  None makes the import fail in the way that botocore expects.
-    sys.modules.setdefault("OpenSSL", None)  # type: ignore[arg-type]
