@@ -51,7 +51,7 @@ class FixedStruct(Struct):  # type: ignore[misc]
         try:
             self._put(obj, numbers)
             return self._packed.pack(*numbers)
-        except (_struct.error, LookupError, TypeError):
+        except _struct.error, LookupError, TypeError:
             return super().build(obj, **context)  # Let `construct` raise a precise error.
 
     def sizeof(self, **context: Any) -> int:

@@ -237,7 +237,7 @@ class _Group(OptionDefinition):
             return NumberOption(self.name, 0, 2**32 - 2, 0).parse(text)
         try:
             return grp.getgrnam(text).gr_gid
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             raise OptionError(f"invalid {self.name} value {_quoted(text)}: this host has no such group") from None
 
 

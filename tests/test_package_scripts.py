@@ -185,7 +185,9 @@ def test_rpmbuild_gets_the_chosen_python(tmp_path: Path) -> None:
 
 
 def test_an_rpm_needs_no_package_of_a_python_from_elsewhere(tmp_path: Path) -> None:
-    assert "--define python /opt/own/bin/python3.15 --define _topdir" in make_rpm(tmp_path, "own-python", "python3.15-devel")
+    assert "--define python /opt/own/bin/python3.15 --define _topdir" in make_rpm(
+        tmp_path, "own-python", "python3.15-devel"
+    )
 
 
 def test_make_rpm_refuses_a_chosen_python_that_is_too_old(tmp_path: Path) -> None:

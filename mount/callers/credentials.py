@@ -153,7 +153,7 @@ def may_override(request: Request, capability: Capability) -> bool:
         own_uid = int(status.partition(b"\nUid:")[2].split()[3])
         effective = int(status.partition(b"\nCapEff:")[2].split()[0], 16)
         return own_uid != request.uid or bool(effective & _BITS[capability])
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         return True
 
 
@@ -189,7 +189,7 @@ def _status(pid: int, uid: int) -> tuple[frozenset[int], Capability | None, tupl
         # Capabilities in another user namespace do not count here, except CAP_FSETID for the groups mapped into it.
         if bits and not _is_in_our_user_namespace(pid):
             return groups, NO_CAPABILITIES, _mapped_groups(pid) if bits & _BITS[Capability.FSETID] else ()
-    except (OSError, KeyError, ValueError):
+    except OSError, KeyError, ValueError:
         return frozenset(), None, ()
     found = NO_CAPABILITIES
     for capability, bit in _BITS.items():

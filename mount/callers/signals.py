@@ -29,5 +29,5 @@ def is_killed(pid: int) -> bool:
         masks = {name: int(value, 16) for name, value in fields.items() if name != b"SigQ"}
         survived = masks[b"SigBlk"] | masks[b"SigIgn"] | masks[b"SigCgt"] | _HARMLESS
         return bool((masks[b"SigPnd"] | masks[b"ShdPnd"]) & ~survived)
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return False

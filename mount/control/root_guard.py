@@ -123,7 +123,7 @@ class RootGuard:
             # Most path walks come here (spec 05 §10.5), and setting a timeout takes longer than the read.
             try:
                 return self._confirm(self._try_read()), True
-            except (trio.WouldBlock, ScoutfsError):
+            except trio.WouldBlock, ScoutfsError:
                 pass
         timeout = self._timeout if waits and self._has_leader() else 0.0
         with trio.move_on_after(timeout) as waiting:
@@ -150,7 +150,7 @@ class RootGuard:
         """
         try:
             root = self._confirm(await self._read())
-        except (DamagedBlock, DamagedItem, NodeEnded):
+        except DamagedBlock, DamagedItem, NodeEnded:
             # The current permissions will never be known.  The handler gets the same error if it affects the request.
             pass
         except DeviceError:

@@ -33,7 +33,7 @@ async def offset_from_eof(call: Fcntl, request: Request, callers: Callers) -> in
     try:
         async with callers.calling(request) as thread:
             _, whence, start, length = _FLOCK.unpack(await thread.read(call.address, _FLOCK.size))
-    except (OSError, ScoutfsError):
+    except OSError, ScoutfsError:
         return None
     return start + min(length, 0) if whence == os.SEEK_END else None
 

@@ -241,7 +241,7 @@ class BackedPages:
             return False
         try:
             lent = self._client.try_run(self._client.upkeep.run, back_hole, ino, _blocks(start, end))
-        except (trio.WouldBlock, FileError):
+        except trio.WouldBlock, FileError:
             return False
         self._borrowed(ino, lent, uid)
         return True
@@ -280,7 +280,7 @@ class BackedPages:
             return False
         try:
             return client.try_ask(inode_request(ino // LOCK_GROUP, LockMode.WRITE), are_written)
-        except (trio.WouldBlock, ScoutfsError):
+        except trio.WouldBlock, ScoutfsError:
             return False
 
     @contextmanager

@@ -174,7 +174,7 @@ def _read_all(items: Items, inos: list[int], fmt_vers: int) -> dict[int, InodeIt
         try:
             if (inode := read_inode_item(items, ino, fmt_vers)) is not None:
                 found[ino] = inode
-        except (RootsNeeded, StaleBlockError):
+        except RootsNeeded, StaleBlockError:
             raise  # this is not corruption: the read will be retried with newer roots
         except ScoutfsError as error:
             found[ino] = error

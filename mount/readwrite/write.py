@@ -155,7 +155,7 @@ class Write:
             with pages.bulk.writing(self.ino, start, end):
                 try:
                     return await self._with_waits()
-                except (NoSpace, QuotaExceeded):
+                except NoSpace, QuotaExceeded:
                     # Pages that already have blocks must not be lost along with those that cannot get any.
                     self.skips_holes = True
                     await self._with_waits()
@@ -177,7 +177,7 @@ class Write:
                 if self._done:
                     await trio.lowlevel.checkpoint_if_cancelled()
                 self._done = await self.runner.staging.once_staged(Waits.WRITE, locks, attempt, self.ino)
-        except (ScoutfsError, OSError, trio.Cancelled):
+        except ScoutfsError, OSError, trio.Cancelled:
             if not self._done:
                 raise
         return self._done
@@ -199,7 +199,7 @@ class Write:
             return False
         try:
             old_size, actual_offset = client.try_run(_write_all, self)
-        except (trio.WouldBlock, _NoRoom, NotPermitted, OfflineError, QuotaExceeded, TruncatePending):
+        except trio.WouldBlock, _NoRoom, NotPermitted, OfflineError, QuotaExceeded, TruncatePending:
             return False
         self._written(old_size, self.offset, actual_offset, length)
         if not self.direct:
@@ -303,7 +303,7 @@ class Write:
                 old_size, actual_offset, length = await self.runner.run_through(through, step, self, done)
             except _NoRoom:
                 continue
-            except (ScoutfsError, OSError, trio.Cancelled):
+            except ScoutfsError, OSError, trio.Cancelled:
                 if done > self._done and not self.pages:
                     break
                 raise

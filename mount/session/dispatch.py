@@ -294,7 +294,7 @@ class Operations:
         """
         try:
             return await written
-        except (OSError, ScoutfsError):
+        except OSError, ScoutfsError:
             if self.errors.has_ended():
                 self.lost_changes.add(ino)
             raise

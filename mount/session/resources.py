@@ -78,7 +78,7 @@ class NodeResources:
                 raise ScoutfsError(f"{text}: mount it on one of them, or unmount and mount here", errno.EBUSY)
             successor.register(log)
             volume.probe_writes()
-        except (ScoutfsError, FormatError):
+        except ScoutfsError, FormatError:
             successor.withdraw()
             raise
         return successor

@@ -96,7 +96,7 @@ class Process:
             # Read `status` first.  If the process dequeues its SIGKILL between the two reads, `stat` shows it exiting.
             status = Path(f"/proc/{self.pid}/status").read_text(errors="replace")
             fields = Path(f"/proc/{self.pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             return True
         except OSError:
             return False

@@ -112,7 +112,7 @@ class Blocks:
         try:
             data = self._device.read(ref.blkno * LARGE_BLOCK_SIZE, LARGE_BLOCK_SIZE)
             verify_block("", data, LARGE_BLOCK_SIZE, magic, fsid=self._fsid, blkno=ref.blkno, seq=ref.seq)
-        except (BlockError, DeviceError):
+        except BlockError, DeviceError:
             if ref not in self._stale:
                 self.gone = ref
             return None

@@ -342,7 +342,7 @@ class _Check:
         key = Key(Zone.INODE_INDEX, 0, InodeIndexType.META_SEQ, inode.meta_seq, inode.ino)
         try:
             return self._snapshot.lookup(key.sort_bytes) is not None
-        except (StaleBlockError, DamagedBlock, DeviceError):
+        except StaleBlockError, DamagedBlock, DeviceError:
             return True
 
     def _note_lost(self, inode: InodeItems) -> None:

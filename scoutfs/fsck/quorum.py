@@ -32,7 +32,7 @@ def check_blocks(meta: Device, fsid: int, config: QuorumConfig, report: Report) 
             # A node may have been writing the block during the first read.
             try:
                 block = read_quorum_block(meta, fsid, slot)
-            except (BlockError, DeviceError):
+            except BlockError, DeviceError:
                 report.add(Kind.QUORUM_BLOCK_DAMAGED, where, problem=str(error))
                 continue
         _check_events(block, where, report)

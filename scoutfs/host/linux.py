@@ -108,7 +108,7 @@ def await_signal(number: int, seconds: float) -> bool:
     timeout = (ctypes.c_long * 2)(int(seconds), int(seconds % 1 * 1e9))
     try:
         return _call("sigtimedwait", ctypes.addressof(signals), 0, ctypes.addressof(timeout)) == number
-    except (BlockingIOError, InterruptedError):
+    except BlockingIOError, InterruptedError:
         return False
 
 

@@ -436,7 +436,7 @@ class _DamagedTree(Btree):
         if not self._is_damaged:
             try:
                 return super().leaf(key)
-            except (StaleBlockError, DamagedBlock, DeviceError):
+            except StaleBlockError, DamagedBlock, DeviceError:
                 # Use the slower walk from now on.  It remembers damaged blocks instead of rereading them for every key.
                 self._is_damaged = True
         return self._leaf_or_hole(key)

@@ -89,7 +89,7 @@ class BlockFetcher:
             self._keep(ref, bytes(buffer))
             self._buffers.give(buffer)
             read.has_succeeded = True
-        except (ScoutfsError, OSError, MemoryError):
+        except ScoutfsError, OSError, MemoryError:
             pass  # the queries repeat the read in a thread, which reports the error
         finally:
             del self._reads[ref]

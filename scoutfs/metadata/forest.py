@@ -63,7 +63,7 @@ class Forest(Batches):
                 return operation(snapshot)
             except StaleBlockError as error:
                 failed = self._renewed(snapshot.roots, failed, error)
-            except (DamagedBlock, DeviceError):
+            except DamagedBlock, DeviceError:
                 if not self._skips_damage():
                     raise
 
@@ -97,7 +97,7 @@ class Forest(Batches):
                 return
             except StaleBlockError as error:
                 failed = self._renewed(snapshot.roots, failed, error)
-            except (DamagedBlock, DeviceError):
+            except DamagedBlock, DeviceError:
                 if not self._skips_damage():
                     raise
 
@@ -116,7 +116,7 @@ class Forest(Batches):
                 return
             except StaleBlockError as error:
                 failed = self._renewed(snapshot.roots, failed, error)
-            except (DamagedBlock, DeviceError):
+            except DamagedBlock, DeviceError:
                 if not self._skips_damage():
                     raise
 

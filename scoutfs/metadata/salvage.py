@@ -147,7 +147,7 @@ class Search:
                 try:
                     leaf = self._leaf(blkno)
                     misses = 0
-                except (BlockError, DeviceError):
+                except BlockError, DeviceError:
                     leaf = None
                     misses += 1
                     self.is_exact = False

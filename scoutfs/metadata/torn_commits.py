@@ -31,7 +31,7 @@ def is_torn(read: ReadBlock, allocated: Collection[int], replaced: Collection[in
         for _, _, block in map(read, replaced):
             if isinstance(block, Leaf):
                 old_items.update(zip(block.keys, block.seqs))
-    except (BlockError, DeviceError):
+    except BlockError, DeviceError:
         return False
     newest = max((seq for _, seq in old_items), default=0)
     present: set[Ref] = set()
@@ -47,6 +47,6 @@ def is_torn(read: ReadBlock, allocated: Collection[int], replaced: Collection[in
             elif block is not None:
                 changed = set(zip(block.keys, block.seqs)) - old_items
                 has_new_leaf |= all(seq >= newest for _, seq in changed)
-    except (BlockError, DeviceError):
+    except BlockError, DeviceError:
         return True
     return not (has_new_leaf and expected <= present)

@@ -112,7 +112,7 @@ def _is_dead(volume: Volume, rid: int) -> bool:
         return True
     try:
         return is_confirmed(volume.meta, volume.fsid, volume.read_super().quorum_config, rid)
-    except (ScoutfsError, FormatError):
+    except ScoutfsError, FormatError:
         return False
 
 

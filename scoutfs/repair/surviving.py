@@ -271,7 +271,7 @@ class SurvivingItems:
             if int.from_bytes(data[:4], "little") != checksum(memoryview(data)[4:]):
                 return []
             items = read_items(data, "").items
-        except (BlockError, DeviceError):
+        except BlockError, DeviceError:
             return []
         return [
             item

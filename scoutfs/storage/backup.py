@@ -85,7 +85,7 @@ class Backup:
                 lost[blkno * LARGE_BLOCK_SIZE] = copy
         try:
             SuperBlock.parse(meta.read(SUPER_OFFSET, SMALL_BLOCK_SIZE))
-        except (BlockError, DeviceError):
+        except BlockError, DeviceError:
             lost[SUPER_OFFSET] = self.page.super_block
         return lost
 

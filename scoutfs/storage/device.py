@@ -561,7 +561,7 @@ class _OpenFile:
         text = "a persistent reservation denies this host access"
         try:
             return f"{text}: {self.logical_unit().vocabulary().show} shows the reservation"
-        except (NoReservations, OSError):
+        except NoReservations, OSError:
             return text
 
     def _failed(self, doing: str, length: int, offset: int, error: OSError) -> DeviceError:
@@ -591,7 +591,7 @@ class AlignedBuffers:
         size = max(smallest, 1 << (length - 1).bit_length())
         try:
             return self._free[size].pop()
-        except (KeyError, IndexError):
+        except KeyError, IndexError:
             if 2 * size != HUGE_PAGE:
                 return _new_memory(size)
         page = _new_memory(HUGE_PAGE)

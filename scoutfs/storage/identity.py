@@ -314,7 +314,7 @@ def _verified_fsid(device: Device, blkno: int, size: int) -> int | None:
         block = _read(device, blkno * size, size)
     try:
         return int(verify_block("", block, size, Magic(_magic(block)), blkno=blkno).fsid)
-    except (BlockError, ValueError):
+    except BlockError, ValueError:
         return None
 
 

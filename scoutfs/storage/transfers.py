@@ -286,7 +286,7 @@ class Transfers:
                 scope = trio.CancelScope()
                 _reapers.set((*_reapers.get(), scope))
                 trio.lowlevel.spawn_system_task(self._reap, scope)
-        except (OSError, DeviceError):
+        except OSError, DeviceError:
             return False
         return True
 

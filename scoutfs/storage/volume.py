@@ -254,7 +254,7 @@ class Volume(VolumeSizes):
             # Write even if it reads as raised: after a failed attempt, that may be true only of a cache.
             found.raw.id = generation.id
             self.data.write(SUPER_OFFSET, found.build(), durable=True)
-        except (VolumeError, DeviceError):
+        except VolumeError, DeviceError:
             return False
         return True
 

@@ -124,5 +124,5 @@ def _ipv4(text: str) -> str | None:
     """Convert any address that inet_aton(3) accepts, such as 127.1, to a dotted quad.  Return None if it is invalid."""
     try:
         return None if any(map(str.isspace, text)) else socket.inet_ntoa(socket.inet_aton(text))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None

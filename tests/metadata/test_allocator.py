@@ -343,7 +343,7 @@ def test_every_block_is_free_or_used_exactly_once(extents, operations) -> None:
                 empty_list(s.pool, s.lists[index], s.extents)
             else:
                 splice_list(s.pool, s.lists[index], s.lists[1 - index])
-        except (NoBlocks, DeviceError):
+        except NoBlocks, DeviceError:
             pass
         s.pool.fails_at = 0
         s.device.before_read = unreadable(0)  # type: ignore[method-assign]

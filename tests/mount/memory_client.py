@@ -168,7 +168,7 @@ class MemoryClient:
                 return self._attempt(wanted, operation, arguments, keywords)
             except LocksNeeded as needed:
                 wanted = needed.locks
-            except (CommitNeeded, NoDataSpace):
+            except CommitNeeded, NoDataSpace:
                 break
         raise trio.WouldBlock
 

@@ -60,7 +60,7 @@ def _named(volume: MountedVolume, root: Path) -> dict[str, int]:
         return {}
     try:
         found = {lock: (folder / lock).lstat().st_ino for lock in LOCKS}
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return {}
     found[FOLDER] = folder.lstat().st_ino
     return found if _are_retained(volume, found) else {}

@@ -65,7 +65,7 @@ class Policy(NamedTuple):
             found = cls(**fields)
             if list(map(type, found)) == list(map(type, cls("", ""))):
                 return found
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             pass
         raise ScoutfsError("the archive settings are damaged, or were written by a newer version of scoutfs")
 

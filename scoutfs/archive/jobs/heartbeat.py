@@ -74,7 +74,7 @@ class Heartbeat:
                 file = self._locks.enter_context(self._volume.lock_file(SERVICE))
                 for region, time in enumerate(beat, 1):
                     range_lock(file, fcntl.F_OFD_SETLK, fcntl.F_RDLCK, region * _REGION + int(time * 1000), 1)
-            except (ScoutfsError, OSError):
+            except ScoutfsError, OSError:
                 return False
         return True
 
@@ -87,6 +87,6 @@ def read_locks(volume: MountedVolume, ino: int) -> Beat | None:
             for region, _ in enumerate(Beat._fields, 1):
                 kind, start = range_lock(file, fcntl.F_OFD_GETLK, fcntl.F_WRLCK, region * _REGION, _REGION)
                 times.append(0 if kind == fcntl.F_UNLCK else start % _REGION / 1000)
-    except (ScoutfsError, OSError):
+    except ScoutfsError, OSError:
         return None
     return Beat(*times)

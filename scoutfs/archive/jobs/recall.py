@@ -188,7 +188,7 @@ def _range_pieces(
     copy: StoredCopy,
     wanted: RecallRange,
     calls: Callable[[], Sequence[BlockedCall]],
-) -> Generator[_Piece, None, None]:
+) -> Generator[_Piece]:
     """Yield the offline pieces of a range, which grows or shrinks meanwhile, until the file has no readers left."""
     position = wanted.start
     attended = wanted.start
@@ -251,7 +251,7 @@ def _verified(inode: Inode, copy: StoredCopy, piece: Segment, limit: int = 0) ->
     return start, copy.read(start, min(end, inode.size)), limit
 
 
-def _in_bursts(pieces: Iterator[_Piece]) -> Generator[_Piece, None, None]:
+def _in_bursts(pieces: Iterator[_Piece]) -> Generator[_Piece]:
     """Yield pieces `BURST` bytes at a time, while a thread downloads and verifies the next ones.
 
     In each pause between two pieces, a reader on another node would take the cluster lock for a whole tenure.

@@ -108,7 +108,7 @@ class RecallMeter:
             return
         try:
             self._store(pending)
-        except (ScoutfsError, OSError):  # full metadata or a full /run must not stop recalls
+        except ScoutfsError, OSError:  # full metadata or a full /run must not stop recalls
             with self._counting:
                 self._pending.add(**vars(pending.top()))
         self._published_at = time.monotonic()

@@ -283,7 +283,7 @@ class VolumeClient:
                 return self._mutex.try_run(question, (self._cache,))
             except FetchNeeded as needed:
                 fetches_left = await self._fetcher.fetch(needed.ref, fetches_left)
-            except (trio.WouldBlock, RootsNeeded, StaleBlockError):
+            except trio.WouldBlock, RootsNeeded, StaleBlockError:
                 pass
         while True:
             await self.client.renewals.wait_valid()

@@ -136,7 +136,7 @@ def preallocate(
             stop = BLOCK_MAX + 1
         try:
             blkno, got = batch.allocate(min(stop - block, last + 1 - block, ALLOCATED_BLOCKS_MAX))
-        except (NoSpace, CommitNeeded):
+        except NoSpace, CommitNeeded:
             if not allocated:
                 raise
             break
@@ -245,7 +245,7 @@ def write_blocks(
         else:
             try:
                 blkno, count = allocate(batch, inode, block, count, found, options)
-            except (NoSpace, CommitNeeded):
+            except NoSpace, CommitNeeded:
                 if not run:
                     raise
                 break

@@ -47,7 +47,7 @@ def _run(args: argparse.Namespace) -> int:
     return 0
 
 
-def _paths(args: argparse.Namespace) -> Generator[tuple[bytes, int, int], None, None]:
+def _paths(args: argparse.Namespace) -> Generator[tuple[bytes, int, int]]:
     """Yield (path, inode number of its directory, position in that directory) for each link to the inode."""
     if mount_to_ask(args) is not None:
         with MountedPath(args.device) as volume:

@@ -92,7 +92,7 @@ def wipe_signatures(device: Device) -> None:
         try:
             done = subprocess.run(command, capture_output=True, timeout=TIMEOUT, stdin=subprocess.DEVNULL, text=True)
             found = [(int(offset, 0), int(length)) for offset, length in map(str.split, done.stdout.splitlines())]
-        except (OSError, ValueError, subprocess.TimeoutExpired):
+        except OSError, ValueError, subprocess.TimeoutExpired:
             return
         for offset, length in found:
             start = offset // ALIGNMENT * ALIGNMENT
@@ -125,7 +125,7 @@ def running_node_warnings(device: Device) -> list[str]:
     """
     try:
         super_block = SuperBlock.parse(device.read(SUPER_OFFSET, SMALL_BLOCK_SIZE))
-    except (DeviceError, BlockError):
+    except DeviceError, BlockError:
         return []
     if not super_block.is_meta:
         return []
@@ -135,7 +135,7 @@ def running_node_warnings(device: Device) -> list[str]:
     for slot in sorted(super_block.quorum_config.slots):
         try:
             block = read_quorum_block(device, super_block.fsid, slot)
-        except (DeviceError, BlockError):
+        except DeviceError, BlockError:
             continue
         if block.may_be_running:
             lines.append(f"{device.path}: a node in quorum slot {slot} could still be running")

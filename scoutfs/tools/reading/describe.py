@@ -87,7 +87,7 @@ def user_name(uid: int) -> str:
     """Return the name of a user on this host, or the uid if it has no name."""
     try:
         return pwd.getpwuid(uid).pw_name
-    except (KeyError, OverflowError):
+    except KeyError, OverflowError:
         return str(uid)
 
 
@@ -96,7 +96,7 @@ def group_name(gid: int) -> str:
     """Return the name of a group on this host, or the gid if it has no name."""
     try:
         return grp.getgrgid(gid).gr_name
-    except (KeyError, OverflowError):
+    except KeyError, OverflowError:
         return str(gid)
 
 
@@ -117,7 +117,7 @@ def time_text(time_ns: int, style: str, now_ns: int) -> str:
     try:
         local = time.localtime(whole)
         return time.strftime(text.replace("%N", f"{fraction:09}"), local)
-    except (OverflowError, ValueError, OSError):
+    except OverflowError, ValueError, OSError:
         return seconds(time_ns)
 
 

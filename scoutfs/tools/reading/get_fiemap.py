@@ -58,7 +58,7 @@ def _run(args: argparse.Namespace) -> int:
     return 0
 
 
-def _mappings(args: argparse.Namespace) -> Generator[Mapping, None, None]:
+def _mappings(args: argparse.Namespace) -> Generator[Mapping]:
     mounted = mount_to_ask(args)
     if mounted is not None:
         if len(mounted.operands) > 1:

@@ -49,7 +49,7 @@ class Worker:
         """Return the reply to the last request; call it when `connection` is readable."""
         try:
             return self.connection.recv()
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             # The last descriptors of a process are closed after the pipe, and that may block.
             return Failure(f"the process has ended with {self._exit_status()}")
 

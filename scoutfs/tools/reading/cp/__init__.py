@@ -164,7 +164,7 @@ def _copy_lost_found(files: Filesystem, target: bytes, copier: Copier) -> None:
         return
     try:
         inode = files.inode(LOST_FOUND_INO)
-    except (NotFound, DamagedBlock):
+    except NotFound, DamagedBlock:
         return
     copier.copy(inode, b"/" + LOST_FOUND, target, LOST_FOUND)
 
