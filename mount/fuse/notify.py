@@ -15,14 +15,13 @@ import struct
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
+from functools import cached_property, partial
 from itertools import count, islice
 from typing import TypeVar, TypeVarTuple, Unpack
 from weakref import WeakValueDictionary
 
 import trio
 
-from scoutfs.cached import cached_property
 from scoutfs.host.scheduling import is_blocked
 from scoutfs.host.workers import Tier, event_loop, offload
 from scoutfs.mount.fuse.backlog import Backlog

@@ -12,11 +12,11 @@ import os
 import select
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from functools import cached_property
 from weakref import WeakValueDictionary
 
 import trio
 
-from scoutfs.cached import cached_property
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.caller import Caller, Capability
 from scoutfs.files.errors import NotPermitted

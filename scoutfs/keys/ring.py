@@ -11,8 +11,8 @@ import ssl
 import textwrap
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
+from functools import cached_property
 
-from scoutfs.cached import cached_property
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.mark import KEYS_MAX
 from scoutfs.host import linux

@@ -13,11 +13,10 @@ import struct
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from enum import Enum, auto
-from functools import partial
+from functools import cached_property, partial
 from itertools import repeat
 from typing import NamedTuple, TypeVar
 
-from scoutfs.cached import cached_property
 from scoutfs.format.block import NO_REF, Ref
 from scoutfs.format.btree import ItemFlag
 from scoutfs.format.btree_columns import Leaf, Parent

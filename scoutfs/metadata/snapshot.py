@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
+from functools import cached_property
 from operator import itemgetter
 from typing import NamedTuple
 
-from scoutfs.cached import cached_property
 from scoutfs.format.block import FormatError
 from scoutfs.format.btree import ItemFlag
 from scoutfs.format.btree_columns import Leaf

@@ -7,11 +7,11 @@ import os
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from functools import cached_property
 from typing import Any
 
 from construct import Container
 
-from scoutfs.cached import cached_property
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.backup import SAMPLED_BLKNO
 from scoutfs.format.block import DATA_START_BLKNO, LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE, SUPER_BLKNO, BlockError, Magic
