@@ -1,18 +1,16 @@
 """Types of the compiled module `block_codec.pyx`."""
 
 from collections.abc import Sequence
-from typing import TypeVar, overload
+from typing import overload
 
 from scoutfs.format.block import Ref
 
-_T = TypeVar("_T")
-
-class Column(Sequence[_T]):
+class Column[T](Sequence[T]):
     def __len__(self) -> int: ...
     @overload
-    def __getitem__(self, index: int) -> _T: ...
+    def __getitem__(self, index: int) -> T: ...
     @overload
-    def __getitem__(self, index: slice) -> list[_T]: ...
+    def __getitem__(self, index: slice) -> list[T]: ...
 
 def encode_leaf(
     fsid: int, blkno: int, block_seq: int, keys: list[bytes], seqs: list[int], flags: list[int], values: list[bytes]

@@ -11,7 +11,6 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from operator import add, itemgetter
-from typing import TypeVar
 
 from scoutfs.format.block import LARGE_BLOCK_SIZE, BlockError, Ref
 from scoutfs.format.btree import (
@@ -30,7 +29,6 @@ try:
 except ImportError:
     _compiled = None  # type: ignore[assignment]
 
-_T = TypeVar("_T")
 
 _BLOCK = _struct.Struct("<HHHHB")
 _ITEM = _struct.Struct("<8xQQQBBB5xQHHB3x")
@@ -73,7 +71,7 @@ class Parent:
 NO_ITEMS = Leaf((), (), (), ())
 
 
-def as_list(column: Sequence[_T]) -> list[_T]:
+def as_list[T](column: Sequence[T]) -> list[T]:
     """Return a column as a list.  A column that is already a list is returned as is, to save the cost of a copy."""
     return column if isinstance(column, list) else list(column)
 

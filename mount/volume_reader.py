@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import trio
 
@@ -28,8 +28,6 @@ LOOK_INTERVAL = 0.5
 
 UNCHANGING_TIMEOUT = 3600.0
 """Timeout of replies, in seconds, if no node is expected to write to the volume."""
-
-_Result = TypeVar("_Result")
 
 
 class RootsSource(Protocol):
@@ -88,7 +86,7 @@ class VolumeReader:
         """Timeout in seconds for replies to the kernel."""
         return UNCHANGING_TIMEOUT if self._unchanging else LOOK_INTERVAL
 
-    async def ask(self, question: Callable[..., _Result], *arguments: Any, fetches: int = FETCHES_MAX) -> _Result:
+    async def ask[Result](self, question: Callable[..., Result], *arguments: Any, fetches: int = FETCHES_MAX) -> Result:
         """Call `question`, a query of `self.files`, with the given arguments, and return its result.
 
         `question` may be called several times, the last time in a worker thread.  If the caller is cancelled, that
@@ -113,10 +111,10 @@ class VolumeReader:
                 break
         return await self.ask_in_thread(question, *arguments)
 
-    async def ask_in_thread(self, question: Callable[..., _Result], *arguments: Any) -> _Result:
+    async def ask_in_thread[Result](self, question: Callable[..., Result], *arguments: Any) -> Result:
         """Run a query as `ask` does, but always in a worker thread, and without polling for newer roots."""
 
-        def run() -> _Result:
+        def run() -> Result:
             self._use_latest_roots()
             return question(*arguments)
 
@@ -141,7 +139,7 @@ class VolumeReader:
                 await self._fetch()
         return self.generation
 
-    def _ask_inline(self, question: Callable[..., _Result], arguments: tuple[Any, ...]) -> _Result:
+    def _ask_inline[Result](self, question: Callable[..., Result], arguments: tuple[Any, ...]) -> Result:
         """Run a query in the event loop, while no thread is running one.  Raises NotCached if it would block."""
         self._use_latest_roots()
         self._inline = True

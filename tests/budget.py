@@ -9,12 +9,9 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Callable
-from typing import TypeVar, cast
+from typing import cast
 
 import pytest
-
-_Value = TypeVar("_Value")
-_Test = TypeVar("_Test", bound=Callable[..., object])
 
 _SCALE = float(os.environ.get("SCOUTFS_SOAK", "0"))
 SOAK = _SCALE > 0
@@ -24,18 +21,18 @@ soak = pytest.mark.soak
 """Mark for a test that `make soak` runs with a larger budget."""
 
 
-def only_soak(test: _Test) -> _Test:
+def only_soak[Test: Callable[..., object]](test: Test) -> Test:
     """Mark a test that only `make soak` runs: a long variation of one in CI."""
     return soak(pytest.mark.only_soak(test))
 
 
-def budget(quick: _Value, long: _Value) -> _Value:
+def budget[Value](quick: Value, long: Value) -> Value:
     """Return `quick` in CI, `long` in `make soak`.
 
     The scale applies to what `long` adds to a count or a duration.  Lists of cases are never shortened.
     """
     if isinstance(quick, int | float) and isinstance(long, int | float) and long > quick:
-        return cast(_Value, quick + math.ceil(_SCALE * (long - quick)))
+        return cast(Value, quick + math.ceil(_SCALE * (long - quick)))
     return long if SOAK else quick
 
 

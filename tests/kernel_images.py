@@ -13,12 +13,9 @@ import tarfile
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from tests.memory import Image
 from tests.sparse import data_segments
-
-_Value = TypeVar("_Value")
 
 _HERE = Path(__file__).parent / "data" / "kernel" / "img"
 _VARIABLE = "SCOUTFS_TEST_VOLUMES"
@@ -69,7 +66,7 @@ def shared_folder(parent: Path | None = None) -> Path:
     return Path(os.environ[_VARIABLE])
 
 
-def made_once(name: str, make: Callable[[], _Value]) -> _Value:
+def made_once[Value](name: str, make: Callable[[], Value]) -> Value:
     """Return the result of `make`, which only the first process of a test run calls; `name` identifies it."""
     with (shared_folder() / f"{name}.pickle").open("a+b") as file:
         fcntl.flock(file, fcntl.LOCK_EX)

@@ -16,7 +16,7 @@ import struct
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import trio
 
@@ -37,8 +37,6 @@ _AT_STATX_DONT_SYNC = 0x4000
 _STATX_INO = 0x100
 _STATX = struct.Struct("=28xH2xQ96xII112x")
 """Layout of struct statx that extracts the mode, the inode number and the device's major and minor numbers."""
-
-_Result = TypeVar("_Result")
 
 
 class Sleep(NamedTuple):
@@ -125,7 +123,7 @@ def has_own_proc() -> bool:
     return False
 
 
-async def in_own_thread(function: Callable[[], _Result]) -> _Result:
+async def in_own_thread[Result](function: Callable[[], Result]) -> Result:
     """Run a function that a user could block indefinitely, outside the thread limits that other work depends on."""
     return await offload(function, limiter=trio.CapacityLimiter(1), tier=Tier.REQUEST)
 

@@ -10,7 +10,7 @@ import socket
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from scoutfs.advice import forced_unmount_advice
 from scoutfs.errors import ScoutfsError
@@ -26,8 +26,6 @@ if TYPE_CHECKING:
 
 ANSWER_TIMEOUT = 5.0
 """Seconds to wait for a reply from the mount process."""
-
-_Result = TypeVar("_Result")
 
 
 class MountProcess:
@@ -163,7 +161,7 @@ def registered_pids(target: str) -> list[int]:
     return [pid for record in registered(target) for pid in _pids_of(record)]
 
 
-def _within_time(ask: Callable[[], _Result], target: str) -> _Result:
+def _within_time[Result](ask: Callable[[], Result], target: str) -> Result:
     """Call `ask` and return its result.  Raises ScoutfsError on a timeout, e.g. if the mount process is stopped."""
     try:
         return within(ANSWER_TIMEOUT, ask)

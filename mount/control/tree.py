@@ -35,7 +35,7 @@ import os
 import stat
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
-from typing import Any, Literal, NoReturn, Protocol, TypeAlias
+from typing import Any, Literal, NoReturn, Protocol
 
 from scoutfs.client.volume.ino_pools import INO_MAX
 from scoutfs.counters import COUNTER_NAMES
@@ -95,7 +95,7 @@ class Directory:
         return stat.S_IFDIR | 0o755
 
 
-TreeEntry: TypeAlias = File | Directory
+type TreeEntry = File | Directory
 
 
 class Fence(Protocol):

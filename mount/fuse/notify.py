@@ -17,7 +17,6 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cached_property, partial
 from itertools import count, islice
-from typing import TypeVar, TypeVarTuple, Unpack
 from weakref import WeakValueDictionary
 
 import trio
@@ -64,8 +63,6 @@ Probed = tuple[int, int, int, int, int]
 Refreshed = tuple[tuple[int, int, int], int]
 """(Mode, owner, group) that the kernel has cached for an inode, and its birth time in nanoseconds or 0."""
 _Ranges = Iterable[tuple[int, int]]
-_Arguments = TypeVarTuple("_Arguments")
-_Tag = TypeVar("_Tag")
 
 
 class Notifications:
@@ -268,8 +265,8 @@ class BlockingNotifications:
         with trio.CancelScope() as scope:
             await self._watched(lambda thread: self._notifications.grow(ino, size), scope.cancel)
 
-    async def probe(
-        self, threads: dict[int, _Tag], tag: _Tag, locks_inode: bool, blocked: Callable[[], None]
+    async def probe[Tag](
+        self, threads: dict[int, Tag], tag: Tag, locks_inode: bool, blocked: Callable[[], None]
     ) -> Probed | None:
         """Run `Notifications.probe_size` in a thread, and return its result.
 
@@ -286,7 +283,7 @@ class BlockingNotifications:
 
         return await self._watched(probe, blocked, Tier.REQUEST_CALL)
 
-    async def start_write_back(self, threads: dict[int, _Tag], tag: _Tag, ranges: _Ranges) -> None:
+    async def start_write_back[Tag](self, threads: dict[int, Tag], tag: Tag, ranges: _Ranges) -> None:
         """Call `Notifications.start_write_back`; `threads` and `tag` are as for `probe`."""
 
         def start() -> None:
@@ -386,5 +383,5 @@ class BlockingNotifications:
         """Drop all unused inodes of the mount with their pages; dirty ones are written back first."""
         await offload(self._notifications.prune_all, limiter=self._threads, tier=Tier.BACKGROUND_CALL)
 
-    async def _send(self, function: Callable[[Unpack[_Arguments]], None], *arguments: *_Arguments) -> None:
+    async def _send[*Arguments](self, function: Callable[[*Arguments], None], *arguments: *Arguments) -> None:
         await offload(function, *arguments, limiter=self._threads, tier=Tier.BACKGROUND)

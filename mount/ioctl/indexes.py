@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import islice
-from typing import TypeVar
 
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.errors import Refused
@@ -22,8 +21,6 @@ ENTRIES_MAX = 8192
 """Maximum number of entries returned by one call.  Programs repeat a call until it returns none."""
 
 _INDEXES = (InodeIndexType.META_SEQ, InodeIndexType.DATA_SEQ)
-
-_Row = TypeVar("_Row")
 
 
 async def walk(call: Call, first: Mapping[str, int], last: Mapping[str, int], rows: int, room: int, index: int) -> int:
@@ -105,7 +102,7 @@ async def _sync_if_missed(call: Call) -> None:
         await call.mount.runner.client.sync()
 
 
-async def _committed(call: Call, query: Callable[[Forest], Iterator[_Row]], count: int) -> list[_Row]:
+async def _committed[Row](call: Call, query: Callable[[Forest], Iterator[Row]], count: int) -> list[Row]:
     """Run `query` on the latest committed trees, and return its first `count` results."""
     reader = call.mount.reader
     await reader.latest()

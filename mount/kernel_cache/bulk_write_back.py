@@ -15,7 +15,7 @@ import os
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, field
-from typing import Generic, NoReturn, TypeVar
+from typing import NoReturn
 
 import trio
 
@@ -27,8 +27,6 @@ SMALL = 64 << 10
 """Number of cached bytes up to which single-page WRITE requests are cheaper than starting bulk write-back."""
 LANES = 8
 """Maximum number of threads that invalidate files with dirty pages in parallel.  Each waits for one WRITE at a time."""
-
-_Value = TypeVar("_Value")
 
 
 @dataclass(eq=False)
@@ -58,19 +56,19 @@ class _Transfer:
     ended: trio.Event = field(default_factory=trio.Event)
 
 
-class _ByInode(Generic[_Value]):
+class _ByInode[Value]:
     """Multimap from inode numbers to sets of values."""
 
     def __init__(self) -> None:
-        self._values: dict[int, set[_Value]] = {}
+        self._values: dict[int, set[Value]] = {}
 
-    def of(self, ino: int) -> list[_Value]:
+    def of(self, ino: int) -> list[Value]:
         return list(self._values.get(ino, ()))
 
-    def add(self, ino: int, value: _Value) -> None:
+    def add(self, ino: int, value: Value) -> None:
         self._values.setdefault(ino, set()).add(value)
 
-    def remove(self, ino: int, value: _Value) -> None:
+    def remove(self, ino: int, value: Value) -> None:
         self._values[ino].remove(value)
         if not self._values[ino]:
             del self._values[ino]

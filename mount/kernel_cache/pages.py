@@ -19,7 +19,6 @@ from contextlib import (
 )
 from functools import partial
 from mmap import PAGESIZE
-from typing import TypeVar
 
 import trio
 
@@ -49,7 +48,6 @@ BYPASSES = 64
 
 _DIRTY = Locked.UNWRITTEN | Locked.STALLED
 """Requests that may carry dirty pages."""
-_Result = TypeVar("_Result")
 _Pieces = Sequence[tuple[CachedInode, int, int, int]]
 """Byte ranges of files, each as (inode state, inode number, start, length)."""
 
@@ -170,9 +168,9 @@ class PageCacheInvalidator:
         if self._known(ino).writers:
             self.mapped.add(ino)
 
-    async def run_admitted(
-        self, ino: int, change: Callable[[VolumeClient | RevokedLock], Awaitable[_Result]]
-    ) -> _Result:
+    async def run_admitted[Result](
+        self, ino: int, change: Callable[[VolumeClient | RevokedLock], Awaitable[Result]]
+    ) -> Result:
         """Run `change` for a request that blocks the write-back of a file, such as a truncate, and return its result.
 
         A revocation waits for that write-back, so `change` may have to run under the revoked lock.  In that case it is
@@ -184,15 +182,15 @@ class PageCacheInvalidator:
         done = await self._unless_revoked(ino, lambda: change(self._client))
         return await self._under_revoked_lock(ino, done, change)
 
-    async def write(
+    async def write[Result](
         self,
         ino: int,
         start: int,
         end: int,
-        write: Callable[[VolumeClient | RevokedLock], Awaitable[_Result]],
+        write: Callable[[VolumeClient | RevokedLock], Awaitable[Result]],
         *,
         of_program: bool = False,
-    ) -> _Result:
+    ) -> Result:
         """Run `write` for a request whose pages the kernel keeps locked, and return its result.
 
         If a revocation blocks on these pages, `write` is cancelled and called again with the revoked lock.  That can
@@ -239,9 +237,9 @@ class PageCacheInvalidator:
                 while pages.is_pending(Locked.UNWRITTEN, start, end):
                     await self._changed.wait()
 
-    async def _under_revoked_lock(
-        self, ino: int, done: _Result | _Revoked, change: Callable[[VolumeClient | RevokedLock], Awaitable[_Result]]
-    ) -> _Result:
+    async def _under_revoked_lock[Result](
+        self, ino: int, done: Result | _Revoked, change: Callable[[VolumeClient | RevokedLock], Awaitable[Result]]
+    ) -> Result:
         """Return `done`, unless it is a `_Revoked` marker; in that case run `change` under the revoked lock."""
         if not isinstance(done, _Revoked):
             return done
@@ -270,22 +268,22 @@ class PageCacheInvalidator:
             if not pending[ino]:
                 del pending[ino]
 
-    async def _unless_revoked(
+    async def _unless_revoked[Result](
         self,
         ino: int,
-        normally: Callable[[], Awaitable[_Result]],
+        normally: Callable[[], Awaitable[Result]],
         start: int = 0,
         end: int = SIZE_MAX,
         *,
         of_program: bool = False,
-    ) -> _Result | _Revoked:
+    ) -> Result | _Revoked:
         """Return the result of `normally`, or admit the request if a revocation blocks on it first.
 
         An admitted request gets the revoked lock, and must call `_leave` when it is done.
 
         start, end: byte range whose pages the kernel may keep locked until the request is answered
         """
-        results: list[_Result] = []
+        results: list[Result] = []
         errors: list[Exception] = []
         group = self._group(ino)
         if group.revoked is not None and group.waits_for(ino, start, end, of_program=of_program):

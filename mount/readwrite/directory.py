@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from itertools import groupby
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import trio
 
@@ -27,8 +27,6 @@ from scoutfs.mount.fuse.protocol import DirectoryReply, Entry, attributes_of
 from scoutfs.mount.kernel_cache.directories import decode
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.readwrite.entries import EntryReader, Part
-
-Result = TypeVar("Result")
 
 FIRST_LISTED, MOST_LISTED = 24, 1024
 """Initial and maximum number of entries to read for one reply.  The initial number fits into the smallest reply."""
@@ -80,7 +78,7 @@ class Lister:
             # The reply may have had room for more, so read more next time.
             self._room = min(2 * room, MOST_LISTED)
 
-    def _ask(self, ino: int, question: Callable[..., Result], *arguments: Any) -> Awaitable[Result]:
+    def _ask[Result](self, ino: int, question: Callable[..., Result], *arguments: Any) -> Awaitable[Result]:
         """Return the result of `question(items, *arguments)` under the lock of an inode."""
         return self._client.ask(inode_request(ino // LOCK_GROUP, LockMode.READ), question, *arguments)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
+from typing import Any, Concatenate, Protocol
 
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.files.batch import WriteBatch
@@ -29,14 +29,13 @@ from scoutfs.mount.readwrite.staging import StagingWaits
 from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waits
 from scoutfs.mount.readwrite.write_order import WriteOrder
 
-P = ParamSpec("P")
-Result = TypeVar("Result")
-
 
 class Executor(Protocol):
     """Object that runs operations: the volume client, or a lock that is being revoked."""
 
-    async def run(self, operation: Callable[Concatenate[WriteBatch, P], Result], *a: P.args, **k: P.kwargs) -> Result:
+    async def run[**P, Result](
+        self, operation: Callable[Concatenate[WriteBatch, P], Result], *a: P.args, **k: P.kwargs
+    ) -> Result:
         """Call `operation` with a write batch and the given arguments, and return its result."""
 
 
@@ -84,15 +83,17 @@ class OperationRunner:
         have removed the last link of a file.
         """
 
-    async def run(self, operation: Callable[Concatenate[WriteBatch, P], Result], *a: P.args, **k: P.kwargs) -> Result:
+    async def run[**P, Result](
+        self, operation: Callable[Concatenate[WriteBatch, P], Result], *a: P.args, **k: P.kwargs
+    ) -> Result:
         """Run an operation on the volume client, finishing any pending truncate first."""
         return await self.run_through(self.client, operation, *a, **k)
 
-    async def upkeep(self, operation: Callable[..., Result], ino: int, *arguments: Any) -> Result:
+    async def upkeep[Result](self, operation: Callable[..., Result], ino: int, *arguments: Any) -> Result:
         """Run a housekeeping operation on a file, whose changes are invisible to programs."""
         return await self.run(self.client.upkeep.run, operation, ino, *arguments)
 
-    async def run_through(
+    async def run_through[**P, Result](
         self,
         through: Executor,
         operation: Callable[Concatenate[WriteBatch, P], Result],

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 from scoutfs.files.items import Items
 from scoutfs.files.long_scans import ROWS_AT_ONCE, Progress, ScanPaused
@@ -17,8 +17,6 @@ from scoutfs.host.event_loop import next_turn
 
 Ask = Callable[..., Awaitable[Any]]
 """Function that runs a query with its arguments under the lock of the inode."""
-
-_Row = TypeVar("_Row")
 
 
 async def ask_in_steps(ask: Ask, *arguments: Any) -> Any:
@@ -54,6 +52,6 @@ async def find_links(ask: Ask, ino: int, is_wanted: Callable[[bytes], object]) -
         await next_turn()
 
 
-def _step(items: Items, rows: Callable[..., Iterator[_Row]], ino: int, start: tuple[int, int]) -> list[_Row]:
+def _step[Row](items: Items, rows: Callable[..., Iterator[Row]], ino: int, start: tuple[int, int]) -> list[Row]:
     """Return the rows of one step, and the first of the next one."""
     return list(islice(rows(items, ino, *start), ROWS_AT_ONCE + 1))

@@ -22,7 +22,7 @@ from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import trio
 
@@ -79,8 +79,6 @@ FIRST_PAUSE, LONGEST_PAUSE = 0.05, 0.5
 REFUSAL_LOG_INTERVAL = 600.0
 """Minimum number of seconds between two log lines about calls that `norecall` has failed."""
 
-Result = TypeVar("Result")
-
 
 class _Failure(NamedTuple):
     """Pending error for one thread: its next request for any of `blocks` fails with the errno `number`."""
@@ -131,7 +129,7 @@ class StagingWaits:
         self._watch_begun = trio.Event()
         self._full_since = float("-inf")
 
-    async def once_staged(
+    async def once_staged[Result](
         self,
         op: Waits,
         locks: KernelLocks,

@@ -1,7 +1,7 @@
 """The write batch, which buffers an operation's changes and applies them atomically on success (spec 06 §2.2)."""
 
 from collections.abc import Callable, Iterator
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.long_scans import Progress
@@ -10,9 +10,6 @@ from scoutfs.format.checksum import Buffer
 from scoutfs.format.srch import SearchEntry
 from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.snapshot import Batch
-
-_P = ParamSpec("_P")
-_Result = TypeVar("_Result")
 
 class ItemChange:
     """Pending change to one item.
@@ -34,14 +31,14 @@ class ItemChange:
 def item_key(ino: int, type: int, second: int, third: int) -> bytes:
     """Return the key of an inode's item.  This is a faster `fs_key` for compiled callers."""
 
-def run_operation(
+def run_operation[**P, Result](
     context: OperationContext,
     now: int,
-    operation: Callable[Concatenate[WriteBatch, _P], _Result],
+    operation: Callable[Concatenate[WriteBatch, P], Result],
     /,
-    *a: _P.args,
-    **k: _P.kwargs,
-) -> _Result:
+    *a: P.args,
+    **k: P.kwargs,
+) -> Result:
     """Run an operation and apply its write batch; if anything raises, the volume is unchanged."""
 
 class WriteBatch:
@@ -64,7 +61,7 @@ class WriteBatch:
     progress: Progress
 
     def __init__(self, context: OperationContext, now: int) -> None: ...
-    def run(self, operation: Callable[..., _Result], a: tuple[Any, ...], k: dict[str, Any]) -> _Result:
+    def run[Result](self, operation: Callable[..., Result], a: tuple[Any, ...], k: dict[str, Any]) -> Result:
         """Run an operation and apply its changes, like `run_operation`.  A batch can be run only once."""
 
     def apply(self) -> None:

@@ -6,7 +6,7 @@ import errno
 import io
 import os
 from collections.abc import Callable
-from typing import IO, TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, overload
+from typing import IO, TYPE_CHECKING, Any, Concatenate, Protocol, overload
 
 from scoutfs.files.errors import IsADirectory, OfflineError, WrongType
 from scoutfs.files.inode import Inode
@@ -18,9 +18,6 @@ Name = str | bytes | os.PathLike[str] | os.PathLike[bytes]
 """Path or file name in any form that `os.fsencode` accepts."""
 
 _BUFFER_SIZE = 128 << 10
-_OfClass = ParamSpec("_OfClass")
-_OfInstance = ParamSpec("_OfInstance")
-_Owner = TypeVar("_Owner")
 
 
 class ContentSource(Protocol):
@@ -53,22 +50,22 @@ def file_object(
     return binary if mode == "rb" else io.TextIOWrapper(binary, encoding, errors, newline)
 
 
-class ClassOrInstanceMethod(Generic[_Owner, _OfClass, _OfInstance]):
+class ClassOrInstanceMethod[Owner, **OfClass, **OfInstance]:
     """Descriptor that calls one method on the class and another on an instance, as `Filesystem.open` does."""
 
     def __init__(
         self,
-        of_class: Callable[Concatenate[Any, _OfClass], _Owner],
-        of_instance: Callable[Concatenate[Any, _OfInstance], IO[Any]],
+        of_class: Callable[Concatenate[Any, OfClass], Owner],
+        of_instance: Callable[Concatenate[Any, OfInstance], IO[Any]],
     ) -> None:
         self._of_class = of_class
         self._of_instance = of_instance
 
     @overload
-    def __get__(self, instance: None, owner: type) -> Callable[_OfClass, _Owner]: ...
+    def __get__(self, instance: None, owner: type) -> Callable[OfClass, Owner]: ...
 
     @overload
-    def __get__(self, instance: object, owner: type) -> Callable[_OfInstance, IO[Any]]: ...
+    def __get__(self, instance: object, owner: type) -> Callable[OfInstance, IO[Any]]: ...
 
     def __get__(self, instance: object, owner: type) -> Callable[..., object]:
         return (self._of_class if instance is None else self._of_instance).__get__(instance, owner)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Callable, Iterator
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 from scoutfs.errors import ScoutfsError
 
@@ -19,9 +19,6 @@ ROWS_AT_ONCE = 64
 
 Progress = dict[str, Any]
 """State of the scans of one request, by their names.  It is empty at the first attempt."""
-
-_Row = TypeVar("_Row")
-_Total = TypeVar("_Total")
 
 
 class ScanPaused(ScoutfsError):
@@ -34,14 +31,14 @@ class ScanPaused(ScoutfsError):
         super().__init__("the scan is not finished", errno.EAGAIN)
 
 
-def scan(
+def scan[Row, Total](
     progress: Progress,
     name: str,
-    read: Callable[[_Row | None], Iterator[_Row]],
+    read: Callable[[Row | None], Iterator[Row]],
     step: int,
-    add: Callable[[_Total, _Row], _Total],
-    total: _Total,
-) -> _Total:
+    add: Callable[[Total, Row], Total],
+    total: Total,
+) -> Total:
     """Add up to `step` further rows to `total`.  Return the result if they were the last, otherwise raise ScanPaused.
 
     read: yields the rows from the position of the given row on, or all of them for None

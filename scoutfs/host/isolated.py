@@ -15,12 +15,10 @@ import signal
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, Generic, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import FormatError
-
-_Result = TypeVar("_Result")
 
 _PIPE_READ = 1 << 16
 
@@ -29,7 +27,7 @@ class NoAnswer(ScoutfsError):
     """An isolated function did not return before its deadline."""
 
 
-class Isolated(Generic[_Result]):
+class Isolated[Result]:
     """A function call that runs in a child process, starting immediately.  The result must be picklable.
 
     name: description of what the function reads, for error messages
@@ -37,7 +35,7 @@ class Isolated(Generic[_Result]):
     Raises ScoutfsError if no process can be started.
     """
 
-    def __init__(self, name: str, function: Callable[..., _Result], *arguments: Any) -> None:
+    def __init__(self, name: str, function: Callable[..., Result], *arguments: Any) -> None:
         self._name = name
         self._begun = time.monotonic()
         self._reading, writing = os.pipe()
@@ -51,7 +49,7 @@ class Isolated(Generic[_Result]):
             _be_the_child(writing, function, arguments)
         os.close(writing)
 
-    def result(self, deadline: float) -> _Result:
+    def result(self, deadline: float) -> Result:
         """Wait for the function and return its result.  Call this exactly once.
 
         deadline: the `time.monotonic` time at which to give up and raise NoAnswer

@@ -16,7 +16,6 @@ import struct
 import tempfile
 from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
-from typing import TypeVar
 
 from scoutfs.errors import ScoutfsError
 
@@ -33,8 +32,6 @@ _RECORD_COST = 45
 _BUFFER = 4096
 """Bytes in the write buffer of a level.  Python's default of 128 KiB would exceed the limit of a small sorter."""
 _BATCH_LENGTH = struct.Struct("<Q")
-
-_Value = TypeVar("_Value")
 
 
 class Sorter:
@@ -92,7 +89,7 @@ class Sorter:
         self._levels[number].add_run(records)
 
 
-def sorted_values(pairs: Iterable[tuple[bytes, _Value]]) -> Iterator[_Value]:
+def sorted_values[Value](pairs: Iterable[tuple[bytes, Value]]) -> Iterator[Value]:
     """Yield the values of (key, value) pairs in key order.  No key may be a prefix of a longer key."""
     with closing(Sorter(MEMORY_MAX)) as sorter:
         for key, value in pairs:

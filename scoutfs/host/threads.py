@@ -6,11 +6,8 @@ import contextlib
 import errno
 import threading
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
 from scoutfs.errors import ScoutfsError
-
-_Item = TypeVar("_Item")
 
 
 class NoThread(ScoutfsError):
@@ -31,7 +28,7 @@ def start_thread(function: Callable[[], object], name: str | None = None) -> thr
     return thread
 
 
-def for_each(function: Callable[[_Item], object], items: Iterator[_Item], threads: int) -> None:
+def for_each[Item](function: Callable[[Item], object], items: Iterator[Item], threads: int) -> None:
     """Call a blocking function for each item, in up to `threads` threads; the calling thread is one of them.
 
     If a call raises an exception, no new calls start.  The first exception is re-raised once all calls have finished.

@@ -6,7 +6,6 @@ import errno
 import select
 import time
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import trio
 
@@ -33,16 +32,13 @@ def await_readable(file: int, timeout: float | None = None) -> bool:
             return False
 
 
-_Result = TypeVar("_Result")
-
-
-def within(timeout: float, function: Callable[[], _Result]) -> _Result:
+def within[Result](timeout: float, function: Callable[[], Result]) -> Result:
     """Call a function that might block forever, for example on a mount whose process is stopped; return its result.
 
     After `timeout` seconds, raises ScoutfsError (ETIMEDOUT) and leaves the function running in the background.  An
     OSError from the function is re-raised.  Raises NoThread if no thread can be started.
     """
-    results: list[_Result] = []
+    results: list[Result] = []
     errors: list[OSError] = []
 
     def run() -> None:

@@ -23,7 +23,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 import outcome
 import trio
@@ -44,7 +44,6 @@ THREADS_MAX = 40
 
 _Deliver = Callable[[Any], object]
 _Job = tuple[Callable[[], object], _Deliver]
-_Result = TypeVar("_Result")
 
 _limiters = trio.lowlevel.RunVar[defaultdict[str, trio.CapacityLimiter]]("limiters")
 """The default limiters for `offload` in the current event loop, by function name."""
@@ -69,7 +68,7 @@ class Tier(enum.Enum):
     """Like BACKGROUND, for system calls on the node's own mount.  The limits of an `IsolatedPool` apply."""
 
 
-async def run_in_thread(function: Callable[..., _Result], *arguments: Any) -> _Result:
+async def run_in_thread[Result](function: Callable[..., Result], *arguments: Any) -> Result:
     """Run a blocking function in a thread and return its result, waiting for it even if the caller is cancelled.
 
     The job is started before any other task runs.  The function may poll `is_cancelled` and give up by raising
@@ -92,12 +91,12 @@ async def run_in_thread(function: Callable[..., _Result], *arguments: Any) -> _R
         raise
 
 
-async def offload(
-    function: Callable[..., _Result],
+async def offload[Result](
+    function: Callable[..., Result],
     *arguments: Any,
     limiter: trio.CapacityLimiter | None = None,
     tier: Tier = Tier.STORAGE,
-) -> _Result:
+) -> Result:
     """Run a blocking function in a thread, and return its result.  If the caller is cancelled, the function continues.
 
     limiter: limits concurrent calls; a token is held until the function returns.  By default each function has its own

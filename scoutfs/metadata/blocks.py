@@ -10,7 +10,6 @@ from __future__ import annotations
 import errno
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import TypeVar
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import LARGE_BLOCK_SIZE, BlockError, Magic, Ref, verify_block
@@ -26,8 +25,6 @@ _LEAF_ITEM_COST = 184
 """Bytes of memory for an item of a decoded leaf, excluding the bytes of its value: three objects and four pointers."""
 _PARENT_ITEM_COST = 232
 """Bytes of memory for a child of a decoded parent: its key, its `Ref` with two integers, and two pointers."""
-
-_T = TypeVar("_T")
 
 
 def leaf_cost(items: int, value_bytes: int) -> int:
@@ -135,7 +132,7 @@ class BlockReader:
             raise DamagedBlock(f"{self.name(ref)}: level is {found}, expected {level}")
         return block
 
-    def decoded(self, ref: Ref, magic: Magic, kind: str, decode: Callable[[bytes], tuple[_T, int]]) -> _T:
+    def decoded[T](self, ref: Ref, magic: Magic, kind: str, decode: Callable[[bytes], tuple[T, int]]) -> T:
         """Return the verified and decoded block that `ref` refers to, from the cache if possible.
 
         decode: returns (decoded block, memory cost in bytes); must always be the same function for a given block type

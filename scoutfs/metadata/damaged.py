@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from enum import Enum, auto
 from functools import cached_property, partial
 from itertools import repeat
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from scoutfs.format.block import NO_REF, Ref
 from scoutfs.format.btree import ItemFlag
@@ -30,7 +30,6 @@ from scoutfs.metadata.salvage import FoundTree, Salvaged, layers, salvage
 from scoutfs.metadata.snapshot import Batch, Cursor, Cursors, Roots, Snapshot
 from scoutfs.storage.device import DeviceError, DeviceTooSmall
 
-_T = TypeVar("_T")
 _KEY = struct.Struct(">BQBQQB")
 _BLOCK_COUNTS = struct.Struct("<32xQQ")
 """`online_blocks` and `offline_blocks` at the start of the value of an inode item."""
@@ -113,9 +112,9 @@ class Damage:
         self._salvaged: tuple[Roots, Salvaged] | None = None
         """Cached result of the device scan, with the roots that it belongs to."""
 
-    def read(
-        self, ref: Ref, read: Callable[[], _T], is_current: Callable[[], bool], *, is_first: bool = True
-    ) -> _T | str:
+    def read[T](
+        self, ref: Ref, read: Callable[[], T], is_current: Callable[[], bool], *, is_first: bool = True
+    ) -> T | str:
         """Call `read` and return its result, or return an error message if the block at `ref` is damaged.
 
         is_current: returns False if the roots have changed, in which case a StaleBlockError is passed on

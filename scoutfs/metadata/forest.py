@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
 from scoutfs.metadata.blocks import BlockReader, DamagedBlock, StaleBlockError
 from scoutfs.metadata.btree import FIRST_KEY, LAST_KEY, Root, after, before
@@ -11,8 +10,6 @@ from scoutfs.metadata.damaged import Damage, DamagedSnapshot
 from scoutfs.metadata.snapshot import Batch, Batches, Roots, Snapshot
 from scoutfs.storage.device import DeviceError
 from scoutfs.storage.volume import Volume
-
-_T = TypeVar("_T")
 
 
 def super_roots(volume: Volume) -> Roots:
@@ -51,7 +48,7 @@ class Forest(Batches):
         if self._snapshot is None or self._snapshot.roots != roots:
             self._snapshot = self._new_snapshot(roots)
 
-    def run(self, operation: Callable[[Snapshot], _T]) -> _T:
+    def run[T](self, operation: Callable[[Snapshot], T]) -> T:
         """Call `operation` with the current snapshot, and return its result.
 
         If it hits a stale block, it is called again with a newer snapshot, so it must not have side effects.

@@ -9,7 +9,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import LARGE_BLOCK_SIZE, Magic, Ref, seal
@@ -83,9 +83,6 @@ class RawBlock:
         return bytes(self.data), LARGE_BLOCK_SIZE
 
 
-_C = TypeVar("_C", bound=Content)
-
-
 class BlockWriter:
     """Set of one writer's dirty blocks.  Reads return the dirty version of a block, and fall back to `reader`.
 
@@ -148,7 +145,7 @@ class BlockWriter:
             raise StaleBlockError(f"{self.name(ref, 'block')}: seq is {found.seq:#x}, expected {ref.seq:#x}")
         return True
 
-    def find(self, ref: Ref, content: type[_C], kind: str = "btree block") -> _C | None:
+    def find[C: Content](self, ref: Ref, content: type[C], kind: str = "btree block") -> C | None:
         """Return a block's content if it is dirty, otherwise None.  Raises DamagedBlock if it has the wrong type."""
         if not self.is_dirty(ref):
             return None

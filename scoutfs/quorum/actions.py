@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from enum import Enum
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from scoutfs.format.message import Message
 from scoutfs.format.quorum import Event
@@ -94,6 +94,6 @@ class Left(NamedTuple):
     error: str | None
 
 
-Action: TypeAlias = (
+type Action = (
     Send | WriteEvent | ReadBlocks | StartServer | ContinueServer | StopServer | LogLine | Count | Publish | Left
 )

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Collection, Mapping
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from scoutfs.advice import confirm_dead_advice
 from scoutfs.format.mark import MemberFeature
@@ -19,7 +19,7 @@ from scoutfs.quorum.leaders import Blocks, named_successor, was_fenced_while_ser
 from scoutfs.quorum.roster import Roster, marked_as_fenced
 from scoutfs.quorum.slots import InvalidSlots, check_slots, usable_slots
 
-Slots: TypeAlias = Mapping[int, SlotAddress]
+type Slots = Mapping[int, SlotAddress]
 
 
 class HandOver(NamedTuple):
@@ -40,7 +40,7 @@ class Commit(NamedTuple):
     dead: tuple[int, ...]
 
 
-Step: TypeAlias = MembersReply | HandOver | Commit
+type Step = MembersReply | HandOver | Commit
 
 
 class Situation(NamedTuple):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import trio
 
@@ -41,8 +41,6 @@ _SENT_BY_SERVERS = frozenset({Command.SYNC_LOG_TREES, Command.LOCK_RECOVER, Comm
 
 _ANY_SIZE = object()
 """Marker for a command whose handler checks the payload size itself."""
-
-_Read = TypeVar("_Read")
 
 
 def _refuse(session: ServerSession, request: PeerRequest, text: str) -> None:
@@ -201,7 +199,7 @@ class RequestDispatcher:
         session.respond(request, payload, error)
         self._wake()
 
-    def _shared(self, name: str, read: Callable[[], Awaitable[_Read]], build: Callable[[_Read], bytes]) -> Handler:
+    def _shared[Read](self, name: str, read: Callable[[], Awaitable[Read]], build: Callable[[Read], bytes]) -> Handler:
         """Return a handler that lets concurrent requests share one call of `read`.  `name` is used in the log."""
 
         async def payload() -> bytes:

@@ -16,7 +16,6 @@ import time
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TypeVar
 
 import trio
 
@@ -70,7 +69,6 @@ from scoutfs.storage.volume import Volume
 from scoutfs.waits import SAMPLE_INTERVAL, Stopwatch, Waits
 
 FencesFactory = Callable[[trio.Nursery], FenceRequests]
-_Result = TypeVar("_Result")
 
 
 class StartError(ScoutfsError):
@@ -542,7 +540,7 @@ class ServerRun:
             await trio.sleep(TEST_INTERVAL)
         self._outage = trio.current_time() - began
 
-    async def _step(self, name: str, step: Awaitable[_Result]) -> _Result:
+    async def _step[Result](self, name: str, step: Awaitable[Result]) -> Result:
         self._step_name = name
         try:
             return await step

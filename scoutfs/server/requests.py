@@ -8,7 +8,6 @@ import math
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 
 import trio
 
@@ -43,8 +42,6 @@ MERGE_WAIT_DEFAULT_MS = 500
 _FIRST_PAUSE = 0.005
 _LONGEST_PAUSE = 0.1
 """Bounds, in seconds, of the growing pause between checks while GET_LOG_TREES waits for other nodes."""
-
-_Result = TypeVar("_Result")
 
 
 class VolumeRequests:
@@ -185,10 +182,10 @@ class VolumeRequests:
                     self._renewed_at[rid] = now
                     self._sync(rid)
 
-    async def _change(self, rid: int, make: Callable[[ServerVolume], _Result]) -> _Result:
+    async def _change[Result](self, rid: int, make: Callable[[ServerVolume], Result]) -> Result:
         """Commit a change that allocates resources to a node.  Raises Declined if the node has left or been fenced."""
 
-        def checked(volume: ServerVolume) -> _Result:
+        def checked(volume: ServerVolume) -> Result:
             if not is_recorded(volume, rid):
                 raise Declined(f"node {rid:016x} is no longer mounted", errno.EIO)
             return make(volume)

@@ -1,7 +1,7 @@
 """Binding for libaio: direct I/O that Linux either starts immediately or rejects; see io_submit(2)."""
 
 from collections.abc import Iterable, Sequence
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from scoutfs.format.checksum import Buffer
 
@@ -10,10 +10,8 @@ class _Spans(Protocol):
     writes: bool
     durable: bool
 
-_Transfer = TypeVar("_Transfer", bound=_Spans)
-
-class Context(Generic[_Transfer]):
+class Context[Transfer: _Spans]:
     fd: int
 
-    def submit(self, fd: int, start: int, transfers: Iterable[_Transfer]) -> int: ...
-    def completed(self) -> list[tuple[_Transfer, int]]: ...
+    def submit(self, fd: int, start: int, transfers: Iterable[Transfer]) -> int: ...
+    def completed(self) -> list[tuple[Transfer, int]]: ...

@@ -15,7 +15,6 @@ import os
 import time
 from collections.abc import Callable
 from enum import Enum
-from typing import TypeVar
 
 from scoutfs.fencing.registration import HostIdentity, live_mounts
 from scoutfs.host.paths import mounts_directory
@@ -35,8 +34,6 @@ Nodes lock this byte to show that they hold the exclusive open.
 """
 
 _BY_THE_KERNEL = "in use by the kernel of this host: mounted, swap, or part of another device"
-
-_Result = TypeVar("_Result")
 
 
 class Sharing(Enum):
@@ -166,7 +163,7 @@ def _is_busy(io: SystemIO, device: str) -> bool:
     return False
 
 
-def _retry(operation: Callable[[], _Result]) -> _Result:
+def _retry[Result](operation: Callable[[], Result]) -> Result:
     """Retry an operation that can fail transiently while udev or another node is probing the device."""
     for _ in range(_RETRIES):
         try:

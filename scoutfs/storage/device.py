@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from threading import get_ident
-from typing import Self, TypeVar
+from typing import Self
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.checksum import Buffer
@@ -32,8 +32,6 @@ ALIGNMENT = 4096
 """Required alignment in bytes for the offset and length of all I/O.  It satisfies O_DIRECT on any device."""
 
 _REMOVED = "the device is gone (as after an iSCSI logout; it has to be mounted again)"
-
-_Result = TypeVar("_Result")
 
 
 class DeviceError(ScoutfsError):
@@ -470,7 +468,7 @@ class _OpenFile:
         except OSError as error:
             raise self._failed(doing, length, offset, error) from error
 
-    def _call(self, lease: Lease | None, system_call: Callable[[], _Result]) -> _Result:
+    def _call[Result](self, lease: Lease | None, system_call: Callable[[], Result]) -> Result:
         """Wait until the lease is valid, then make a system call that reads, writes, discards or flushes."""
         if lease is not None and not (lease.is_valid() or lease.wait()):
             reason = lease.ended or "interrupted while waiting for the lease"

@@ -23,7 +23,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.daemon import address_file, announce
@@ -50,7 +50,6 @@ _STDOUT = 1
 _STDERR = 2
 _CONFIG_TIME = 30.0
 _RID = re.compile(r"[0-9a-f]{16}")
-_Result = TypeVar("_Result")
 
 _EPILOG = f"""\
 The configuration file is {CONFIG_FILE}, or the file that the variable
@@ -215,7 +214,7 @@ class Daemon:
         except OSError:
             return []  # Not a quorum member, already unmounted, or a stale link.
 
-    def _with_timeout(self, name: str, access: Callable[[], _Result]) -> _Result | None:
+    def _with_timeout[Result](self, name: str, access: Callable[[], Result]) -> Result | None:
         """Call `access`, which uses the control files of node `name`, in a thread.  Return None if it times out.
 
         The timeout keeps a hung node from blocking the requests of other nodes.
@@ -223,7 +222,7 @@ class Daemon:
         blocked = self._unresponsive.get(name)
         if blocked is not None and blocked.is_alive():
             return None
-        results: list[_Result] = []
+        results: list[Result] = []
         try:
             thread = start_thread(lambda: results.append(access()))
         except NoThread as error:

@@ -9,7 +9,7 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 
 from scoutfs.files.batch import ItemChange, WriteBatch, run_operation
 from scoutfs.files.caller import ROOT, Caller
@@ -45,7 +45,6 @@ ROOT_INO = 1
 FIRST_BLKNO = 64
 BLOCK = 4096
 _TOTL = struct.Struct("<QQ")
-Result = TypeVar("Result")
 _READABLE = (LockMode.READ, LockMode.WRITE)
 _FORCED = (ChangeKind.CREATE_FORCE, ChangeKind.DELETE_FORCE, ChangeKind.DELTA)
 
@@ -312,7 +311,7 @@ class World:
 
     # The shell
 
-    def run(self, operation: Callable[..., Result], *arguments: Any, **keywords: Any) -> Result:
+    def run[Result](self, operation: Callable[..., Result], *arguments: Any, **keywords: Any) -> Result:
         """Run an operation until it has its locks, and commits that it needs."""
         wanted: tuple[LockRequest, ...] = ()
         known = set[LockRequest]()

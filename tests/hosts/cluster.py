@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from scoutfs.storage.creation import single_device_split
 from tests.hosts.guests import NETWORKS, Guest, eventually
@@ -35,8 +35,6 @@ _WWNS = tuple(f"6001405{lun:08}{0:017}" for lun in range(3))
 _PART_SIZE = 64 << 30
 """Size in bytes of each of two LUNs.  A single one is twice as large, which is the least that version 0.3.0 accepts."""
 
-_Result = TypeVar("_Result")
-
 
 class Layout(NamedTuple):
     """Variant of the guide.  The default is one LUN with one path."""
@@ -45,7 +43,7 @@ class Layout(NamedTuple):
     two_luns: bool = False
 
 
-def on_all(hosts: Iterable[Guest], action: Callable[[Guest], _Result]) -> list[_Result]:
+def on_all[Result](hosts: Iterable[Guest], action: Callable[[Guest], Result]) -> list[Result]:
     """Run an action for several hosts at the same time."""
     with ThreadPoolExecutor() as pool:
         return list(pool.map(action, hosts))

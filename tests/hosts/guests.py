@@ -12,7 +12,6 @@ import subprocess
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 NETWORKS = ("cluster", "path1", "path2", "control")
 """Bridges, in the order of the interfaces of a guest; see guest/usr/local/sbin/guest-network."""
@@ -27,10 +26,8 @@ _SHELL_PORT = 7000
 _STATUS = "the script has ended with exit status "
 """End of the output of a script.  A plain "exit status" also occurs in warnings of dpkg."""
 
-_Result = TypeVar("_Result")
 
-
-def eventually(what: str, condition: Callable[[], _Result | None], seconds: float = STEP_TIMEOUT) -> _Result:
+def eventually[Result](what: str, condition: Callable[[], Result | None], seconds: float = STEP_TIMEOUT) -> Result:
     """Poll until `condition` returns something true, and return that."""
     deadline = time.monotonic() + seconds
     while not (result := condition()):

@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterator
 from enum import Enum, auto
 from functools import cache
 from itertools import product
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from scoutfs.format.mark import Mark, MemberFeature
 from scoutfs.format.members import MembersAction, MembersRequest
@@ -24,7 +24,7 @@ from tests.simulation.config import STRICT_SERVER_RULES, ServerRules
 from tests.simulation.disk import address_of
 from tests.simulation.search import Result, path_to, with_item
 
-Decide: TypeAlias = Callable[[Situation, int, MembersRequest], Step]
+type Decide = Callable[[Situation, int, MembersRequest], Step]
 
 
 class ChangeBounds(NamedTuple):
@@ -66,7 +66,7 @@ class _Config(NamedTuple):
         return [slot for slot, host in enumerate(self.hosts) if host is not None]
 
 
-_Block: TypeAlias = tuple[tuple[int, int], ...]
+type _Block = tuple[tuple[int, int], ...]
 """Rid and term of each event."""
 
 _EMPTY: _Block = ((0, 0),) * len(Event)
@@ -112,7 +112,7 @@ class _World(NamedTuple):
     confirmed: frozenset[int] = frozenset()
 
 
-_Steps: TypeAlias = Iterator[tuple[str, _World, str | None]]
+type _Steps = Iterator[tuple[str, _World, str | None]]
 
 
 def search_changes(

@@ -10,7 +10,6 @@ import math
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import replace
 from functools import partial
-from typing import TypeAlias
 
 from scoutfs.format.members import MembersAction, MembersOutcome, MembersReply, MembersRequest
 from scoutfs.format.message import MessageType
@@ -29,7 +28,7 @@ _RETRY_INTERVAL = 0.1
 _LAPSE = 2.0
 """Seconds for which a server still considers a node connected after last hearing from it."""
 
-Command: TypeAlias = Generator[float, None, MembersReply]
+type Command = Generator[float, None, MembersReply]
 
 
 class MemberChanges:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Hashable, Iterator, Mapping
 from dataclasses import dataclass
 from random import Random
 from types import MappingProxyType
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import Event, EventRecord, QuorumBlock
@@ -32,7 +32,6 @@ from scoutfs.quorum.voter import Voter
 _STEP = 1000.0
 """Seconds between two inputs of a machine; longer than every timeout."""
 
-_Item = TypeVar("_Item")
 
 _FOREVER = float("inf")
 _GONE = -1
@@ -473,12 +472,12 @@ def _updated(block: QuorumBlock, event: Event, rid: int, term: int) -> QuorumBlo
     return QuorumBlock(block.fsid, block.slot, 1, {**block.events, event: EventRecord(1, rid, term)})
 
 
-def with_item(items: tuple[_Item, ...], index: int, item: _Item) -> tuple[_Item, ...]:
+def with_item[Item](items: tuple[Item, ...], index: int, item: Item) -> tuple[Item, ...]:
     """Return a tuple with one item replaced."""
     return (*items[:index], item, *items[index + 1 :])
 
 
-def path_to(origins: dict[_Item, tuple[_Item, str] | None], state: _Item) -> list[str]:
+def path_to[Item](origins: dict[Item, tuple[Item, str] | None], state: Item) -> list[str]:
     """Return the labels of the steps to a state; `origins` has the previous state and the label of each."""
     steps: list[str] = []
     origin = origins[state]

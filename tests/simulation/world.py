@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from enum import Enum
 from random import Random
-from typing import Generic, TypeVar
 
 from scoutfs.format.quorum import QuorumBlock
 from scoutfs.quorum.leaders import Blocks
@@ -20,7 +19,6 @@ from tests.simulation.schedule import Schedule
 
 FSID = 0x5C0077F5
 
-_Member = TypeVar("_Member", bound=MemberView)
 
 Tell = Callable[[float, int, str, str], None]
 """Callback `tell(time, slot, kind, text)` that receives each timeline event.  `time` is in virtual seconds.
@@ -46,7 +44,7 @@ class FenceResult(Enum):
     ERROR = "error"
 
 
-class World(Generic[_Member]):
+class World[Member: MemberView]:
     """The shared infrastructure of a simulated cluster.
 
     Network links and disk paths belong to slots, so successive hosts in one slot share them.
@@ -64,16 +62,16 @@ class World(Generic[_Member]):
         self.paths = {slot: DiskPath() for slot in self.slots}
         self.fencing = dict.fromkeys(self.slots, Fencing.WORKS)
         self.disk_busy_until = 0.0
-        self.members: dict[int, _Member] = {}
+        self.members: dict[int, Member] = {}
         self.proofs: dict[int, set[int]] = {slot: set() for slot in self.slots}
         """For each slot, the rids of earlier nodes that its host can prove to be dead."""
         self.tracing = tell is not None
         self._tell = tell
-        self.alive: dict[int, _Member] = {}
+        self.alive: dict[int, Member] = {}
         self.elections = 0
         self.invariants = Invariants(self.schedule, self.disk, self.proofs, self.alive)
 
-    def add(self, member: _Member) -> None:
+    def add(self, member: Member) -> None:
         """Add a newly started member.  Any existing member in its slot stops receiving datagrams."""
         self.members[member.slot] = member
         self.alive[member.rid] = member
@@ -85,7 +83,7 @@ class World(Generic[_Member]):
             del self.members[member.slot]
             self.role_changed(member)
 
-    def fenced(self, member: _Member) -> None:
+    def fenced(self, member: Member) -> None:
         """Handle a member that was killed by a fence.  It stays down unless a subclass makes it rejoin."""
 
     def read_time(self, slot: int) -> float:
@@ -132,17 +130,17 @@ class World(Generic[_Member]):
         return self.schedule.now
 
     @property
-    def leaders(self) -> list[_Member]:
+    def leaders(self) -> list[Member]:
         """The members that currently consider themselves the leader."""
         return [member for member in self.members.values() if member.participates and member.role is Role.LEADER]
 
     @property
-    def servers(self) -> list[_Member]:
+    def servers(self) -> list[Member]:
         """The members whose servers are up."""
         return [m for m in self.alive.values() if m.server.status is ServerStatus.UP]
 
     @property
-    def serving_leader(self) -> _Member | None:
+    def serving_leader(self) -> Member | None:
         """The leader, if there is exactly one and its server is up for its current term; otherwise None."""
         leaders = self.leaders
         if len(leaders) != 1:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import outcome
 import trio
@@ -22,14 +22,12 @@ from tests.world.scheduler import Scheduler, WaitQueue
 PATIENCE = 300.0
 """Virtual seconds after which a wait of the scenario counts as a hang."""
 
-_Result = TypeVar("_Result")
-
 
 class TaskCancelled(Exception):
     """End of a task without a result: the scenario has cancelled it, or its event loop has ended."""
 
 
-class Task(Generic[_Result]):
+class Task[Result]:
     """Function that runs in the event loop of a node or a server."""
 
     def __init__(self, loop: EventLoop, function: Callable[..., Any], arguments: tuple[Any, ...]) -> None:
@@ -47,7 +45,7 @@ class Task(Generic[_Result]):
     def cancel(self) -> None:
         self._token.run_sync_soon(self._scope.cancel)
 
-    def result(self, timeout: float = PATIENCE) -> _Result:
+    def result(self, timeout: float = PATIENCE) -> Result:
         """Wait for the end, and return the result or raise the exception.  Call this only once."""
         assert self._ended.wait_for(lambda: self.has_ended, timeout), f"{self._name} hangs"
         return self._outcome.unwrap()
@@ -72,11 +70,11 @@ class EventLoop:
         self.scheduler = scheduler
         self.token = trio.lowlevel.current_trio_token()
 
-    def start(self, function: Callable[..., Awaitable[_Result] | _Result], *arguments: Any) -> Task[_Result]:
+    def start[Result](self, function: Callable[..., Awaitable[Result] | Result], *arguments: Any) -> Task[Result]:
         """Start a function, which may be asynchronous, in the event loop."""
         return Task(self, function, arguments)
 
-    def call(self, function: Callable[..., Awaitable[_Result] | _Result], *arguments: Any) -> _Result:
+    def call[Result](self, function: Callable[..., Awaitable[Result] | Result], *arguments: Any) -> Result:
         """Run a function to its end, see `start`."""
         return self.start(function, *arguments).result()
 

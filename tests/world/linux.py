@@ -20,7 +20,7 @@ from collections import Counter, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from dataclasses import dataclass
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 
 from scoutfs.mount.control.tree import NAME
 from scoutfs.mount.fuse import init_flags
@@ -36,10 +36,8 @@ _MINOR = 45
 _HEADER = struct.Struct("=IiQ")
 _FOREVER = 1 << 62
 
-_Result = TypeVar("_Result")
 
-
-def run(coroutine: Coroutine[Any, Any, _Result]) -> _Result:
+def run[Result](coroutine: Coroutine[Any, Any, Result]) -> Result:
     """Return the result of a coroutine of the model."""
     try:
         coroutine.send(None)
@@ -220,7 +218,7 @@ class KernelThread:
     async def preempt(self, step: str = "") -> None:
         self._mount.scheduler.block(0.0)
 
-    async def sleep(self, state: bytes, waiting: Awaitable[_Result]) -> _Result:
+    async def sleep[Result](self, state: bytes, waiting: Awaitable[Result]) -> Result:
         return await waiting
 
     async def take(self, lock: KernelLock) -> None:

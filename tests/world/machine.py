@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from syslog import LOG_ERR
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import outcome
 
@@ -30,15 +30,14 @@ from tests.world.system_calls import SystemCalls
 
 _TCP_IP_HEADERS = 52
 _HEX_DEVICE = ":".join(f"{int(number):02x}" for number in DEVICE.split(":"))
-_Result = TypeVar("_Result")
 
 
-class Job(Generic[_Result]):
+class Job[Result]:
     """Function that runs in a process of its own."""
 
-    def __init__(self, process: Process, function: Callable[[], _Result]) -> None:
+    def __init__(self, process: Process, function: Callable[[], Result]) -> None:
         self.process = process
-        self._results: list[_Result] = []
+        self._results: list[Result] = []
         self._failure: Failed | None = None
 
         def main() -> None:
@@ -53,7 +52,7 @@ class Job(Generic[_Result]):
     def has_ended(self) -> bool:
         return self.process.has_exited
 
-    def result(self, timeout: float = PATIENCE) -> _Result:
+    def result(self, timeout: float = PATIENCE) -> Result:
         """Wait for the end, and return the result or raise the error of a system call."""
         assert self.process.exited.wait_for(lambda: self.has_ended, timeout), f"{self.process.name} hangs"
         if self._failure is not None:
@@ -334,7 +333,7 @@ class Machine:
     def has_process(self, name: str) -> bool:
         return any(process.name == name for process in self._processes.values())
 
-    def start(self, program: Callable[..., _Result], *arguments: Any, **keywords: Any) -> Job[_Result]:
+    def start[Result](self, program: Callable[..., Result], *arguments: Any, **keywords: Any) -> Job[Result]:
         """Run `program(calls, *arguments, **keywords)` in a new process, with its `SystemCalls`."""
         process = self.new_process(getattr(program, "__name__", "program"))
         calls = self._programs[process.pid] = SystemCalls(self.linux)
@@ -344,7 +343,7 @@ class Machine:
     def shell(self) -> Shell:
         return Shell(self)
 
-    def run(self, program: Callable[..., _Result], *arguments: Any, **keywords: Any) -> _Result:
+    def run[Result](self, program: Callable[..., Result], *arguments: Any, **keywords: Any) -> Result:
         """Run a program to its end, see `start`."""
         return self.start(program, *arguments, **keywords).result()
 

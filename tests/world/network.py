@@ -16,7 +16,7 @@ import struct
 from collections import deque
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -30,7 +30,6 @@ KEEPALIVE = 1.0
 """Seconds between two keepalive probes."""
 
 _Address = tuple[str, int]
-_Result = TypeVar("_Result")
 _FIN = b""
 
 
@@ -399,7 +398,7 @@ class TrioSocket(trio.socket.SocketType):
     async def send(self, data: Any) -> int:
         return await self._when_ready(select.POLLOUT, lambda: self._sock.send(data))
 
-    async def _when_ready(self, events: int, operation: Callable[[], _Result]) -> _Result:
+    async def _when_ready[Result](self, events: int, operation: Callable[[], Result]) -> Result:
         await trio.lowlevel.checkpoint_if_cancelled()
         has_waited = False
         while self.fileno() >= 0 and not self._sock.events() & events:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from posixpath import basename
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 
 import outcome
 
@@ -28,8 +28,6 @@ LATENCY = 300e-6
 """Usual maximum of the seconds that a command takes in each direction."""
 HANGS = 0
 """Value in `Adapter.sick` for commands that neither fail nor reach the storage."""
-
-_Result = TypeVar("_Result")
 
 
 class Storage:
@@ -311,9 +309,9 @@ class Adapter(MemoryIO):
 
         return execute_if_admitted
 
-    def _command(
-        self, execute: Callable[[], _Result], delay: float = 0.0, route: tuple[str, str] | None = None
-    ) -> _Result:
+    def _command[Result](
+        self, execute: Callable[[], Result], delay: float = 0.0, route: tuple[str, str] | None = None
+    ) -> Result:
         """Send a command, and return its result."""
         results: list[Any] = []
         completed = WaitQueue(self._scheduler)

@@ -12,7 +12,7 @@ import stat
 import struct
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from scoutfs.mount.fuse import init_flags
 from tests.mount import requests
@@ -28,8 +28,6 @@ _KEEP_SIZE = 1
 _PAGE_FAULT = b"-1 0x7ffc00000000 0x400000\n"
 """Contents of /proc/TID/syscall during a page fault."""
 
-_Call = TypeVar("_Call", bound=Callable[..., Any])
-
 
 @dataclass(eq=False)
 class File:
@@ -44,7 +42,7 @@ class File:
     is_mapped: bool = False
 
 
-def _repeated_after_estale(call: _Call) -> _Call:
+def _repeated_after_estale[Call: Callable[..., Any]](call: Call) -> Call:
     """Repeat a call with a path once, without the dentry cache, as `retry_estale` makes Linux do."""
 
     @functools.wraps(call)

@@ -12,7 +12,7 @@ import secrets
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import chain, islice
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from scoutfs.api import ScoutfsError, rule_text
 from scoutfs.archive.catalog import rows
@@ -38,8 +38,6 @@ _OTHER_WRITER = "another volume, a copy of this one, or this one before a repair
 
 Tenure = tuple[str, ...]
 """Identity of the archive, its target and its current owner, captured to detect a move or an adoption during a job."""
-
-_Value = TypeVar("_Value")
 
 
 class CatalogHead(NamedTuple):
@@ -204,7 +202,7 @@ def _put_object(volume: ArchivedVolume, body: bytes, full_after: CatalogHead | N
     raise TargetError(f"{volume.target.url} does not list all objects of the catalog", errno.EIO)
 
 
-def batches(values: Iterable[_Value], size: int) -> Iterator[list[_Value]]:
+def batches[Value](values: Iterable[Value], size: int) -> Iterator[list[Value]]:
     """Split `values` into lists of at most `size` elements."""
     rest = iter(values)
     while batch := list(islice(rest, size)):

@@ -11,7 +11,7 @@ import stat
 import zlib
 from base64 import b64decode, b64encode
 from collections.abc import Iterable, Iterator
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from scoutfs.api import Description, ScoutfsError
 from scoutfs.archive.files import marks
@@ -125,9 +125,6 @@ class CatalogRow(NamedTuple):
         return {to_bytes(name): b64decode(value) for name, value in self.xattrs.items()}
 
 
-_Line = TypeVar("_Line", CatalogHeader, CatalogRow)
-
-
 def object_name(number: int) -> str:
     """Return the name on the target of the catalog object with this number."""
     return f"catalog/{number:012}.json.gz"
@@ -191,7 +188,7 @@ def to_bytes(text: str) -> bytes:
     return text.encode(errors="surrogateescape")
 
 
-def _parse(kind: type[_Line], number: int, line: bytes) -> _Line:
+def _parse[Line: (CatalogHeader, CatalogRow)](kind: type[Line], number: int, line: bytes) -> Line:
     try:
         found = kind(**json.loads(line))
         if list(map(type, found)) != list(map(type, kind())):

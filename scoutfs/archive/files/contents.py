@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from functools import partial
 from tempfile import SpooledTemporaryFile
-from typing import IO, Protocol, TypeVar
+from typing import IO, Protocol
 
 from scoutfs.api import Inode, MountedVolume, ScoutfsError
 from scoutfs.archive.files.volume import GONE, ArchivedVolume
@@ -23,8 +23,6 @@ from scoutfs.archive.targets.windows import ListWindows, PackWindows
 ATTEMPTS = 3
 """Number of corrupt reads after which we blame the stored object rather than the transfer."""
 NO_COPY = "it is offline, but has no copy in this archive"
-
-_Result = TypeVar("_Result")
 
 
 class BadCopy(ScoutfsError):
@@ -336,7 +334,7 @@ class StoredCopy:
             self._lines.write(some)
         return digest.hexdigest() == self._record.digest
 
-    def _checked(self, fetch: Callable[[], _Result | None]) -> _Result:
+    def _checked[Result](self, fetch: Callable[[], Result | None]) -> Result:
         """Call `fetch` until it succeeds, dropping cached data after each failure.  Raises BadCopy after `ATTEMPTS`."""
         for _ in range(ATTEMPTS):
             if found := fetch():

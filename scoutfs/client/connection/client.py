@@ -12,7 +12,6 @@ import logging
 import os
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TypeVar
 
 import trio
 
@@ -77,7 +76,6 @@ _DIVERGED = (
     " mounted a snapshot; stop all writers, and compare the devices of both hosts"
 )
 
-_Answer = TypeVar("_Answer")
 
 Dial = Callable[[SlotAddress, int], Awaitable[Connected]]
 
@@ -385,7 +383,7 @@ class Client:
             self._session.respond(request, payload)
             self._wake()
 
-    async def _ask(self, command: Command, parse: Callable[[bytes], _Answer]) -> _Answer:
+    async def _ask[Answer](self, command: Command, parse: Callable[[bytes], Answer]) -> Answer:
         """Send a request and return the parsed response.  Raises ScoutfsError (EMSGSIZE) if it is invalid."""
         try:
             return parse(await self.ask(command))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
+from typing import Any, Concatenate, Protocol
 
 from scoutfs.client.volume.dirty_data import DirtyData, InflightReads
 from scoutfs.client.volume.item_cache import ItemCache
@@ -12,10 +12,6 @@ from scoutfs.files.batch import ItemChange, WriteBatch
 from scoutfs.files.data.extent_map import Piece
 from scoutfs.files.store import LockRequest
 from scoutfs.locks.messages import serves
-
-P = ParamSpec("P")
-
-Result = TypeVar("Result")
 
 
 class ItemAccess(Protocol):
@@ -32,10 +28,10 @@ class ItemAccess(Protocol):
     def release(self) -> Callable[[Holder], None]:
         """Function that releases all of a task's cluster locks; see `Locking.release`."""
 
-    async def read(self, starts: Sequence[bytes], question: Callable[[ItemCache], Result]) -> Result:
+    async def read[Result](self, starts: Sequence[bytes], question: Callable[[ItemCache], Result]) -> Result:
         """Return the result of `question(items)`.  The caller holds the locks named in `starts`."""
 
-    async def run_under(
+    async def run_under[Result](
         self, holder: Holder, revoked: RevokedLock | None, operation: Callable[[WriteBatch], Result]
     ) -> Result:
         """Run an operation under the locks of `holder` and the revoked lock, taking any others that it needs."""
@@ -94,7 +90,7 @@ class HeldLock:
         self._times_freed = 0
         """Value of `DirtyData.times_freed` when the caller last looked up extents with `ask`."""
 
-    async def ask(self, question: Callable[..., Result], *arguments: Any) -> Result:
+    async def ask[Result](self, question: Callable[..., Result], *arguments: Any) -> Result:
         """Run the query `question(items, *arguments)` on the items that the lock covers, and return its result.
 
         `question` may be called more than once.  Its exceptions propagate to the caller.
@@ -135,7 +131,9 @@ class Holding:
     async def __aexit__(self, *exception: object) -> None:
         self._client.release(self._holder)
 
-    async def run(self, operation: Callable[Concatenate[WriteBatch, P], Result], *a: P.args, **k: P.kwargs) -> Result:
+    async def run[**P, Result](
+        self, operation: Callable[Concatenate[WriteBatch, P], Result], *a: P.args, **k: P.kwargs
+    ) -> Result:
         """Run an operation inside the context.  Any other locks that it needs must come later in the lock order."""
         return await self._client.run_under(self._holder, None, lambda batch: operation(batch, *a, **k))
 
@@ -154,7 +152,9 @@ class RevokedLock:
         """Return True if the request is for this lock and the old mode includes the requested one."""
         return request.start == self.start and serves(self.old_mode, request.mode)
 
-    async def run(self, operation: Callable[Concatenate[WriteBatch, P], Result], *a: P.args, **k: P.kwargs) -> Result:
+    async def run[**P, Result](
+        self, operation: Callable[Concatenate[WriteBatch, P], Result], *a: P.args, **k: P.kwargs
+    ) -> Result:
         """Run an operation under the lock's old mode.  Its changes are committed before the lock is released."""
         return await self._client.run_under(Holder(), self, lambda batch: operation(batch, *a, **k))
 

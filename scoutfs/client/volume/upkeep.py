@@ -7,13 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from operator import attrgetter
-from typing import Any, TypeVar
+from typing import Any
 
 from scoutfs.client.volume.item_cache import ItemCache
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.inode_item import read_inode_item
-
-Result = TypeVar("Result")
 
 _STATE = attrgetter("version", "data_version", "ctime", "nlink")
 """Inode fields used to detect modifications.  Every change by a program affects at least one of these fields."""
@@ -30,7 +28,7 @@ class Upkeep:
         self._states: dict[int, tuple[int, ...]] = {}
         """`_STATE` fields of each inode after its last upkeep.  A later difference reveals a change by a program."""
 
-    def run(self, batch: WriteBatch, operation: Callable[..., Result], ino: int, *arguments: Any) -> Result:
+    def run[Result](self, batch: WriteBatch, operation: Callable[..., Result], ino: int, *arguments: Any) -> Result:
         """Run `operation(batch, ino, *arguments)` and record its changes as upkeep.  Must be run as an operation."""
         if self._seq != batch.seq:
             self._seq = batch.seq

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, ParamSpec, Protocol, TypeVar
+from typing import Any, Protocol
 
 import trio
 
@@ -78,9 +78,6 @@ from scoutfs.metadata.writer import BlockWriter
 from scoutfs.network.session import PeerRequest, Response, SessionError
 from scoutfs.storage.device import DeviceTooSmall
 from scoutfs.storage.volume import Volume
-
-P = ParamSpec("P")
-Result = TypeVar("Result")
 
 RESCAN_INTERVAL = 1.0
 """Seconds between retries of an operation that needs blocks past the end of the device, as this host sees it."""
@@ -269,12 +266,14 @@ class VolumeClient:
         """Return an async context manager that holds a cluster lock.  The task must not hold any other lock."""
         return Holding(self, request)
 
-    async def ask_locked(self, request: LockRequest, question: Callable[..., Result], *arguments: Any) -> Result:
+    async def ask_locked[Result](
+        self, request: LockRequest, question: Callable[..., Result], *arguments: Any
+    ) -> Result:
         """Take a lock and run a query under it, waiting as needed.  This is the slow path of `ask`."""
         async with self.locked(request) as held:
             return await held.ask(question, *arguments)
 
-    async def read(self, starts: Sequence[bytes], question: Callable[[ItemCache], Result]) -> Result:
+    async def read[Result](self, starts: Sequence[bytes], question: Callable[[ItemCache], Result]) -> Result:
         """Return the result of `question(items)`, which may be retried.  The caller holds the locks in `starts`."""
         fetches_left = FETCHES_MAX
         if self.is_leased():
@@ -298,11 +297,11 @@ class VolumeClient:
             except (RootsNeeded, StaleBlockError) as error:
                 await self._roots.renew(error)
 
-    async def run_locked(self, operation: Callable[..., Result], *a: Any, **k: Any) -> Result:
+    async def run_locked[Result](self, operation: Callable[..., Result], *a: Any, **k: Any) -> Result:
         """Run an operation, waiting for locks, block reads and commits as needed.  This is the slow path of `run`."""
         return await self.run_under(Holder(), None, lambda batch: operation(batch, *a, **k), operation)
 
-    async def run_under(
+    async def run_under[Result](
         self,
         holder: Holder,
         revoked: RevokedLock | None,
@@ -498,7 +497,7 @@ class VolumeClient:
             raise
         return trim.blocks
 
-    async def _attempt(
+    async def _attempt[Result](
         self, locks: OperationLocks, operation: Callable[[WriteBatch], Result], progress: Progress
     ) -> Result:
         """Retry an operation until it succeeds or needs different locks.
@@ -549,7 +548,7 @@ class VolumeClient:
             except (RootsNeeded, StaleBlockError) as error:
                 await self._roots.renew(error)
 
-    async def _run_once(self, function: Callable[[], Result], fetches_left: int) -> Result:
+    async def _run_once[Result](self, function: Callable[[], Result], fetches_left: int) -> Result:
         """Make one attempt at an operation.  The caller must hold the mutex."""
         try:
             return await self._mutex.run(function, fetches_left)

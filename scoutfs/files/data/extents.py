@@ -6,7 +6,7 @@ import os
 import struct
 from collections.abc import Callable, Iterator
 from enum import IntFlag
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from scoutfs.files.errors import OfflineError, WrongType
 from scoutfs.files.inode import BLOCK_SIZE, AnyInode, Inode
@@ -25,8 +25,6 @@ SCANNED_MAX = 256
 _VALUE = struct.Struct("<QB7x")
 _FS = Zone.FS
 _EXTENT = FsType.DATA_EXTENT
-
-_Total = TypeVar("_Total")
 
 
 class DataExtent(MappedExtent):
@@ -123,15 +121,15 @@ def _checked(items: Items, key: bytes, value: bytes, end: int, total_data_blocks
     return tuple.__new__(DataExtent, (start, length, blkno, flags))
 
 
-def scan_extents(
+def scan_extents[Total](
     items: Items,
     ino: int,
     total_data_blocks: int,
     progress: Progress,
-    add: Callable[[_Total, DataExtent], _Total],
-    total: _Total,
+    add: Callable[[Total, DataExtent], Total],
+    total: Total,
     last: int = BLOCK_MAX,
-) -> _Total:
+) -> Total:
     """Add a file's extents up to block `last` to a total.  Raises ScanPaused and the errors of `read_extents`."""
 
     def read(first: DataExtent | None) -> Iterator[DataExtent]:

@@ -14,7 +14,7 @@ import traceback
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import trio
 
@@ -35,7 +35,6 @@ CHANGES_OF_COMMIT = 256
 WRITE_TIMEOUT = 1.0
 """Seconds that a commit waits for a node to finish writing its blocks."""
 
-_Result = TypeVar("_Result")
 RunInThread = Callable[..., Awaitable[Any]]
 """A function that runs another function in a thread, and waits for it to finish even if cancelled."""
 
@@ -74,17 +73,17 @@ class BlocksOfNode:
         return not self._is_lost
 
 
-class QueuedChange(Generic[_Result]):
+class QueuedChange[Result]:
     """A change to the volume that is waiting to be committed.  Afterward it holds its `result` or `error`.
 
     `make` may be rerun after a rollback, so it must have no side effects outside the volume.  `blocks` is set if the
     change refers to blocks that a node is still writing.
     """
 
-    def __init__(self, make: Callable[[ServerVolume], _Result], blocks: BlocksOfNode | None = None) -> None:
+    def __init__(self, make: Callable[[ServerVolume], Result], blocks: BlocksOfNode | None = None) -> None:
         self.make = make
         self.blocks = blocks
-        self.result: _Result | None = None
+        self.result: Result | None = None
         self.error: ScoutfsError | None = None
 
 
@@ -264,14 +263,14 @@ def _blocks(super_block: SuperBlock) -> tuple[int, int]:
     return super_block.total_meta_blocks, super_block.total_data_blocks
 
 
-class Pending(Generic[_Result]):
+class Pending[Result]:
     """A handle for awaiting the result of a queued change."""
 
-    def __init__(self, make: Callable[[ServerVolume], _Result], blocks: BlocksOfNode | None = None) -> None:
+    def __init__(self, make: Callable[[ServerVolume], Result], blocks: BlocksOfNode | None = None) -> None:
         self.change = QueuedChange(make, blocks)
         self.done = trio.Event()
 
-    async def result(self) -> _Result:
+    async def result(self) -> Result:
         """Wait until the change is committed and return its result; see `GroupCommit.change`."""
         await self.done.wait()
         if self.change.error is not None:
@@ -309,7 +308,7 @@ class GroupCommit:
         """The block reader.  Use it only from within a change."""
         return self._transactions.reader
 
-    async def change(self, make: Callable[[ServerVolume], _Result]) -> _Result:
+    async def change[Result](self, make: Callable[[ServerVolume], Result]) -> Result:
         """Run `make` as a `QueuedChange`, and return its result once the change is on stable storage.
 
         If `make` or the commit fails, the error is raised and nothing has changed.  If the task is cancelled, the
@@ -317,7 +316,9 @@ class GroupCommit:
         """
         return await self.begin(make).result()
 
-    def begin(self, make: Callable[[ServerVolume], _Result], blocks: BlocksOfNode | None = None) -> Pending[_Result]:
+    def begin[Result](
+        self, make: Callable[[ServerVolume], Result], blocks: BlocksOfNode | None = None
+    ) -> Pending[Result]:
         """Queue a change without waiting for it; see `QueuedChange` for `blocks`.
 
         Changes queued with no trio checkpoint between them share a commit, space permitting.

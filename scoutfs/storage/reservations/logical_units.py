@@ -15,7 +15,6 @@ import stat
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import SMALL_BLOCK_SIZE, SUPER_BLKNO
@@ -56,8 +55,6 @@ _SAFE_BACKSTORE = (
     " 'targetcli /backstores/fileio/NAME set attribute emulate_model_alias=0', create its LUN again, and run"
     " 'targetcli saveconfig'"
 )
-
-_Result = TypeVar("_Result")
 
 
 class NoReservations(ScoutfsError):
@@ -193,7 +190,7 @@ class LogicalUnit:
             # Fall back only for this error, because the command turns persistence off for the keys of all hosts.
             self._on_path(path, doing, lambda port: command(port, False))
 
-    def _on_any_path(self, doing: str, command: Callable[[Port], _Result]) -> _Result:
+    def _on_any_path[Result](self, doing: str, command: Callable[[Port], Result]) -> Result:
         errors = []
         for path in sorted(self.paths()):
             try:
@@ -205,7 +202,7 @@ class LogicalUnit:
         # Prefer any other error to a conflict, which a path also reports when it simply has no key.
         raise min(errors, key=lambda error: isinstance(error, ReservationConflict))
 
-    def _on_path(self, path: str, doing: str, command: Callable[[Port], _Result]) -> _Result:
+    def _on_path[Result](self, path: str, doing: str, command: Callable[[Port], Result]) -> Result:
         errors: list[OSError] = []
         for _ in range(_ATTEMPTS):
             try:

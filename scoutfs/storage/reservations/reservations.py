@@ -11,7 +11,7 @@ import threading
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, MutableSequence, Sequence
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import SMALL_BLOCK_SIZE, SUPER_BLKNO, BlockError, BlockHeader
@@ -28,8 +28,6 @@ _WRITER_MARK = (1 << 62) + 2
 """Offset of a marker byte past the end of any device.  The node that owns this host's reservation key locks it."""
 
 _WRITES = frozenset({"pwrite", "pwritev", "discard", "flush"})
-
-_Result = TypeVar("_Result")
 
 
 def is_image(device: Device) -> bool:
@@ -264,7 +262,7 @@ class NodeKey:
         with self._writes.held(fcntl.LOCK_EX):
             self._registrant.mend(from_scratch=from_scratch)
 
-    def _write(self, write: Callable[[], _Result]) -> _Result:
+    def _write[Result](self, write: Callable[[], Result]) -> Result:
         """Run `write`, restoring the registration and retrying if it hits a reservation conflict.
 
         A conflict does not prove that the node was fenced: the path may be new, or the target may have restarted.
@@ -282,7 +280,7 @@ class NodeKey:
                 self._mend(from_scratch=from_scratch)
         raise ScoutfsError("the device refuses writes although it has the key of this node", errno.EIO)
 
-    def _system_call(self, write: Callable[[], _Result]) -> _Result:
+    def _system_call[Result](self, write: Callable[[], Result]) -> Result:
         """Run a system call that writes.  Raises OSError, with EBADE only if the node has been fenced."""
         try:
             return self._write(write)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 from collections.abc import Callable, Mapping
 from types import MappingProxyType
-from typing import TypeVar
 
 from scoutfs.tools.arguments import BadValue, parse_number, parse_size
 from scoutfs.tools.parser import CommandParser, Omitted
@@ -20,8 +19,6 @@ _STATUS = "0 on success, 1 if the request fails or the mount cannot be reached, 
 _NANOSECONDS = 1_000_000_000
 
 _DECIMALS = 9
-
-_Value = TypeVar("_Value")
 
 
 def mount_parser(
@@ -83,7 +80,7 @@ def _version(text: str) -> int:
     return found
 
 
-def _for_argparse(parse: Callable[[str], _Value], text: str) -> _Value:
+def _for_argparse[Value](parse: Callable[[str], Value], text: str) -> Value:
     try:
         return parse(text)
     except BadValue as error:

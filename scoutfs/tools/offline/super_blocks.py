@@ -6,7 +6,7 @@ import errno
 import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from scoutfs.advice import NEW_ADDRESSES_ADVICE
 from scoutfs.errors import ScoutfsError, UsageError
@@ -25,14 +25,12 @@ from scoutfs.tools.wrong_paths import refuse_directory
 IsDead = Callable[[int, int], bool]
 """A function of (fsid, rid) that returns True if that node is known to be dead."""
 
-_Request = TypeVar("_Request")
 
-
-def run_offline_command(
+def run_offline_command[Request](
     command: str,
     argv: Sequence[str] | None,
-    parse: Callable[[Sequence[str]], _Request],
-    perform: Callable[[_Request, SystemIO, IsDead], None],
+    parse: Callable[[Sequence[str]], Request],
+    perform: Callable[[Request, SystemIO, IsDead], None],
     io: SystemIO | None,
     is_dead: IsDead | None,
 ) -> int:

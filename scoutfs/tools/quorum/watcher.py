@@ -13,15 +13,13 @@ import time
 from collections.abc import Callable, Hashable
 from dataclasses import replace
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import FormatError
 from scoutfs.host.isolated import NoAnswer
 from scoutfs.tools.quorum.live import LiveCluster
 from scoutfs.tools.status.collector import CollectedVolume, StateCollector
-
-_Result = TypeVar("_Result")
 
 FIRST_ANSWER = 8.0
 """Timeout in seconds of the first snapshot."""
@@ -70,17 +68,17 @@ class Watcher:
         return poller
 
 
-class Poller(Generic[_Result]):
+class Poller[Result]:
     """Repeated blocking read with a timeout; each read runs in its own thread, and at most one is in flight.
 
     name: name of the mount or device in error messages
     read: the blocking function
     """
 
-    def __init__(self, name: str, read: Callable[[], _Result]) -> None:
+    def __init__(self, name: str, read: Callable[[], Result]) -> None:
         self._name = name
         self._read = read
-        self._outcomes: queue.SimpleQueue[_Result | ScoutfsError] = queue.SimpleQueue()
+        self._outcomes: queue.SimpleQueue[Result | ScoutfsError] = queue.SimpleQueue()
         self._started: float | None = None
         """The `time.monotonic` value at which the read in flight started, or None if there is none."""
 
@@ -95,7 +93,7 @@ class Poller(Generic[_Result]):
             self._started = time.monotonic()
             threading.Thread(target=self._run, daemon=True).start()
 
-    def result(self, deadline: float) -> _Result:
+    def result(self, deadline: float) -> Result:
         """Return the result of the read in flight, or of a new one.
 
         deadline: `time.monotonic` seconds
@@ -116,7 +114,7 @@ class Poller(Generic[_Result]):
 
     def _run(self) -> None:
         # This default is delivered if the read raises an unexpected exception, so that `result` does not wait forever.
-        outcome: _Result | ScoutfsError = ScoutfsError(f"{self._name}: the read failed", errno.EIO)
+        outcome: Result | ScoutfsError = ScoutfsError(f"{self._name}: the read failed", errno.EIO)
         try:
             outcome = self._read()
         except ScoutfsError as error:

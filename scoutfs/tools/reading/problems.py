@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from typing import TypeVar
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.errors import FileError, OfflineError
@@ -15,8 +14,6 @@ MAY_BE_OLDER = "the file may be older than the last commit, incomplete, or previ
 """The warning for a file for which `Filesystem.may_be_older` is True."""
 OVERWRITTEN = "the data device may have lost contents of the file"
 UNPROVEN = "the data device is unproven: the file may be erased, or have contents of another volume"
-
-_T = TypeVar("_T")
 
 
 class Problems:
@@ -38,7 +35,7 @@ class Problems:
         sys.stdout.flush()
         print(f"scoutfs: {self._command}: {text}", file=sys.stderr)
 
-    def each(self, paths: Iterable[bytes], read: Callable[[bytes], _T]) -> Iterator[tuple[bytes, _T]]:
+    def each[T](self, paths: Iterable[bytes], read: Callable[[bytes], T]) -> Iterator[tuple[bytes, T]]:
         """Yield (path, read(path)) for each path.  If `read` raises ScoutfsError, report it and skip the path."""
         for path in paths:
             try:

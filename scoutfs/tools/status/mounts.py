@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import HostIdentity, NodeRecord
@@ -24,8 +24,6 @@ from scoutfs.tools.json_output import json_id
 from scoutfs.tools.quorum.control import NAME, optional_text, read_mount, reading
 from scoutfs.tools.quorum.live import LiveNode
 from scoutfs.waits import shows_outage
-
-_Result = TypeVar("_Result")
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,7 +188,7 @@ def places(
     return sorted(found, key=lambda place: place.directory)
 
 
-def at_place(place: Place, function: Callable[..., _Result], *arguments: Any) -> _Result:
+def at_place[Result](place: Place, function: Callable[..., Result], *arguments: Any) -> Result:
     """Call a function that reads a node through `place.directory`.  Raises ScoutfsError (EXDEV) if no path leads there.
 
     To get below other mounts, the calling thread moves to a mount namespace of its own, so it must not be used again.

@@ -10,7 +10,7 @@ import itertools
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
-from typing import Any, TypeVar
+from typing import Any
 from unittest import mock
 
 import trio
@@ -23,8 +23,6 @@ from tests.mount.file_inode import PAGE, FileInode
 from tests.mount.kernel_world import Kernel
 from tests.mount.mounted_in_memory import Mounted
 from tests.mount.requests import Failed, caller
-
-Result = TypeVar("Result")
 
 
 class Thread:
@@ -50,7 +48,7 @@ class Thread:
         draw = self.linux.random.random
         await trio.sleep(draw() * (0.03 if draw() < self.linux.stalls else 0.0002))
 
-    async def sleep(self, state: bytes, waiting: Awaitable[Result]) -> Result:
+    async def sleep[Result](self, state: bytes, waiting: Awaitable[Result]) -> Result:
         """Sleep in a state, and be runnable afterwards."""
         self.state = state
         try:
