@@ -1,7 +1,5 @@
 """Encoding of POSIX access control lists in extended attributes (spec 06 §4.7)."""
 
-from __future__ import annotations
-
 import struct as _struct
 from enum import IntEnum
 from typing import NamedTuple

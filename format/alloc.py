@@ -1,7 +1,5 @@
 """Allocator roots and lists of free blocks (spec 01 §3.6)."""
 
-from __future__ import annotations
-
 import struct as _struct
 import sys
 from array import array

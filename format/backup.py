@@ -5,8 +5,6 @@ the backup skips them.  Any other server overwrites block 0 or 1 of them with it
 longer being updated destroys itself.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Bitmaps of 64-bit words: bit n is bit n % 64 of word n // 64."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 

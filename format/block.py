@@ -1,7 +1,5 @@
 """Blocks: sizes, types, common header, sealing and verification (spec 01 §1, §2)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import IntEnum
 from typing import Any, NamedTuple

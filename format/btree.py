@@ -1,7 +1,5 @@
 """B-tree roots, blocks and items, and a decoder for the items in a block (spec 01 §3.5, spec 04 §3)."""
 
-from __future__ import annotations
-
 import struct as _struct
 from dataclasses import dataclass
 from enum import IntEnum

@@ -4,8 +4,6 @@ Items are stored in key order, the AVL tree is perfectly balanced, and values ar
 value area.  The format also allows other layouts.  The compiled `block_codec` does the same job ten times faster.
 """
 
-from __future__ import annotations
-
 import struct as _struct
 from collections.abc import Sequence
 from functools import lru_cache

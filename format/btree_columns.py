@@ -4,8 +4,6 @@ It is a hundred times faster than parsing the declarations in `scoutfs.format.bt
 key order, the compiled `block_codec` merely validates the leaf, and decodes each item on access.
 """
 
-from __future__ import annotations
-
 import struct as _struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence

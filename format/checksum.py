@@ -1,7 +1,5 @@
 """The checksum used on disk and on the wire: CRC-32C without the final inversion (spec 01 §2.2)."""
 
-from __future__ import annotations
-
 import crc32c as _crc32c
 
 type Buffer = bytes | bytearray | memoryview

@@ -1,7 +1,5 @@
 """Confirmations that nodes are dead.  This extension is stored in the quorum block of an unused slot (spec 07 §2.4)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from construct import Const, ConstructError, Int8ul, Int64ul, PrefixedArray, Struct

@@ -1,7 +1,5 @@
 """Extents of file data, and free extents in allocator trees (spec 01 §3.6, §3.16, §4.3)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from enum import IntEnum
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Payloads of the FAULTS extension: I/O stalls reported by nodes, and recent fences (spec 07 §3.6)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from enum import IntEnum
 from typing import NamedTuple

@@ -4,8 +4,6 @@ The records are an extension, stored in blocks that the kernel module never read
 checksum, and an update never moves an entry, so a torn write loses at most that update.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from construct import Array, Bytes, Int64ul

@@ -1,7 +1,5 @@
 """Messages about flock(2) and fcntl(2) locks, carried in the payload of FILE_LOCKS (spec 07 §8.1)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from enum import IntEnum
 from typing import NamedTuple

@@ -4,8 +4,6 @@
 single `struct.Struct`, which gives the same results ten times faster.
 """
 
-from __future__ import annotations
-
 import struct as _struct
 from collections.abc import Callable, Iterator, Mapping
 from itertools import islice

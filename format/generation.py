@@ -1,7 +1,5 @@
 """The generation of a device, our extension in the `id` field of its superblock (spec 07 §2.1)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 GENERATION_TAG_BITS = 20

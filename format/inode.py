@@ -1,7 +1,5 @@
 """Inodes (spec 01 §3.12)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import IntEnum
 from typing import Any

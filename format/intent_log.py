@@ -1,7 +1,5 @@
 """Records of a node's intent log, and the 4 KiB pages that hold them (spec 07 §13)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple

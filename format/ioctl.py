@@ -4,8 +4,6 @@ In an argument, `rows` is the address of the result buffer and `room` is its cap
 entries unless the request says otherwise.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Collection, Iterable, Mapping
 from functools import cache

@@ -1,7 +1,5 @@
 """Item keys: order, 32-byte disk form, 27-byte sort form, text form (spec 01 §4)."""
 
-from __future__ import annotations
-
 import struct as _struct
 from enum import IntEnum
 from typing import Any, ClassVar, NamedTuple

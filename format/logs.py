@@ -1,7 +1,5 @@
 """Per-node log trees, their bloom blocks, and log merges (spec 01 §3.7, §3.8, §3.10)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from enum import IntFlag
 

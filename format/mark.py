@@ -1,7 +1,5 @@
 """The mark, our extension record that follows the events in a quorum block (spec 07 §2.3)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from enum import IntFlag
 from typing import NamedTuple

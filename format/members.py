@@ -1,7 +1,5 @@
 """Payloads of MEMBERS, the request that changes the members of a mounted volume (spec 07 §4)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Election messages, which are 32-byte UDP datagrams (spec 02 §3.1)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import IntEnum
 

@@ -1,7 +1,5 @@
 """TCP messages: header, greeting, commands and error codes (spec 03 §1, §3.1)."""
 
-from __future__ import annotations
-
 import errno
 import struct as _struct
 from dataclasses import dataclass

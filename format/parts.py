@@ -1,7 +1,5 @@
 """Values that are too long for one item, and are split into parts of 896 bytes (spec 01 §3.14, §3.17)."""
 
-from __future__ import annotations
-
 from scoutfs.format.block import BlockError, FormatError
 from scoutfs.format.btree import MAX_VALUE_SIZE
 from scoutfs.format.checksum import Buffer

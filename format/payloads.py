@@ -5,8 +5,6 @@ Payloads that are also stored on disk are declared with the disk structures: `Lo
 `scoutfs.format.net`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import IntEnum
 from typing import Any, NamedTuple

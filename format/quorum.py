@@ -1,7 +1,5 @@
 """Quorum slots in the superblock, and the quorum block of each slot (spec 02 §2, §5)."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Quota rules (spec 01 §3.18), which require format version 2."""
 
-from __future__ import annotations
-
 from enum import IntEnum, IntFlag
 
 from construct import Array, Int8ul, Int64ul, Padding, Struct

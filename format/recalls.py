@@ -1,7 +1,5 @@
 """Payloads of the RECALLS extension, with which a node that has no archiver asks for offline files (spec 07 §3.8)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Search files, which map hashes of attribute names to inodes (spec 01 §3.9)."""
 
-from __future__ import annotations
-
 import struct as _struct
 from collections.abc import Iterator
 from enum import IntFlag

@@ -1,7 +1,5 @@
 """The superblock, of which each device has one (spec 01 §3.3)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import IntFlag
 from typing import Any

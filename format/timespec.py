@@ -1,7 +1,5 @@
 """Timestamps (spec 01 §3.1)."""
 
-from __future__ import annotations
-
 from construct import Int32ul, Int64ul, Padding, Struct
 
 Timespec = Struct("sec" / Int64ul, "nsec" / Int32ul, "pad" / Padding(4))

@@ -4,8 +4,6 @@ They are an extension, stored where the kernel module never reads or writes.  An
 lost; the writer then repeats them.
 """
 
-from __future__ import annotations
-
 import hashlib
 import ipaddress
 import struct

@@ -1,7 +1,5 @@
 """Recent uses of files, as USES (spec 07 §3.12) and the ioctl GET_USES carry them."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Extended attributes, and the items that index them (spec 01 §3.14, §3.15, §4.4)."""
 
-from __future__ import annotations
-
 import struct as _struct
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Entry points of the `mount.scoutfs` and `umount.scoutfs` commands.  See `scoutfs.launch`."""
 
-from __future__ import annotations
-
 from scoutfs.launch import start
 
 

@@ -8,8 +8,6 @@ Each ScoutFS option is one row of `OPTIONS`.  The class of the row parses the op
 checks a remount.  An option that is not a number also has a typed field in `MountOptions`, which gives its default.
 """
 
-from __future__ import annotations
-
 import errno
 import grp
 import os

@@ -5,8 +5,6 @@ concurrently (see `scoutfs.metadata.fetches`), or else run in a worker thread, o
 the server, or from the superblock if there is no cluster.  They are polled at most twice a second.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol

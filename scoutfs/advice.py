@@ -4,8 +4,6 @@ A silent host may be dead, partitioned, or waiting for another host's storage, a
 therefore begins with the condition that the administrator must check.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable
 

@@ -4,8 +4,6 @@ These names, and the methods that the document lists, stay compatible within a m
 may change in any release.
 """
 
-from __future__ import annotations
-
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.data.extents import DataExtent
 from scoutfs.files.errors import (

@@ -3,8 +3,6 @@
 `scoutfs.tools.commands` has the table of all commands, and `scoutfs.tools.parser` their shared parser.
 """
 
-from __future__ import annotations
-
 import importlib
 import signal
 import sys

@@ -1,7 +1,5 @@
 """A node's statistics counters, which have the same names as in the kernel module (spec 02 §10.2, §10.3)."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Mapping
 

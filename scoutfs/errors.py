@@ -1,7 +1,5 @@
 """Base class of all errors that users see."""
 
-from __future__ import annotations
-
 import errno as _errno
 from typing import Self
 

@@ -4,8 +4,6 @@ Imports take most of a short command's run time, and Python prints a traceback i
 therefore imports almost nothing.  `scoutfs.mount.launch` does the same for the mount commands.
 """
 
-from __future__ import annotations
-
 import sys
 
 TYPE_CHECKING = False

@@ -1,7 +1,5 @@
 """The type of the log function that is passed to modules, and filters for repeated messages."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ Nothing registers a wait here.  The tables that exist anyway, such as those of I
 are sampled once a second, so a short wait costs nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable
 
 Waits = dict[str, float]

@@ -4,8 +4,6 @@
 `SCOUTFS_SEED` is the first seed, by default 1.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Callable

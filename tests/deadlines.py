@@ -1,7 +1,5 @@
 """Waits of trio tests that fail instead of hanging."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Devices with injected faults, for use in place of `SystemIO`."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable

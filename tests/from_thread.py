@@ -1,7 +1,5 @@
 """Calls from a worker thread into the event loop that has started its job."""
 
-from __future__ import annotations
-
 import trio
 
 from scoutfs.host.workers import event_loop

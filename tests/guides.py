@@ -1,7 +1,5 @@
 """The commands in the guides, for tests that run them."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

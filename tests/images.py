@@ -1,7 +1,5 @@
 """Volumes written by the original, unpacked for tests."""
 
-from __future__ import annotations
-
 import functools
 import json
 import lzma

@@ -1,7 +1,5 @@
 """Volumes that the kernel wrote, stored as sparse tar files in `data/kernel/img`."""
 
-from __future__ import annotations
-
 import atexit
 import fcntl
 import io

@@ -1,7 +1,5 @@
 """Loop devices for tests, detached in any case."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Devices in memory, for tests that open thousands of them."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

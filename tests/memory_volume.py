@@ -1,7 +1,5 @@
 """New volumes on devices in memory, and the committed items of a volume."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from scoutfs.format.quorum import SlotAddress

@@ -1,7 +1,5 @@
 """Model of persistent reservations after SPC-4 §5.12, behind image files, with the differences of real targets."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """Division of a long suite into shards that can run separately."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import zlib

@@ -1,7 +1,5 @@
 """Data ranges of sparse files, from SEEK_DATA and SEEK_HOLE."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterator

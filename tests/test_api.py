@@ -1,7 +1,5 @@
 """Public Python API: its documentation runs, and is complete."""
 
-from __future__ import annotations
-
 import doctest
 import io
 import os

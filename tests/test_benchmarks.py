@@ -1,7 +1,5 @@
 """Parts of the benchmarks that need neither root nor an idle machine."""
 
-from __future__ import annotations
-
 import importlib
 import json
 from pathlib import Path

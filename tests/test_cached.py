@@ -1,7 +1,5 @@
 """Cached properties."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any

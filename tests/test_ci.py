@@ -1,7 +1,5 @@
 """CI runs each tier of tests once, and with them every test that the guarantees cite or that guards a safety rule."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Command line dispatcher: output and exit status, for any behaviour of the commands."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

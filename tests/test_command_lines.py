@@ -1,7 +1,5 @@
 """Command lines that must work: those that messages advise, and `-m META DATA` for every command with devices."""
 
-from __future__ import annotations
-
 import argparse
 import ast
 import re

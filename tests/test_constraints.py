@@ -1,7 +1,5 @@
 """`scripts/constraints.txt` has an exact version of everything that a build or a test installs."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from importlib import metadata

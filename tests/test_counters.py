@@ -1,7 +1,5 @@
 """Counters: names of a real mount, and thread safety."""
 
-from __future__ import annotations
-
 import re
 import threading
 from pathlib import Path

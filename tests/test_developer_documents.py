@@ -1,7 +1,5 @@
 """References between the code and the documents for developers."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

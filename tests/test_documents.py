@@ -1,7 +1,5 @@
 """Claims of the documents that a program can check."""
 
-from __future__ import annotations
-
 import json
 import re
 import runpy

@@ -1,7 +1,5 @@
 """The generator for systemd, which makes a mount wait for its metadata device."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Commands that are interrupted during their imports."""
 
-from __future__ import annotations
-
 import importlib
 import signal
 import subprocess

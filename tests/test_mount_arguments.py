@@ -1,7 +1,5 @@
 """Every command takes a mount as `-p DIR` or `DIR`, and refuses the wrong kind of path with a clear message."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

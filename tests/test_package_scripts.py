@@ -1,7 +1,5 @@
 """Decisions of the scripts that install, upgrade and remove a package.  `make test-deb` runs them with systemd."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

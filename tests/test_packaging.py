@@ -1,7 +1,5 @@
 """The wheel that a host without a compiler builds: its files, and what it can do."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Rules for all files of the repository."""
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import functools

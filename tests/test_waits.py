@@ -1,7 +1,5 @@
 """The timing, filtering and wording of long waits."""
 
-from __future__ import annotations
-
 from scoutfs.waits import NewWaits, Stopwatch, shows_outage, waits_text
 
 

@@ -1,7 +1,5 @@
 """The tiers of the suite.  Each test is in exactly one of them, and pytest without --tier runs them all."""
 
-from __future__ import annotations
-
 import enum
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A count of the event loop's turns, by which tests measure stalls without a clock."""
 
-from __future__ import annotations
-
 import trio
 
 

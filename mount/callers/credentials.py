@@ -3,8 +3,6 @@
 The request itself carries only the user, group and thread IDs.  Supplementary groups and capabilities come from /proc.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import struct

@@ -6,8 +6,6 @@ standard library.  The functions raise OSError, with EPERM if access to the thre
 checking" in ptrace(2)).
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import marshal

@@ -3,8 +3,6 @@
 All functions block.  They return an empty result for a process that has exited or is hidden.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

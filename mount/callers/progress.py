@@ -1,7 +1,5 @@
 """The progress of a caller through kernel code that sends no FUSE request, inferred from its scheduler state."""
 
-from __future__ import annotations
-
 import trio
 
 from scoutfs.host.scheduling import read_cpu_time, read_state

@@ -1,7 +1,5 @@
 """Detection of pending fatal signals through /proc."""
 
-from __future__ import annotations
-
 import signal
 
 from scoutfs.host.scheduling import read_status

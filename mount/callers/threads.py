@@ -4,8 +4,6 @@ Reading /proc/TID/syscall blocks while the thread is preempted or in execve(2), 
 module also avoids `fdinfo`: for an epoll descriptor, reading it can wait for a user's page fault, even after SIGKILL.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import mmap

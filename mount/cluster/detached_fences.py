@@ -7,8 +7,6 @@ So the requests are shown as plain files in the layout of spec 02 §6.3.  The fe
 the run directory.  That link goes through a descriptor of this process, so they disappear if the process is killed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -1,7 +1,5 @@
 """A node's key on devices with persistent reservations: checks before mounting, registration, and periodic checks."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

@@ -1,7 +1,5 @@
 """Checks for a twin: another host with the initiator name, host ID or address of this one (spec 07 §2.6, §11.1)."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """Role of a running node (member or client), and its part in online membership changes (spec 07 §4)."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import time

@@ -1,7 +1,5 @@
 """Shared keys in the mount process: the check before mounting, authenticated connections, key changes (spec 07 §7)."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

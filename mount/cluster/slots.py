@@ -1,7 +1,5 @@
 """Checks before a node takes a quorum slot, and the change of address on a volume with a single slot."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 mount(8) and umount(8) choose a helper by filesystem type, so they run our helpers for those mounts too.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -3,8 +3,6 @@
 The command line is parsed before the slow imports, so that usage errors are reported immediately.
 """
 
-from __future__ import annotations
-
 import gc
 import getopt
 import os

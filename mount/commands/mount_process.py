@@ -1,7 +1,5 @@
 """Helpers for `umount.scoutfs` that find a node's processes, relay their progress messages, and wait for their exit."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

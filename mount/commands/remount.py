@@ -4,8 +4,6 @@ A remount can change the generic flags, the quorum slot, the shared keys and `re
 mount(8) passes all the options of the fstab entry again, so one that matches its current value is always accepted.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from dataclasses import replace

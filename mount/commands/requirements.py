@@ -3,8 +3,6 @@
 The check runs before every mount, and during `make setup` and `make install` (docs/design.md#speed).
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

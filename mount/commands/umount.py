@@ -4,8 +4,6 @@ The kernel detaches a FUSE filesystem immediately, but this command does not ret
 it has sent its farewell, stopped its server and closed its devices, and its processes have exited (spec 02 §1.3).
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import getopt

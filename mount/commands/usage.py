@@ -1,7 +1,5 @@
 """The `--help` and `--version` options of the mount commands."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 

@@ -4,8 +4,6 @@ A request that creates a file in the root directory holds that directory's inode
 An uncached lookup of `.scoutfs` needs the same lock, so it would block just when the administrator needs it.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Request handlers for the control directory `.scoutfs`.  None of them blocks for more than a few seconds."""
 
-from __future__ import annotations
-
 import errno
 import os
 import time

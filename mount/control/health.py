@@ -1,7 +1,5 @@
 """Health of the cluster as a node and its server see it: the groups `cluster` and `stall` of `.scoutfs/metrics`."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable

@@ -11,8 +11,6 @@ A command sends one message (`scoutfs.host.lines`):
 A command that has sent `follow` is called a follower.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

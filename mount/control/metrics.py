@@ -1,7 +1,5 @@
 """Metrics of a running node: the contents of `.scoutfs/metrics`, which scoutfs(5) describes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import asdict

@@ -7,8 +7,6 @@ reply the root is *in doubt*: the node itself checks the permissions of each req
 read the directory (docs/guarantees.md#visibility).
 """
 
-from __future__ import annotations
-
 import errno
 import inspect
 import os

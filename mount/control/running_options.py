@@ -1,7 +1,5 @@
 """The options of a running mount, which change through `.scoutfs/mount_options/` and by a remount."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

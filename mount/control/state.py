@@ -1,7 +1,5 @@
 """State of a running node, formatted as the contents of the files in `.scoutfs`."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Awaitable, Callable, Mapping

@@ -26,8 +26,6 @@ Contents are generated from memory when a file is read.  Only a `File` with a `r
 seconds at most, because it asks a device or the server.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import logging

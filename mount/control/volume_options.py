@@ -1,7 +1,5 @@
 """Options of the volume, as the control directory shows and changes them (spec 02 §9.1, spec 03 §8.10)."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable
 

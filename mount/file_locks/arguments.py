@@ -5,8 +5,6 @@ using its cached size (`flock_to_posix_lock`).  If the thread is not visible in 
 lock on the range that the kernel computed.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import struct

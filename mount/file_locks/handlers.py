@@ -9,8 +9,6 @@ never reused, so the node uses the handle as the owner of a flock(2) lock.  When
 different handle, the node first processes the pending releases, in case it is really a new owner.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

@@ -1,7 +1,5 @@
 """File locks that were lost in a fence, and the processes that still rely on them (docs/design.md#lost-file-locks)."""
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping

@@ -4,8 +4,6 @@ close(2) does not wait for RELEASE, and the kernel sends it only after the file'
 answered.  So a lock that appears to be held may belong to a file that is already closed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import trio

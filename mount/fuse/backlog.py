@@ -5,8 +5,6 @@ dispatcher moves those into this backlog, which is much faster than answering th
 requests that were queued after them.
 """
 
-from __future__ import annotations
-
 import os
 from collections import OrderedDict, deque
 from collections.abc import Callable

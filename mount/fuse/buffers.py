@@ -1,7 +1,5 @@
 """Reusable buffers for the data in FUSE_READ replies."""
 
-from __future__ import annotations
-
 import trio
 
 from scoutfs.host.memory import scaled

@@ -1,7 +1,5 @@
 """Cached free space for statfs(2).  It must not block while there is no server, or `df` would hang and umount fail."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from typing import Protocol

@@ -3,8 +3,6 @@
 All handlers raise ScoutfsError or OSError.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 

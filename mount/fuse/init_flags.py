@@ -1,7 +1,5 @@
 """The reply to FUSE_INIT, the kernel's first request, in which we choose the protocol features."""
 
-from __future__ import annotations
-
 import errno
 import struct
 from mmap import PAGESIZE

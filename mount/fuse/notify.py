@@ -4,8 +4,6 @@ A notification that is documented as non-blocking may be sent from the event loo
 an unanswered request holds, so `BlockingNotifications` sends them from threads.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import mmap

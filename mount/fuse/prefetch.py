@@ -4,8 +4,6 @@ The kernel's readahead sends requests of at most 1 MiB, and each would have to w
 the data for upcoming requests in advance, so that they can be answered immediately.  See docs/design.md#speed.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field

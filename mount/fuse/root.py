@@ -1,7 +1,5 @@
 """Reading a volume's root directory, whose attributes are needed for mount(2) and the first FUSE requests."""
 
-from __future__ import annotations
-
 import errno
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ Each *stream*, the direct I/O of one thread on one file, may always have one req
 offline or locked by another node holds up no other file, and synchronous I/O is not held at all.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable
 from typing import Protocol

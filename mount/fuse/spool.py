@@ -4,8 +4,6 @@ Reading a request from the kernel copies its data, and the node must keep readin
 the last one in the queue.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

@@ -1,7 +1,5 @@
 """Encoding of the reply to statfs(2)."""
 
-from __future__ import annotations
-
 import struct
 
 from scoutfs.files.inode import BLOCK_SIZE

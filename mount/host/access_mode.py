@@ -1,7 +1,5 @@
 """The current `ro` and `noatime` flags of a mount.  FUSE does not report a remount, so the mount table must tell."""
 
-from __future__ import annotations
-
 import os
 import select
 import weakref

@@ -4,8 +4,6 @@ The mount command forks first and the child does all the work, so that the child
 The parent waits for the child's report on a pipe, prints the reason for any failure, and exits with the reported code.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json

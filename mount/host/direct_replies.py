@@ -5,8 +5,6 @@ Writing the reply to a direct read, even an error reply, locks the pages of the 
 signal interrupts the wait.  The mount process therefore must not write such replies itself.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import socket

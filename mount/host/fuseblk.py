@@ -4,8 +4,6 @@ Only for this type does the kernel forward sync(2), and block umount(2) until th
 requires a block device, so each mount gets a tiny loop device of its own (docs/design.md#mounting-and-unmounting).
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -3,8 +3,6 @@
 A volume gets the same number every time it is mounted, on every host (docs/design.md#mounting-and-unmounting).
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

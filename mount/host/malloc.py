@@ -1,7 +1,5 @@
 """Tuning of malloc(3) for file data.  Buffers of up to 1 MiB are allocated and freed hundreds of times a second."""
 
-from __future__ import annotations
-
 import ctypes
 
 from scoutfs.host.memory import scaled

@@ -1,7 +1,5 @@
 """Privileges of a node, and settings that help it survive a resource shortage (docs/design.md#blocked-requests)."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import resource

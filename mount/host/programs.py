@@ -1,7 +1,5 @@
 """Small helper programs that make blocking calls for the mount process, without holding its devices or locks."""
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import suppress

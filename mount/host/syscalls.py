@@ -4,8 +4,6 @@ We call mount(2) ourselves, or fusermount3 when unprivileged, and hand pyfuse3 a
 This lets us report the kernel's errors and support all the generic mount options.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

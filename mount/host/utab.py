@@ -4,8 +4,6 @@
 add and remove our own entries, using its format and its lock.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

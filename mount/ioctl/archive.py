@@ -1,7 +1,5 @@
 """Ioctls for offline data: release, stage, punch, move blocks, and list or fail waiters (spec 06 §5.8, §6.1)."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Ioctls that get and set the inode attributes which stat(2) does not cover (spec 06 §6.1, §10)."""
 
-from __future__ import annotations
-
 import errno
 from contextlib import suppress
 from typing import Any

@@ -4,8 +4,6 @@ Because the file is never opened, these ioctls take none of the kernel's locks, 
 offline data or free space may hold.  Nor do they prevent a program from being executed, or trigger inotify events.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The context of one ioctl(2) call: the open file that authorizes it, and the caller's buffers (spec 06 §6)."""
 
-from __future__ import annotations
-
 import errno
 import os
 import secrets

@@ -4,8 +4,6 @@ Until it gets its reply, the thread cannot exit, exec or change its credentials,
 exception is an abort of the FUSE connection, which releases all callers immediately.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

@@ -1,7 +1,5 @@
 """Ioctls that query the volume-wide indexes.  They read the committed trees and take no locks (spec 06 §6.1, §8)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import islice

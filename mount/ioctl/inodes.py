@@ -1,7 +1,5 @@
 """Ioctls that read an inode's items: its fields, extents, hidden xattrs and paths (spec 06 §6.1)."""
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import islice
 

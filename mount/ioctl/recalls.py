@@ -3,8 +3,6 @@
 An archiver listens on a read-write node.  Nodes without an archiver forward their waiters to it through the server.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The table of ioctls, with the handler and the permission check for each (spec 06 §6, §11.3)."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Ioctls that act on the whole volume: free space, resizing, sync, trim and quota rules (spec 06 §6.1, §9)."""
 
-from __future__ import annotations
-
 import errno
 from dataclasses import asdict
 from itertools import islice

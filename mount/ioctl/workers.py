@@ -5,8 +5,6 @@ neither cancelled nor killed, and it would keep the devices open, so the node co
 of the node's resources, and stops copying once SIGKILL is pending.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import marshal

@@ -5,8 +5,6 @@ make an old one valid again.  So the attributes of such an inode are not cacheab
 a STATX, and has read the new birth time back from the kernel's cache.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 
 from scoutfs.host.workers import Tier, offload

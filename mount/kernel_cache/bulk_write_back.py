@@ -8,8 +8,6 @@ This is only an optimization, so the invalidation never waits for a thread that 
 blocked by a request that needs the revoked lock.  The thread's own requests are answered without a cluster lock.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterator, Sequence

@@ -4,8 +4,6 @@ Linux ignores such a reply.  ESTALE makes it repeat most calls, but not `fstat`.
 of the node makes Linux ask again, until it shows the new values.
 """
 
-from __future__ import annotations
-
 import threading
 
 import trio

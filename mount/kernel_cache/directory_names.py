@@ -6,8 +6,6 @@ answers the LOOKUP of a cached directory with the inode that Linux already has, 
 call then fails at its next step, the GETATTR of that directory.  The same applies while a device returns errors.
 """
 
-from __future__ import annotations
-
 CALLERS_MAX = 1000
 """Maximum number of threads with an unverified name.  One that crosses into a submount may never send its GETATTR."""
 

@@ -3,8 +3,6 @@
 No cluster lock is held during a wait, so a size never delays a lock move.  Rule numbers refer to spec 05 §10.6.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable

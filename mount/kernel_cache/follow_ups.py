@@ -4,8 +4,6 @@ FUSE does not acknowledge replies.  A notification that overtakes a reply has no
 cache, so it has to be sent again (spec 05 §10.5).
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Sequence
 from typing import NamedTuple
 

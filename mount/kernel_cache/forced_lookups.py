@@ -6,8 +6,6 @@ after it has dropped a dentry does it take the inode lock, to look the name up a
 but its work is done.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import os

@@ -4,8 +4,6 @@ Page faults, sendfile(2) and splice(2) use the kernel's cached size without send
 file sends the new size to the other nodes, which pass it to their kernels.  They need no cluster lock to do so.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Directory listings that the kernel may have cached, and when each should be invalidated."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 

@@ -6,8 +6,6 @@ own.  The kernel then retries the system call, but only once.  So the node delay
 holds no lock yet, until one of its own threads has looked the directory up and thereby moved the dentry.
 """
 
-from __future__ import annotations
-
 import errno
 import threading
 

@@ -5,8 +5,6 @@ directory, which Linux needs for the permission check of every path walk.  So th
 node answers it only when no wrong dentry is left.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Awaitable, Callable, Container, Iterable

@@ -5,8 +5,6 @@ invalidation skips the pages of pending READs.  A write that would have to wait 
 instead: it runs under the lock's old mode.  The package docstring explains the deadlock that this avoids.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence

@@ -8,8 +8,6 @@ PRUNE skips a directory that still contains dentries, even negative ones.  So th
 dropped first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 import trio

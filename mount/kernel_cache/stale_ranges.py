@@ -3,8 +3,6 @@
 If a program stores to such a page through a mapping, the kernel writes back the whole page, stale bytes included.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterable
 

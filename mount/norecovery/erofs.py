@@ -1,7 +1,5 @@
 """Rejection of all modifying requests on a `norecovery` mount."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

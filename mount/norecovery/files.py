@@ -1,7 +1,5 @@
 """Handlers of FUSE requests on a `norecovery` mount."""
 
-from __future__ import annotations
-
 import errno
 import os
 from bisect import bisect_left

@@ -1,7 +1,5 @@
 """Stand-in for the client in a mount without a cluster (`norecovery`), which takes its roots from the superblock."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import trio

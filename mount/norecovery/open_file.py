@@ -1,7 +1,5 @@
 """Open regular files on a `norecovery` mount."""
 
-from __future__ import annotations
-
 import errno
 import os
 from typing import NamedTuple

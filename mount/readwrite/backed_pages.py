@@ -15,8 +15,6 @@ until /proc shows that one of its readers has a writable mapping.  The loans of 
 pages may be pinned for direct I/O.  See spec 05 §10.8.
 """
 
-from __future__ import annotations
-
 import logging
 import signal
 from collections import Counter, deque

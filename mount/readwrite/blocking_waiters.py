@@ -1,7 +1,5 @@
 """Selection of the requests that must stop waiting for offline data because they block other threads.  Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A READDIRPLUS reply includes the attributes of its entries, which the kernel cac
 omitted if the kernel already has them, or would not cache them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from itertools import groupby
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Entries for directory listings, read from the volume or from the node's directory cache."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from typing import NamedTuple

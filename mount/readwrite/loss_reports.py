@@ -1,7 +1,5 @@
 """Reporting of changes that a fence discarded, which every kind of sync performs (docs/design.md#lost-changes)."""
 
-from __future__ import annotations
-
 import errno
 from functools import partial
 

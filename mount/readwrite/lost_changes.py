@@ -1,7 +1,5 @@
 """Record of the changes that fences discarded, and of the callers notified (docs/design.md#lost-changes).  Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 

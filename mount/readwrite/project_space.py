@@ -1,7 +1,5 @@
 """Project quota limits and usage for statfs(2), which must not block while the cluster has no leader."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Execution of operations on file data, which may first have to finish a truncate or wait for offline data."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Concatenate, Protocol

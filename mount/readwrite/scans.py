@@ -3,8 +3,6 @@
 As in a directory listing, what is added or removed meanwhile may or may not be seen.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from itertools import islice
 from typing import Any

@@ -12,8 +12,6 @@ So the node scans /proc for such threads, and makes the request that blocks them
 `blocking_waiters` selects that request, and docs/design.md#waiting-for-offline-data gives the reasons.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import time

@@ -1,7 +1,5 @@
 """Table of this node's requests that are blocked until offline data is staged (spec 06 §5.8).  Pure."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections import Counter

@@ -3,8 +3,6 @@
 Rule numbers refer to spec 05 §10.6.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from functools import partial

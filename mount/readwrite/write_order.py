@@ -7,8 +7,6 @@ A truncate must not wait here.  Linux suspends write-back during it, a revocatio
 and the earlier writes may be waiting for the revocation.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 import trio

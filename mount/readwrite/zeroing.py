@@ -4,8 +4,6 @@ The kernel writes back the dirty pages of the range before the request, and clea
 successful reply.  A mapping can dirty these pages again in between, so the change is treated like a direct write.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from scoutfs.files.batch import WriteBatch

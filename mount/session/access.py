@@ -1,7 +1,5 @@
 """Interface between a node and its file access layer: that of a cluster, or that of `norecovery`."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Protocol
 

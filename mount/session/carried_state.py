@@ -1,7 +1,5 @@
 """State that a fenced node passes on to its successor: the control files, and records of losses."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import asdict, dataclass, field
 from typing import Any

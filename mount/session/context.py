@@ -1,7 +1,5 @@
 """State of a mount that persists when a fenced node is replaced."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 
 from scoutfs.host.event_loop import StallMeter

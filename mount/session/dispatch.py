@@ -1,7 +1,5 @@
 """FUSE request handlers for the session and for open files, and the counters of failed requests."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

@@ -8,8 +8,6 @@ is enough to invalidate all attributes, the listings, the pages of open files, a
 The root is special because the node always answers for its attributes, to keep `.scoutfs` reachable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Protocol
 

@@ -5,8 +5,6 @@ cluster: while the successor already votes, the fenced node's frontend still ans
 of `.scoutfs`, which show the successor, and fails all other requests with EIO.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from functools import partial

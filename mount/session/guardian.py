@@ -11,8 +11,6 @@ wait for their callers' pages.  The exit of the mount process must not block on 
 If the guardian is killed too, `abort_killed_nodes` does its work later.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import glob

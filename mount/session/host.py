@@ -3,8 +3,6 @@
 A node gets everything else from the standard library: clocks, threads, sockets and files in /proc.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import logging

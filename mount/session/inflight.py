@@ -5,8 +5,6 @@ first signal of any kind.  From then on, the node polls /proc for a pending fata
 (docs/design.md#blocked-requests).
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A mount's FUSE connection, its mount point, and the system calls that the node makes on its own filesystem."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

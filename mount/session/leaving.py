@@ -3,8 +3,6 @@
 `scoutfs.client.node_lifecycle` decides the order of the steps.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable

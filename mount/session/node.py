@@ -3,8 +3,6 @@
 `wiring.build_node` builds it.  `Node.run` runs its tasks until it has left, or has been replaced after a fence.
 """
 
-from __future__ import annotations
-
 import logging
 import signal
 import socket

@@ -1,7 +1,5 @@
 """File access of a `norecovery` mount.  It takes no cluster locks, and reads the committed trees."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A node's role in the cluster: a client that may also be a member, or no role at all (`norecovery`)."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

@@ -3,8 +3,6 @@
 All checks run before the first change.  A mount that is refused here has written, registered and started nothing.
 """
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

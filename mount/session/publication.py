@@ -1,7 +1,5 @@
 """Entries through which local commands and daemons find a mount.  The mount works even if they cannot be created."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

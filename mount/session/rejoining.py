@@ -4,8 +4,6 @@
 File access follows as soon as `frontend` allows it.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 

@@ -1,7 +1,5 @@
 """Resources that a node acquires before its event loop starts: open devices, a rid, and its registrations."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

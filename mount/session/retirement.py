@@ -5,8 +5,6 @@ the inode hash table.  Existing descriptors and mappings keep the bad inode, and
 file handles get a new inode with the same node ID.
 """
 
-from __future__ import annotations
-
 import stat
 import threading
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Entries of a node in the run directory: the link by which daemons find it, and its control socket."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -11,8 +11,6 @@ The steps, in order:
 A step that fails undoes the previous ones.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

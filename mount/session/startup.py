@@ -1,7 +1,5 @@
 """Startup of a node: waiting until it is usable, and reporting the result to the mount command."""
 
-from __future__ import annotations
-
 import logging
 import math
 import re

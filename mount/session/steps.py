@@ -1,7 +1,5 @@
 """Asynchronous driver of the pure `Lifecycle`.  It runs the current step, and cancels it if an event supersedes it."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 
 import trio

@@ -1,7 +1,5 @@
 """Handling of the system calls that commit all changes: sync(2), syncfs(2) and the final phase of umount(2)."""
 
-from __future__ import annotations
-
 import errno
 import logging
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Construction of a node.  This is the only place that chooses between a cluster and `norecovery`."""
 
-from __future__ import annotations
-
 import os
 from functools import partial
 from typing import cast

@@ -1,7 +1,5 @@
 """File access in a cluster: cluster locks, transactions, background work and the state of Linux's caches."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Administrative operations: create an archive, change its settings or its owner, and pin or skip files."""
 
-from __future__ import annotations
-
 import errno
 import os
 import secrets

@@ -4,8 +4,6 @@ Every step can be interrupted safely, so there is no orderly shutdown.  A proces
 After a fence it exits and is restarted.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -9,8 +9,6 @@ passes, or an event changes `step`.  After a completion or a timeout, the shell 
                                       +--forced--> ABANDON --> ENDED
 """
 
-from __future__ import annotations
-
 import math
 from enum import Enum, auto
 from itertools import pairwise

@@ -3,8 +3,6 @@
 Nothing else reveals that the daemon is missing, and nodes need to know so they can warn that a failover would stall.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -3,8 +3,6 @@
 Hosts compare only durations, never clock readings.  The proof is in docs/design.md#leases.
 """
 
-from __future__ import annotations
-
 import math
 
 LENGTH = 4.0

@@ -6,8 +6,6 @@ returned.  A server that needs to fence a node checks the file first.  If the fi
 Otherwise the recorded processes must be killed.  A node without a file is left to the fence daemon.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

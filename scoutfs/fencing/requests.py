@@ -4,8 +4,6 @@ If the node is on the server's own host, `LocalFencer` handles the request.  Oth
 `fence/` control directory, where the fence daemon picks them up.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 from collections.abc import Callable

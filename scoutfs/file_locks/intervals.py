@@ -5,8 +5,6 @@ contains it.  So all locks of one level and block contain the middle of that blo
 whether they reach a given byte.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator
 from itertools import groupby

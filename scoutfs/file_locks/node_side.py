@@ -1,7 +1,5 @@
 """Node side of file locks: requests, delegated files, and reporting locks to a new server (spec 07 §8).  Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from scoutfs.file_locks.table import LockTable, answer

@@ -1,7 +1,5 @@
 """Server side of file locks: shared files, delegations, and recovery after a failover (spec 07 §8).  Pure."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Collection, Hashable, Iterable
 from itertools import count, islice

@@ -1,7 +1,5 @@
 """Batching and flow control for the file lock messages that are sent to one peer (spec 07 §8.1).  Pure."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 

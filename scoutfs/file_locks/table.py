@@ -7,8 +7,6 @@ That order ends where the waiters cost more than `TURN_STEPS` in one turn of the
 later turns, so a new request can overtake them, as it can overtake a waiter that Linux has woken.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Iterable, Iterator

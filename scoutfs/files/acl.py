@@ -1,7 +1,5 @@
 """POSIX access control lists: permission checks, inheritance, changes (spec 06 §4.7)."""
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Container, Sequence
 from enum import IntFlag

@@ -1,7 +1,5 @@
 """ScoutFS-specific inode attributes: data version, offline size, crtime, retention, project (spec 06 §6.1, §10)."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from scoutfs.files.batch import WriteBatch

@@ -1,7 +1,5 @@
 """Credentials of the process that requested an operation."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 from enum import IntFlag
 from typing import NamedTuple, Protocol

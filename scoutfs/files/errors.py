@@ -1,7 +1,5 @@
 """Errors of file operations, with the errno that the system call returns."""
 
-from __future__ import annotations
-
 import errno
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """Python file objects that read the files of a volume."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os

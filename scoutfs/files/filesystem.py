@@ -1,7 +1,5 @@
 """Read-only access to the files of a volume: by path, by inode number, and by the indexes."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Iterator
 from typing import IO, Any, Self

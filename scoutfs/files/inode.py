@@ -1,7 +1,5 @@
 """Inodes: encoding, decoding and reading of their items (spec 06 §2)."""
 
-from __future__ import annotations
-
 import os
 import stat
 import struct

@@ -3,8 +3,6 @@
 Keys are passed in *sort form*: big-endian bytes that compare in the same order as the keys.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterator
 from typing import NoReturn, Protocol

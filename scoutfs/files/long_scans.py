@@ -5,8 +5,6 @@ the attempt.  The node lets other requests run, and then repeats the operation, 
 The inode can change between two steps.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Iterator
 from itertools import islice

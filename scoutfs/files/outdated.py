@@ -4,8 +4,6 @@ If the item that deleted an extent was in a lost block (a *hole* in the metadata
 by now contain another file's data.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from contextlib import suppress

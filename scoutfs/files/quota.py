@@ -3,8 +3,6 @@
 See `quota_rules` for reading rules, and `quota_ledger` for usage accounting.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 

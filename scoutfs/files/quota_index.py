@@ -1,7 +1,5 @@
 """Index of quota rules, which finds the rule that applies to an operation (spec 06 §9.3).  Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from scoutfs.files.quota_ledger import Attributes

@@ -11,8 +11,6 @@ The first two are exact, whatever else has changed the total.  The third is an u
 space.  A request that seems not to fit is therefore refused only after a commit and a recount.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Quota rules: reading, encoding and text format (spec 06 §9.1, §9.2)."""
 
-from __future__ import annotations
-
 import re
 import struct
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Calculation of an inode's quota usage, and of the usage that is not yet in the totals (spec 08 §5)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial, reduce
 from itertools import groupby, islice

@@ -4,8 +4,6 @@ A *hole* is a key range whose metadata block is unreadable.  Each name is stored
 and once with its inode (spec 06 §3.1).  Any one of these is enough to rebuild the others.
 """
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The synced state of a volume for readers without a server, which includes the intent logs (spec 07 §13.7)."""
 
-from __future__ import annotations
-
 import copy
 
 from scoutfs.metadata.blocks import DamagedBlock

@@ -20,8 +20,6 @@ and the store's errors when items must be read first.  The caller resolves the c
 operation that needs several transactions is split into steps, each of which returns what is left to do.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Iterator, Sequence
 from enum import Enum, IntEnum

@@ -4,8 +4,6 @@ A closed version identifies the exact contents of a file.  An open version does 
 without changing it.
 """
 
-from __future__ import annotations
-
 import stat
 
 from scoutfs.files.inode import AnyInode

@@ -1,7 +1,5 @@
 """Traversal of a directory tree, parents before children; memory use depends only on the depth."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Checks of free space: trees of extents and lists of blocks (spec 04 §6)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A set of block numbers whose memory use depends on its contents, not on the size of the device.  Pure."""
 
-from __future__ import annotations
-
 import heapq
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Reader for metadata blocks that verifies each block and claims it for its owner."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 from scoutfs.format.block import (

@@ -1,7 +1,5 @@
 """The full check of a volume, which runs all individual checks in order."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The current filesystem items, merged from the main tree and all log trees (spec 04 §7.2, §13)."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Iterator
 from itertools import groupby

@@ -1,7 +1,5 @@
 """Checks of each inode and the items that belong to it (spec 06 §2 to §5, §12)."""
 
-from __future__ import annotations
-
 import stat
 import struct
 from collections.abc import Callable, Mapping

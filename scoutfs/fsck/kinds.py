@@ -1,7 +1,5 @@
 """Kinds of findings; their texts are in `messages_metadata` and `messages_files`."""
 
-from __future__ import annotations
-
 from enum import Enum
 
 from scoutfs.fsck import messages_files, messages_metadata

@@ -1,7 +1,5 @@
 """Cross-references between inodes and indexes: directory entries, orphans, seqs, attributes (spec 06 §12)."""
 
-from __future__ import annotations
-
 import struct
 from array import array
 from bisect import bisect_left

@@ -1,7 +1,5 @@
 """Checks of log trees, mounted client records, and log merges (spec 04 §1.3, §7.4, §11, §12)."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """Messages for findings in inodes, directories, attributes and extents."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import MappingProxyType
 

@@ -1,7 +1,5 @@
 """Messages for findings in superblocks, metadata blocks, trees and free space."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import MappingProxyType
 

@@ -1,7 +1,5 @@
 """Checks of the quorum slots (spec 02 §2.2) and their blocks (spec 02 §5)."""
 
-from __future__ import annotations
-
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import QUORUM_MAX_SLOTS, BlockError
 from scoutfs.format.quorum import Event, QuorumBlock, QuorumConfig

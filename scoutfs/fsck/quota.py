@@ -1,7 +1,5 @@
 """Checks of quota rules (spec 06 §9)."""
 
-from __future__ import annotations
-
 from scoutfs.format.btree import BlockItem
 from scoutfs.format.hashes import hash64
 from scoutfs.format.quota import QuotaNameFlag, QuotaOp, QuotaRule, QuotaRuleFlag, QuotaSource

@@ -6,8 +6,6 @@ buckets are zero; a difference goes undetected with a probability of 2^-64. If s
 all members again. This second pass stores only the members in those buckets, with their total weights.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Hashable
 

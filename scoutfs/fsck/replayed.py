@@ -1,7 +1,5 @@
 """The check of a volume as the replay of its intent logs would leave it (spec 07 §13.7)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

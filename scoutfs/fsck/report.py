@@ -1,7 +1,5 @@
 """Findings of a check."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass

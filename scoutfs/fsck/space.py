@@ -5,8 +5,6 @@ are recorded. If the extents cover the device exactly once, every end coincides 
 the two cancel out; see `reconcile`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from scoutfs.format.extent import Extent

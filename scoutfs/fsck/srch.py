@@ -1,7 +1,5 @@
 """Checks of search files and their compactions (spec 06 §8)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterator
 from typing import Any
 

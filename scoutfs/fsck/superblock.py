@@ -1,7 +1,5 @@
 """Checks of the superblocks of both devices (spec 01 §3.3, §9)."""
 
-from __future__ import annotations
-
 import uuid as _uuid
 
 from scoutfs.errors import ScoutfsError

@@ -1,7 +1,5 @@
 """Wording of findings: message templates, and formatting of keys, names, extents and types."""
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Callable, Mapping
 from enum import Enum

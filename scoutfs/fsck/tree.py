@@ -1,7 +1,5 @@
 """Traversal of a B-tree that checks every block (spec 04 §3) and yields the readable items in order."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from types import MappingProxyType

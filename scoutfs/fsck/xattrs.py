@@ -1,7 +1,5 @@
 """Checks of an inode's extended attributes, and of the index entries that their tags require (spec 06 §4, §8)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from scoutfs.files.xattr.tags import BadTag, indx_name, parse_number, parse_tags, totl_name

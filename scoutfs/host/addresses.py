@@ -1,7 +1,5 @@
 """The IP addresses of this host, and sockets for both IPv4 and IPv6."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import socket

@@ -1,7 +1,5 @@
 """Logging that never blocks the caller, even if the pipe, terminal or filesystem that receives the output stalls."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import logging

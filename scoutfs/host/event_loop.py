@@ -3,8 +3,6 @@
 In one turn, every task that is ready runs until it waits.  No new request or message is read before the turn ends.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ A read from a dead device, or from a mount whose process is stopped, can block u
 stuck in such a read cannot exit, which hangs its shell.  A hung child process, by contrast, can simply be abandoned.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """Messages between processes on one host, sent over Unix sockets as JSON lines of the form `[kind, payload]`."""
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Iterator

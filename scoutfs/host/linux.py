@@ -5,8 +5,6 @@ Python lacks some of them only when it is built against an old C library, as on 
 The functions raise OSError.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

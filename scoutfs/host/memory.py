@@ -1,7 +1,5 @@
 """Amount of memory that this process may use; see proc(5) and cgroups(7)."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

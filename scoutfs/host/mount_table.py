@@ -1,7 +1,5 @@
 """This host's mount table, as read from /proc/self/mountinfo; see proc(5)."""
 
-from __future__ import annotations
-
 import os
 import re
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Locations of the files that the nodes on this host share with each other and with daemons."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Quoting of file names, which are bytes, in the styles of GNU ls."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable, Iterator

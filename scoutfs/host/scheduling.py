@@ -3,8 +3,6 @@
 Never read /proc/PID/stat here.  That read waits for an execve(2), which may itself be waiting for us to close a file.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from queue import Empty, SimpleQueue

@@ -1,7 +1,5 @@
 """The one style in which output and messages show a size."""
 
-from __future__ import annotations
-
 _UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB")
 _STEP = 1024
 

@@ -1,7 +1,5 @@
 """Unix sockets for local connections to a node, with no limit on the length of their paths."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

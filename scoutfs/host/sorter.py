@@ -5,8 +5,6 @@ When a level has `FAN_IN` runs, they are merged into one run of the next level. 
 hold 768 GiB of records, and three hold 192 TiB.
 """
 
-from __future__ import annotations
-
 import errno
 import heapq
 import marshal

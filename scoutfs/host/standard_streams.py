@@ -1,7 +1,5 @@
 """Setup of the standard streams, to cope with closed descriptors and with paths that are not valid UTF-8."""
 
-from __future__ import annotations
-
 import codecs
 import io
 import os

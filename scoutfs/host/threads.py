@@ -1,7 +1,5 @@
 """Starting threads on a host that may have run out of tasks or memory (docs/design.md#blocked-requests)."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import threading

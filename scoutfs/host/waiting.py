@@ -1,7 +1,5 @@
 """Interruptible waits, and waits with a time limit."""
 
-from __future__ import annotations
-
 import errno
 import select
 import time

@@ -9,8 +9,6 @@ holds its directory's lock and waits for a commit; notifications for that direct
 thread; and the commit never leaves the queue.  Each `Tier` therefore has its own reserve (spec 05 §10.7).
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import errno

@@ -1,7 +1,5 @@
 """Low-level ioctl client that works on our mounts and on those of the kernel module (spec 06 §7, §11.3)."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

@@ -1,7 +1,5 @@
 """Interface through which archivers access a mounted volume by inode number (spec 06 §11.3); part of `scoutfs.api`."""
 
-from __future__ import annotations
-
 import errno
 import os
 import struct

@@ -1,7 +1,5 @@
 """A node's current shared keys, as seen by each of its processes."""
 
-from __future__ import annotations
-
 import mmap
 
 from scoutfs.keys.ring import TEXT_MAX, KeyRefused, KeyRing, can_talk, ids_text

@@ -1,7 +1,5 @@
 """Authentication and replay protection for datagrams between members that have keys (spec 07 §7.4).  Pure."""
 
-from __future__ import annotations
-
 import hmac
 import struct
 from enum import Enum

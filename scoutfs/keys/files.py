@@ -1,7 +1,5 @@
 """Key generation, and blocking I/O on key files: permission-checked reads and atomic writes (spec 07 §7.1)."""
 
-from __future__ import annotations
-
 import datetime
 import errno
 import os

@@ -1,7 +1,5 @@
 """Shared keys and the key file format (spec 07 §7.1)."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import errno

@@ -1,7 +1,5 @@
 """Encrypted TCP connections: the client sends its key IDs, and then TLS 1.3 starts (spec 07 §7.3)."""
 
-from __future__ import annotations
-
 import contextlib
 import ssl
 import struct

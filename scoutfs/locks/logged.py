@@ -1,7 +1,5 @@
 """The locks that protect the changes in an intent log, even if some records are damaged (spec 07 §13.6).  Pure."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 from scoutfs.format.intent_log import LOCK_SIZE, EarlierLocks, ParsedLog, Record

@@ -3,8 +3,6 @@
 A lock's name is the first key that it covers, in its 27-byte sort form.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

@@ -3,8 +3,6 @@
 The bloom filters of log trees contain the first keys of these ranges.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from scoutfs.format.keys import ORPHAN_TYPE, InodeIndexType, Key, Zone

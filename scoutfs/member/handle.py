@@ -1,7 +1,5 @@
 """The mount process's handle to its member process: startup, requests, reported state, and supervision."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

@@ -28,8 +28,6 @@
 Neither side ever blocks on the other.  For messages that carry state, a newer value replaces one that is still unsent.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections import deque

@@ -3,8 +3,6 @@
 They are sent over the node's control socket, whose protocol is in `scoutfs.mount.control.listener`.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

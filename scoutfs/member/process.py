@@ -4,8 +4,6 @@ The supervisor forks this process, and it never outlives the mount process.  If 
 exits immediately, without another datagram or write.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import gc

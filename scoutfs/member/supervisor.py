@@ -5,8 +5,6 @@ supervisor has no threads.  It passes its end of the link to each member process
 mount process.  A client has a supervisor too, because it may become a member.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import gc

@@ -5,8 +5,6 @@ copy-on-write of another block never triggers further copies.  Between transacti
 list from a tree of free extents, and empties the freed list into such a tree.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 from collections.abc import Sequence

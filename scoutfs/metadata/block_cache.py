@@ -7,8 +7,6 @@ and may use the whole cache (the 2Q algorithm).  So the cache grows only as far 
 second read of each block that outlasts its probation.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Any
 

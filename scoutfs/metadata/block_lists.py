@@ -1,7 +1,5 @@
 """Linked lists of free metadata blocks, which transactions allocate from and free to (spec 04 §6.1, §6.3)."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable, Sequence
 from functools import partial

@@ -5,8 +5,6 @@ means that the reference is stale, not that the volume is corrupt.  The caller t
 concludes that the block is corrupt if the root has not changed.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

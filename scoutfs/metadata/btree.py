@@ -3,8 +3,6 @@
 Keys are in their 27-byte *sort form* (`Key.sort_bytes`), a byte string that sorts in key order.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple, Protocol

@@ -1,7 +1,5 @@
 """Incremental freeing of an unreferenced B-tree, without modifying any of its blocks (spec 04 §5)."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 
 from scoutfs.format.btree_columns import Parent

@@ -5,8 +5,6 @@ allocates all the blocks that it needs, so an error leaves the items unchanged. 
 spans several leaves, which keeps the changes to the leaves that it has already completed.
 """
 
-from __future__ import annotations
-
 import errno
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A repair writes a second copy of all metadata before it gives up the first, so f
 The nodes' free lists, their intent logs and merges use the rest in the meantime.
 """
 
-from __future__ import annotations
-
 from scoutfs.format.block import LARGE_BLOCK_SIZE
 
 BYTES_PER_FILE = 1024

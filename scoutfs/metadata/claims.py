@@ -4,8 +4,6 @@ If items are lost, an outdated version of an extent may be all that remains.  It
 given to another file.  The newer claim wins, and a record of free space counts as newer than any extent.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple

@@ -6,8 +6,6 @@ if its result would be wrong without the missing items.  `Damage` supplies any i
 A block is only considered damaged, rather than stale, if the roots have not changed since its reference was read.
 """
 
-from __future__ import annotations
-
 import errno
 import struct
 from bisect import bisect_left

@@ -4,8 +4,6 @@ The same rules apply to file data extents and to free extents, which have no map
 a change.  `carry_out` applies the plan, and rolls it back after an error.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from typing import NamedTuple

@@ -11,8 +11,6 @@ Fetches are only an optimization.  If one fails, or if a query keeps missing blo
 reads by itself.  That always makes progress, and it is the only place that reports errors and stale blocks.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 import trio

@@ -1,7 +1,5 @@
 """Reading of a volume while other nodes write to it.  Stale reads are retried with newer roots (spec 04 §2.1, §7)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from scoutfs.metadata.blocks import BlockReader, DamagedBlock, StaleBlockError

@@ -1,7 +1,5 @@
 """B-trees of free extents, and moving extents between them (spec 04 §6.2, §6.4)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from enum import Enum, auto
 from itertools import chain

@@ -1,7 +1,5 @@
 """Free space of a volume, as statfs reports it (spec 03 §8.9, spec 04 §6.9)."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Finding and reading a transaction's intent log, and turning its records into a commit (spec 07 §13)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -3,8 +3,6 @@
 A node uses it for its own commits, and the server for the replay of an intent log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Reading of log trees, which hold the items that nodes have written since the last merge (spec 04 §1.3, §7)."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Merging of the items in finalized log trees into a part of the main tree (spec 04 §12.5)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 

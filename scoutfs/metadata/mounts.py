@@ -1,7 +1,5 @@
 """Addresses of the nodes that the server has recorded on disk as mounted."""
 
-from __future__ import annotations
-
 from scoutfs.format.keys import Key
 from scoutfs.format.quorum import MountedClient, address_from_struct
 from scoutfs.metadata.btree import Btree

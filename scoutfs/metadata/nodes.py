@@ -1,7 +1,5 @@
 """Mutable B-tree blocks, which are kept in decoded form and only encoded when they are written (spec 04 §3, §4)."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Self

@@ -8,8 +8,6 @@ The loss of `logs_root` also hides the nodes' free lists, whose blocks are full 
 these lists too, and leaves their entries out.
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_left
 from collections import Counter

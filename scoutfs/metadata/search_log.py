@@ -1,7 +1,5 @@
 """A node's srch log: an append-only file of entries used to search for extended attributes by name (spec 06 §8.1)."""
 
-from __future__ import annotations
-
 import struct
 from typing import Any
 

@@ -4,8 +4,6 @@ The newest version of an item wins, and a deletion item hides all older versions
 totals, whose items are deltas that are summed across the trees.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from functools import cached_property

@@ -1,7 +1,5 @@
 """The stable seq, which is the highest seq up to which all transactions are committed (spec 03 §8.8)."""
 
-from __future__ import annotations
-
 from scoutfs.format.keys import Key, Zone
 from scoutfs.format.logs import LogTrees
 from scoutfs.metadata.blocks import DamagedBlock, StaleBlockError

@@ -4,8 +4,6 @@ Only `logs_root` records that a commit took effect.  The blocks of a commit reac
 can leave new free lists that already give up the old leaves, while the new leaves are still missing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 from scoutfs.format.block import BlockError, Magic, Ref

@@ -1,7 +1,5 @@
 """Extended attribute totals (totl), which are the sums of the deltas in all trees (spec 04 §13, spec 06 §8.4)."""
 
-from __future__ import annotations
-
 import struct
 from enum import Enum, auto
 

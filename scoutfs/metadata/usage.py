@@ -1,7 +1,5 @@
 """Used and available space, as `df`, `scoutfs df`, `scoutfs status` and the metrics show it.  Pure."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ Only other dirty blocks and uncommitted roots refer to a dirty block.  Other rea
 one, and a writer that discards its changes leaves no trace.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice

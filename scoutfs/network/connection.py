@@ -4,8 +4,6 @@ This module only moves bytes; `framing` decodes messages, and `session` queues a
 use is bounded by one chunk of input, one incomplete message and one batch of output.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

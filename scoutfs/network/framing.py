@@ -3,8 +3,6 @@
 A header is validated as soon as its 32 bytes arrive, so the payload of an invalid header is never buffered.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum
 

@@ -5,8 +5,6 @@ local processes whose user may write the volume's devices.  A connection that se
 seconds.  If too many are open, those from unknown hosts are dropped first, so that they cannot lock clients out.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import socket as _socket

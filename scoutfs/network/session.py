@@ -8,8 +8,6 @@ attached and detached.
 Queueing never fails or blocks.  While a socket is attached, the caller transmits whatever `take` returns.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -5,8 +5,6 @@ process whose user cannot write the volume's devices must not be able to pose as
 hosts are not checked.
 """
 
-from __future__ import annotations
-
 import contextlib
 import grp
 import os

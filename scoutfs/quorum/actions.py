@@ -1,7 +1,5 @@
 """The actions that the election state machine asks its caller to perform."""
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import NamedTuple
 

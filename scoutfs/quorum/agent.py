@@ -4,8 +4,6 @@ One task owns the state machine and the socket.  Quorum blocks are read and writ
 never wait for the disk.  I/O results and requests from other threads are queued as inputs for that task.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import random as _random

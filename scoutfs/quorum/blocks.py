@@ -1,7 +1,5 @@
 """Read-modify-write updates of a slot's quorum block (spec 02 §5.2)."""
 
-from __future__ import annotations
-
 import errno
 import time
 

@@ -3,8 +3,6 @@
 See spec 02 §4.3 and §4.4.  Pure, like `scoutfs.quorum.election`, which explains the rules.
 """
 
-from __future__ import annotations
-
 import logging
 
 from scoutfs.format.message import MessageType

@@ -14,8 +14,6 @@ if the blocks force it into a higher term, or several isolated members would kee
 disk.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from scoutfs.quorum.leaders import Blocks, find_server, greatest_term, may_have_started_in

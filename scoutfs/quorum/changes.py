@@ -4,8 +4,6 @@ Each decision is a single step.  The requester repeats its request until the ans
 therefore keeps no state about a change, and after a failover the next server can complete it.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Collection, Mapping
 from typing import NamedTuple

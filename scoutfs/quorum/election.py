@@ -45,8 +45,6 @@ own state, and uses only the parts listed above it:
 | `Campaign` | signs of life without a leader, repeated requests, the majority we need |
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Iterable
 from random import Random

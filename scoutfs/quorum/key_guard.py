@@ -1,7 +1,5 @@
 """The agent's use of shared keys: key IDs in its mark, and authenticated datagrams (spec 07 §7.2, §7.4)."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import replace
 

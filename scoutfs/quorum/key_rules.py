@@ -4,8 +4,6 @@ Such nodes cannot communicate, so each would consider the other dead and have it
 the quorum block marks, and may block on device I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from scoutfs.errors import ScoutfsError

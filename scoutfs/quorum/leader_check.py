@@ -1,7 +1,5 @@
 """The check on which every lease depends: that the quorum blocks show no leader later than this server."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Iterable
 

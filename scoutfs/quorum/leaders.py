@@ -4,8 +4,6 @@ The functions take {slot: block} for the configured slots, with None for an unre
 by term, never by rid, time or write order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 

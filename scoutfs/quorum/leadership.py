@@ -3,8 +3,6 @@
 See spec 02 §4.3 and §7.  Pure, like `scoutfs.quorum.election`, which explains the rules.
 """
 
-from __future__ import annotations
-
 import logging
 
 from scoutfs.fencing.leases import LENGTH, outlasted

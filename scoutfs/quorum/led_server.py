@@ -1,7 +1,5 @@
 """The election agent's view of the state of its own server (spec 02 §7).  Pure."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Liveness tracking: the current leader's lease, and the members that cannot reach our server.  Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The collector for the actions that the parts of the election request while handling one input.  Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from scoutfs.format.message import Message, MessageType

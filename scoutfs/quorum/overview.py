@@ -3,8 +3,6 @@
 The records may be out of date: a member that has lost power looks as if it were still running.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum

@@ -5,8 +5,6 @@ fenced, it may still be serving.  Our ELECT therefore names that node, with our 
 If we die first, the next leader can still find the node that must be fenced.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ A kernel module server supports none of our extensions.  So our members' timeout
 elections.  If the kernel module wins anyway, one of our members challenges it.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from scoutfs.format.quorum import Event, QuorumBlock

@@ -6,8 +6,6 @@ asks for relief in its quorum block.  Each follower that reads the request tests
 own block if they work.  Times are monotonic seconds.
 """
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

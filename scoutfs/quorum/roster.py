@@ -5,8 +5,6 @@ slots whose nodes have left or been fenced.  The kernel module always counts all
 no member runs the kernel module.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from types import MappingProxyType
 from typing import NamedTuple

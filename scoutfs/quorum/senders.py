@@ -9,8 +9,6 @@ The kernel module records its term shortly after sending REQUEST_VOTE, not befor
 record is kept for a second while the blocks are reread.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from scoutfs.format.message import Message, MessageType

@@ -1,7 +1,5 @@
 """Validation of the quorum slots of a volume (spec 02 §2.2, spec 07 §6).  Pure."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """The election agent's status: a snapshot, and its text form in `quorum/status` (spec 02 §9.2)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from enum import IntEnum

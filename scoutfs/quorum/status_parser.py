@@ -1,7 +1,5 @@
 """Parser for `quorum/status` as written by this implementation or the kernel module (spec 02 §9.2)."""
 
-from __future__ import annotations
-
 import errno
 import re
 

@@ -6,8 +6,6 @@ doubt still unanswered, it knows that no lease has been extended since the doubt
 docs/design.md#doubts.
 """
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

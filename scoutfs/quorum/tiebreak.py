@@ -4,8 +4,6 @@ A member that receives no heartbeats writes its block twice a second, and the le
 its own.  So the leader counts as silent only if its block stays unchanged while the member's own writes succeed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Timeouts of the election agent (spec 02 §0, §4.1).  Times are in seconds unless the name ends in `_MS`."""
 
-from __future__ import annotations
-
 from random import Random
 
 ELECTION_TIMEOUT_MIN_MS = 250

@@ -3,8 +3,6 @@
 Pure, like `scoutfs.quorum.election`, which explains the rules.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Repair of archived files: lost data is marked offline, so that a recall can restore it (spec 08 §3)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 

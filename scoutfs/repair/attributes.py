@@ -1,7 +1,5 @@
 """Repair of an inode's extended attributes, and of the index items that their tags require (spec 06 §4, §8)."""
 
-from __future__ import annotations
-
 from scoutfs.archive.files import marks
 from scoutfs.format.acl import ACCESS_NAME
 from scoutfs.format.btree import BlockItem

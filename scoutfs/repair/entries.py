@@ -1,7 +1,5 @@
 """Repair of directory entries from their three copies: by name, by position and by inode (spec 06 §3)."""
 
-from __future__ import annotations
-
 import struct
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Set

@@ -1,7 +1,5 @@
 """Repair of devices whose start was overwritten: a substitute superblock, and the list of affected files."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Callable
 from contextlib import suppress

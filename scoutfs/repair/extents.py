@@ -1,7 +1,5 @@
 """Repair of data extents: resolving who owns each data block, and deriving the free space (spec 06 §5)."""
 
-from __future__ import annotations
-
 import heapq
 import struct
 from bisect import bisect_right

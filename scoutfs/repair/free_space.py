@@ -1,7 +1,5 @@
 """Construction of the free space trees and lists for a rebuilt volume, from all unused blocks (spec 04 §6)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Repair of inconsistencies within each inode, and collection of its entries and extents (spec 06 §2 to §5)."""
 
-from __future__ import annotations
-
 import stat
 import struct
 from collections.abc import Container, Mapping

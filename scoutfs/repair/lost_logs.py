@@ -1,7 +1,5 @@
 """The search for intent logs that are intact, but whose place was recorded in a lost block (spec 07 §13)."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Allocation of new metadata blocks for a rebuild, using only space that is known to be safe to overwrite."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """Collection and sorting of the items for the rebuilt tree, along with its totals and search entries."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from typing import NamedTuple

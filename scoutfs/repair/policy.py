@@ -1,7 +1,5 @@
 """Classification of errors: those fixed in place, those safe to fix without asking, and those that cannot be fixed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from scoutfs.fsck.kinds import Kind, Severity

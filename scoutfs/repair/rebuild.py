@@ -5,8 +5,6 @@ log trees, merges or mounted client records.  Everything is written to free bloc
 new superblock points to the new trees.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Top level of a repair: choosing what to fix, verifying the result, and committing it."""
 
-from __future__ import annotations
-
 import errno
 import secrets
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Repair of the quorum blocks and both superblocks, which hold no user data and are rewritten in place."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

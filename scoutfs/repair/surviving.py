@@ -9,8 +9,6 @@ inodes in it that have not changed since are kept.  Every inode whose items may 
 `Doubts`.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, groupby

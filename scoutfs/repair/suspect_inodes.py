@@ -1,7 +1,5 @@
 """Inodes that may have been affected by damage, and the reasons for which a repair lists them in its report."""
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Compact table of all inodes (38 bytes each), with the facts needed to rebuild directories and link counts."""
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ The new trees are flushed to stable storage first.  The metadata device's superb
 point: a crash before that leaves all trees and files as they were.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """Bottom-up construction of a B-tree from sorted items (spec 04 §3, §4)."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from scoutfs.format.block import Ref

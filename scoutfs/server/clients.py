@@ -14,8 +14,6 @@ so it can later unmount without a server.  If the successor cannot win without t
 first and leaves as a follower.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from enum import Enum

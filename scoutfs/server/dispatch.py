@@ -1,7 +1,5 @@
 """The server's request dispatcher: a table that maps each command to its handler (spec 03 §4, §8)."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -3,8 +3,6 @@
 Each advance is called a *step* (spec 07 §2.1).
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """The superblock flag that records that the volume is shared with the kernel module (spec 07 §9)."""
 
-from __future__ import annotations
-
 import logging
 
 from scoutfs.format.superblock import SuperFlag

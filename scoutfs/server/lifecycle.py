@@ -4,8 +4,6 @@ The server has its own thread and trio loop, so the quorum agent can start and s
 logs the reason and goes DOWN.  While stopping, it finishes any commit or fence in progress, but starts none.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

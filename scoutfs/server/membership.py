@@ -1,7 +1,5 @@
 """Online membership changes: the server's I/O shell around `scoutfs.quorum.changes` (spec 07 §4)."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from functools import partial

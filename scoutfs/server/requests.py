@@ -1,7 +1,5 @@
 """Handlers for the client requests that read or change the volume (spec 03 §4, §8)."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import math

@@ -3,8 +3,6 @@
 Other requests are handled by `dispatch`, and clients that fail to return by `client_recovery`.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping

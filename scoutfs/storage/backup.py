@@ -1,7 +1,5 @@
 """Finding and updating the backup of the start of a metadata device (spec 07 §2.9); `format.backup` explains it."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass, replace
 

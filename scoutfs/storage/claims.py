@@ -8,8 +8,6 @@ The tools of other filesystems, such as mkfs.ext4 and wipefs, respect only an ex
 just one of these per device, so all nodes on a host share it: a new node copies the descriptor from a running one.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import time

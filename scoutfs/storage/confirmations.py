@@ -4,8 +4,6 @@ Confirmations are stored on the metadata device.  Any host can write them, and a
 accepts connections.  If two hosts write concurrently, one write may be lost, which merely leaves a node unconfirmed.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterable
 

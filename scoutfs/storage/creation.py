@@ -1,7 +1,5 @@
 """Creation of a volume: its initial blocks, and the order in which they are written (spec 01 §6.3, §6.4)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any

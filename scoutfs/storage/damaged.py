@@ -1,7 +1,5 @@
 """Read-only access to volumes whose devices are missing, truncated, or overwritten at the start."""
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

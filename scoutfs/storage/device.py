@@ -1,7 +1,5 @@
 """Direct I/O to block devices and image files."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

@@ -1,7 +1,5 @@
 """Health of an open device: hung and failed system calls."""
 
-from __future__ import annotations
-
 import mmap
 import time
 

@@ -5,8 +5,6 @@ recognized by its other blocks, each of which contains the fsid and its own bloc
 by its superblock, or by the sample of it in the metadata device's backup.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace

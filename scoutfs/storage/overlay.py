@@ -1,7 +1,5 @@
 """Views of a device that show changes which it does not have."""
 
-from __future__ import annotations
-
 import errno
 import heapq
 from collections.abc import Iterator, Mapping

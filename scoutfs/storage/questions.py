@@ -1,7 +1,5 @@
 """Liveness queries on the metadata device, which reach a node without the network (spec 07 §2.6).  Functions block."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """Signatures of other filesystems and of partition tables, as blkid detects them."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """System calls on devices, behind one object that tests can replace."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

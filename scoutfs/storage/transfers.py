@@ -8,8 +8,6 @@ No transfer may end up in a reference cycle.  Python's garbage collector counts 
 gigabytes of buffers pile up.
 """
 
-from __future__ import annotations
-
 import errno
 import time
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Volumes on two devices, or on two parts of one device (spec 01 §1, §9)."""
 
-from __future__ import annotations
-
 import copy
 import os
 import uuid as _uuid

@@ -4,8 +4,6 @@
 Options and operands can be mixed, and long options can be abbreviated.  An invalid command line raises `UsageError`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -4,8 +4,6 @@ To add a command, write a module in `scoutfs.tools` that has the command's name 
 and give it a row in `GROUPS`.  This module imports none of them, so that `scoutfs --help` is fast.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import MappingProxyType
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """`scoutfs confirm-dead`: record on disk that failed nodes can no longer write, in place of a fence (spec 07 §2.4)."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 import re

@@ -4,8 +4,6 @@ A node counts revocations by lock, not by file.  A lock moves when a writer chan
 recently changed inodes are the likely cause.  They are read from the committed trees, which adds no contention.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -1,7 +1,5 @@
 """`scoutfs counters`: print a node's statistics counters (spec 02 §10.2)."""
 
-from __future__ import annotations
-
 import argparse
 import shutil
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ The configuration file and the command's interface are the same as for the kerne
 directory differs: user-space nodes publish their requests in `/run/scoutfs/*/fence/*`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import ipaddress

@@ -3,8 +3,6 @@
 A command resolves each name once and prints the result.  Volumes and nodes deal only in addresses.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 import socket

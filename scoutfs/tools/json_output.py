@@ -3,8 +3,6 @@
 A field has the same name, type and unit in all commands.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os

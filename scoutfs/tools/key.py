@@ -1,7 +1,5 @@
 """`scoutfs key`: create and rotate the file that holds a cluster's shared key."""
 
-from __future__ import annotations
-
 import errno
 import sys
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """`scoutfs locks`: list the holders and waiters of a volume's file locks, and the files for which hosts contend."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 import json

@@ -1,7 +1,5 @@
 """`scoutfs member`: list the members of a volume, and change them while it is mounted (spec 07 §4)."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 import re

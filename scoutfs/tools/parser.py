@@ -4,8 +4,6 @@ A command names its mount or volume either with `-p DIR` or with a plain operand
 The commands that must reproduce the messages of the kernel module's tools use `scoutfs.tools.arguments.scan` instead.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

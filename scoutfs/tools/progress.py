@@ -1,7 +1,5 @@
 """A progress bar for commands that process many files.  It appears only on a terminal, and needs the `rich` package."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Parsing of quorum slots on the command line, and their formatting in summaries (spec 01 §6.1)."""
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """`scoutfs quota`: set limits for users, groups, projects and directory trees, and report their usage."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 import grp

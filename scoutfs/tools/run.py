@@ -1,7 +1,5 @@
 """`scoutfs run`: run a program in a mount namespace where /sys/fs/scoutfs lists our nodes (spec 02 §9.1)."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import errno

@@ -4,8 +4,6 @@ Each message suggests the right path if the mount table has it.  Paths on a Scou
 alone, because accessing a hung mount would block.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -1,7 +1,5 @@
 """Real applications as workloads of the benchmarks.  They run as the calling user, with their default settings."""
 
-from __future__ import annotations
-
 import contextlib
 import grp
 import os

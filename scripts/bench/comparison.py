@@ -1,7 +1,5 @@
 """Shared parts of the benchmarks: results, workloads, and the pass-through filesystem of the binding."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import mmap

@@ -3,8 +3,6 @@
 FILE has two 64-bit numbers: the ioctls of the command and its children so far, and in the end its peak RSS in KiB.
 """
 
-from __future__ import annotations
-
 import mmap
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Block devices for benchmarks: loop devices with direct I/O, over image files or over a modeled storage array."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

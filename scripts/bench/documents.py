@@ -3,8 +3,6 @@
 Each replaces the text between the lines `<!-- bench:NAME -->` and `<!-- /bench -->`.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -6,8 +6,6 @@ threads read ahead with direct I/O; reads must be sequential then.
 Usage: empty.py [FILE] DIR
 """
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

@@ -3,8 +3,6 @@
 The groups of work run in the order of their definitions, in one directory, and use the files of earlier work.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

@@ -1,7 +1,5 @@
 """Volumes with a very large directory, written without a mount: about thirty times as fast as creating the files."""
 
-from __future__ import annotations
-
 import secrets
 import stat
 import time

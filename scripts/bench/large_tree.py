@@ -5,8 +5,6 @@ mount, the directories and the files of a project get their inode numbers from s
 volume whose log trees are all merged, and whose leaves are 90% full.
 """
 
-from __future__ import annotations
-
 import stat
 import struct
 from collections.abc import Iterator, Sequence

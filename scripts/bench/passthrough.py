@@ -4,8 +4,6 @@ The example has no fsync: the kernel is told so once, and syncs nothing from the
 own user ID, so it runs as the owner of its source directory.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import sys

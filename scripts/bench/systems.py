@@ -1,7 +1,5 @@
 """Filesystems that benchmarks compare side by side: a follower and ext4, on the same kind of device."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

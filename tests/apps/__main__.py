@@ -1,7 +1,5 @@
 """Run applications with their default settings on separate hosts, under the nemesis and on a busy machine (root)."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import signal

@@ -1,7 +1,5 @@
 """The interface of an application.  Applications use only the standard library, so that workers start quickly."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import itertools

@@ -1,7 +1,5 @@
 """All applications by name, in the order of their runs."""
 
-from __future__ import annotations
-
 import fcntl
 
 from tests.apps.application import Application, Placement

@@ -1,7 +1,5 @@
 """Dovecot: two hosts deliver to one mailbox, and each has an IMAP session on it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

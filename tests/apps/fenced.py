@@ -4,8 +4,6 @@ The program may get any error.  But it must not undo the work of its successor, 
 durable, and its host must rejoin without help once it has ended.  The mounts have their default options.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

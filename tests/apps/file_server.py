@@ -1,7 +1,5 @@
 """The load of file servers: clients store files, and read those that the clients of other hosts have stored."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """NFS-Ganesha with FSAL_VFS: it exports a directory by NFSv4 to the tools of libnfs."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import struct

@@ -1,7 +1,5 @@
 """git: three hosts push to one bare repository, and fetch from it."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator
 from pathlib import Path

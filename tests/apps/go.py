@@ -1,7 +1,5 @@
 """A Go program, whose runtime sends signals to threads in system calls."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator
 

@@ -1,7 +1,5 @@
 """HDF5 through h5py, with its file locking."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import time

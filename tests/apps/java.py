@@ -1,7 +1,5 @@
 """A Java program with `FileChannel.lock` and mapped files."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator
 

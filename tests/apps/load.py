@@ -1,7 +1,5 @@
 """An application as the load of the nemesis."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

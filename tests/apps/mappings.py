@@ -1,7 +1,5 @@
 """Programs that write their output through a shared mapping: numpy.memmap, and the linkers lld and mold."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """MariaDB with its data directory on the volume."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 from collections.abc import Iterable, Iterator

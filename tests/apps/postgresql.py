@@ -1,7 +1,5 @@
 """PostgreSQL with its data directory on the volume."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import signal

@@ -1,7 +1,5 @@
 """Long-running programs of applications: servers, and programs that answer line by line."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -5,8 +5,6 @@ and the disk options are the defaults of qemu-server 9.2.  Proxmox patches QEMU 
 here run with `locking=off`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

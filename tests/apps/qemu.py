@@ -1,7 +1,5 @@
 """QEMU: one virtual machine with a qcow2 image, which live migration moves from host to host."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import json

@@ -1,7 +1,5 @@
 """Quiet loads, in which the hosts share only a file lock."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

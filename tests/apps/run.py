@@ -1,7 +1,5 @@
 """A run of one application: its faults, its hosts and the load of the machine."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

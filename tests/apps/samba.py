@@ -1,7 +1,5 @@
 """Samba with CTDB: all hosts export one directory, and the cluster lock is on the volume."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

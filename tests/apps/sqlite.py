@@ -1,7 +1,5 @@
 """SQLite: all hosts commit to one database, with the default rollback journal."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Programs that depend on details of POSIX and Linux: each works on one node, and its result is checked on another."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import tempfile

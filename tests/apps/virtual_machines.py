@@ -7,8 +7,6 @@ The hosts share one root filesystem.  So their daemons are session daemons of an
 other by Unix sockets, and the path of the volume differs between them.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -10,8 +10,6 @@ It reports to the file LOCAL/journal, outside of the volume, in lines of the tim
     wrong TEXT          the application has read wrong or stale data
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

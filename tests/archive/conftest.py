@@ -1,7 +1,5 @@
 """Fixture for tests of the archiver in memory."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """A host without a kernel: the clocks, descriptors and targets that the archiver sees, and the steps of its jobs."""
 
-from __future__ import annotations
-
 import errno
 import os
 import secrets

@@ -1,7 +1,5 @@
 """A target in memory, whose objects a test can damage, and whose requests it can make fail."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Iterable, Iterator
 

@@ -4,8 +4,6 @@ The requests of `MountedVolume` go to a table of inodes, which has transactions.
 by the real `ArchivedVolume`.
 """
 
-from __future__ import annotations
-
 import copy
 import errno
 import os

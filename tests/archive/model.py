@@ -4,8 +4,6 @@ The model knows what each file must read as, and the true time.  It decides whet
 bytes on the target.  It reads records and catalogs by the specification, and uses none of the archiver's rules.
 """
 
-from __future__ import annotations
-
 import errno
 import gzip
 import json

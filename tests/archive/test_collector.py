@@ -1,7 +1,5 @@
 """A round audits the archive, and deletes only packs that no catalog of `keep-deleted` refers to (spec 08 §7)."""
 
-from __future__ import annotations
-
 import errno
 import gzip
 from itertools import chain

@@ -1,7 +1,5 @@
 """If a file and its copy disagree although no user has changed it, both are kept (spec 08 §8)."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

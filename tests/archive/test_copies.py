@@ -1,7 +1,5 @@
 """A file gets a record, and loses its blocks, only for a good copy of its present contents."""
 
-from __future__ import annotations
-
 import pytest
 
 from scoutfs.api import ScoutfsError

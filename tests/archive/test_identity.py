@@ -1,7 +1,5 @@
 """Records, the policy and notes count only on the inode and the volume for which they were written (spec 08 §1, §3)."""
 
-from __future__ import annotations
-
 import json
 
 from scoutfs.archive.files.lock_files import ROOT_INO

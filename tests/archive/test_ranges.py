@@ -1,7 +1,5 @@
 """Recalls of the ranges that readers need, and the partly online files that they leave."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 from types import SimpleNamespace

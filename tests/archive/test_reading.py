@@ -1,7 +1,5 @@
 """Reading copies: the requests and bytes that it takes, and what counts as damage."""
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import threading

@@ -1,7 +1,5 @@
 """The counts of recalled bytes: their window, their bounds, and when they are written."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The order in which files are released, on a volume with room for 20 files of one block."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """A restore makes every file that has a copy, or leaves a note that it has not (spec 08 §6.2)."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

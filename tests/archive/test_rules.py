@@ -1,7 +1,5 @@
 """Formats and decisions of the archiver that need no mount."""
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import json

@@ -1,7 +1,5 @@
 """Tests of the errors of temporary databases."""
 
-from __future__ import annotations
-
 import errno
 import resource
 

@@ -7,8 +7,6 @@
 Each kind of fault runs alone, so that the search goes deep, and then all run together.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Restored contents get only attributes, and only readers, that they have had (spec 08 §6.3)."""
 
-from __future__ import annotations
-
 import os
 import stat
 import struct

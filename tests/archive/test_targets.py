@@ -1,7 +1,5 @@
 """A target stores exactly the bytes that it is given, and never passes a failure off as missing data."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """`undelete` finds the same files with and without indexes, and with them reads little (spec 08 §6.1)."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from random import Random

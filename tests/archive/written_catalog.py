@@ -1,7 +1,5 @@
 """Catalogs that tests write row by row, and a plain directory that stands in for the volume of a restore."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """Trees of files with operations of administrators and archives: see `file_trees.Tree`."""
 
-from __future__ import annotations
-
 import stat
 import struct
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Checks of a volume after a power cut: no damage, and all synced changes are present."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import defaultdict
 from dataclasses import dataclass, field

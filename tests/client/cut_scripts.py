@@ -1,7 +1,5 @@
 """Scenarios for power cuts, and recordings of their writes together with the states that they went through."""
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Random trees of files: the expected state after any number of operations, and the state found on a volume."""
 
-from __future__ import annotations
-
 import random
 import stat
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """Simulation of mounts that take locks from changing servers; the order of all events follows from a seed."""
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from typing import Any

@@ -1,7 +1,5 @@
 """Mount of a volume in memory whose server is the test: operations, transactions, and the committed items."""
 
-from __future__ import annotations
-
 import itertools
 import stat
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Possible contents of the devices of a volume after a power cut at any point of a log of writes."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field

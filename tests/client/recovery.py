@@ -1,7 +1,5 @@
 """The recovery of a volume after a power cut, and the intent logs that it starts from."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from functools import partial

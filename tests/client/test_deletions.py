@@ -1,7 +1,5 @@
 """Deletions that a sync waits for, with nodes that use the inode or do not answer (spec 05 §6)."""
 
-from __future__ import annotations
-
 from scoutfs.files.namespace.linking import unlink
 from tests.world.machine import Machine, Shell
 from tests.world.operations import ROOT_INO, Operations

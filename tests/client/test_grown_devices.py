@@ -1,7 +1,5 @@
 """A volume grows while one host still sees the old sizes of the devices."""
 
-from __future__ import annotations
-
 import pytest
 
 from scoutfs.server.trees.group_commit import OpenTransactions

@@ -3,8 +3,6 @@
 A step is a connection, a message in either direction, or the start or end of a commit of the server.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Awaitable, Callable
 from enum import Enum

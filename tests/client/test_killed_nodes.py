@@ -1,7 +1,5 @@
 """Kill a node at any moment: after fencing, other nodes continue with all changes that it had synced."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -3,8 +3,6 @@
 The rules are those of `test_power_cuts.py`.  Most syncs write a record, and operations continue while they do.
 """
 
-from __future__ import annotations
-
 import itertools
 import stat
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Free space of volumes with many nodes: idle ones neither fill a volume, nor keep its blocks from the others."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

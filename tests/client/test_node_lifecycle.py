@@ -1,7 +1,5 @@
 """The order of the steps by which a node leaves or rejoins (docs/design.md#rejoining, spec 02 §8.3)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 

@@ -4,8 +4,6 @@ Unsynced operations are present up to some operation: all before it completely, 
 existing blocks are overwritten in place: see `cut_checks.Checker`.
 """
 
-from __future__ import annotations
-
 from zlib import crc32
 
 import pytest

@@ -1,7 +1,5 @@
 """Random operations of several nodes on the same files during server crashes; all nodes must see all changes."""
 
-from __future__ import annotations
-
 import random
 import stat
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Transient faults of the storage: no change is lost, and nothing counts as damage."""
 
-from __future__ import annotations
-
 import pytest
 
 from scoutfs.client.volume import transactions

@@ -1,7 +1,5 @@
 """Data versions and fdatasync, with a power cut at every write (docs/design.md#data-versions)."""
 
-from __future__ import annotations
-
 import random
 import stat
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Clients and servers of real nodes: changes of the leader, and farewells under the kernel module's rules."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -5,8 +5,6 @@ docs/conformance.md lists the excluded tests with the reasons.  Needs root, FUSE
 the temporary directory (TMPDIR).  The exit status is 1 if any test failed.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Excluded tests of the suites: the table in `docs/conformance.md`."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import NamedTuple

@@ -5,8 +5,6 @@ names exist, link counts are correct, and everything can be removed.  With sever
 one in several mounts of a volume, the processes are distributed over them.
 """
 
-from __future__ import annotations
-
 import argparse
 import errno
 import os

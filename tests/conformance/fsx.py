@@ -5,8 +5,6 @@ descriptors with different flags, for which a filesystem may use different code.
 `python -m tests.conformance.fsx --help` shows how to run it on any filesystem.
 """
 
-from __future__ import annotations
-
 import argparse
 import ctypes
 import mmap

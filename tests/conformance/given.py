@@ -1,7 +1,5 @@
 """Suites whose sources or builds the user provides: they are not part of the project."""
 
-from __future__ import annotations
-
 import os
 import random
 import re

@@ -5,8 +5,6 @@ that two filesystems can be compared, see `differences`.  It covers the same sub
 precedence, modes and owners of new files, set-id and sticky bits, and changes of times.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import ctypes

@@ -1,7 +1,5 @@
 """Environment of the suites: directories, commands with deadlines, results."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

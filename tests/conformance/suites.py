@@ -1,7 +1,5 @@
 """Suites that need no other sources: our own, and those of Debian packages and Python."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """`coherence` passes on a correct filesystem, and reports wrong results, signals and calls that do not return."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`fsx` passes on a correct filesystem, and detects errors."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

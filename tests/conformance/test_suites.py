@@ -1,7 +1,5 @@
 """Exclusions, commands with deadlines, and suites with external programs, which are replaced by scripts."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

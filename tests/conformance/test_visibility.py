@@ -1,7 +1,5 @@
 """`visibility` passes on a correct filesystem, and detects errors."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

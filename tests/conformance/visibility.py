@@ -5,8 +5,6 @@ this change or a later one.  All use any of the given directories, which are the
 `python -m tests.conformance.visibility --help` shows how to run it on any filesystem.
 """
 
-from __future__ import annotations
-
 import argparse
 import ctypes
 import mmap

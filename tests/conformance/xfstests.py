@@ -1,7 +1,5 @@
 """The generic tests of xfstests, from a build that the user provides."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pwd

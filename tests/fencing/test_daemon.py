@@ -1,7 +1,5 @@
 """Presence of the fence daemon on a host."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Rule of leases in a simulation with drifting clocks, delayed reads and messages, and deposed leaders."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import math

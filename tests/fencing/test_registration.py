@@ -1,7 +1,5 @@
 """Registrations as proof of death, with real processes that hold real locks."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import json

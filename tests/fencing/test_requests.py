@@ -1,7 +1,5 @@
 """Fence requests: flags, timers, proofs, and local fencing (spec 02 §6)."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import AsyncIterator, Callable

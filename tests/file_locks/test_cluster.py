@@ -1,7 +1,5 @@
 """File locks of real clients and servers: failover, leases, interrupted calls, and peers without the extension."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

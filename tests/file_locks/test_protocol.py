@@ -1,7 +1,5 @@
 """Mounts and servers of file locks, with messages in any order that their sessions allow, failovers and fences."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter, deque
 from functools import partial

@@ -1,7 +1,5 @@
 """The table of file locks: the same results as the kernel, and the order of waiters."""
 
-from __future__ import annotations
-
 import fcntl
 import random
 import struct

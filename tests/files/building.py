@@ -3,8 +3,6 @@
 Readers find all items, but free space is not accounted for: do not mount such a volume for writing.
 """
 
-from __future__ import annotations
-
 import stat
 import struct
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Fixture for volumes written by the kernel module, unpacked once."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import pytest

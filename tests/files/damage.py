@@ -1,7 +1,5 @@
 """Recorded volumes in memory with damaged blocks that have valid checksums, and reading all of them."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Devices of a recorded volume, of which single blocks can be zeroed."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Directory on a kernel filesystem as a reference: runs operations and returns the resulting tree."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Manifests of recorded volumes, and the same data as read by the library."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Items in a dictionary, and volumes built from them."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Random operations on a volume and on a kernel directory must give equal results, errnos and trees."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

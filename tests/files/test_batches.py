@@ -1,7 +1,5 @@
 """Batched reads of entries and inodes equal single reads, on every recorded volume."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import chain
 

@@ -1,7 +1,5 @@
 """Basics of all operations: lock order, atomicity, and encoders that match the declarations."""
 
-from __future__ import annotations
-
 import errno
 import stat
 from collections.abc import Generator

@@ -1,7 +1,5 @@
 """Changes to volumes written by the kernel module: equal items, and changes to every file."""
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any

@@ -4,8 +4,6 @@ Several states of one volume were recorded (tests/data/kernel/README.md).  In th
 that a state does not use is reused immediately.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests of reading recorded volumes with a zeroed block; manifests have the original contents."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

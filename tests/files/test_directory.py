@@ -1,7 +1,5 @@
 """Directories and links: cases missing in the recorded volumes."""
 
-from __future__ import annotations
-
 import pytest
 
 from scoutfs.files.errors import DamagedItem, NameTooLong, TooManyLinks

@@ -1,7 +1,5 @@
 """`Filesystem`: paths, inodes, orphans, damaged blocks, and commits during reads."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable

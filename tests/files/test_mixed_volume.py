@@ -3,8 +3,6 @@
 The manifest was equal through a kernel mount and ours.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable

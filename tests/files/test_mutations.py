@@ -1,7 +1,5 @@
 """Randomly damaged blocks with valid checksums: readers terminate, and raise only typed errors."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

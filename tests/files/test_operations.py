@@ -1,7 +1,5 @@
 """Operations on directories: items, counters and times of every row of spec 06 §3.4."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

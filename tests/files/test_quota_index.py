@@ -1,7 +1,5 @@
 """Tests of the index of quota rules, with a scan of all rules as the model (spec 06 §9.3)."""
 
-from __future__ import annotations
-
 import random
 from itertools import product
 from unittest import mock

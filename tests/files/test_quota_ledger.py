@@ -1,7 +1,5 @@
 """Count of the usage that the totals do not show yet (spec 08 §5)."""
 
-from __future__ import annotations
-
 from scoutfs.files.quota_ledger import REACHED_PRIO, SPAN, Account, Attributes, Ledger, QuotaOwner, Usage, limit_rule
 from scoutfs.files.quota_rules import parse_rule
 from scoutfs.format.quota import QuotaOp, QuotaSource

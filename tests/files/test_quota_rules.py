@@ -1,7 +1,5 @@
 """Text format of quota rules, compared with the output of the original."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

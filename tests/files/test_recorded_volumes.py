@@ -1,7 +1,5 @@
 """Every file of the volumes written by the kernel module, compared with the kernel's view of it."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

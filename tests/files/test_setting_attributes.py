@@ -1,7 +1,5 @@
 """Setting attributes: extended ones with tags, access control lists, owners, retention, projects, quotas."""
 
-from __future__ import annotations
-
 import errno
 import stat
 from typing import Any

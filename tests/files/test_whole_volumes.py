@@ -1,7 +1,5 @@
 """Volumes written by a mount and a server pass the checker after all operations."""
 
-from __future__ import annotations
-
 import random
 import stat
 import struct

@@ -1,7 +1,5 @@
 """In-memory volume for tests of operations, with checked locks."""
 
-from __future__ import annotations
-
 import random
 import stat
 import struct

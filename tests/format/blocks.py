@@ -1,7 +1,5 @@
 """Builder for btree blocks in tests, written from the specification and independent of the readers."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Reader for UDP datagrams in recorded captures, independent of the project's code."""
 
-from __future__ import annotations
-
 import lzma
 import struct
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Reader for volumes written by the kernel module: follows every reference and checks every block."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path

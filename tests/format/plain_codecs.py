@@ -1,7 +1,5 @@
 """Decoding by the declarations of the format, to compare the product's codecs with."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from construct import Container

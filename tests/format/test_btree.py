@@ -1,7 +1,5 @@
 """Decoder for btree blocks, compared with the declarations, on recorded and on random blocks."""
 
-from __future__ import annotations
-
 import random
 import re
 import struct

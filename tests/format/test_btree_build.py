@@ -1,7 +1,5 @@
 """Codecs for btree blocks, compared with each other, with the original and with an independent encoder."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 

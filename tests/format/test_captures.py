@@ -1,7 +1,5 @@
 """Messages of kernel mounts in recorded captures are decoded and encoded again byte for byte."""
 
-from __future__ import annotations
-
 import lzma
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Checksums, compared with results of the original's function."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`FixedStruct`, compared with construct for the same declarations."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

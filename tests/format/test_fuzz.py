@@ -4,8 +4,6 @@ Each test changes valid blocks and messages in thousands of reproducible ways wi
 checksum is updated, because it would hide the damage.
 """
 
-from __future__ import annotations
-
 import random
 import struct
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Hash functions, compared with results of the original's functions."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

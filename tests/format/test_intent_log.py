@@ -1,7 +1,5 @@
 """Pages and records of an intent log (spec 07 §13.2)."""
 
-from __future__ import annotations
-
 import struct
 from dataclasses import replace
 

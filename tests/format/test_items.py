@@ -1,7 +1,5 @@
 """Item values: encoding and decoding, and typed errors for invalid ones."""
 
-from __future__ import annotations
-
 import stat
 import struct
 

@@ -1,7 +1,5 @@
 """Every block and item of volumes written by the kernel module: readable, consistent, and equal to the manifest."""
 
-from __future__ import annotations
-
 import base64
 import json
 import lzma

@@ -1,7 +1,5 @@
 """Keys: bytes, order, neighbours and text."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

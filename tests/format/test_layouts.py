@@ -1,7 +1,5 @@
 """Fields, offsets and sizes of all structures, compared with the tables of the specification."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Payloads of MEMBERS, and the bits of marks and datagrams for changes of the members (spec 07 §4, §5)."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

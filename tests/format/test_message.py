@@ -1,7 +1,5 @@
 """Election messages: recorded datagrams, and those that a receiver must drop."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """TCP messages: the recorded ones of spec 03 §13, and those that a receiver must reject."""
 
-from __future__ import annotations
-
 import errno
 from typing import Any
 

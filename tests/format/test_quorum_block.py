@@ -1,7 +1,5 @@
 """Quorum blocks: recorded writes, blocks of real volumes, and derived properties."""
 
-from __future__ import annotations
-
 import itertools
 import struct
 

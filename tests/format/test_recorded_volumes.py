@@ -1,7 +1,5 @@
 """Super blocks and quorum blocks of every recorded volume are read, and built again byte for byte."""
 
-from __future__ import annotations
-
 import pytest
 
 from scoutfs.format.block import BlockError, seal

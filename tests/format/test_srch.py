@@ -1,7 +1,5 @@
 """Search entries, encoded as by the original, and invalid search blocks."""
 
-from __future__ import annotations
-
 import json
 import random
 

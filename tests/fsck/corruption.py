@@ -3,8 +3,6 @@
 Offsets follow the specification; only structures are decoded with the declarations of `format`.
 """
 
-from __future__ import annotations
-
 import functools
 import struct
 from collections import Counter

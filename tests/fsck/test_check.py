@@ -1,7 +1,5 @@
 """Tests of checks on volumes in use and on failing devices, and of their memory use."""
 
-from __future__ import annotations
-
 import errno
 import struct
 import tracemalloc

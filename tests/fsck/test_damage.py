@@ -1,7 +1,5 @@
 """Tests that a check reports each kind of damage, and nothing else."""
 
-from __future__ import annotations
-
 import pytest
 
 from scoutfs.format.logs import LogTrees

@@ -1,7 +1,5 @@
 """Tests that the table of findings in docs/reference/fsck-findings.md matches the program."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Fuzz tests: a check of arbitrary data terminates with findings or a clear error."""
 
-from __future__ import annotations
-
 import functools
 import struct
 

@@ -1,7 +1,5 @@
 """Tests of the comparison of multisets, and of the ownership of blocks."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Tests that intermediate states of merges and compactions, which no recorded volume has, are not damage."""
 
-from __future__ import annotations
-
 import struct
 from typing import Any
 

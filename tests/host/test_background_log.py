@@ -1,7 +1,5 @@
 """Log output with a stalled reader."""
 
-from __future__ import annotations
-
 import logging
 import threading
 

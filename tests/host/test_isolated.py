@@ -1,7 +1,5 @@
 """Functions in child processes: results, errors and hangs."""
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

@@ -1,7 +1,5 @@
 """System calls that some Pythons lack."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

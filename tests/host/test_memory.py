@@ -1,7 +1,5 @@
 """Memory limits of cgroups, in a directory that stands in for their filesystem."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

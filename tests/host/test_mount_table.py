@@ -1,7 +1,5 @@
 """Parser of the mount table."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of the text of sizes, with the figures of the original."""
 
-from __future__ import annotations
-
 import pytest
 
 from scoutfs.host.sizes import size_text

@@ -1,7 +1,5 @@
 """Tests of sorting in limited memory."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

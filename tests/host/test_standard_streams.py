@@ -1,7 +1,5 @@
 """Programs that are started without standard streams, and output of paths that are not UTF-8."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Threads and worker pools on a host that refuses new threads."""
 
-from __future__ import annotations
-
 import gc
 import queue
 import threading

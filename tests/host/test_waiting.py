@@ -1,7 +1,5 @@
 """Interruptible waits, and functions in threads."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

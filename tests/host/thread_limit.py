@@ -1,7 +1,5 @@
 """A host that refuses new threads, within the process of a test."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

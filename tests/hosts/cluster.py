@@ -1,7 +1,5 @@
 """Three hosts and an iSCSI target, set up with the commands of the guide."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """The guests and the S3 server that scenarios.py and upgrade.py share."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

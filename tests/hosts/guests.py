@@ -1,7 +1,5 @@
 """Guests of user-mode Linux or QEMU, and their networks.  The calling process has a network namespace of its own."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

@@ -4,8 +4,6 @@ Every scenario begins and ends with three mounted hosts, on which all files that
 The volume is on one LUN with one path, unless the scenario has "two_luns" or "multipath" in its name.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Iterator

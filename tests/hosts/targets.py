@@ -3,8 +3,6 @@
 `make test-hosts` runs these scenarios, and CI does not.  Each one begins and ends with a device without keys.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

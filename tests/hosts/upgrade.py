@@ -3,8 +3,6 @@
 Three members are set up as the previous README says.  A fourth host, the reader, mounts with `ro`.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import time

@@ -1,7 +1,5 @@
 """Report of the reason for a delayed request."""
 
-from __future__ import annotations
-
 import errno
 import queue
 from pathlib import Path

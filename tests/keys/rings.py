@@ -1,7 +1,5 @@
 """Keys for tests."""
 
-from __future__ import annotations
-
 from scoutfs.keys.current import CurrentKeys
 from scoutfs.keys.files import new_key
 from scoutfs.keys.ring import KeyRing, SharedKey

@@ -1,7 +1,5 @@
 """A listener with keys, its clients, and strangers (spec 07 §7.3)."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl

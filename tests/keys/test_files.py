@@ -1,7 +1,5 @@
 """Key files, the command that makes them, and key IDs in marks (spec 07 §7.1, §7.2)."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

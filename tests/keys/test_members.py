@@ -3,8 +3,6 @@
 Each attack also runs against members without keys, where it must succeed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import hmac

@@ -1,7 +1,5 @@
 """A Kubernetes cluster of plain processes on three ScoutFS hosts: one for the control plane, and two with kubelets."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import shlex

@@ -1,7 +1,5 @@
 """The commands of docs/how-to/kubernetes.md, and the setup that they describe."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.hosts.cluster import indented_blocks

@@ -1,7 +1,5 @@
 """Simulated hosts of `scoutfs cluster` that also have their own mount table, so that each can run a kubelet."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

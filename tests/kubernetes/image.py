@@ -1,7 +1,5 @@
 """A container image made of this machine's programs, since the tests cannot reach a registry."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

@@ -1,7 +1,5 @@
 """The pods of the scenarios: those of the shipped counter, and others that run one script."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -4,8 +4,6 @@ CI does not collect this file; scripts/test-kubernetes runs it.  A failed scenar
 the script stops at the first failure.
 """
 
-from __future__ import annotations
-
 import contextlib
 import signal
 from collections import Counter

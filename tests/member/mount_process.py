@@ -6,8 +6,6 @@ Every line of output is a JSON object: `spawned` (pid), `refused` (text, errno),
 `facts` and `left`.  Words: `facts`, `leave`, `kill`, `option NAME VALUE`, `fenced RID`, `error RID`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

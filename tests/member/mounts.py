@@ -1,7 +1,5 @@
 """Controller of `mount_process` that leaves no process behind."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Link between a mount and its member: entries arrive, invalid ones are refused, no side blocks."""
 
-from __future__ import annotations
-
 import json
 import socket
 import threading

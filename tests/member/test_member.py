@@ -1,7 +1,5 @@
 """Member processes that are elected, killed, stopped and abandoned; the last tests use the real server."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

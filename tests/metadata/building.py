@@ -1,7 +1,5 @@
 """Builders of trees, log trees and bloom blocks in memory."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Sequence
 from typing import Any

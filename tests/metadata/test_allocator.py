@@ -1,7 +1,5 @@
 """Block lists: vectors of the original, and consistency after any failure."""
 
-from __future__ import annotations
-
 import errno
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """The block cache: its default size, when it grows, and which blocks it keeps."""
 
-from __future__ import annotations
-
 import gc
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Verified reads, the limited cache, and the decoder of btree blocks."""
 
-from __future__ import annotations
-
 import gc
 import random
 import struct

@@ -1,7 +1,5 @@
 """Trees with several levels: iteration in both directions, lookups, and invalid trees."""
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_left, bisect_right
 

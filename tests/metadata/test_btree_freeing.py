@@ -1,7 +1,5 @@
 """Freeing of trees: every block is freed once, with any budget of a step."""
 
-from __future__ import annotations
-
 import pytest
 
 from scoutfs.format.keys import Key

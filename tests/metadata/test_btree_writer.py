@@ -1,7 +1,5 @@
 """Modified trees match a dictionary, have valid blocks, and the same structure as those of the original."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools

@@ -1,7 +1,5 @@
 """Changes of extents: vectors of the original, and a model with every block."""
 
-from __future__ import annotations
-
 import errno
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Fetches of metadata blocks, on a device whose reads end when the test says so."""
 
-from __future__ import annotations
-
 import errno
 from types import SimpleNamespace
 from unittest import mock

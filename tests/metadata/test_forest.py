@@ -1,7 +1,5 @@
 """Log trees merged with the file system tree, compared with a model, and roots that change under a reader."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Trees of free extents: vectors of the original, and consistency after any failure."""
 
-from __future__ import annotations
-
 import random
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Free space of volumes that the original wrote, with damage and concurrent changes."""
 
-from __future__ import annotations
-
 import errno
 import re
 import struct

@@ -1,7 +1,5 @@
 """Merges of items in columns, compiled and interpreted, compared with a dictionary."""
 
-from __future__ import annotations
-
 import random
 import struct
 from types import ModuleType

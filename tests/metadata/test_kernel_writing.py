@@ -1,7 +1,5 @@
 """Changes of volumes that the kernel wrote: visible items stay the same, and all blocks are valid."""
 
-from __future__ import annotations
-
 import pytest
 
 from scoutfs.format.block import Ref

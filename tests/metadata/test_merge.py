@@ -1,7 +1,5 @@
 """Merges of log trees keep the newest versions of items, also after interruptions."""
 
-from __future__ import annotations
-
 import random
 import struct
 

@@ -1,7 +1,5 @@
 """Commits whose blocks were used before, and still hold their old contents."""
 
-from __future__ import annotations
-
 import pytest
 
 from scoutfs.format.block import BlockError, Magic, Ref

@@ -1,7 +1,5 @@
 """Dirty blocks: copy-on-write, combined writes, and write errors."""
 
-from __future__ import annotations
-
 import pytest
 
 from scoutfs.format.block import LARGE_BLOCK_SIZE, Magic, Ref, verify_block

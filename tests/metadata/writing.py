@@ -1,7 +1,5 @@
 """Device and allocator in memory for tests of writers, and checks of written trees."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 from collections.abc import Callable, Iterable, Sequence

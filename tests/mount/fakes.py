@@ -1,7 +1,5 @@
 """Stand-ins for the kernel, and for a mount whose values in the control directory are set by the test."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from scoutfs.fencing.requests import FenceView

@@ -4,8 +4,6 @@ The steps are those of fs/fuse, mm/filemap.c and mm/truncate.c in Linux 6.12, un
 them: `tests.mount.kernel_cache.linux_model` as tasks, and `tests.world.linux` as simulated threads.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import stat

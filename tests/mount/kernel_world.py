@@ -1,7 +1,5 @@
 """A simulated kernel that records notifications, and a client whose locks can be revoked."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterable
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """Client with a volume in memory whose locks are revoked only by the test."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import asynccontextmanager

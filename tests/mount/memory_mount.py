@@ -6,8 +6,6 @@ Standard input has commands, one JSON list a line, that simulate other mounts; e
 At the end, the rules of `fsck.scoutfs` check the whole volume, and "clean" is the last line.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterable

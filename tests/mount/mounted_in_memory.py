@@ -1,7 +1,5 @@
 """Request handlers over a volume in memory, called through the dispatcher."""
 
-from __future__ import annotations
-
 import os
 import stat
 from typing import Any

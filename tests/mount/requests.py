@@ -1,7 +1,5 @@
 """The kernel's side of FUSE: requests as bytes for the dispatcher, and its replies, laid out as in <linux/fuse.h>."""
 
-from __future__ import annotations
-
 import os
 import stat
 import struct

@@ -1,7 +1,5 @@
 """Mount options, compared with a second copy of the table in spec 02 §1.1."""
 
-from __future__ import annotations
-
 import errno
 import math
 

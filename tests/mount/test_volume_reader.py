@@ -1,7 +1,5 @@
 """Queries of the files of a volume: when they block, on what, and how that ends."""
 
-from __future__ import annotations
-
 import errno
 import threading
 

@@ -1,7 +1,5 @@
 """Volumes that real programs have written through real mounts, over several mounts and log merges."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

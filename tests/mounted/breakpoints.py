@@ -4,8 +4,6 @@ A test creates the file `STEP` in the directory of the variable `BREAKPOINTS`.  
 renames it to `reached`, and waits until that file is removed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

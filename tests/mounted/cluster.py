@@ -3,8 +3,6 @@
 All processes, mounts and loop devices are removed at the end, whatever the test does.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import json

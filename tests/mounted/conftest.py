@@ -1,7 +1,5 @@
 """Fixtures for tests with real mounts; they need root, FUSE and loop devices."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

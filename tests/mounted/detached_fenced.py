@@ -1,7 +1,5 @@
 """`detached_fenced LOG`: `scoutfs-fenced` in the background, as a separate host starts it."""
 
-from __future__ import annotations
-
 import os
 import sys
 

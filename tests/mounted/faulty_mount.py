@@ -7,8 +7,6 @@ Mounts and unmounts with n = FIRST, FIRST + STEP ... until no operation fails.  
 output of mount.scoutfs) and `log` (lines).
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

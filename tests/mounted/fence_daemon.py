@@ -1,7 +1,5 @@
 """`scoutfs-fenced` with a command that records its arguments."""
 
-from __future__ import annotations
-
 import subprocess
 
 from tests.mounted.cluster import Cluster, wait_until

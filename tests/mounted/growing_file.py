@@ -3,8 +3,6 @@
 All bytes are `x`.  Arguments: a new file, one of `GROWTHS`, and the seconds.  A zero, an error or a signal fails it.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import mmap

@@ -3,8 +3,6 @@
 Separate hosts share the table of mounts, but `scoutfs status` on a real host cannot ask the mounts of the others.
 """
 
-from __future__ import annotations
-
 import sys
 from unittest import mock
 

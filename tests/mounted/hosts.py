@@ -1,7 +1,5 @@
 """The separate hosts of `scoutfs cluster`, with the commands and mounts of tests."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

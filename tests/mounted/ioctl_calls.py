@@ -1,7 +1,5 @@
 """Calls of ioctl(2) as programs make them.  Numbers and offsets are copied from spec 06, not from the product."""
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import os

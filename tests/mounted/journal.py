@@ -5,8 +5,6 @@ died may or may not have been done.  An fsync covers the last change of
 its file, and all operations that had returned before that one.
 """
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

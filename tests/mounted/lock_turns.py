@@ -6,8 +6,6 @@ Each turn uses the next FILE, and raises the counter at its end.  A holder creat
 outside the volume, so a second holder fails.  With `try`, the previous turn must have released the lock.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import mmap

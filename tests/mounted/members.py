@@ -1,7 +1,5 @@
 """Commands that change the members of separate hosts, and writers that must not notice."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import secrets

@@ -1,7 +1,5 @@
 """Filesystems in memory, served to the kernel by the handlers of writable mounts."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Stand-in for a mount of the kernel module: mount.scoutfs with its election and its server's weaknesses."""
 
-from __future__ import annotations
-
 from scoutfs.client.connection import client
 from scoutfs.format.net import GreetingFlag
 from scoutfs.mount.commands import mount

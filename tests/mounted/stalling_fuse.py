@@ -1,7 +1,5 @@
 """FUSE filesystem as any user may run one: its only file never answers some requests."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

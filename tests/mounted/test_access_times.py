@@ -1,7 +1,5 @@
 """Uses and access times of files, with the real kernel (docs/design.md#access-times)."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Random operations on ScoutFS and on a filesystem of the host: both must have the same results."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import mmap

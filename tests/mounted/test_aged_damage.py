@@ -1,7 +1,5 @@
 """Random damage of aged volumes: after a repair, and in a rescued copy, each file is right or named."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

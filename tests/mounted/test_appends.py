@@ -1,7 +1,5 @@
 """Files that are open for reading and appending: their mappings, and appends from several mounts."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import re

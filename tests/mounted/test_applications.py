@@ -1,7 +1,5 @@
 """Short forms of three runs of `make test-apps`: one round each, on a machine that is not kept busy."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.apps.catalog import APPLICATIONS

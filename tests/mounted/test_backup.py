@@ -1,7 +1,5 @@
 """The incremental backup of `docs/how-to/backup.md`, with the program and the command from there."""
 
-from __future__ import annotations
-
 import random
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Mounts that must be refused: one clear line, the right exit code, no change on the devices (spec 02 §13.4)."""
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 import subprocess

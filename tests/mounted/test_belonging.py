@@ -1,7 +1,5 @@
 """A fenced leader does not get back into a running cluster, on separate hosts (spec 07 §2.8)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

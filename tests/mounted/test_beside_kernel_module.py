@@ -3,8 +3,6 @@
 The module is not needed: a tmpfs appears in the mount table as a mount of the module.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

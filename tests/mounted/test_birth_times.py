@@ -1,7 +1,5 @@
 """Birth times in statx(2): their values, their caching, and their changes (spec 05 §10.10)."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import re

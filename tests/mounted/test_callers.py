@@ -1,7 +1,5 @@
 """Credentials and flags of the caller of a request: its signals, its privileges, and the flags of its call."""
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

@@ -1,7 +1,5 @@
 """The host of the only member gets another address (spec 07 §4.4)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

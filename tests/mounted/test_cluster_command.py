@@ -1,7 +1,5 @@
 """`scoutfs cluster`: a whole cluster by one command, faults in it, and no traces afterwards."""
 
-from __future__ import annotations
-
 import json
 import signal
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Two and three mounts show the same files, whichever way programs read and change them."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -1,7 +1,5 @@
 """A part of `scripts/conformance`: random operations on a file, and system calls compared with ext4."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

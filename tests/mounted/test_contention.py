@@ -1,7 +1,5 @@
 """The report on files for which hosts contend, on real mounts."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Counters of real mounts follow what the mounts do (scoutfs(5), COUNTERS)."""
 
-from __future__ import annotations
-
 import os
 
 from scoutfs.tools.quorum.control import read_counters

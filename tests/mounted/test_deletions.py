@@ -1,7 +1,5 @@
 """Files without links are deleted as soon as no mount uses them, and at the latest by a sync (spec 05 §6)."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import mmap

@@ -1,7 +1,5 @@
 """The pages of a cached write that fails (spec 05 §10.8)."""
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

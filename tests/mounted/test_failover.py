@@ -3,8 +3,6 @@
 The tests with `cluster` are about mounts of one host, which fences a dead one without a daemon.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

@@ -3,8 +3,6 @@
 The scenarios mostly wait, so they run concurrently, with shorter timeouts than those of the protocol.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

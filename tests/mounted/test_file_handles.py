@@ -1,7 +1,5 @@
 """File handles that programs build from an inode number (spec 06 §3.7), and those of the kernel."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

@@ -1,7 +1,5 @@
 """Locks of flock(2) and fcntl(2) on real mounts."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import json

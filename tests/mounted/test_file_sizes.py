@@ -1,7 +1,5 @@
 """The kernel gets the size of a growing file in time, without harm to its pages (docs/design.md#file-sizes)."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import mmap

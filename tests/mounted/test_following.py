@@ -1,7 +1,5 @@
 """Mounts of volumes that change or are damaged: readers get defined results, and the mount continues."""
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

@@ -1,7 +1,5 @@
 """After the loss of recent changes, no file shows what another one has written to its former blocks."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

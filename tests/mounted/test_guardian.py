@@ -1,7 +1,5 @@
 """The guardian, which aborts the FUSE connection of a killed mount process."""
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

@@ -1,7 +1,5 @@
 """Reads and writes of file data that are in flight on a device that hangs."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

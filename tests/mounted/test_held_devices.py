@@ -1,7 +1,5 @@
 """Tools of other filesystems are refused on the devices of a live mount, as on those of a kernel filesystem."""
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import os

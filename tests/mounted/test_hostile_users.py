@@ -1,7 +1,5 @@
 """No user makes a mount, or the programs of others, wait (spec 05 §10.7)."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Members on several hosts with network partitions: local fencing knows nothing of mounts on other hosts."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from functools import partial

@@ -3,8 +3,6 @@
 `tests/client/test_interruptions.py` has every message and commit.
 """
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable
 

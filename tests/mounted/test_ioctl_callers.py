@@ -1,7 +1,5 @@
 """Hostile callers of ioctl(2): each gets the kernel's error number, delays nobody else, and gains no right."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import json

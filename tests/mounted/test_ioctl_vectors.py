@@ -3,8 +3,6 @@
 The files get the same inode numbers.  Seqs, times and free blocks differ, and so does what spec 06 §6.2 lists.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json

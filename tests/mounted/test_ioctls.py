@@ -1,7 +1,5 @@
 """The original's ioctls, as commands that run on real mounts."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import hashlib

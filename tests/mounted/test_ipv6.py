@@ -1,7 +1,5 @@
 """Clusters of separate hosts that have only IPv6 addresses (spec 07 §6)."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The kernel's caches while another mount changes the volume and locks are revoked."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import mmap

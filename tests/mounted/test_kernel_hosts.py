@@ -1,7 +1,5 @@
 """Clusters with a stand-in for a host with the kernel module, on separate hosts (spec 07 §9)."""
 
-from __future__ import annotations
-
 import fcntl
 from collections.abc import Callable
 

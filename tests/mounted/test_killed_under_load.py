@@ -1,7 +1,5 @@
 """Mounts that are killed while they write: the next mount recovers, and no synced data is lost."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import subprocess

@@ -1,7 +1,5 @@
 """Leases on separate hosts: a mount without one pauses, and a fenced one ends (docs/design.md#leases)."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

@@ -1,7 +1,5 @@
 """umount.scoutfs in a cluster: its messages, its exit status, and the time at which it returns (spec 02 §8.3)."""
 
-from __future__ import annotations
-
 import signal
 import sys
 import time

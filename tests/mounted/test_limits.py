@@ -1,7 +1,5 @@
 """The limits that docs/reference/limits.md describes, and its advice."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 

@@ -1,7 +1,5 @@
 """Listings on one mount while others change the directories, whose mtimes never change."""
 
-from __future__ import annotations
-
 import os
 import random
 import time

@@ -1,7 +1,5 @@
 """Every kind of sync reports the changes that a fence has discarded (docs/design.md#lost-changes)."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A fenced node does not rejoin while a program believes that it holds a lock (docs/design.md#lost-file-locks)."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

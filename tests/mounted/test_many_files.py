@@ -1,7 +1,5 @@
 """`scoutfs data-versions`, `release` and `stage` for many files."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Shared writable mappings: their write-back in bulk, and stores to holes of a full volume (spec 05 §10.8)."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json

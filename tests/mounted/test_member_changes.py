@@ -1,7 +1,5 @@
 """`scoutfs member` with a kill at each step of the change (spec 07 §4)."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import signal

@@ -1,7 +1,5 @@
 """Live changes of the members on separate hosts, under writers (spec 07 §4, §5)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The bound on a node's memory (docs/performance.md#memory)."""
 
-from __future__ import annotations
-
 import contextlib
 import mmap
 import os

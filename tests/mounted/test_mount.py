@@ -1,7 +1,5 @@
 """Mounting and unmounting, on real devices and with the real kernel."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import mmap

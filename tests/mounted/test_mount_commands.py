@@ -1,7 +1,5 @@
 """Mounting through mount(8), umount(8) and fstab, and as an unprivileged user."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

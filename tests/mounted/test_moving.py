@@ -1,7 +1,5 @@
 """The guide's way to more metadata for a volume on one device."""
 
-from __future__ import annotations
-
 import os
 
 from tests.guides import commands_under

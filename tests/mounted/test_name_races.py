@@ -1,7 +1,5 @@
 """Calls that ext4 never fails with ESTALE, while another mount changes the same names."""
 
-from __future__ import annotations
-
 import os
 import sys
 from functools import partial

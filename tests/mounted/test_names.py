@@ -1,7 +1,5 @@
 """Dentries that outlive their lock, on the real kernel (spec 05 §10.5)."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

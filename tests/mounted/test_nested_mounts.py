@@ -1,7 +1,5 @@
 """Mounts below the volume, as containers have them for secrets (docs/guarantees.md#mounts-below-the-volume)."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

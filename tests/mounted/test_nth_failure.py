@@ -4,8 +4,6 @@ This covers all steps from the checks to the end of the member, with the real ke
 such tests of their own.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """A program that waits for an offline file stops no other program, and can be killed."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

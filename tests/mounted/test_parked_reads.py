@@ -1,7 +1,5 @@
 """Deep queues of direct reads on a block device, while their lock is handed over (docs/design.md#speed)."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import random

@@ -1,7 +1,5 @@
 """Mounts that are stopped for a while, as on an overloaded machine, and requests to them meanwhile."""
 
-from __future__ import annotations
-
 import re
 import signal
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Permission checks through a mount, compared with those of ext4, or of the tests' filesystem, for the same files."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

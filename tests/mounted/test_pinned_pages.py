@@ -1,7 +1,5 @@
 """Direct reads whose buffer is a shared mapping of a file of the same mount."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -3,8 +3,6 @@
 In the tests of changes, direct I/O keeps the kernel's own readahead out of the way.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import random

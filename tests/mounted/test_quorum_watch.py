@@ -1,7 +1,5 @@
 """`scoutfs quorum` and `scoutfs quorum watch` on mounted volumes."""
 
-from __future__ import annotations
-
 import json
 import signal
 from typing import Any

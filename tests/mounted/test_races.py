@@ -1,7 +1,5 @@
 """Concurrent mounts and unmounts, some of them killed halfway (spec 02 §13.4)."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

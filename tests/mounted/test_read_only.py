@@ -1,7 +1,5 @@
 """A mount with `ro` beside a writable one: it has the guarantees of any other node."""
 
-from __future__ import annotations
-
 import fcntl
 import mmap
 import os

@@ -1,7 +1,5 @@
 """Volumes written by kernel mounts, mounted without a cluster and compared with recorded results of system calls."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import ctypes

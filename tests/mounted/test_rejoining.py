@@ -1,7 +1,5 @@
 """A fenced mount joins the cluster again in the same FUSE connection (docs/design.md#rejoining)."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """RENAME_EXCHANGE and RENAME_WHITEOUT on two nodes, compared with the host's filesystem (spec 06 §3.6)."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """A repaired volume mounts for writing, and works."""
 
-from __future__ import annotations
-
 import os
 import random
 from pathlib import Path

@@ -3,8 +3,6 @@
 Servers would wait ten minutes for a lost mount here, so only a proof lets the others go on.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Permissions of the root directory: changes by another node (docs/guarantees.md#visibility), and their cost."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

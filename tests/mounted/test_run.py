@@ -1,7 +1,5 @@
 """`scoutfs run`.  Its namespaces have copies of the mounts of concurrent tests, so the programs are short."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Everyday calls that need no request or no commit."""
 
-from __future__ import annotations
-
 import json
 import os
 import sqlite3

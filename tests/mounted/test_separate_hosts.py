@@ -1,7 +1,5 @@
 """The faults of separate hosts do to devices, packets and processes what they promise."""
 
-from __future__ import annotations
-
 import errno
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """A leader that dies, and one that leaves, while workloads run on all mounts: the others notice only a delay."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager

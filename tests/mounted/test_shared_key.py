@@ -1,7 +1,5 @@
 """Clusters with a shared key: strangers on their network, mounts without the key, and changes of the key."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import json

@@ -3,8 +3,6 @@
 With `SCOUTFS_OVERLOAD=memory` the test leaves the cores to other programs of the machine.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A mount outlives a shortage of threads or descriptors on its host, and a stalled reader of its log."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import resource

@@ -1,7 +1,5 @@
 """A host whose storage fails for a moment, as programs and `scoutfs status` see it."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """A SIGKILL for all processes of a node at once, the guardian included, as service managers send it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

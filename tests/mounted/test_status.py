@@ -1,7 +1,5 @@
 """`scoutfs status` on a cluster whose members stop, die and leave."""
 
-from __future__ import annotations
-
 import errno
 import json
 import signal

@@ -1,7 +1,5 @@
 """Programs of ordinary users that speak the protocols of the cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

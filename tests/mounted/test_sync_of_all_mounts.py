@@ -1,7 +1,5 @@
 """sync(2), which reaches all mounts of the machine: it waits for those of other tests that have no server."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.mounted.cluster import Cluster

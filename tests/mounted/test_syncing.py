@@ -1,7 +1,5 @@
 """Changes that sync(2), syncfs(2) and umount(2) have committed survive the death of the mount process."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import signal

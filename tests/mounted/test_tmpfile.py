@@ -1,7 +1,5 @@
 """O_TMPFILE and linkat(2) on real mounts: such a file is an orphan until it has a name (spec 05 §6)."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

@@ -1,7 +1,5 @@
 """`fstrim` on mounts, and `scoutfs trim` on block devices that mounts have used."""
 
-from __future__ import annotations
-
 import os
 import random
 import re

@@ -3,8 +3,6 @@
 Every command must succeed, and print what the page shows.  `...` stands for any text.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Two hosts with fence daemons, between which the disk breaks the tie (spec 07 §5)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Rolling upgrade: mounts of an earlier version beside those of this one (spec 07 §1).  Only in `make soak`."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

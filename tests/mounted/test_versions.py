@@ -1,7 +1,5 @@
 """Data versions and fdatasync through real mounts, when the host of a writer loses power."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Asynchronous direct appends keep their order, even if they have to wait."""
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import os

@@ -1,7 +1,5 @@
 """Writable mounts of real volumes: results of programs, and the state after a remount or a crash."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import mmap

@@ -4,8 +4,6 @@ Imports take most of the time of a short command, and tests with real mounts run
 process of its own, as if a launcher had started it.  Tests of the launchers use `Cluster.start`, mount(8) or a shell.
 """
 
-from __future__ import annotations
-
 import atexit
 import ctypes
 import functools

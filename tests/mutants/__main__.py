@@ -1,7 +1,5 @@
 """Remove each safety rule from a copy of the checkout, and check that its test passes before and fails afterwards."""
 
-from __future__ import annotations
-
 import argparse
 import functools
 import subprocess

@@ -1,7 +1,5 @@
 """Disposable copies of a built checkout, in which tests see only the code of the copy."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

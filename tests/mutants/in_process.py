@@ -4,8 +4,6 @@
 changes gets the new code for a while.  So the edit must lie within one function, in a module that is not compiled to C.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import importlib

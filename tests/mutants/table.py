@@ -1,7 +1,5 @@
 """Table of the safety rules in `rules.toml`."""
 
-from __future__ import annotations
-
 import tomllib
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The table fits the sources, and the runner counts only a real failure as noticed."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path

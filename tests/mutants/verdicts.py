@@ -1,7 +1,5 @@
 """Runs of pytest in a copy, and what their results say about a rule."""
 
-from __future__ import annotations
-
 import re
 import signal
 import subprocess

@@ -3,8 +3,6 @@
 It uses `struct` and no code of the project, so that the tests have an independent decoder.
 """
 
-from __future__ import annotations
-
 import lzma
 import struct
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Client at the other end of a stream, controlled message by message."""
 
-from __future__ import annotations
-
 import trio
 
 from scoutfs.format.net import Command, Greeting, GreetingFlag, NetError

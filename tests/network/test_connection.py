@@ -1,7 +1,5 @@
 """TCP sockets: options, reading and writing, and the limits for hostile peers."""
 
-from __future__ import annotations
-
 import errno
 import resource
 import socket

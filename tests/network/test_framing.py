@@ -1,7 +1,5 @@
 """Decoding of messages: recorded ones, those of the specification, and hostile ones."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Recorded sessions of a kernel mount with its two servers, reproduced by our sessions."""
 
-from __future__ import annotations
-
 import pytest
 
 from scoutfs.format.net import Command, Greeting, NetError

@@ -1,7 +1,5 @@
 """Counters, queues, resending and failover of sessions: the rules of spec 03 §2 and §3 one by one."""
 
-from __future__ import annotations
-
 import pytest
 
 from scoutfs.format.net import Command, Greeting, Header, NetError

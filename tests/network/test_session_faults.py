@@ -1,7 +1,5 @@
 """Sessions over sockets that lose, cut and delay: invariants for every schedule."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from hypothesis import example, given, settings

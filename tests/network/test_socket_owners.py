@@ -1,7 +1,5 @@
 """Owners of local sockets, as the kernel reports them."""
 
-from __future__ import annotations
-
 import os
 import resource
 import socket

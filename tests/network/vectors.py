@@ -1,7 +1,5 @@
 """Messages of spec 03 §13, as sent by the original."""
 
-from __future__ import annotations
-
 FSID, RID, TERM = 0x62F572033142D14C, 0x0123456789ABCDEF, 7
 
 GREETING = bytes.fromhex(

@@ -1,7 +1,5 @@
 """Test driver for one election machine; its disk is a dictionary, and tests supply the messages of its peers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from random import Random
 

@@ -1,7 +1,5 @@
 """Agents on a real volume and real UDP sockets, with servers that tests control."""
 
-from __future__ import annotations
-
 import contextlib
 import lzma
 import socket

@@ -1,7 +1,5 @@
 """Agent on real sockets and a real volume, in virtual time."""
 
-from __future__ import annotations
-
 import dataclasses
 import errno
 import logging

@@ -5,8 +5,6 @@ disk or socket operation of the first fails, for n = 1, 2, 3 ... until a run has
 leads or follows.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

@@ -1,7 +1,5 @@
 """Updates of a slot's own block (spec 02 §5.2)."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import struct

@@ -1,7 +1,5 @@
 """Steps and refusals of a leader that is asked to change the members (spec 07 §4)."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -3,8 +3,6 @@
 `tests/simulation/test_rules.py` shows what happens to a cluster without each of them.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from scoutfs.format.mark import Mark, MemberFeature

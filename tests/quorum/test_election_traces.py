@@ -1,7 +1,5 @@
 """Traces of the kernel module from spec 02 §4.7, replayed on our model of it."""
 
-from __future__ import annotations
-
 from scoutfs.format.message import MessageType
 from scoutfs.format.quorum import Event
 from scoutfs.quorum.led_server import ServerStatus

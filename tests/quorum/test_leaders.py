@@ -1,7 +1,5 @@
 """Recorded vectors of spec 02 §5.5: the leaders that a new server must fence, and the server that clients find."""
 
-from __future__ import annotations
-
 import pytest
 
 from scoutfs.format.message import MessageType

@@ -1,7 +1,5 @@
 """Overview of a volume's quorum from its super block and quorum blocks."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 

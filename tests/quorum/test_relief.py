@@ -1,7 +1,5 @@
 """Requests for relief and their answers, in the quorum blocks (spec 07 §2.3, §10.4)."""
 
-from __future__ import annotations
-
 import pytest
 
 from scoutfs.format.mark import Mark

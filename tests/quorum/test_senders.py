@@ -1,7 +1,5 @@
 """Filter for messages whose senders have not recorded their terms."""
 
-from __future__ import annotations
-
 import pytest
 
 from scoutfs.format.message import Message, MessageType

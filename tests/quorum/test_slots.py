@@ -1,7 +1,5 @@
 """Verification of quorum slots: every check of spec 02 §2.2, in its order."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

@@ -1,7 +1,5 @@
 """Text of `quorum/status` in the format of the original (spec 02 §9.2)."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Parser of `quorum/status`: every recorded text is parsed and formatted again without a difference."""
 
-from __future__ import annotations
-
 import lzma
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Cases of doubts that the simulation of a cluster hardly reaches, and their bytes in a quorum block."""
 
-from __future__ import annotations
-
 import struct
 
 import pytest

@@ -5,8 +5,6 @@ another machine once the results are committed.  A change of the product makes a
 repeated only after another commit.  The exit status is 0 if the selected checks are complete and have passed.
 """
 
-from __future__ import annotations
-
 import argparse
 import fcntl
 import math

@@ -1,7 +1,5 @@
 """The checks that a release needs, and their steps."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ A result counts until the product changes, so a row never adds up results of dif
 only after a commit that may have mended it, because a test that passes on the second try has found a bug.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Collection, Iterable, Iterator, Sequence

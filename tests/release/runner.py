@@ -1,7 +1,5 @@
 """Execution of the release checks in a checkout."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Parsers for the output of the suites."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The release checks, with shell commands in place of the suites."""
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import os

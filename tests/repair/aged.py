@@ -1,7 +1,5 @@
 """A volume that three nodes have aged, in several states, and its blocks by kind."""
 
-from __future__ import annotations
-
 import random
 import stat
 from collections import defaultdict

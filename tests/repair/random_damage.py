@@ -1,7 +1,5 @@
 """Random damage of metadata blocks, and what a repair must not lose."""
 
-from __future__ import annotations
-
 import random
 
 from scoutfs.format.block import seal

@@ -1,7 +1,5 @@
 """The loss of each kind of block of an aged volume: only what depended on it changes, and all of that is reported."""
 
-from __future__ import annotations
-
 import functools
 import random
 import re

@@ -1,7 +1,5 @@
 """Repairs of a volume with an archive: lost data that has a copy becomes offline, and never zeros."""
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Iterator
 from dataclasses import dataclass

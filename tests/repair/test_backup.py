@@ -1,7 +1,5 @@
 """Repair and rescue of a volume that has lost the first MiB of its devices, but has its backup (spec 07 §2.9)."""
 
-from __future__ import annotations
-
 import functools
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests that a repair mends each kind of damage, and changes nothing else."""
 
-from __future__ import annotations
-
 import functools
 import stat
 import struct

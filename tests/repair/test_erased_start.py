@@ -1,7 +1,5 @@
 """Rescue and repair of devices whose start was overwritten, and rescue from copies that were cut short."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

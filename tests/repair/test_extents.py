@@ -1,7 +1,5 @@
 """Tests of extents that share blocks of the data device."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

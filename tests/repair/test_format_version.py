@@ -3,8 +3,6 @@
 The data device may have an earlier version than the items.  The rich volumes were written by the kernel module.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from scoutfs.format.superblock import SuperBlock

@@ -1,7 +1,5 @@
 """Selection of the current blocks of free lists when nothing refers to any of them."""
 
-from __future__ import annotations
-
 from scoutfs.format.alloc import ListBlock
 from scoutfs.format.block import NO_REF
 from scoutfs.metadata.salvage import current_among

@@ -1,7 +1,5 @@
 """Readers, fsck, repairs and other offline commands on a crashed volume with intent logs (spec 07 §13.7)."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that a repair which does not end leaves the files of a volume as they were."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 

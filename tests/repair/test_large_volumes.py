@@ -1,7 +1,5 @@
 """Repairs of a volume of 1 PiB: neither memory nor the number of reads depends on the size of the devices."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import pytest

@@ -1,7 +1,5 @@
 """Reading and repair after the loss of a log tree, or of the list of all log trees."""
 
-from __future__ import annotations
-
 import stat
 
 import pytest

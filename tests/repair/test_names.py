@@ -1,7 +1,5 @@
 """The names that a repair makes up are legal, and are not in use."""
 
-from __future__ import annotations
-
 import stat
 import struct
 

@@ -1,7 +1,5 @@
 """Copies of directory entries that have reappeared, because the newer items were in a lost leaf of a log tree."""
 
-from __future__ import annotations
-
 import struct
 
 from scoutfs.format.btree import BlockItem, ItemFlag

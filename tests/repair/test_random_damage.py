@@ -1,7 +1,5 @@
 """Tests of repairs after random damage of metadata blocks."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import random

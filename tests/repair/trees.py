@@ -1,7 +1,5 @@
 """Files of a volume by path, for comparisons."""
 
-from __future__ import annotations
-
 import stat
 from typing import Any
 

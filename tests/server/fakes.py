@@ -1,7 +1,5 @@
 """Fakes for tests of servers: a volume in memory with scripted quorum blocks, a recorded log, free TCP ports."""
 
-from __future__ import annotations
-
 import copy
 import errno
 import logging

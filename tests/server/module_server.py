@@ -1,7 +1,5 @@
 """Known weaknesses of the kernel module's server (spec 02), for our own server, so that tests need no module."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from scoutfs.format.net import GreetingFlag, Header

@@ -1,7 +1,5 @@
 """Mounts that write to a volume in memory through the requests of a server, without a network."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import random

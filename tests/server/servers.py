@@ -1,7 +1,5 @@
 """Server and clients that change metadata on devices in memory, with a record of all writes for crash tests."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Leases that a server grants, and its wait for their end before it reclaims a mount."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

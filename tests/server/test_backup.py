@@ -1,7 +1,5 @@
 """The backup of the start of the metadata device (spec 07 §2.9) is the last commit, or it is not found."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Greetings and farewells of clients: the tables of spec 03 §3.4 and spec 02 §8.3, row by row."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Compaction of search files, from the logs of mounts to one sorted file (spec 03 §8.13, spec 06 §8.3)."""
 
-from __future__ import annotations
-
 import functools
 import random
 

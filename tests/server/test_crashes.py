@@ -1,7 +1,5 @@
 """Crashes of a server at any point of its writes: the next server gets the same request again, and continues."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Awaitable, Callable
 

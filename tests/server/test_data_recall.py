@@ -1,7 +1,5 @@
 """Recall of free data blocks, with mounts that only follow the protocol of the original (spec 03 §8.2)."""
 
-from __future__ import annotations
-
 import trio
 
 from scoutfs.metadata.allocator import DATA_COMMIT_LOW

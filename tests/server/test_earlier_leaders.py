@@ -1,7 +1,5 @@
 """Fencing of previous leaders, and reasons for a server not to start: spec 02 §5.5, §6.2, remedies W2 to W5."""
 
-from __future__ import annotations
-
 import errno
 import logging
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """The decision to fence, in a simulated cluster that knows which hosts really have a fault."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """Failover: recovery of clients and locks, and fencing of mounts that do not return (spec 03 §9)."""
 
-from __future__ import annotations
-
 import trio
 from trio.testing import MockClock
 

@@ -1,7 +1,5 @@
 """Failure of the n-th operation, for every n, of a starting server and of a client that connects to it."""
 
-from __future__ import annotations
-
 import errno
 import os
 import queue

@@ -1,7 +1,5 @@
 """Stalls and fences that a server tells its nodes (spec 07 §3.6)."""
 
-from __future__ import annotations
-
 import struct
 
 import pytest

@@ -1,7 +1,5 @@
 """Volumes with free space in many small pieces: each commit moves few of them, and none is lost."""
 
-from __future__ import annotations
-
 import errno
 from collections import Counter
 from functools import partial

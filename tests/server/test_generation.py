@@ -1,7 +1,5 @@
 """Generations of the data device: an earlier copy is recognised, and the right device is never refused."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

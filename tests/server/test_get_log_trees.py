@@ -1,7 +1,5 @@
 """Transactions of mounts: open, commit, reclaim, and the space that they use."""
 
-from __future__ import annotations
-
 import functools
 
 import pytest

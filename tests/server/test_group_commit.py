@@ -1,7 +1,5 @@
 """Group commit: changes are atomic after any failure, and a failed change does not affect others of its commit."""
 
-from __future__ import annotations
-
 import errno
 import functools
 import itertools

@@ -1,7 +1,5 @@
 """Takeover of volumes from kernel servers, after a clean end or a crash."""
 
-from __future__ import annotations
-
 import functools
 
 import pytest

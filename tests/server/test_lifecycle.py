@@ -1,7 +1,5 @@
 """Servers from start to stop, in their own threads, with real sockets on 127.0.1.x."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import queue

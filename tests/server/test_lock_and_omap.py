@@ -1,7 +1,5 @@
 """Lock messages between a server and its mounts, through sessions."""
 
-from __future__ import annotations
-
 from scoutfs.files.store import inode_request
 from scoutfs.format.net import Command, Header, NetError
 from scoutfs.format.payloads import LockMode

@@ -1,7 +1,5 @@
 """Lock server: the example of the specification, recorded messages of kernel servers, and invalid messages."""
 
-from __future__ import annotations
-
 import itertools
 from collections import defaultdict
 from typing import Any

@@ -1,7 +1,5 @@
 """Log merges, from the first finalized tree to the last freed block."""
 
-from __future__ import annotations
-
 import errno
 import functools
 import random

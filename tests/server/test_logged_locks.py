@@ -1,7 +1,5 @@
 """The locks of a damaged intent log (spec 07 §13.6), compared with those of the records that were written."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

@@ -1,7 +1,5 @@
 """Servers of volumes with little free metadata, or with nearly full block lists."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

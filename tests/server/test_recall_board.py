@@ -1,7 +1,5 @@
 """Recalls for nodes without an archiver (spec 07 §3.8)."""
 
-from __future__ import annotations
-
 import pytest
 
 from scoutfs.format.block import FormatError

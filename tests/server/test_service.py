@@ -1,7 +1,5 @@
 """Service of a running server, tested through connections in memory."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked

@@ -1,7 +1,5 @@
 """Arbitrary bytes on connections: a server continues to serve correct clients, and a client continues to connect."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """A server whose mounts wait for one that is stalled or silent."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

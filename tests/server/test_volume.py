@@ -1,7 +1,5 @@
 """Commits of a server: the worked example of the original, and consistent volumes after a crash at any point."""
 
-from __future__ import annotations
-
 import functools
 from dataclasses import replace
 

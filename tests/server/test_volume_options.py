@@ -1,7 +1,5 @@
 """Options and size of the volume, and data zones (spec 03 §8.4, §8.10, §8.11)."""
 
-from __future__ import annotations
-
 import functools
 
 import pytest

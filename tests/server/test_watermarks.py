@@ -1,7 +1,5 @@
 """Watermarks for volumes of all sizes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Running service with connections through memory streams."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from unittest.mock import Mock

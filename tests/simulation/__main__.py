@@ -1,7 +1,5 @@
 """`make simulate`: run a simulated cluster from a seed or a transcript."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 import os

@@ -6,8 +6,6 @@ read of a starting server and each write is a step.  A write replaces the block 
 A leader takes every live mount for connected, and every change is forced.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Iterator
 from enum import Enum, auto

@@ -4,8 +4,6 @@ Each command is a generator that yields the time at which it wants to resume.  I
 `scoutfs.mount.cluster.membership` and `scoutfs.server.membership`, in the same order, one per step.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import replace

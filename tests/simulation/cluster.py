@@ -1,7 +1,5 @@
 """A simulated cluster, whose members, network, disk and fence agents share one thread and one virtual clock."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from random import Random
 

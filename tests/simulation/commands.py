@@ -1,7 +1,5 @@
 """The commands that transcripts use to control and inspect a simulated cluster."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType

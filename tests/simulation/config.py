@@ -1,7 +1,5 @@
 """Parameters of a simulated cluster."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The console on which transcript commands run.  It holds the simulated cluster and collects the output."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from typing import NamedTuple

@@ -10,8 +10,6 @@ may already be dead.
   in that time, because it needs a majority of all slots, and each of its candidacies resets the others' timeouts.
 """
 
-from __future__ import annotations
-
 import math
 
 from scoutfs.quorum.roster import Roster

@@ -1,7 +1,5 @@
 """The simulated metadata device, with its slot configuration and quorum blocks, and each host's path to it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 

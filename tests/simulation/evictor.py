@@ -1,7 +1,5 @@
 """Eviction of silent members by a simulated server, using the real server's decision logic."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

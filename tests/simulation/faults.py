@@ -1,7 +1,5 @@
 """Fault injection for a simulated cluster.  A fault schedule is plain data, so it can be replayed and minimized."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum

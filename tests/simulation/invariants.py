@@ -25,8 +25,6 @@ If the slots can change, I9 and I10 apply within each configuration, and not to 
 The modules next to this one define the others: `leases` E1, `departures` L1 to L3, and `rejoining` J1 and J2.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from scoutfs.format.message import Message, MessageType

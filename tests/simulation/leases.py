@@ -7,8 +7,6 @@ if it were fenced but still alive.  After each read, it grants the longest possi
 possible clock.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from scoutfs.fencing.leases import DRIFT, GRACE, LENGTH, Grants, lease_end

@@ -4,8 +4,6 @@ Latencies are those of spec 02 §12.1: 0.05 to 0.5 ms one way, 2 to 10 ms for an
 reading the blocks.  All times are virtual seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from tests.simulation.cluster import SimulatedCluster, links_between

@@ -1,7 +1,5 @@
 """A simulated quorum member: the real election state machine on a host that can pause, stall and crash."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """The interface of a simulated member, as seen by the modules that it imports: the world, server and invariants."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from scoutfs.format.message import Message

@@ -8,8 +8,6 @@ The model keeps the weaknesses of spec 02 §13.2.  It notices an unmount at once
 and has no histogram of heartbeat delays.  `tests/quorum/test_election_traces.py` checks it against recorded traces.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import deque

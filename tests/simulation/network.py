@@ -1,7 +1,5 @@
 """A simulated network that can lose, delay, duplicate, reorder and corrupt datagrams, and cut links one way."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from random import Random

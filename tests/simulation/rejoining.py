@@ -8,8 +8,6 @@ The model assumes the worst case: each fenced node leaves a write in flight.  De
 they accept that write if the host has registered a new key by then.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Simulator runs with random faults.  A failed run is replayed in order to show its timeline."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass

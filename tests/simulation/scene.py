@@ -1,7 +1,5 @@
 """Simulated cluster with a recorded timeline, for tests that inject faults."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from scoutfs.format.members import MembersReply

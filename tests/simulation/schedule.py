@@ -1,7 +1,5 @@
 """The simulator's event queue, which runs in virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from heapq import heappop, heappush
 from typing import Any

@@ -8,8 +8,6 @@ A machine is deterministic: its state and the input determine its next state.  S
 of its steps is computed once, and a state of the cluster is a short tuple of numbers.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A simulated metadata server, which fences previous leaders, serves, and stops (spec 02 §7)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Simulated nodes as clients, and the part of a server that lets them leave, using the real server's decision logic."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Exhaustive search of changes of the slots: the invariants hold, and without any one rule they do not."""
 
-from __future__ import annotations
-
 import pytest
 
 from scoutfs.format.members import MembersRequest

@@ -1,7 +1,5 @@
 """Live changes of the members, two hosts, and take-overs in a simulated cluster (spec 07 §4, §5)."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Determinism: only the seed determines a run, not the process, the hash seed, or earlier runs."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -11,8 +11,6 @@ Rows that need a kernel, real sockets or clients are tested elsewhere:
 The cluster also asserts all invariants after each step.
 """
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

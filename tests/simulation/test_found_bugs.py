@@ -1,7 +1,5 @@
 """Seeds that found a bug and fail without its fix."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.runs import run_seed

@@ -3,8 +3,6 @@
 The scenario "leases" of `test_random_runs.py` checks the invariant E1 under random faults.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Members that ask their server before they leave.  The cluster asserts L1 to L3 of `tests.simulation.departures`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import permutations
 from random import Random

@@ -1,7 +1,5 @@
 """Plausibility of the measured durations; no test asserts how fast elections are."""
 
-from __future__ import annotations
-
 from math import isfinite
 
 import pytest

@@ -1,7 +1,5 @@
 """Faults of all hosts, and members that leave: the cluster goes on by itself, and no healthy host is fenced."""
 
-from __future__ import annotations
-
 from itertools import permutations
 from random import Random
 

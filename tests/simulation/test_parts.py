@@ -1,7 +1,5 @@
 """Schedule, network, disk, timeline and faults of the simulation, each on its own, and the text of a failed run."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Our members beside a leader of the original (spec 07 §9.2)."""
 
-from __future__ import annotations
-
 import pytest
 
 from scoutfs.format.members import MembersOutcome

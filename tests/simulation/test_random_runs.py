@@ -1,7 +1,5 @@
 """Clusters with random faults, with all invariants asserted."""
 
-from __future__ import annotations
-
 from itertools import cycle
 
 import pytest

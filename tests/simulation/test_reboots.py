@@ -1,7 +1,5 @@
 """Hosts that reboot and prove that their mounts are dead (docs/design.md#proof-of-death)."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.faults import FaultKind

@@ -1,7 +1,5 @@
 """Fenced members that rejoin by themselves, with a second fault at each step (docs/design.md#rejoining)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

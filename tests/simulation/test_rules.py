@@ -4,8 +4,6 @@ Spec 07 §10 explains the rules.  A scenario returns True if the fault appears; 
 invariant counts as well.  If other rules would hide the fault, the scenario runs without them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

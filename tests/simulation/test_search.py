@@ -1,7 +1,5 @@
 """Exhaustive search over three members and small terms: no term has two leaders, and no term decreases."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

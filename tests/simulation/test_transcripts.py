@@ -3,8 +3,6 @@
 `pytest tests/simulation/test_transcripts.py --rewrite` writes the actual output into the files; review the difference.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Formatting of a run's timeline as text."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

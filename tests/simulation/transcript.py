@@ -24,8 +24,6 @@ command, `without=RULE` removes an election rule (spec 07 §10), `originals=SLOT
 kernel module, and `spares=N` enables the `member` commands.
 """
 
-from __future__ import annotations
-
 import difflib
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The environment that simulated members run in: virtual time, network, disk, fence agents and the timeline."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from enum import Enum
 from random import Random

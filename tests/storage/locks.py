@@ -1,7 +1,5 @@
 """Check for claims on a file."""
 
-from __future__ import annotations
-
 import fcntl
 
 

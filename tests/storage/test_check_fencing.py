@@ -1,7 +1,5 @@
 """`scoutfs check-fencing` on two hosts, against a model of SCSI's reservations with faults."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import itertools

@@ -1,7 +1,5 @@
 """Claims: mounts share a device, and other programs of the host are kept out, on any path to the device."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

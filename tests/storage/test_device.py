@@ -1,7 +1,5 @@
 """Devices: complete reads and writes or a clear error, for any file, filesystem and failing system call."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import mmap

@@ -1,7 +1,5 @@
 """New mounts beside another host with their initiator or their address; tests/hosts has real clones."""
 
-from __future__ import annotations
-
 import itertools
 import struct
 import time

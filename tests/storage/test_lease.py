@@ -1,7 +1,5 @@
 """Devices under a lease: no system call begins without it, and no read ends after it."""
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

@@ -1,7 +1,5 @@
 """Commands and answers of SCSI and NVMe devices at the ioctls of Linux, and the devices in sysfs."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import fcntl

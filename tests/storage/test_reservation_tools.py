@@ -1,7 +1,5 @@
 """Persistent reservations as the offline tools use them."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools

@@ -1,7 +1,5 @@
 """Keys of mounts and tools against a model of SCSI's reservations; tests/hosts has a real target."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools

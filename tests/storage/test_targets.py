@@ -1,7 +1,5 @@
 """Tools and nodes on models of targets that differ from the standard; tests/hosts/targets.py has real ones."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

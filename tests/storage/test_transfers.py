@@ -1,7 +1,5 @@
 """Transfers on a real block device: the same results and lease rules in the first attempt as in the second."""
 
-from __future__ import annotations
-
 import errno
 import gc
 import mmap

@@ -1,7 +1,5 @@
 """Opening of volumes: those of the original open, and every defect is refused with one line that names it."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -1,7 +1,5 @@
 """Control directories of plain files, created from recorded sysfs directories of real mounts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 RECORDED = Path(__file__).parents[1] / "data" / "kernel" / "sysfs"

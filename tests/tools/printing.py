@@ -1,7 +1,5 @@
 """Helpers to run `scoutfs print` in the process of the test."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from scoutfs.storage.device import Device

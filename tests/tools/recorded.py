@@ -1,7 +1,5 @@
 """Recorded runs of the original's commands, to repeat them with ours."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

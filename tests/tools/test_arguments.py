@@ -1,7 +1,5 @@
 """Tests of command-line parsing: options in any order and form, and the error messages of the original."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the completion of command lines, as scripts/completion writes it."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Tests of `scoutfs confirm-dead` on a recorded volume with three mounts."""
 
-from __future__ import annotations
-
 import json
 import struct
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of `scoutfs counters` with the recorded control directory of a kernel mount."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of the example of a fence command, with replacements for the agents."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of the fence daemon: configuration, fence command and requests (spec 02 §6.5)."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

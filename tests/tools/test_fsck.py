@@ -1,7 +1,5 @@
 """Tests of `scoutfs fsck`: devices, output, exit statuses."""
 
-from __future__ import annotations
-
 import json
 import os
 

@@ -1,7 +1,5 @@
 """A command that takes a mount or a device does not mistake an image file for the mount on which it is stored."""
 
-from __future__ import annotations
-
 import json
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Messages of `scoutfs member` for failures that no real cluster gives on demand."""
 
-from __future__ import annotations
-
 import errno
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """Tests of `scoutfs metrics`: formats, the file for node_exporter, and the names in alert rules and dashboard."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Tests of the print command on files and on block devices in use."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of print on damaged volumes: it terminates, stays within the device, and reports missing parts."""
 
-from __future__ import annotations
-
 import errno
 import os
 import struct

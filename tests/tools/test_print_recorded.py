@@ -1,7 +1,5 @@
 """Tests that the output of print equals the original's, byte for byte, for every recorded volume."""
 
-from __future__ import annotations
-
 import re
 import time
 from pathlib import Path

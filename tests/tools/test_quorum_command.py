@@ -1,7 +1,5 @@
 """Tests of `scoutfs quorum DEV`: text, JSON and errors."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

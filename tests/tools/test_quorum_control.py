@@ -1,7 +1,5 @@
 """Tests of reading control directories, as recorded from kernel mounts, and of reads with a timeout."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

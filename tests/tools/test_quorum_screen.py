@@ -1,7 +1,5 @@
 """Tests of the layout of `scoutfs quorum watch`."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

@@ -1,7 +1,5 @@
 """Tests of quorum slots in command lines."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 

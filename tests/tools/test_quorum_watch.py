@@ -1,7 +1,5 @@
 """Tests of `scoutfs quorum watch`: targets, output modes, termination and errors."""
 
-from __future__ import annotations
-
 import codecs
 import errno
 import fcntl

@@ -1,7 +1,5 @@
 """Tests of `scoutfs status`: recorded volumes and mounts of the kernel, judgement, output as a plugin, errors."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

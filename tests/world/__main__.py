@@ -4,8 +4,6 @@ python -m tests.world --minutes 60     # search with new seeds
 python -m tests.world --seed 17        # replay one seed, and show its history
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import os

@@ -4,8 +4,6 @@ Each request is a command of the host's `Adapter`.  So requests land and complet
 blocking calls, and survive their process.  A write is durable only if it has that flag, or after a later flush.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterable, Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """The search with the archive service, which releases every idle file, and with a user who writes against a quota."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections import Counter

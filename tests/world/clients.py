@@ -1,7 +1,5 @@
 """Steps for scenarios in which the nodes under test are clients of a leader that changes no files."""
 
-from __future__ import annotations
-
 from scoutfs.format.net import Command
 from scoutfs.format.payloads import NetResizeDevices
 from tests.world.machine import Machine

@@ -1,7 +1,5 @@
 """The real commands of an administrator, and the real archive service, as processes of simulated hosts."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Callable

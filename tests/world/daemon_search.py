@@ -4,8 +4,6 @@ A reservation refuses every write of a fenced node.  Here only the node's own ch
 fence is undone.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable

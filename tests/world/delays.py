@@ -5,8 +5,6 @@ counts from the latest start or end of a fault, and only while a majority of the
 judged from outside: a host without a fault counts as a voter, whether or not its node votes.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """System calls that the archiver needs beyond `SystemCalls`: stat, directories, file handles and byte locks."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

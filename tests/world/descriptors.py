@@ -1,7 +1,5 @@
 """Descriptors that a thread can wait for: the base of sockets, and replacements for epoll and poll."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import math

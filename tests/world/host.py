@@ -1,7 +1,5 @@
 """The `Host` of a mount process on a simulated machine."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import math

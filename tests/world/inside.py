@@ -1,7 +1,5 @@
 """Access to the inside of a running node, for tests of behavior that system calls cannot provoke or observe."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Awaitable, Callable
 from typing import Any

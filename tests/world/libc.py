@@ -5,8 +5,6 @@ empty directory of the mount point, or fails with EBADF.  `dir_fd` and listings 
 quotas of directory trees would need.
 """
 
-from __future__ import annotations
-
 import builtins
 import contextlib
 import ctypes

@@ -5,8 +5,6 @@ page cache of `tests.mount.file_inode`.  Its functions are coroutines, but here 
 blocks the simulated thread instead, and `run` drives them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

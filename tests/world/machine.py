@@ -1,7 +1,5 @@
 """One simulated host: its mount, its programs, its /proc, and the faults of `scoutfs cluster`."""
 
-from __future__ import annotations
-
 import errno
 import json
 import math

@@ -18,8 +18,6 @@ to have replaced.  A write counts as known unless its node may have lost it.
 | Quotas | `archive_search.ArchiveSearch._write_to_limit` |
 """
 
-from __future__ import annotations
-
 import errno
 import math
 from collections import defaultdict

@@ -4,8 +4,6 @@ Datagrams get lost on a broken link.  TCP retransmits, and fails after TCP_USER_
 Send buffers have no limit.
 """
 
-from __future__ import annotations
-
 import errno
 import itertools
 import math

@@ -1,7 +1,5 @@
 """File operations by inode number, which run directly on a node's `VolumeClient`, below FUSE."""
 
-from __future__ import annotations
-
 import mmap
 import stat
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Random programs that share a few files, and report everything that they observe to the `Model`."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

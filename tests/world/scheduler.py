@@ -5,8 +5,6 @@ any time: it keeps the processor until it blocks, and then wakes the thread that
 these decisions, which depend on nothing but the seed.
 """
 
-from __future__ import annotations
-
 import _thread
 import contextlib
 import heapq

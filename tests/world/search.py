@@ -1,7 +1,5 @@
 """Search for broken guarantees: random programs meet random faults and a random administrator."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools

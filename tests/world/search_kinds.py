@@ -1,7 +1,5 @@
 """The kind of search that each seed runs."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from tests.world import archive_search

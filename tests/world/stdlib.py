@@ -5,8 +5,6 @@ nothing, and new code cannot reach a real clock by mistake.  The replacement is 
 of its own (`tests.world.world.simulate`).
 """
 
-from __future__ import annotations
-
 import builtins
 import contextlib
 import errno

@@ -1,7 +1,5 @@
 """Steps and checks that scenarios share."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from pathlib import Path

@@ -4,8 +4,6 @@ The storage also checks two guarantees where they take effect: no write of a fen
 write superblocks.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Sequence
 from functools import partial

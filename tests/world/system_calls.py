@@ -1,7 +1,5 @@
 """System calls of a program on a simulated mount.  They block, and raise `Failed`."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

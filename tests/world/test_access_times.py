@@ -1,7 +1,5 @@
 """Access times in a cluster: what is stored, when, and at what cost (docs/design.md#access-times)."""
 
-from __future__ import annotations
-
 import random
 import time
 

@@ -1,7 +1,5 @@
 """The real archive service and quotas, through failures of their hosts (docs/guarantees.md#archive and #quotas)."""
 
-from __future__ import annotations
-
 import errno
 import math
 import os

@@ -1,7 +1,5 @@
 """Nodes whose metadata blocks are not cached: concurrent reads, a tiny cache, and hung or failing storage."""
 
-from __future__ import annotations
-
 import errno
 import json
 import math

@@ -1,7 +1,5 @@
 """Renames in deep trees: how many parents they read, and under which locks."""
 
-from __future__ import annotations
-
 import stat
 from collections import Counter
 from unittest import mock

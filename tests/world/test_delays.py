@@ -1,7 +1,5 @@
 """The judge of delays objects to a wait without end, unless the guarantee has an exception for it."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.world import steps

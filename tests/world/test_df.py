@@ -1,7 +1,5 @@
 """`df` adds up, and agrees with the tools, however full the volume is and whichever node has filled it."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

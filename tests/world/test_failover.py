@@ -1,7 +1,5 @@
 """Members that die: another one leads, and their slots can be mounted again.  No host can fence another one."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

@@ -1,7 +1,5 @@
 """File locks across failovers and fences."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """Whole nodes on a volume with free space in many small pieces."""
 
-from __future__ import annotations
-
 import errno
 import os
 

@@ -1,7 +1,5 @@
 """An idle volume with the archive service: nothing is written, yet failures of the service show (spec 08 §1)."""
 
-from __future__ import annotations
-
 import pytest
 
 from scoutfs.archive.catalog.catalog import CatalogKeeper

@@ -3,8 +3,6 @@
 `tests/client/test_logged_power_cuts.py` checks the state after a power cut at every write.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """Turning the intent log on and off, on a volume that nodes have used or are about to use (spec 07 §13.8)."""
 
-from __future__ import annotations
-
 import pytest
 
 from scoutfs.errors import ScoutfsError

@@ -1,7 +1,5 @@
 """A node is fenced while the server is still writing its last commit."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.world import steps

@@ -1,7 +1,5 @@
 """Orders in which nodes leave a cluster (spec 02 §8.3)."""
 
-from __future__ import annotations
-
 import itertools
 import os
 

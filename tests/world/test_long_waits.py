@@ -1,7 +1,5 @@
 """Waits of over 10 seconds are named in `.scoutfs/waiting`, and once in the log."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.world import steps

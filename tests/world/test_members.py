@@ -1,7 +1,5 @@
 """Live changes of the members under writers, and a kill at each step of a change (spec 07 §4, §5)."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Dentries that outlive the lock of their directory (spec 05 §10.5)."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from types import SimpleNamespace

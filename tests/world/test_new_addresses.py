@@ -1,7 +1,5 @@
 """New addresses for all hosts after a crash, and the same command while old nodes are alive (spec 07 §4.5)."""
 
-from __future__ import annotations
-
 import pytest
 
 from scoutfs.member.orders import Order, Verb

@@ -1,7 +1,5 @@
 """The mount command of a volume with one slot: it returns when its node leads, or with the reason why it cannot."""
 
-from __future__ import annotations
-
 import errno
 import shutil
 

@@ -1,7 +1,5 @@
 """Open files and nested mounts while their node leaves, or cannot read its devices."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """Orphans that a lost node leaves behind in large numbers (spec 05 §6.6)."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

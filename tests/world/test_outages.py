@@ -1,7 +1,5 @@
 """The storage or the network fails for all hosts for a while: all continue by themselves, and none is fenced."""
 
-from __future__ import annotations
-
 import pytest
 
 from scoutfs.server.fencing import client_recovery

@@ -1,7 +1,5 @@
 """A read-only node beside a writer."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """Fenced nodes that rejoin, and everything that they wait for first (docs/design.md#rejoining)."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """`fsck.scoutfs -y` that an administrator runs while nodes have the volume mounted."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.world.commands import start_repair

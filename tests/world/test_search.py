@@ -1,7 +1,5 @@
 """The search for broken guarantees, and its ability to replay a run."""
 
-from __future__ import annotations
-
 import time
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Hosts that work in separate directories, and the report of those that do not."""
 
-from __future__ import annotations
-
 from scoutfs.client.volume import locking
 from scoutfs.mount.readwrite.directory import LOCKS_MAX
 from tests.world import steps

@@ -1,7 +1,5 @@
 """One host of three is sick, and holds a lock that another one needs."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """One device hangs or fails, for the leader alone or for all hosts (spec 07 §10.4)."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

@@ -1,7 +1,5 @@
 """Volumes with the sizes that mkfs chooses for small devices, from empty to full."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """Snapshots of the devices do not get into a running cluster (spec 07 §2.8)."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 

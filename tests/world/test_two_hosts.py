@@ -1,7 +1,5 @@
 """Two members, between which the disk breaks the tie (spec 07 §5)."""
 
-from __future__ import annotations
-
 import pytest
 
 from scoutfs.member.orders import Order, Verb

@@ -1,7 +1,5 @@
 """Nobody acknowledges or builds on a block that can be read, but is not yet durable."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The simulated cluster, and `simulate`, which runs a scenario in it."""
 
-from __future__ import annotations
-
 import faulthandler
 import functools
 import gc

@@ -1,7 +1,5 @@
 """Programs that append to one file from several hosts, and must not notice what a scenario does to the cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Collection, Iterator

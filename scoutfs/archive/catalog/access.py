@@ -1,7 +1,5 @@
 """Access to a file's contents, as its own attributes and the directories above it allow (spec 08 §6.3).  Pure."""
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Mapping
 from functools import lru_cache, reduce

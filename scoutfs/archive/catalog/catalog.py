@@ -5,8 +5,6 @@ writes an object, it saves that object's random token.  If it later finds an unk
 another volume (or a clone of this one) has written to the archive, and it stops writing.
 """
 
-from __future__ import annotations
-
 import errno
 import secrets
 from collections.abc import Iterable, Iterator

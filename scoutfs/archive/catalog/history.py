@@ -4,8 +4,6 @@ Rows were written at different times, so they can contradict each other: several
 directory may be missing or be its own ancestor.  The walk resolves this without dropping any file that has a copy.
 """
 
-from __future__ import annotations
-
 import marshal
 import sqlite3
 import stat

@@ -3,8 +3,6 @@
 Indexes only speed up searches.  If one is missing or damaged, the catalog objects that it covers are read instead.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import struct

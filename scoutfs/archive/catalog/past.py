@@ -4,8 +4,6 @@ A file's last row may describe newer contents than its last copy.  The row that 
 object of the catalog, also before the last full one.
 """
 
-from __future__ import annotations
-
 import marshal
 import os
 import sqlite3

@@ -1,7 +1,5 @@
 """Format of catalog objects: a header line and one row per inode, as gzipped JSON lines (spec 08 §6).  Pure."""
 
-from __future__ import annotations
-
 import errno
 import gzip
 import io

@@ -1,7 +1,5 @@
 """Temporary databases, for tables that may not fit into memory."""
 
-from __future__ import annotations
-
 import errno
 import sqlite3
 from collections.abc import Iterator

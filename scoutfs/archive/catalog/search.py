@@ -1,7 +1,5 @@
 """Path lookup in the catalog, which uses the indexes to load only the relevant objects."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import cached_property

@@ -3,8 +3,6 @@
 Objects are ordered by their numbers.  Timestamps are only labels, and come from clocks that may be wrong.
 """
 
-from __future__ import annotations
-
 import zlib
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The host's clocks, wrapped in one object so that tests can replace them."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

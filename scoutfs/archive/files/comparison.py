@@ -5,8 +5,6 @@ without a new version when it loses power.  A copy can also go bad after it was 
 is no way to know which is right, so both are kept.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import logging

@@ -1,7 +1,5 @@
 """Readers for a file's contents, on the volume or in its copy.  Data from a copy is always checksummed before use."""
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Per-file decisions: when to copy a file, whether to release it, and whether a comparison is still valid.  Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from enum import Enum, auto
 

@@ -1,7 +1,5 @@
 """A context manager for raw file descriptors."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

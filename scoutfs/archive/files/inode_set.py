@@ -1,7 +1,5 @@
 """Compact set of inode numbers, using about one bit per inode.  Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 _GROUP = 1024

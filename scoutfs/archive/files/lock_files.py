@@ -4,8 +4,6 @@ All hosts must lock the same inodes, even if these are renamed or change owner. 
 flag, which only root can set or clear, and their inode numbers are stored in an xattr of the root directory.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

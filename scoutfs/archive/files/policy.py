@@ -1,7 +1,5 @@
 """The archive's policy: its settings, which are stored on the volume (spec 08 §1).  Pure."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ A file can be subject to three limits, but the kernel module checks only the hig
 §9.3).  A limit that has been reached therefore gets a second rule with a higher priority.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Collection, Iterable, Mapping
 from types import MappingProxyType

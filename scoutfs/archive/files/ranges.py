@@ -4,8 +4,6 @@ The archiver sees only the reads that have to wait.  A *run* is a series of rang
 at the end of the one before.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from scoutfs.api import BlockedCall

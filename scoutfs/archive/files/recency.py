@@ -5,8 +5,6 @@ recalled is *on probation* until it is used again, and ranks as if it had been i
 used repeatedly is in a higher tier than those used once.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ Any thread on any host may mark a file without a lock.  Writing a mark is itself
 leaves a wrong mark, the next pass visits the inode again and corrects it.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 from collections.abc import Iterable, Iterator, Mapping

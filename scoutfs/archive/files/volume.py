@@ -7,8 +7,6 @@ invalidates that descriptor permanently.  A stalled archiver therefore cannot ch
 taken over.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import importlib

@@ -4,8 +4,6 @@ A survey reads the catalog and compares its references with the target's listing
 copies that appear to be missing, and a share of the rest (the scrub).  Online files with a bad copy are copied again.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from itertools import chain

@@ -9,8 +9,6 @@ A pack cannot gain a reference once the catalog objects that named it are gone. 
 to stall and resume much later with an old plan.
 """
 
-from __future__ import annotations
-
 import errno
 import re
 from contextlib import suppress

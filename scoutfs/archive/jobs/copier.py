@@ -4,8 +4,6 @@ An upload can take hours, so no other job has to wait for it.  If two copiers pi
 wins.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import secrets

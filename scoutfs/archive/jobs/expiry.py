@@ -4,8 +4,6 @@ A period counts as elapsed only if two independent clocks agree.  One is the tar
 objects.  The other is the hosts' uptime, accumulated in `RoundLog`, which is unaffected by changes to a wall clock.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ times is the offset of a locked byte.  The note `service` repeats the times now 
 locks and for when the service has ended.
 """
 
-from __future__ import annotations
-
 import fcntl
 import socket
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Separate queues (lanes) for large files, so that small files never wait for a long transfer."""
 
-from __future__ import annotations
-
 import threading
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator

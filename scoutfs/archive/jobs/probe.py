@@ -4,8 +4,6 @@ The target is checked at the start, after it has moved, and after a job has fail
 until it passes, so a working target gets no periodic requests.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -10,8 +10,6 @@ that still lack the project, into a directory that was already listed.  A repeat
 directory changed after it was listed.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import secrets

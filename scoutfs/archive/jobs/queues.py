@@ -4,8 +4,6 @@ A read does not move a file in its queue, because that would cost a write and a 
 a lower bound on the last use.  A walk holds back each file that was used later until it reaches that time.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterator
 

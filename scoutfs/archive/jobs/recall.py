@@ -1,7 +1,5 @@
 """Recall: bringing an offline file, or the part that a reader needs, back online from its copy."""
 
-from __future__ import annotations
-
 import errno
 import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence

@@ -4,8 +4,6 @@ Each node has a note of its own, so hosts need no common lock.  The service and 
 to it.  A note keeps only the largest users and programs: their figures are lower bounds, while the total is exact.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import threading

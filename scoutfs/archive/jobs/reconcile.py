@@ -5,8 +5,6 @@ would eventually discard a good copy.  fsck therefore sets `REPAIRED`, which blo
 comparison is done.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import defaultdict
 from collections.abc import Iterator

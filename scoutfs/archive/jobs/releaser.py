@@ -4,8 +4,6 @@ Comparing a file with its copy can take hours, so it is done without a lock.  Th
 checks that the file still has the data version and the record that were compared.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable, Iterable, Iterator

@@ -7,8 +7,6 @@ Only a copy of the same file qualifies.  A restore finds the owner and mode of a
 files must not share one just because their contents are equal.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress

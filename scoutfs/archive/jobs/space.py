@@ -1,7 +1,5 @@
 """Selection of files to copy and release, both by the policy and for programs that are blocked on a full volume."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Callable, Collection, Iterator

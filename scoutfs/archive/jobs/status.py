@@ -1,7 +1,5 @@
 """Status of a volume's archive and quotas, as seen from one host.  It never accesses the target."""
 
-from __future__ import annotations
-
 import json
 import os
 import pwd

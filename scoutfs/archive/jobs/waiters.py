@@ -1,7 +1,5 @@
 """Handling of programs blocked on a mount: recalls, shared fairly between users, and freeing space for writers."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import threading

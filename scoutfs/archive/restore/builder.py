@@ -1,7 +1,5 @@
 """Creation of directories and offline files from a walk of the catalog.  An interrupted run can be repeated."""
 
-from __future__ import annotations
-
 import errno
 import marshal
 import os

@@ -3,8 +3,6 @@
 The conflict mark is removed last, so an interrupted resolution can be repeated.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import sqlite3

@@ -1,7 +1,5 @@
 """Projects and limits of the trees that a restore, an undelete or `scoutfs cp` puts on a volume (spec 08 §5)."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterable, Mapping
 

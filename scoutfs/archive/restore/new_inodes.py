@@ -7,8 +7,6 @@ The process may be killed at any point, so a file is linked only when it is comp
 so it has a special mode that marks it as unfinished until the final chmod.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -1,7 +1,5 @@
 """Restore of a whole volume, and undelete of single files, as offline files from the catalog (spec 08 §6.2)."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -1,7 +1,5 @@
 """Format of packs, which are pax archives, and of the records that point into them (spec 08 §2, §3).  Pure."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import stat

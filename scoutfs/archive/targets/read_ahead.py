@@ -1,7 +1,5 @@
 """Download of a large copy in parallel requests."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Archive target in an S3 bucket.  It uses boto3, which also locates the credentials."""
 
-from __future__ import annotations
-
 import base64
 import errno
 import hashlib

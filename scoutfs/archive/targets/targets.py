@@ -1,7 +1,5 @@
 """Interface of a target (the storage that holds an archive), and its implementation for a directory."""
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import heapq

@@ -3,8 +3,6 @@
 Cloud providers charge per byte, so the cache reads ahead only if earlier reads suggest that the data will be used.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress

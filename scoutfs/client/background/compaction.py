@@ -1,7 +1,5 @@
 """Compaction of search files into larger, sorted ones, which nodes do at the server's request (spec 06 §8.3)."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Deletion of unlinked inodes that no node has open (spec 05 §6.3 to §6.6)."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Sequence
 from contextlib import suppress

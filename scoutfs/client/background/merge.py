@@ -1,7 +1,5 @@
 """Log merging, in which a node merges log tree items into a copy of part of the main tree (spec 04 §12.2)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

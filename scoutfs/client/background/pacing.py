@@ -3,8 +3,6 @@
 The event loop and all of a node's threads share one interpreter, so even work in a thread delays requests.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

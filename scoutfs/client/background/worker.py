@@ -1,7 +1,5 @@
 """A node's background tasks: log merging, srch compaction and orphan deletion (spec 04 §12.2, 05 §6.6)."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import random

@@ -4,8 +4,6 @@ Neither the UUID nor the server's acceptance proves this: a snapshot has the sam
 that it has already reclaimed.  The node therefore checks that its own devices show what the server has written.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

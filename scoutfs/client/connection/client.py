@@ -4,8 +4,6 @@ The client keeps reconnecting, across any number of failovers, until the node le
 unmounted.  All code here runs in one trio event loop, except for device reads, which run in worker threads.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

@@ -1,7 +1,5 @@
 """Interface through which a node's connection passes messages to its locks and transactions."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from scoutfs.network.session import PeerRequest, Response

@@ -3,8 +3,6 @@
 Functions that take a volume block on the device.  They read without locking, and ignore stale or torn blocks.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from dataclasses import dataclass

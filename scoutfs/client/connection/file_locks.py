@@ -1,7 +1,5 @@
 """Async interface to a node's flock and fcntl locks: a thin I/O shell around `NodeFileLocks` (spec 07 §8)."""
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import logging

@@ -1,7 +1,5 @@
 """Reporting of earlier nodes on this host that are provably dead (docs/design.md#proof-of-death)."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Awaitable, Callable, Iterable

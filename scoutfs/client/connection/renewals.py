@@ -1,7 +1,5 @@
 """Renewal of a node's lease (docs/design.md#leases)."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import math

@@ -1,7 +1,5 @@
 """Tracking of a node's unanswered requests to the server (spec 03 §3.2)."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable, Iterable

@@ -5,8 +5,6 @@ snapshot by mistake would never reach the server, and so would never detect the 
 it would even elect itself and have the other host fenced.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import trio

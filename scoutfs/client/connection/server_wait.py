@@ -1,7 +1,5 @@
 """Tracking of how long a node has been without a server, and why, for the log and for status output."""
 
-from __future__ import annotations
-
 import logging
 import time
 

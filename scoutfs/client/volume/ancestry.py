@@ -1,7 +1,5 @@
 """Walks up the directory tree, which keep a rename from moving a directory below itself (spec 06 §3.6)."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from scoutfs.files.namespace.links import parent

@@ -1,7 +1,5 @@
 """Map from block numbers to block contents, stored as runs of consecutive blocks."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from typing import Any, NamedTuple

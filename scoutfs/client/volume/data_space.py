@@ -1,7 +1,5 @@
 """Allocation and freeing of data blocks within one transaction (spec 04 §6.5)."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 
 from scoutfs.client.volume.dirty_data import DirtyData

@@ -1,7 +1,5 @@
 """Buffer for dirty file data, which must reach the device before the transaction that refers to it is committed."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Iterator, Sequence

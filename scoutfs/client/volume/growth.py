@@ -1,7 +1,5 @@
 """Exchange of GROWTH messages, which notify other nodes that a file has been extended (spec 07 §3.5)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from itertools import groupby, islice

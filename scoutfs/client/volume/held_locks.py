@@ -1,7 +1,5 @@
 """Handles through which queries and operations use a held or revoked cluster lock (spec 05 §4)."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Any, Concatenate, Protocol
 

@@ -7,8 +7,6 @@ Each new group uses up 1,024 numbers, and costs every reader a lock.  So the rat
 whose inodes have all been removed passes its pools on to the next one.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field

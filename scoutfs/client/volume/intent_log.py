@@ -1,7 +1,5 @@
 """A node's intent log, which makes the changes of the open transaction durable without a commit (spec 07 §13)."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Final commit of a node that is leaving the cluster (spec 02 §8.3)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import trio

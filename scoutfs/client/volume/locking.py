@@ -1,7 +1,5 @@
 """I/O shell for cluster locks: blocks waiting tasks and exchanges lock messages with the server (spec 05 §2, §4.1)."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence

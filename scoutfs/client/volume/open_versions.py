@@ -1,7 +1,5 @@
 """Data versions that this node has opened in order to overwrite blocks in place (docs/design.md#data-versions)."""
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

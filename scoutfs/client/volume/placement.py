@@ -9,8 +9,6 @@ the product of the positions, each among its siblings, of the directories on the
 parts the copy has branched by then.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """Cache of quota rules and totals (spec 06 §9).  The quota lock protects the rules; totals may be a few seconds old."""
 
-from __future__ import annotations
-
 import errno
 import secrets
 from collections.abc import Callable, Sequence

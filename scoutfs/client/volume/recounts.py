@@ -1,7 +1,5 @@
 """Recounting of quota usage from the committed trees, without taking cluster locks (spec 08 §5)."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence

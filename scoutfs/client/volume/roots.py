@@ -1,7 +1,5 @@
 """Refreshing of the B-tree roots after lock grants (spec 04 §7.6, 05 §4.2)."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 
 from scoutfs.client.volume.item_cache import ItemCache, RootsNeeded

@@ -4,8 +4,6 @@ The server advances the generation only while files change.  It sees neither rec
 so without these reports a snapshot of the data device that lacks them would pass for the real one.
 """
 
-from __future__ import annotations
-
 import trio
 
 from scoutfs.client.connection.client import Client

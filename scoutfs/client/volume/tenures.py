@@ -4,8 +4,6 @@ Moving a lock is expensive: the old holder commits its changes, and the new hold
 blocks.  A tenure is a multiple of that cost, so nodes that share files spend most of their time on useful work.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 SHORTEST = 0.05

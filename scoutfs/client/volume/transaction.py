@@ -4,8 +4,6 @@ A transaction takes effect when the server records the payload that `written` re
 can be reached from the superblock.  Most methods read the metadata device, so they may block.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 

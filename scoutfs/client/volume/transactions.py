@@ -1,7 +1,5 @@
 """Lifecycle of a node's transactions: opening, group commit and retries (spec 04 §9)."""
 
-from __future__ import annotations
-
 import errno
 import logging
 from collections.abc import Awaitable, Callable

@@ -5,8 +5,6 @@ and the server takes the blocks back only after a commit or a fence.  `Transacti
 as the commits, so no discard can still be in flight when the blocks are returned.
 """
 
-from __future__ import annotations
-
 import errno
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence

@@ -3,8 +3,6 @@
 If a fence discards only such changes, no program has lost anything, so fsync must not report an error.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from operator import attrgetter
 from typing import Any

@@ -1,7 +1,5 @@
 """Exchange of USES messages, which ask the other nodes how they have used files (spec 07 §3.12)."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Sequence
 

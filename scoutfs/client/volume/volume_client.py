@@ -4,8 +4,6 @@ Everything runs in one trio event loop, except for blocking functions, which run
 releases a lock, the node invalidates the kernel's caches, commits its changes and drops its cached items.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import secrets

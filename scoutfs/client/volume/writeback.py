@@ -1,7 +1,5 @@
 """Background write-back of dirty file data, which keeps commits short and limits memory use."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Block allocation for file data, with preallocation (spec 06 §5.7)."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from scoutfs.files.batch import WriteBatch

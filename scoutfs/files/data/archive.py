@@ -3,8 +3,6 @@
 None of these operations changes the contents seen by readers, so the data version, data_seq and times stay the same.
 """
 
-from __future__ import annotations
-
 from scoutfs.files import versions
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.data.allocation import DEFAULT_PREALLOCATION, Preallocation

@@ -3,8 +3,6 @@
 The file's contents, times and versions do not change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """Changes to the extents of a file, and to the block counts of its inode (spec 06 §5.2, §5.3)."""
 
-from __future__ import annotations
-
 import struct
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """Cache of a file's extents, for repeated reads (spec 06 §5.1, §5.4)."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """File data extents, and reading file data through them (spec 06 §5.1, §5.4, §5.9)."""
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Moving blocks from one file to another without copying data (spec 06 §6.1)."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from scoutfs.files.batch import WriteBatch

@@ -1,7 +1,5 @@
 """Truncation and extension of files (spec 06 §5.5)."""
 
-from __future__ import annotations
-
 from scoutfs.files.attributes import clear_set_id_bits, written_by
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import Caller

@@ -1,7 +1,5 @@
 """Writes and fallocate (spec 06 §5.4, §5.9)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple

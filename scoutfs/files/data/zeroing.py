@@ -3,8 +3,6 @@
 Data that may have been synced is not overwritten, so a crash before the commit leaves the old contents.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 
 from scoutfs.files.attributes import written_by

@@ -1,7 +1,5 @@
 """Deletion of orphaned inodes, in transactions of bounded size (spec 06 §2.5)."""
 
-from __future__ import annotations
-
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.data.extent_changes import remove_extents
 from scoutfs.files.data.truncate import EXTENTS_MAX

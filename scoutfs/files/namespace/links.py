@@ -1,7 +1,5 @@
 """Links and paths of inodes, and targets of symbolic links (spec 06 §3.1, §6.1)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import NamedTuple

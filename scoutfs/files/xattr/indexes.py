@@ -1,7 +1,5 @@
 """Indexes of inodes by seq, orphans and `indx` attributes, and the `totl` totals (spec 06 §1.1, §8.4, §8.5)."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from dataclasses import dataclass

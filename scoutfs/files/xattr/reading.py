@@ -1,7 +1,5 @@
 """Reading and listing extended attributes (spec 06 §4)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

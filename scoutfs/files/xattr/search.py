@@ -1,7 +1,5 @@
 """Search for inodes by attribute name, in the srch files (spec 06 §8.1, §8.2)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Tags in attribute names, and the numbers in tagged names (spec 06 §4.3, §4.4)."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from scoutfs.files.errors import FileError

@@ -1,7 +1,5 @@
 """Setting and removing extended attributes, with the effects of their tags (spec 06 §4.2 to §4.6)."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 from scoutfs.files import versions

@@ -1,7 +1,5 @@
 """The server's own lease, and the leases that it grants to nodes.  The rules are in `scoutfs.fencing.leases`."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable
 

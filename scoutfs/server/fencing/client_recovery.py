@@ -3,8 +3,6 @@
 See spec 02 §6.4, §7 and spec 03 §3.5, §3.6.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import math

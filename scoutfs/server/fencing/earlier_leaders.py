@@ -11,8 +11,6 @@ A leader that may be alive is first given time to stop on its own.  Its fence re
 shows STOP, written either by the leader or by a new node in its slot that has proof of its death.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import math

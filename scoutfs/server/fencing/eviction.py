@@ -11,8 +11,6 @@ the leader is not allowed to fence, its own storage is failing, its large messag
 Times are in seconds on a monotonic clock.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Hashable, Mapping
 from dataclasses import dataclass, field

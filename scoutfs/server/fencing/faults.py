@@ -1,7 +1,5 @@
 """The node faults that a server reports to `scoutfs status`: current I/O stalls and recent fences.  Pure."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection
 

@@ -1,7 +1,5 @@
 """Replays of the intent logs of fenced nodes, and what happens if one fails (spec 07 §13.5, §13.6)."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from functools import partial

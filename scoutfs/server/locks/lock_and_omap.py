@@ -4,8 +4,6 @@ This is a thin shell around the pure `LockServer`, `ServerLocks` and `OpenInoMap
 to the right sessions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Hashable, Iterable
 from functools import partial
 

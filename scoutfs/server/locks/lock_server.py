@@ -5,8 +5,6 @@ first incompatible request waits until the other holders release or downgrade th
 All state is in memory: a new server recovers it from the clients, and grants nothing until they have all reported.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple

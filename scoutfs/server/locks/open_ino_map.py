@@ -4,8 +4,6 @@ OPEN_INO_MAP (spec 03 §8.12) asks about a whole inode group, and GROWTH (spec 0
 USES (spec 07 §3.12) asks about any inodes.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Nodes without an archiver post the files they need, and nodes with an archiver e
 repeating their requests, so a new server needs no recovery and a lost node needs no cleanup.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from scoutfs.format.recalls import WantedBlock

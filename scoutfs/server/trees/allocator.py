@@ -8,8 +8,6 @@ If the volume has a backup (spec 07 §2.9), its blocks are the first entries of 
 allocated then, and neither are the blocks at the start of the device, so that the backup's copies of these stay right.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The server's writes to the backup of the start of the metadata device (spec 07 §2.9)."""
 
-from __future__ import annotations
-
 import secrets
 from dataclasses import replace
 

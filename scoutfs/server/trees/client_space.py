@@ -1,7 +1,5 @@
 """The free space that a node holds, and how it is refilled and returned (spec 03 §8.2, §8.5; spec 04 §11)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Assignment of search file compactions to nodes (spec 03 §8.13, spec 06 §8.3)."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice

@@ -5,8 +5,6 @@ it fewer blocks for the next transaction.  The node keeps a few, because a node 
 recall.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 
 RECALL_TIMEOUT = 10.0

@@ -1,7 +1,5 @@
 """Selection of the zones of the data device that a node allocates from (spec 03 §8.4).  Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any
 

@@ -3,8 +3,6 @@
 The request may take several steps, each of which is applied atomically.  The node sees only the final result.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass

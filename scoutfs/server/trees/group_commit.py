@@ -5,8 +5,6 @@ that raises Declined has modified nothing.  If a change fails halfway, the whole
 changes are rerun without it.  So changes need no undo code, and no superblock ever refers to a partial change.
 """
 
-from __future__ import annotations
-
 import errno
 import secrets
 import threading

@@ -1,7 +1,5 @@
 """The rule for when a node without changes has to commit anyway (spec 07 §3.9)."""
 
-from __future__ import annotations
-
 from scoutfs.server.trees.get_log_trees import is_merge_due
 from scoutfs.server.trees.log_trees import all_log_trees, is_open
 from scoutfs.server.trees.volume import ServerVolume

@@ -1,7 +1,5 @@
 """Keys and values of items in the trees that only the server writes (spec 03 §5.5 to §5.7)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from construct import Container

@@ -1,7 +1,5 @@
 """The LEND request, which lends free data blocks to a node so that it can trim them (spec 07 §3.7)."""
 
-from __future__ import annotations
-
 import errno
 from typing import Any
 

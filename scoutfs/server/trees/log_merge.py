@@ -5,8 +5,6 @@ other kinds of items: key ranges that are not yet assigned; requests, each with 
 into; and completions.  Completions are spliced into the tree when no request is outstanding.
 """
 
-from __future__ import annotations
-
 import errno
 from typing import Any
 

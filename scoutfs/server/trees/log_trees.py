@@ -3,8 +3,6 @@
 See spec 03 §8.2, §8.3, §8.5 and spec 04 §11.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from typing import Any

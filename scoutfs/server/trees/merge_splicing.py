@@ -3,8 +3,6 @@
 Each call is one atomic update.  The allocator limits how much it can do, so the work may take several calls.
 """
 
-from __future__ import annotations
-
 import errno
 from typing import Any
 

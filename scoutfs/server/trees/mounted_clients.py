@@ -1,7 +1,5 @@
 """The on-disk record of each node, kept from its first greeting until it is reclaimed (spec 03 §3.3, §5.6)."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from scoutfs.format.keys import Key

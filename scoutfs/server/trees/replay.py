@@ -1,7 +1,5 @@
 """The replay of a lost node's intent log, which commits what the node had synced (spec 07 §13.5)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from scoutfs.format.block import SMALL_BLOCK_SIZE

@@ -1,7 +1,5 @@
 """The replay of intent logs in memory, for tools and mounts that read a volume without a server (spec 07 §13.7)."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The server's working copy of the volume, which is committed by writing a new superblock (spec 04 §10)."""
 
-from __future__ import annotations
-
 import errno
 import secrets
 import threading

@@ -1,7 +1,5 @@
 """Requests that change the volume's options or size (spec 03 §8.10, §8.11)."""
 
-from __future__ import annotations
-
 import errno
 from typing import Any
 

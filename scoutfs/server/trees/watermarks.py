@@ -6,8 +6,6 @@ gives less; clients accept any amount.  All watermarks must shrink together, and
 when the server has nothing left to give but its reserves.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE

@@ -5,8 +5,6 @@ request persistence, and cannot read keys on Linux 6.1.  On a multipath device, 
 separately: if one path is down, the device mapper would fail the registration and undo it on all other paths.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import mmap

@@ -3,8 +3,6 @@
 A key belongs to a host ID, so it applies to all paths of that host.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import fcntl

@@ -1,7 +1,5 @@
 """The interface to a single path of a SCSI or NVMe device, and the ways in which its commands can fail."""
 
-from __future__ import annotations
-
 import errno
 from enum import Enum, auto
 from typing import Protocol

@@ -1,7 +1,5 @@
 """SCSI and NVMe terms and command lines, for use in messages about persistent reservations."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -19,8 +19,6 @@ The reservation ends when the last key is removed, yet a fenced node's write can
 until all fenced nodes are proved dead, the last key is replaced by `PLACEHOLDER` instead of being removed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 from collections.abc import Callable, Collection, MutableSequence, Sequence

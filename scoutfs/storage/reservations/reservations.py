@@ -1,7 +1,5 @@
 """Persistent reservations on a mounted volume: the I/O shell around `reservation_rules`."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

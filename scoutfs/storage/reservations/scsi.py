@@ -1,7 +1,5 @@
 """Persistent reservation commands of SCSI (SPC-4 §6.15, §6.16), sent with the ioctl SG_IO."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import fcntl

@@ -4,8 +4,6 @@ Both hosts run the same steps, and each fences the other once.  They need no net
 current step in its key.  The module is pure, like `reservation_rules`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 from collections.abc import Callable, Sequence

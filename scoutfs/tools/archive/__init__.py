@@ -1,7 +1,5 @@
 """`scoutfs archive`: set up, inspect and run the archiver, or apply it to particular files."""
 
-from __future__ import annotations
-
 import argparse
 import logging
 import os

@@ -3,8 +3,6 @@
 When run by root, the command does the work itself.  For other users, it asks the archive service to do it.
 """
 
-from __future__ import annotations
-
 import argparse
 import errno
 import os

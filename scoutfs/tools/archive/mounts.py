@@ -1,7 +1,5 @@
 """Code shared by `scoutfs archive` and `scoutfs quota`: dispatching actions, and finding the volume of a path."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 import os

@@ -1,7 +1,5 @@
 """`scoutfs archive restore` and `undelete`: re-create a whole volume or single files from an archive."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

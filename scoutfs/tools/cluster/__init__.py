@@ -1,7 +1,5 @@
 """`scoutfs cluster`: create a throwaway cluster on this machine and inject faults, for developers and CI."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import errno

@@ -5,8 +5,6 @@ of the other hosts.  A process belongs to the host whose namespace it is in.  Al
 the clocks and the mount table.  All state is kept in files and in the kernel, so any process can manage the hosts.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

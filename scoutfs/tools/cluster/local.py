@@ -4,8 +4,6 @@ Everything, including the nodes' registrations, lives in one directory, so the r
 The file `cluster.json` is created first and removed last, so that `down` can clean up after a command that was killed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json

@@ -3,8 +3,6 @@
 The bridge has its own namespace, so the network is invisible from outside.  All hosts share the machine's files.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """A runner for the system utilities that set up simulated hosts, such as ip(8) and losetup(8)."""
 
-from __future__ import annotations
-
 import errno
 import subprocess
 from types import MappingProxyType

@@ -1,7 +1,5 @@
 """The status of a throwaway cluster, as text and as JSON."""
 
-from __future__ import annotations
-
 import shlex
 import time
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ EIO if the lower one rejects a request.  The lower one plays the part of the sto
 that are stuck on their way there.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

@@ -1,7 +1,5 @@
 """`fsck.scoutfs` and `scoutfs fsck`: check a volume and repair it."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

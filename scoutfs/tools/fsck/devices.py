@@ -1,7 +1,5 @@
 """Opening the devices of a possibly damaged volume for fsck, and checking that it is safe to repair them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 

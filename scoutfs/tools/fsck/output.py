@@ -1,7 +1,5 @@
 """The output of fsck: its report as text or JSON, and its progress bar."""
 
-from __future__ import annotations
-
 import textwrap
 import time
 from collections import Counter

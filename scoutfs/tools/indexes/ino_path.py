@@ -1,7 +1,5 @@
 """`scoutfs ino-path`: print all paths of an inode, in the same format as the kernel module's tool (spec 06 §7)."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 import sys

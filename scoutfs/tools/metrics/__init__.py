@@ -1,7 +1,5 @@
 """`scoutfs metrics`: export statistics about volumes and nodes to Prometheus."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 import socket

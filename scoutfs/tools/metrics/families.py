@@ -4,8 +4,6 @@ Names and units follow the Prometheus conventions: values are in base units, cou
 timestamps.  Per-volume metrics have the label `fsid`; per-node metrics also have `mountpoint`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
 from typing import Any

@@ -1,7 +1,5 @@
 """Command-line options of the commands that send requests to a mount (spec 06 §7)."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable, Mapping
 from types import MappingProxyType

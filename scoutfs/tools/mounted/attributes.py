@@ -1,7 +1,5 @@
 """The inode attributes of `get-attr-x` and `set-attr-x`, and their command-line options (spec 06 §6.1, §7)."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -1,7 +1,5 @@
 """`scoutfs data-versions`: list files with their data versions, as input for `release` and `stage`."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 import os

@@ -1,7 +1,5 @@
 """`scoutfs data-wait-err`: fail operations that are blocked on offline data (spec 06 §5.8, §7)."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """`scoutfs get-allocated-inos`: list the inode numbers in use, like the kernel module's tool (spec 06 §7)."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """`scoutfs get-attr-x`: print a file's ScoutFS-specific attributes, like the kernel module's tool (spec 06 §7)."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 from collections.abc import Sequence

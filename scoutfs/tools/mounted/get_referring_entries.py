@@ -3,8 +3,6 @@
 The output has the same format as that of the kernel module's tool.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """`scoutfs list-hidden-xattrs`: list the extended attributes that listxattr(2) does not show (spec 06 §7)."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 

@@ -4,8 +4,6 @@ An entry in a list has the fields VERSION, ARCHIVE and FILE, or the subset that 
 by tabs and entries by newlines.  With -0, every field is terminated by a zero byte instead.
 """
 
-from __future__ import annotations
-
 import argparse
 import errno
 import os

@@ -1,7 +1,5 @@
 """`scoutfs move-blocks`: move extents from one file to another without copying data (spec 06 §6.1, §7)."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 import os

@@ -1,7 +1,5 @@
 """`scoutfs punch-offline`: turn offline extents into holes (spec 06 §6.1, §7)."""
 
-from __future__ import annotations
-
 import argparse
 import os
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """`scoutfs quota-add`: add one quota rule (spec 06 §7, §9)."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 

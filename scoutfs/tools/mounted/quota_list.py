@@ -1,7 +1,5 @@
 """`scoutfs quota-list`: print all quota rules, in the format of the kernel module's tool (spec 06 §7, §9)."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 

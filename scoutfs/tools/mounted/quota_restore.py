@@ -1,7 +1,5 @@
 """`scoutfs quota-restore`: add the quota rules from a saved `quota-list` output (spec 06 §7, §9)."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Sequence

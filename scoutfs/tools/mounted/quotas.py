@@ -1,7 +1,5 @@
 """Shared parts of the commands for quota rules, `scoutfs quota-add` to `quota-restore` (spec 06 §7, §9)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from scoutfs.files.quota_rules import FORM, Rule, rank, rule_text

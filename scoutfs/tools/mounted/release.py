@@ -1,7 +1,5 @@
 """`scoutfs release`: free the data blocks of archived files (spec 06 §6.1, §7)."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 import os

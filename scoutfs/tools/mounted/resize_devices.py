@@ -1,7 +1,5 @@
 """`scoutfs resize-devices`: grow a mounted volume (spec 06 §6.1, §7)."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """`scoutfs set-attr-x`: change a file's ScoutFS-specific attributes (spec 06 §6.1, §7)."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """`scoutfs setattr`: restore the attributes of an archived file (spec 06 §6.1, §7)."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 

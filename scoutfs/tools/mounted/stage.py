@@ -1,7 +1,5 @@
 """`scoutfs stage`: write the released contents of files back from an archive (spec 06 §6.1, §7)."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 import os

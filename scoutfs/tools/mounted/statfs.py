@@ -1,7 +1,5 @@
 """`scoutfs statfs`: print the IDs and sizes of a mounted volume, like the kernel module's tool (spec 06 §7)."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """`scoutfs sync`: commit a node's changes, even on mounts that sync(2) and syncfs(2) do not reach (spec 06 §11.1)."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """`scoutfs change-fencing`: switch an unmounted volume between persistent reservations and the fence daemon."""
 
-from __future__ import annotations
-
 import errno
 import sys
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """`scoutfs change-format-version`: upgrade the format version of an unmounted volume (spec 01 §8.3)."""
 
-from __future__ import annotations
-
 import errno
 import os
 import uuid

@@ -3,8 +3,6 @@
 The setting is the format version bit INTENT_LOG in the metadata device's superblock.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Collection, Sequence
 from types import MappingProxyType

@@ -3,8 +3,6 @@
 The answer is stored in the superblock, as the flag KERNEL_HOSTS and the format version bit EXCLUDES_MODULE.
 """
 
-from __future__ import annotations
-
 import errno
 import sys
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """`scoutfs change-quorum-config`: replace all quorum slots of a volume (spec 01 §8.1, §8.2; spec 07 §4, §4.5)."""
 
-from __future__ import annotations
-
 import errno
 import sys
 import uuid

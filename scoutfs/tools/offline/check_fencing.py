@@ -1,7 +1,5 @@
 """`scoutfs check-fencing`: test from two hosts whether devices can fence by persistent reservations."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import secrets

@@ -1,7 +1,5 @@
 """Checks of a device's existing contents, which keep a tool from overwriting the wrong device."""
 
-from __future__ import annotations
-
 import errno
 import os
 import subprocess

@@ -3,8 +3,6 @@
 Their records, open transactions and intent logs stay as they are.  The next server reclaims them as after any crash.
 """
 
-from __future__ import annotations
-
 import errno
 import time
 from collections.abc import Collection

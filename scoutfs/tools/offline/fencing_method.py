@@ -1,7 +1,5 @@
 """The choice between persistent reservations and the fence daemon, for `mkfs.scoutfs` and `scoutfs change-fencing`."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import ipaddress

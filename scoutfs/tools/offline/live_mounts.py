@@ -1,7 +1,5 @@
 """Detection of nodes on other hosts that still use a device, for commands that also work on damaged volumes."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """`mkfs.scoutfs` and `scoutfs mkfs`: create a volume on one or two devices (spec 01 §6)."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

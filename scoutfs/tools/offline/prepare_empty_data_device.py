@@ -1,7 +1,5 @@
 """`scoutfs prepare-empty-data-device`: replace the data device of an unmounted volume (spec 01 §8.4)."""
 
-from __future__ import annotations
-
 import errno
 import uuid
 from collections.abc import Sequence

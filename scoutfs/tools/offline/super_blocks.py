@@ -1,7 +1,5 @@
 """Code shared by the commands that modify the superblocks of an unmounted volume (spec 01 §8.1)."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

@@ -1,7 +1,5 @@
 """`scoutfs trim`: discard the free blocks of an unmounted volume."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 import sys

@@ -1,7 +1,5 @@
 """`scoutfs undo`: revert a repair made by fsck.scoutfs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`scoutfs print`: dump all structures on a metadata device, in the format of the kernel module's tool (spec 01 §7)."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 

@@ -3,8 +3,6 @@
 Damaged blocks are printed as far as they can be decoded.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple

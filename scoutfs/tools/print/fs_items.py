@@ -3,8 +3,6 @@
 A volume can have millions of these items, so this module parses them with `struct` for speed.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Mapping
 from types import MappingProxyType

@@ -1,7 +1,5 @@
 """Printing of the allocator's linked lists of block numbers (spec 01 §7.7)."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from typing import Any

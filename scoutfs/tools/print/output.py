@@ -1,7 +1,5 @@
 """The input and output of `scoutfs print`: raw block reads, loop detection, and a stream that counts problems."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE

@@ -1,7 +1,5 @@
 """Formatting of the server's items: mounted nodes, merges, free extents, search files, log trees (spec 01 §7.6)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from types import MappingProxyType
 from typing import Any

@@ -1,7 +1,5 @@
 """Printing of search files, including their parent blocks (spec 01 §7.8)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from scoutfs.format.block import BlockError, Magic

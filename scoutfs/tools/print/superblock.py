@@ -1,7 +1,5 @@
 """Formatting of the superblock and the quorum blocks (spec 01 §7.4, §7.5)."""
 
-from __future__ import annotations
-
 import uuid
 from typing import Any
 

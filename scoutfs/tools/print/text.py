@@ -1,7 +1,5 @@
 """Formatting of the values that appear throughout `scoutfs print`: references, keys, names (spec 01 §7.2, §7.3)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from scoutfs.format.block import BlockHeader

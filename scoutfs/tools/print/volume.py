@@ -1,7 +1,5 @@
 """Printing of a whole metadata device, in the same order as the kernel module's tool (spec 01 §7.1)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from scoutfs.errors import ScoutfsError

@@ -1,7 +1,5 @@
 """`scoutfs quorum` and `scoutfs quorum watch`: show the recorded and the live state of a volume's quorum."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 

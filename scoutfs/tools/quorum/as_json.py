@@ -1,7 +1,5 @@
 """JSON output of `scoutfs quorum`; see `scoutfs.tools.json_output`."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Reading of a node's control directory: `.scoutfs` in user space, or sysfs for the kernel module (spec 02 §9.1)."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """The data types of the cluster snapshots that `scoutfs quorum watch` displays. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The text output of `scoutfs quorum DEV`, and a formatter for aligned tables. Pure."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Sequence
 from dataclasses import dataclass

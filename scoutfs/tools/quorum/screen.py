@@ -1,7 +1,5 @@
 """The screen layout of `scoutfs quorum watch`, which turns a snapshot into tables and lines of text. Pure."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import datetime
 

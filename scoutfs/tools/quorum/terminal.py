@@ -1,7 +1,5 @@
 """The displays of `scoutfs quorum watch`: full-screen if `rich` is installed, plain text, or JSON."""
 
-from __future__ import annotations
-
 import os
 import select
 import signal

@@ -1,7 +1,5 @@
 """Reading of the quorum state from a metadata device, which is safe while the volume is mounted."""
 
-from __future__ import annotations
-
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import QUORUM_MAX_SLOTS, BlockError
 from scoutfs.format.quorum import QuorumBlock

@@ -1,7 +1,5 @@
 """`scoutfs quorum watch DIR|DEV`: show a live view of a cluster in the terminal."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -4,8 +4,6 @@ The reads run in threads rather than in child processes, with at most one in fli
 a hung device would leave one more unkillable process behind at every poll.
 """
 
-from __future__ import annotations
-
 import errno
 import queue
 import threading

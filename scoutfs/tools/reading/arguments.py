@@ -5,8 +5,6 @@ or by any path on a local mount of it, in user space or by the kernel module.  I
 its changes, and the command then reads the mount's devices.
 """
 
-from __future__ import annotations
-
 import argparse
 import errno
 import os

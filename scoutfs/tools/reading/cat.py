@@ -1,7 +1,5 @@
 """`scoutfs cat`: print the contents of files, reading them directly from the devices."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Formatting of inodes as text and JSON, for `ls -l` and `stat`."""
 
-from __future__ import annotations
-
 import functools
 import grp
 import os

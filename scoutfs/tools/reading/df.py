@@ -1,7 +1,5 @@
 """`scoutfs df`: show a volume's free space, in the format of the kernel module's tool (spec 01 §8.6)."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Parsing and evaluation of find(1) expressions, for `scoutfs find`."""
 
-from __future__ import annotations
-
 import difflib
 import fnmatch
 import functools

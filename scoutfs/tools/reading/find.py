@@ -1,7 +1,5 @@
 """`scoutfs find`: search for files with find(1) expressions, reading directly from the devices."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

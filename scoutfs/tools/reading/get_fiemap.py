@@ -1,7 +1,5 @@
 """`scoutfs get-fiemap`: print a file's extent map, in the format of the kernel module's tool (spec 06 §5.9, §7)."""
 
-from __future__ import annotations
-
 import argparse
 import os
 from collections.abc import Generator, Sequence

@@ -1,7 +1,5 @@
 """Sorting and column formatting for the output of `scoutfs ls`."""
 
-from __future__ import annotations
-
 import argparse
 import stat
 from collections.abc import Callable, Iterable, Iterator

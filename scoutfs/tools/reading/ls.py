@@ -1,7 +1,5 @@
 """`scoutfs ls`: list directories directly from the devices, with the options and output format of ls(1)."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -1,7 +1,5 @@
 """Mapping of paths on a local mount to the volume's devices, for the commands that read the devices directly."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

@@ -1,7 +1,5 @@
 """Reporting of a command's non-fatal errors, which are printed on standard error and counted."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Iterable, Iterator

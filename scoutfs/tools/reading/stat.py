@@ -1,7 +1,5 @@
 """`scoutfs stat`: print all fields of an inode, from a mount or directly from the devices."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 import os

@@ -1,7 +1,5 @@
 """`scoutfs tree`: print a directory hierarchy as a tree, reading it directly from the devices."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """`scoutfs xattr`: print extended attributes like getfattr(1), reading them directly from the devices."""
 
-from __future__ import annotations
-
 import argparse
 import base64
 import os

@@ -11,8 +11,6 @@ The modules:
     output                  text, JSON, and one line for monitoring systems
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Sequence

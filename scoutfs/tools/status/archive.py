@@ -1,7 +1,5 @@
 """The archive section in the output of `scoutfs status` and `scoutfs archive status`.  Pure."""
 
-from __future__ import annotations
-
 from scoutfs.archive.jobs.status import NAMED_MAX, ArchiveStatus, age_text
 from scoutfs.host.sizes import size_text
 

@@ -5,8 +5,6 @@ devices.  Any read may hang, so each one runs in the background and has a deadli
 collector only gathers state; `scoutfs.tools.status.report` assesses it.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

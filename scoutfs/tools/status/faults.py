@@ -1,7 +1,5 @@
 """The I/O stalls and fences that the leader has reported to this host's nodes, and their descriptions.  Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from types import MappingProxyType
 

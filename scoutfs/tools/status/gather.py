@@ -1,7 +1,5 @@
 """Status reports: the collected state of each volume, its problems, and the state of its archive."""
 
-from __future__ import annotations
-
 import errno
 import shlex
 import time

@@ -1,7 +1,5 @@
 """The shared keys in the output of `scoutfs status`: which members and local nodes hold each key.  Pure."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from scoutfs.tools.json_output import json_id, json_name

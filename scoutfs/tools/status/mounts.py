@@ -1,7 +1,5 @@
 """Discovery of the nodes on this host, and reading of their state from their control directories."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json

@@ -1,7 +1,5 @@
 """Output of `scoutfs status`: text, JSON, and one line for Nagios and Icinga.  Pure."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Sequence
 from typing import Any

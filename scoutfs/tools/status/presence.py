@@ -1,7 +1,5 @@
 """Detection of members that look alive in their quorum blocks, but that this host's nodes know to be gone.  Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from scoutfs.format.message import MessageType

@@ -1,7 +1,5 @@
 """Hosts that a cluster cannot lose, because the remaining quorum slots could not elect a leader.  Pure."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable
 

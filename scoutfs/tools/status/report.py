@@ -1,7 +1,5 @@
 """The assessment of a volume's health: its leader, its missing members, and each problem with its severity.  Pure."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass

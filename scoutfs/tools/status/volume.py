@@ -1,7 +1,5 @@
 """Reading of a volume's quorum, nodes, free space and log trees from its metadata device, without a mount."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from scoutfs.errors import ScoutfsError

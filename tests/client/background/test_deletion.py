@@ -1,7 +1,5 @@
 """Deletion of orphans while other inodes are damaged."""
 
-from __future__ import annotations
-
 import pytest
 
 from scoutfs.client.background.deletion import Deletions

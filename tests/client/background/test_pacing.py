@@ -1,7 +1,5 @@
 """Pacing of background work: other tasks go first, and a large backlog does not wait for long."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from trio.testing import MockClock

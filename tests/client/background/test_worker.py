@@ -1,7 +1,5 @@
 """Retries of failing background tasks."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from trio.testing import MockClock

@@ -1,7 +1,5 @@
 """A node proves at each connection that it and its devices belong to the cluster (spec 07 §2.8)."""
 
-from __future__ import annotations
-
 import errno
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Client of a mount, with servers in memory and in virtual time."""
 
-from __future__ import annotations
-
 import errno
 import math
 import os

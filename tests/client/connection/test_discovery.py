@@ -1,7 +1,5 @@
 """Server discovery and unmount detection from the blocks of a volume."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Lease of a mount, with servers in memory and in virtual time."""
 
-from __future__ import annotations
-
 import errno
 import os
 

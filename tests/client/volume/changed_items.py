@@ -4,8 +4,6 @@ This is the reference for `item_map.pyx`.  Keys are sort forms of 27 bytes.  A l
 is named by the first key of its range, and the ranges do not overlap.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Container, Iterator

@@ -1,7 +1,5 @@
 """Conditions under which the first attempt must not run, although the node holds all locks."""
 
-from __future__ import annotations
-
 import math
 from unittest import mock
 

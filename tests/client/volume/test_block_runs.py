@@ -1,7 +1,5 @@
 """The map of block contents behaves like a dictionary from block numbers to contents."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Maps of changed items: the compiled one does the same as its reference, and both keep the order of their keys."""
 
-from __future__ import annotations
-
 import dataclasses
 import random
 import sys

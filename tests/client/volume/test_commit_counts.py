@@ -1,7 +1,5 @@
 """The number of commits that syncs and idle nodes cost the server (spec 07 §3.9)."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """Data blocks of a transaction: no block is allocated twice or lost (spec 04 §6.5)."""
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 

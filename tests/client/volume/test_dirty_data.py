@@ -1,7 +1,5 @@
 """Dirty data blocks: readers get the newest contents, and a failed write loses nothing."""
 
-from __future__ import annotations
-
 import errno
 import gc
 import logging

@@ -1,7 +1,5 @@
 """fdatasync of overwritten blocks as one durable AIO write, on disks that are slow, hang or fail."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable

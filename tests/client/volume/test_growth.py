@@ -1,7 +1,5 @@
 """Announcements of extended files between nodes (spec 07 §3.5)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

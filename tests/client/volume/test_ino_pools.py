@@ -1,7 +1,5 @@
 """Choice of inode numbers: which inodes share a cluster lock (spec 06 §2.4)."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 from itertools import product

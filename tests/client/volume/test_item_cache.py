@@ -1,7 +1,5 @@
 """Item caches compared with a dictionary: mounts take turns under locks, commit, and their logs are merged."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Locks of a mount: tasks, grants and invalidations in every possible order (spec 05 §2)."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

@@ -1,7 +1,5 @@
 """Locks of mounts and servers in random orders of events, given by a seed."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.client.lock_world import World

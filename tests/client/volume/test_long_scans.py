@@ -1,7 +1,5 @@
 """Operations that read all extents or attributes of a file.  A stall is measured in rows decoded during one turn."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from itertools import count

@@ -1,7 +1,5 @@
 """Bitmap of inodes in use, in the format of the messages between mounts (spec 05 §6.1)."""
 
-from __future__ import annotations
-
 from scoutfs.client.volume.inodes import OpenInodes, open_elsewhere
 
 

@@ -1,7 +1,5 @@
 """Reads of single items from the log trees of several nodes, each with many leaves, compared with a dictionary."""
 
-from __future__ import annotations
-
 import random
 import stat
 

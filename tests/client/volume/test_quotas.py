@@ -1,7 +1,5 @@
 """Quotas on nodes: changed rules apply immediately on all nodes, changed totals after a few seconds."""
 
-from __future__ import annotations
-
 import pytest
 
 from scoutfs.client.volume import quotas as node_quotas

@@ -1,7 +1,5 @@
 """Copies of recently written blocks save reads, and never outlive the contents of their blocks."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Limits of `scoutfs quota` on real nodes.  No archive service runs: the tests set the marks that it would."""
 
-from __future__ import annotations
-
 import stat
 import struct
 from collections.abc import Callable, Iterator

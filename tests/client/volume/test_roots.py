@@ -1,7 +1,5 @@
 """Refresh of the tree roots after lock grants."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import trio

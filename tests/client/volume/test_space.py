@@ -1,7 +1,5 @@
 """Volumes that grow or are full."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

@@ -1,7 +1,5 @@
 """Tenures of locks that other nodes request (spec 05 §2.4)."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """Contents of a volume after transactions of a mount: no damage, and readers find all changes."""
 
-from __future__ import annotations
-
 import random
 import stat
 from collections import Counter

@@ -1,7 +1,5 @@
 """Start and end of transactions, and failing commits, on a volume in memory and in virtual time."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

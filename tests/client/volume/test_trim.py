@@ -1,7 +1,5 @@
 """Trims of a mounted volume discard free blocks only, and lose none."""
 
-from __future__ import annotations
-
 import errno
 import math
 

@@ -1,7 +1,5 @@
 """Nodes that change one volume through a server, and through other servers after a failover."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import weakref

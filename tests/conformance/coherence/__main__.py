@@ -3,8 +3,6 @@
 The files are made in new subdirectories, and stay there.  The exit status is 1 if any result was wrong.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Seeded choice of steps, and the record of the states that each running read may see."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import os

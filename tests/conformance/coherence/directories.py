@@ -1,7 +1,5 @@
 """Expected attributes of directories.  Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from tests.conformance.coherence.ways import FIELDS, Request

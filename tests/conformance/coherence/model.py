@@ -3,8 +3,6 @@
 A state is the contents of a file, or None for a name that does not exist.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Mapping, Sequence
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """System calls that Python lacks, or wraps together with others: `mmap.mmap` calls fstat(2), which refreshes a size."""
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import os

@@ -1,7 +1,5 @@
 """Ways to read and to change a file.  Their functions run in a worker, whose working directory has the files."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import enum

@@ -1,7 +1,5 @@
 """Processes that make the system calls of the checker, each in one mount."""
 
-from __future__ import annotations
-
 import contextlib
 import multiprocessing
 import os

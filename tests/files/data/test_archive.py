@@ -1,7 +1,5 @@
 """Release, stage, punch and move, compared with the results of the kernel module."""
 
-from __future__ import annotations
-
 import errno
 import stat
 from typing import Any

@@ -1,7 +1,5 @@
 """Extent maps, compared with single blocks."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import struct

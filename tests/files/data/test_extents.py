@@ -1,7 +1,5 @@
 """Reading file data: all kinds of extents, and invalid ones."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 

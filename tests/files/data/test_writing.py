@@ -1,7 +1,5 @@
 """Writing file data: extents, preallocation, truncation, offline data."""
 
-from __future__ import annotations
-
 import errno
 from typing import Any
 

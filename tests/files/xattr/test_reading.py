@@ -1,7 +1,5 @@
 """Attributes, tags and access control lists: cases missing in the recorded volumes."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

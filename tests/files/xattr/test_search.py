@@ -1,7 +1,5 @@
 """Searches in files of several blocks and levels, with cancelled entries, and in portions."""
 
-from __future__ import annotations
-
 import random
 import struct
 from collections import Counter

@@ -1,7 +1,5 @@
 """Functions that damage real volumes; `DAMAGE` lists them by name."""
 
-from __future__ import annotations
-
 from tests.fsck.damage import blocks, files, space
 from tests.fsck.damage.registry import DAMAGE
 

@@ -1,7 +1,5 @@
 """Damage of super blocks, quorum blocks, references and trees."""
 
-from __future__ import annotations
-
 import struct
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Damage of inodes, directories, links, attributes, extents and quota rules."""
 
-from __future__ import annotations
-
 import stat
 import struct
 

@@ -3,8 +3,6 @@
 The expected findings include the documented consequences of each damage (docs/reference/fsck-findings.md).
 """
 
-from __future__ import annotations
-
 import stat
 import struct
 from collections.abc import Callable

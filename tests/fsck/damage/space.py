@@ -1,7 +1,5 @@
 """Damage of free space, log trees, merges and search files."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from typing import Any

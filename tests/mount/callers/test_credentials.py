@@ -1,7 +1,5 @@
 """Groups and capabilities of callers, compared with those of real processes."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Writable mappings and the sources of calls, as /proc shows them for this thread."""
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import os

@@ -1,7 +1,5 @@
 """The scheduling state of real processes."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable

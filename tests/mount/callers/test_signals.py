@@ -1,7 +1,5 @@
 """Pending signals of threads."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """System calls of other threads."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import threading

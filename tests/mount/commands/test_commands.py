@@ -1,7 +1,5 @@
 """Command lines of mount.scoutfs and umount.scoutfs."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

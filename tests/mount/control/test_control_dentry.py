@@ -1,7 +1,5 @@
 """The dentry of `.scoutfs`: open while there is no server, and closed before or soon after the unmount."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

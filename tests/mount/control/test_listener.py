@@ -1,7 +1,5 @@
 """The control socket of a mount: orders, and commands that wait for its end."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """Numbers for monitoring: request latencies, and the contents of `.scoutfs/metrics`."""
 
-from __future__ import annotations
-
 import errno
 import json
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Last known attributes of the root directory (docs/guarantees.md#visibility)."""
 
-from __future__ import annotations
-
 import errno
 import stat
 from functools import partial

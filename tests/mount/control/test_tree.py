@@ -1,7 +1,5 @@
 """The `.scoutfs` tree compared with the sysfs trees of real mounts, recorded byte for byte (spec 02 §9)."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import re

@@ -1,7 +1,5 @@
 """Volume options of a mount: read from the super block, changed by requests to the server."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

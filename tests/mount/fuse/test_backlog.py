@@ -1,7 +1,5 @@
 """Turns of the reads that have piled up, and the order that stays (spec 05 §10.7)."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Decoding of requests and encoding of replies.  All layouts and numbers are those of <linux/fuse.h>."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

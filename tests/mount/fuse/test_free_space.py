@@ -1,7 +1,5 @@
 """Free space for statfs(2): numbers of the server, own changes, and answers without a server."""
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass, replace
 from unittest.mock import Mock

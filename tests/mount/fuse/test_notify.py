@@ -1,7 +1,5 @@
 """Notifications to the kernel, received from a socket that keeps the boundaries of messages."""
 
-from __future__ import annotations
-
 import socket
 import struct
 import threading

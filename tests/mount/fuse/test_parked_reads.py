@@ -1,7 +1,5 @@
 """Reads that wait for the device without a task (docs/design.md#speed), on a scripted device."""
 
-from __future__ import annotations
-
 import errno
 import math
 import os

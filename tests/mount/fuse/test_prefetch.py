@@ -1,7 +1,5 @@
 """Prefetch for sequential readers: the right bytes, no stale ones, and bounded memory and threads."""
 
-from __future__ import annotations
-
 import errno
 import random
 import threading

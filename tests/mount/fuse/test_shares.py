@@ -1,7 +1,5 @@
 """Floods of direct I/O: how much of them is in progress, and what gets past them (spec 05 §10.7)."""
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

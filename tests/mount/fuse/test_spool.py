@@ -1,7 +1,5 @@
 """The data of unanswered writes: how much stays in memory, and that the rest comes back unchanged."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

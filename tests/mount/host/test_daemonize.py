@@ -1,7 +1,5 @@
 """Daemonizing, readiness, and the log."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -1,7 +1,5 @@
 """Processes that write the replies to direct reads; a socket stands in for the kernel."""
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

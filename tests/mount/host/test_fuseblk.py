@@ -1,7 +1,5 @@
 """Conditions for mounts of the type fuseblk."""
 
-from __future__ import annotations
-
 import pytest
 
 from scoutfs.errors import ScoutfsError

@@ -1,7 +1,5 @@
 """Requests for protection, against replacements of the kernel: few test hosts have CAP_SYS_RESOURCE."""
 
-from __future__ import annotations
-
 import resource
 from pathlib import Path
 from unittest.mock import Mock

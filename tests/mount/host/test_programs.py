@@ -1,7 +1,5 @@
 """Start of the programs that block in place of the mount."""
 
-from __future__ import annotations
-
 import os
 import socket
 from typing import Any

@@ -1,7 +1,5 @@
 """The data argument of mount(2), and refusals of the kernel."""
 
-from __future__ import annotations
-
 import errno
 import os
 

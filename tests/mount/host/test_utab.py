@@ -1,7 +1,5 @@
 """The table of mount options that userspace keeps."""
 
-from __future__ import annotations
-
 import fcntl
 
 import pytest

@@ -1,7 +1,5 @@
 """Programs that make requests in envelopes to a mount in memory."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """Release, stage, punch and move on a mount in memory, with readers that wait for staging."""
 
-from __future__ import annotations
-
 import errno
 import os
 import struct

@@ -1,7 +1,5 @@
 """The names of waiting programs, with a stalled /proc and with a server that does not relay them."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

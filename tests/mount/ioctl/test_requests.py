@@ -1,7 +1,5 @@
 """Envelopes, attributes, inodes and the volume, on a mount in memory.  Real mounts replay the calls of the original."""
 
-from __future__ import annotations
-
 import errno
 
 from scoutfs.files.caller import ROOT

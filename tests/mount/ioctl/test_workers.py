@@ -1,7 +1,5 @@
 """Tests of the worker processes of ioctls."""
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

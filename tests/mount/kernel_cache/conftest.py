@@ -1,7 +1,5 @@
 """Fixture for the tests that play races against the model of Linux."""
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import AsyncIterator

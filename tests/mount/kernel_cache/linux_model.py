@@ -4,8 +4,6 @@ Each thread is a task, and can be preempted between any two steps for a random t
 chooses the step.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable

@@ -1,7 +1,5 @@
 """Open file in the model of Linux, on which tests play chosen races."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager

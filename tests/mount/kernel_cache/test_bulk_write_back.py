@@ -1,7 +1,5 @@
 """Order of an invalidation, the thread that starts a write-back, and the WRITE requests."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Writes with O_DIRECT to a file that was read through the page cache."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The record of dentries, against a model of a volume and of the kernel's cache."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

@@ -1,7 +1,5 @@
 """Many overtaken GETATTRs of one directory."""
 
-from __future__ import annotations
-
 import threading
 from types import SimpleNamespace
 from typing import Any

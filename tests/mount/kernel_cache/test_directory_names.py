@@ -1,7 +1,5 @@
 """Lookups of cached directories on a fenced node (spec 05 §10.5)."""
 
-from __future__ import annotations
-
 import errno
 import stat
 

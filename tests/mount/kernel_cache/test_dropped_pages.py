@@ -1,7 +1,5 @@
 """Races of cached writes with the removal of pages.  Rule numbers refer to spec 05 §10.6."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Awaitable, Callable

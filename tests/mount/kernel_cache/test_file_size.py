@@ -1,7 +1,5 @@
 """Sizes of open files: what costs nothing, and what `test_size_search` cannot show."""
 
-from __future__ import annotations
-
 import ast
 import errno
 import os

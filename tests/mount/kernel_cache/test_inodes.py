@@ -1,7 +1,5 @@
 """Timeouts of replies, and notifications when a lock is revoked (spec 05 §10.5 to §10.8)."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 import trio.testing

@@ -1,7 +1,5 @@
 """Directory listings in the kernel's cache, and their expiry."""
 
-from __future__ import annotations
-
 from scoutfs.mount.kernel_cache.listings import ReaddirCache
 
 

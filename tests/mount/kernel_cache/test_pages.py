@@ -1,7 +1,5 @@
 """Invalidation of pages when a lock is revoked, and the requests admitted meanwhile (spec 05 §10.4, §10.8)."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

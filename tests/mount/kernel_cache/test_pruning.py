@@ -1,7 +1,5 @@
 """Eviction of unused inodes from the kernel (spec 05 §6)."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """Races in which the kernel's size shrinks, as programs see them.  Rule numbers refer to spec 05 §10.6."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ Each seed draws some programs and the times for which their threads are preempte
 at some time of the call; a change counts from its call to its return.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import os

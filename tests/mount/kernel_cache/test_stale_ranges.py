@@ -1,7 +1,5 @@
 """Files that are written both directly and through one of their cached pages."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Handlers of a read-only mount, called through the dispatcher."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Request handlers for files of a volume that a kernel mount wrote, called through the dispatcher."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """The reader of a `norecovery` mount on a volume whose files only a scan of the device can find."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from unittest import mock

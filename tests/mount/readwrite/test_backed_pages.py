@@ -1,7 +1,5 @@
 """Blocks on loan for the holes in the page cache, and pages whose write-back fails, on a volume in memory."""
 
-from __future__ import annotations
-
 import copy
 import errno
 import os

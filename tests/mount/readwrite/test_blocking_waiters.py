@@ -1,7 +1,5 @@
 """Choice of the waiters that give way."""
 
-from __future__ import annotations
-
 from scoutfs.mount.callers.threads import Sleep, SystemCall
 from scoutfs.mount.readwrite.blocking_waiters import HostThreads, StuckThreads, obstacles
 from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waiter, Waits

@@ -1,7 +1,5 @@
 """Requests look up groups and capabilities of their caller in /proc only if the outcome depends on them."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os

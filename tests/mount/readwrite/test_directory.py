@@ -1,7 +1,5 @@
 """Directory listings: entries and attributes are always current."""
 
-from __future__ import annotations
-
 import errno
 import random
 from collections import Counter

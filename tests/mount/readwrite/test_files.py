@@ -1,7 +1,5 @@
 """Requests that change files, called through the dispatcher, on a volume in memory."""
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

@@ -1,7 +1,5 @@
 """Requests whose work a user can make as long as they like.  A stall is measured in items read during one turn."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections import Counter

@@ -1,7 +1,5 @@
 """The callers that a sync tells of a loss (docs/design.md#lost-changes)."""
 
-from __future__ import annotations
-
 import pytest
 
 from scoutfs.mount.readwrite.lost_changes import VOLUME, LostChanges

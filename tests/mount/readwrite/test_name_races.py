@@ -1,7 +1,5 @@
 """Requests of one node that overlap, or fail halfway, and so could leave a wrong dentry (spec 05 §10.5)."""
 
-from __future__ import annotations
-
 import errno
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """Prefetched data of a read-write node, after changes that the inode item does not show in time."""
 
-from __future__ import annotations
-
 import os
 import threading
 

@@ -1,7 +1,5 @@
 """Requests during which another mount changes the volume."""
 
-from __future__ import annotations
-
 import errno
 import os
 

@@ -1,7 +1,5 @@
 """The tables of uses and of pending reads, and the merging of uses."""
 
-from __future__ import annotations
-
 import pytest
 
 from scoutfs.files.inode_item import new_inode_item

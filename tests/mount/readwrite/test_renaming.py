@@ -1,7 +1,5 @@
 """Renames with flags that Linux lets through only if its caches are out of date, and their effect on those caches."""
 
-from __future__ import annotations
-
 import errno
 import stat
 from unittest import mock

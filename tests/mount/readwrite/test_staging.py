@@ -1,7 +1,5 @@
 """The pace of the scans for threads that a waiting request blocks, and waits with `norecall`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from unittest import mock
 

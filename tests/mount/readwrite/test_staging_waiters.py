@@ -1,7 +1,5 @@
 """Table of requests that wait for offline data: listing and errors (spec 06 §5.8, §6.1)."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

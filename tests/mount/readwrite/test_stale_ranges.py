@@ -1,7 +1,5 @@
 """Direct writes to files with cached pages in the kernel."""
 
-from __future__ import annotations
-
 import errno
 import os
 

@@ -1,7 +1,5 @@
 """O_TMPFILE and linkat, called through the dispatcher, on a volume in memory (spec 05 §6, 06 §3.4)."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

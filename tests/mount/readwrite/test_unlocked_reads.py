@@ -1,7 +1,5 @@
 """Small direct reads, which do not hold the cluster lock, and check afterwards that their blocks were still theirs."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """A punch or a zero-range that fails for lack of space leaves the data alone (spec 06 §5.9)."""
 
-from __future__ import annotations
-
 import errno
 from unittest import mock
 

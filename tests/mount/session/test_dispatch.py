@@ -1,7 +1,5 @@
 """Request handlers, called through the dispatcher: replies and errors."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -1,7 +1,5 @@
 """In-flight requests: listing, log messages, and cancellation."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager

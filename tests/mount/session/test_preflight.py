@@ -1,7 +1,5 @@
 """Checks before a mount changes anything."""
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import mmap

@@ -1,7 +1,5 @@
 """Counts of failed requests."""
 
-from __future__ import annotations
-
 import errno
 
 from scoutfs.errors import ScoutfsError

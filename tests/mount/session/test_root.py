@@ -1,7 +1,5 @@
 """The root inode of volumes that the original made."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

@@ -1,7 +1,5 @@
 """Links and sockets in the run directory, and the removal of stale ones."""
 
-from __future__ import annotations
-
 import os
 import socket
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Commits for sync(2): they end in a bounded time, and a failure is reported."""
 
-from __future__ import annotations
-
 import errno
 import logging
 

@@ -1,7 +1,5 @@
 """S3 for tests: SeaweedFS, and a proxy in front of it that drops, delays and falsifies."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import http.client

@@ -1,7 +1,5 @@
 """A small volume with an archive, and the commands for it."""
 
-from __future__ import annotations
-
 import json
 import os
 import stat

@@ -1,7 +1,5 @@
 """Audits by the service and by commands, as an administrator sees them."""
 
-from __future__ import annotations
-
 import json
 import time
 

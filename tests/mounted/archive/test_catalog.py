@@ -1,7 +1,5 @@
 """Restores from the target alone, ownership of an archive, and the collection of packs."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import time

@@ -1,7 +1,5 @@
 """Descriptions of many inodes in one request."""
 
-from __future__ import annotations
-
 import errno
 import os
 import struct

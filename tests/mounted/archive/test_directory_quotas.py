@@ -1,7 +1,5 @@
 """`scoutfs quota set --directory`, df inside such a tree, and the cluster locks of unrelated trees."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -5,8 +5,6 @@ the volume.  Copies are collected at once.  Each file must read as its model on 
 and on one that is restored from the target.  Between the faults, one side is damaged while the other is intact.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import mmap

@@ -1,7 +1,5 @@
 """One file or user holds up nobody, and a command costs what it names."""
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import json

@@ -1,7 +1,5 @@
 """The mount option `norecall`, on a node whose neighbor runs the archive service."""
 
-from __future__ import annotations
-
 import mmap
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Real programs that read parts of offline files, on the archiver's host and on another one."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The archiver's reads, which must avoid the kernel's inode lock: a writer that waits for free space holds it."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import sys

@@ -1,7 +1,5 @@
 """Restores on real volumes: after a kill, from mirrors, and from an archive of version 0.2.0."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

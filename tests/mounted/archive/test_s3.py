@@ -1,7 +1,5 @@
 """An S3 target on good and bad days."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import socket

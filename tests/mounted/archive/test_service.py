@@ -1,7 +1,5 @@
 """The service on its own: copies, the marks of used space, a full volume, and quotas."""
 
-from __future__ import annotations
-
 import errno
 import json
 import mmap

@@ -1,7 +1,5 @@
 """Ways in which an archiver could lose bytes or hang a program, on one volume with two nodes."""
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

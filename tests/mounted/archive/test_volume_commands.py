@@ -3,8 +3,6 @@
 Afterwards every file reads as it did, from the volume and from its copy, unless the status names it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """The recalled bytes by user and program, in the status and the metrics of every node."""
 
-from __future__ import annotations
-
 import sys
 
 from tests.mounted.archive.site import MIB, Site, read

@@ -1,7 +1,5 @@
 """Run the nemesis on separate hosts (root); print its timeline, and a summary as a Markdown table."""
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Times in which a host may be fenced, or may fail requests.  Pure."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 

@@ -1,7 +1,5 @@
 """Changes of the members that run beside the faults of a round."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 

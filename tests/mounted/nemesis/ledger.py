@@ -1,7 +1,5 @@
 """Safety: what the workers have reported, and whether a mount shows it."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections import Counter

@@ -1,7 +1,5 @@
 """The interface between the nemesis and the work that the hosts do under it, and the default load."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

@@ -1,7 +1,5 @@
 """The faults of a run, which depend only on its seed.  Pure."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Collection, Iterator

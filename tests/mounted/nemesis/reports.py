@@ -1,7 +1,5 @@
 """Comparison of `scoutfs status` and `scoutfs metrics` on one host with what the nemesis has done."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

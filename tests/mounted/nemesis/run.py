@@ -5,8 +5,6 @@ mount.  In every third round it does so with `on_fence=stay`, and reboots that h
 has to recover by itself.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """The nemesis finds no violation, and its checks notice the violations that they are for."""
 
-from __future__ import annotations
-
 import itertools
 import os
 from collections.abc import Callable

@@ -17,8 +17,6 @@ lines of the time and one of these:
 Uses only the standard library, to start quickly.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import hashlib

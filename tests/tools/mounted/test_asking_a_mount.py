@@ -1,7 +1,5 @@
 """Tests of the commands that send requests to a mount."""
 
-from __future__ import annotations
-
 import os
 from argparse import ArgumentTypeError
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that the text of attributes equals the recorded output of the original."""
 
-from __future__ import annotations
-
 import pytest
 
 from scoutfs.tools.mounted.attributes import ATTRIBUTES

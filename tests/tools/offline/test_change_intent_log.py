@@ -3,8 +3,6 @@
 `tests/world/test_intent_log_option.py` has the cases that need nodes.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """KERNEL_HOSTS and EXCLUDES_MODULE in mkfs, change-kernel-hosts and the other offline tools (spec 07 §9.1, §9.3)."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import re

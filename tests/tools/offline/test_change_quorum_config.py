@@ -1,7 +1,5 @@
 """Tests of change-quorum-config: output and blocks of the original, safety checks, and dead mounts."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests of the detection of existing filesystems and partition tables."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

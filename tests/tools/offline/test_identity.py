@@ -1,7 +1,5 @@
 """Tests that no command writes to a device of another volume, of another role, or of another filesystem."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import subprocess

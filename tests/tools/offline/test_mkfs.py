@@ -1,7 +1,5 @@
 """Tests of mkfs: blocks, messages and exit statuses equal the original's; and features that only ours has."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

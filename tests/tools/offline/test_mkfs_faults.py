@@ -1,7 +1,5 @@
 """Tests of mkfs with device errors and crashes: a volume that opens afterwards is complete."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

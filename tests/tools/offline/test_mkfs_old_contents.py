@@ -1,7 +1,5 @@
 """Devices whose contents mkfs keeps or erases: mounted ones, old volumes and other filesystems."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Tests of change-format-version and prepare-empty-data-device: output and blocks of the original, interruptions."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -3,8 +3,6 @@
 The last command of a history refuses and changes nothing.  Or it leaves no new damage, and every file reads as before.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import io

@@ -1,7 +1,5 @@
 """`scoutfs trim`: only free blocks are discarded, and only those of a volume that is unmounted and intact."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

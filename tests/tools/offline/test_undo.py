@@ -1,7 +1,5 @@
 """`scoutfs undo` refuses once anything may have overwritten the blocks of the old trees."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from pathlib import Path

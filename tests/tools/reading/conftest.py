@@ -1,7 +1,5 @@
 """Fixtures: volumes written by the kernel, and commands on them in the process of the test."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """Tests of the commands that read a volume: errors, output formats and queries."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests of `scoutfs cp`: copies of a recorded volume, compared with a manifest from the kernel's mount."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import io

@@ -1,7 +1,5 @@
 """Tests that `scoutfs cp` leaves the archive with the volume that owns it."""
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

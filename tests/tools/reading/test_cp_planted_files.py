@@ -1,7 +1,5 @@
 """`scoutfs cp` into directories that users can change, as they can once an earlier run has given them back."""
 
-from __future__ import annotations
-
 import json
 import os
 import struct

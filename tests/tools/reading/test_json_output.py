@@ -1,7 +1,5 @@
 """Tests of `--json`: a field has the same name, type and unit in all commands."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that commands on a recorded volume print the same as the system's commands on a copy of it."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

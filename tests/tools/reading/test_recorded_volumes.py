@@ -1,7 +1,5 @@
 """Tests of the commands on every volume written by the kernel, compared with recordings from the kernel's mount."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

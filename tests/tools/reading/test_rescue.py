@@ -1,7 +1,5 @@
 """Tests of copying damaged volumes; the manifest has the original files."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests of how commands that read a volume find it: devices, paths on a mount, and inode numbers."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """`scoutfs cp`: copy files and trees out of a volume, with all attributes that the destination supports."""
 
-from __future__ import annotations
-
 import argparse
 import os
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Copying of a file's attributes: owner, mode, timestamps and extended attributes."""
 
-from __future__ import annotations
-
 import os
 import stat
 from contextlib import suppress

@@ -4,8 +4,6 @@ Users may own directories of the target, at the latest when a copy is repeated. 
 descriptors, and a file that is there already never gets another owner or more privileges.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import errno

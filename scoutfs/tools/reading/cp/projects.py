@@ -1,7 +1,5 @@
 """Copying of projects, and of the limits of directory trees, to a target that is a mounted ScoutFS volume."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress

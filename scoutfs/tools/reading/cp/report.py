@@ -1,7 +1,5 @@
 """The error report of `scoutfs cp`: JSON lines for programs, and a summary for users."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections import Counter
