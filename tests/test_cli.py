@@ -211,3 +211,14 @@ def test_invalid_command_lines_have_the_same_status_and_a_hint(capsys, name):
     status, out, errors = run_main(capsys, name, "--no-such-option")
     assert (status, out) == (64, "")
     assert " --help'" in errors
+
+
+def test_the_help_is_the_same_on_a_terminal_with_colors(capsys, monkeypatch):
+    texts = []
+    for colors in "01":
+        monkeypatch.setenv("PYTHON_COLORS", colors)
+        with pytest.raises(SystemExit):
+            cli.main(["locks", "--help"])
+        texts.append(capsys.readouterr().out)
+    assert texts[0] == texts[1]
+    assert "[[-p] DIR]" in texts[0]

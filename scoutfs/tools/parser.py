@@ -48,11 +48,12 @@ class _MountArgument:
 class CommandParser(argparse.ArgumentParser):
     """Parser of a command.  It exits with status 64 and a pointer to --help if the command line is wrong.
 
-    The description and the epilog are printed as they are written.
+    The description and the epilog are printed as they are written, and without colors, like the help of other commands.
     """
 
     def __init__(self, prog: str | None = None, **settings: Any) -> None:
         super().__init__(prog, formatter_class=argparse.RawDescriptionHelpFormatter, **settings)
+        self.color = False
         self._mount: _MountArgument | None = None
 
     def add_mount(
@@ -118,9 +119,9 @@ class CommandParser(argparse.ArgumentParser):
         message = message.replace(_NO_OPTION, "")
         self.exit(EXIT_USAGE, f"{self.prog}: {message}\nTry `{self.prog} --help' for more information.\n")
 
-    def format_help(self) -> str:
+    def format_help(self, formatter: argparse.HelpFormatter | None = None) -> str:
         """Return the help text, with a usage line that shows that the `-p` before the mount is optional."""
-        text = super().format_help()
+        text = super().format_help(formatter)
         if self._mount is None:
             return text
         metavar = self._mount.option.metavar
