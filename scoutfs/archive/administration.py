@@ -20,6 +20,7 @@ from scoutfs.archive.files.volume import ArchivedVolume, open_target
 from scoutfs.archive.jobs import audit
 from scoutfs.archive.jobs.reconcile import reconcile
 from scoutfs.archive.targets.targets import MARKER, ObjectExists, Target, TargetError
+from scoutfs.host.paths import file_type
 
 
 def init(volume: ArchivedVolume, url: str, settings: Sequence[str], *, force: bool = False) -> None:
@@ -215,7 +216,7 @@ def _checked_target(volume: ArchivedVolume, policy: Policy) -> Target:
         # Another mount of the same volume has a different st_dev, so compare the fsids too.
         fsid_files = (each / ".scoutfs/fsid" for each in (place, *place.parents))
         is_same_mount = place.stat().st_dev == volume.root.stat().st_dev
-        if is_same_mount or any(path.exists() and path.read_text() == fsid for path in fsid_files):
+        if is_same_mount or any(file_type(path) and path.read_text() == fsid for path in fsid_files):
             raise ScoutfsError(f"{policy.target} is on the volume itself: choose other storage")
     return open_target(policy)
 

@@ -1,7 +1,9 @@
 """Locations of the files that the nodes on this host share with each other and with daemons."""
 
 import contextlib
+import errno
 import os
+import stat
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -18,6 +20,20 @@ def sync_directory(directory: str | Path) -> None:
         os.fsync(fd)
     finally:
         os.close(fd)
+
+
+def file_type(path: Path, *, follow: bool = True) -> int | None:
+    """Return the type of a file, such as `stat.S_IFDIR`, or None if the path leads to none.
+
+    Raises OSError if that cannot be determined.  `Path.exists`, `Path.is_dir` and their relatives return False then, so
+    with them a file on a failing mount seems to be missing.
+    """
+    try:
+        return stat.S_IFMT(os.stat(path, follow_symlinks=follow).st_mode)
+    except OSError as error:
+        if error.errno in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP):
+            return None
+        raise
 
 
 def run_directory() -> Path:

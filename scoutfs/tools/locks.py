@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.host.paths import file_type
 from scoutfs.tools.contention import contended_locks, contention_lines
 from scoutfs.tools.json_output import json_line
 from scoutfs.tools.parser import Omitted
@@ -41,7 +42,7 @@ def _run(args: argparse.Namespace) -> int:
     directory = control_above(Path(args.directory))
     with reading(directory) as control:
         try:
-            found = json.loads((control / "locks").read_bytes()) if (control / "locks").exists() else None
+            found = json.loads((control / "locks").read_bytes()) if file_type(control / "locks") else None
         except PermissionError as error:
             text = "the list of locks is private: run the command as root, or as the owner of the mount"
             raise ScoutfsError(f"{args.directory}: {text}", errno.EACCES) from error

@@ -3,6 +3,7 @@
 import argparse
 import errno
 import re
+import stat
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -11,6 +12,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import QUORUM_MAX_SLOTS
 from scoutfs.format.mark import MemberFeature
 from scoutfs.format.quorum import QuorumConfig, SlotAddress
+from scoutfs.host.paths import file_type
 from scoutfs.member.orders import TIMEOUT_DEFAULT, Order, Verb, send_order
 from scoutfs.quorum.overview import Overview
 from scoutfs.quorum.slots import check_slots, usable_slots
@@ -150,7 +152,7 @@ def _take_over(report: StatusReport, args: argparse.Namespace) -> None:
 
 def _send(mount: LocalNodeState, order: Order) -> None:
     control = Path(mount.directory, NAME)
-    if not control.is_dir():
+    if file_type(control) != stat.S_IFDIR:
         text = "this mount is covered, or uses the kernel module: run the command on a host with a user-space mount"
         raise ScoutfsError(f"{mount.directory}: {text}", errno.EOPNOTSUPP)
     send_order(control, order, lambda text: print(f"scoutfs member: {text}", file=sys.stderr))

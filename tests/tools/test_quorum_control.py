@@ -5,6 +5,7 @@ import os
 import shutil
 import threading
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -14,7 +15,14 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.host.isolated import NoAnswer
 from scoutfs.quorum.status import Exchange, Role
 from scoutfs.tools.quorum.as_json import mount_fields
-from scoutfs.tools.quorum.control import ControlError, control_directory, mount_point, mounts_of, read_mount
+from scoutfs.tools.quorum.control import (
+    ControlError,
+    control_above,
+    control_directory,
+    mount_point,
+    mounts_of,
+    read_mount,
+)
 from scoutfs.tools.quorum.live import FenceRequest
 from scoutfs.tools.quorum.watcher import Poller
 from tests.tools.control_directories import CLIENT, FOLLOWERS, LEADER, add_fence, recreate
@@ -185,3 +193,20 @@ def test_locks_says_who_may_list_them(
     monkeypatch.setattr(Path, "read_bytes", refuse)
     assert cli.main(["locks", str(tmp_path)]) == 1
     assert "run the command as root" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("find", [control_directory, control_above])
+@pytest.mark.parametrize(("number", "text"), [(errno.ENOTCONN, "has crashed"), (errno.EIO, "Input/output error")])
+def test_a_failing_mount_is_not_reported_as_missing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, find: Callable[[Path], Path], number: int, text: str
+) -> None:
+    real_stat = os.stat
+
+    def stat(path: Path, **options: bool) -> os.stat_result:
+        if Path(path).is_relative_to(tmp_path):
+            raise OSError(number, os.strerror(number))
+        return real_stat(path, **options)
+
+    with monkeypatch.context() as patch, pytest.raises(ControlError, match=text):  # noqa: PT012
+        patch.setattr(os, "stat", stat)
+        find(tmp_path)

@@ -7,11 +7,13 @@ flag, which only root can set or clear, and their inode numbers are stored in an
 import errno
 import json
 import os
+import stat
 from contextlib import suppress
 from pathlib import Path
 
 from scoutfs.api import MountedVolume, ScoutfsError
 from scoutfs.archive.files.marks import PREFIX
+from scoutfs.host.paths import file_type
 
 ROOT_INO = 1
 FOLDER = ".scoutfs-archive"
@@ -54,7 +56,7 @@ def _recorded(volume: MountedVolume, fsid: str) -> dict[str, int]:
 
 def _named(volume: MountedVolume, root: Path) -> dict[str, int]:
     folder = root / FOLDER
-    if folder.is_symlink():
+    if file_type(folder, follow=False) != stat.S_IFDIR:
         return {}
     try:
         found = {lock: (folder / lock).lstat().st_ino for lock in LOCKS}
@@ -84,7 +86,7 @@ def _create(volume: MountedVolume, root: Path, name: str) -> dict[str, int]:
     refusal = ScoutfsError(
         f"{name}/{FOLDER} must be a directory owned by root, with empty files: move it away", errno.EEXIST
     )
-    if folder.is_symlink() or not folder.is_dir() or folder.stat().st_uid:
+    if file_type(folder, follow=False) != stat.S_IFDIR or folder.stat().st_uid:
         raise refusal
     begin_lock_group(root)  # so that writing notes does not contend for a cluster lock with user files
     for lock in LOCKS:

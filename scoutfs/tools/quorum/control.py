@@ -4,12 +4,13 @@ import contextlib
 import errno
 import os
 import shlex
+import stat
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.daemon import address_file
-from scoutfs.host.paths import KERNEL_DIRECTORY, absolute, mount_name, walked_once
+from scoutfs.host.paths import KERNEL_DIRECTORY, absolute, file_type, mount_name, walked_once
 from scoutfs.quorum.status_parser import parse_status
 from scoutfs.tools.quorum.live import FenceRequest, LiveNode
 
@@ -29,7 +30,7 @@ def control_directory(directory: Path) -> Path:
     """
     try:
         for candidate in (directory / NAME, directory):
-            if (candidate / "rid").is_file():
+            if file_type(candidate / "rid") == stat.S_IFREG:
                 return candidate
     except OSError as error:
         raise _failed(directory, error) from error
@@ -53,8 +54,12 @@ def kernel_controls(directory: Path) -> dict[str, Path]:
 def control_above(directory: Path) -> Path:
     """Return the control directory of the mount that contains `directory`.  Raises ControlError."""
     above = Path(absolute(str(directory)))
-    point = next(path for path in (above, *above.parents) if path.is_mount() or path == path.parent)
-    return control_directory(point if (point / NAME).is_dir() else directory)
+    try:
+        point = next(path for path in (above, *above.parents) if file_type(path) and path.is_mount())
+        has_control = file_type(point / NAME) == stat.S_IFDIR
+    except OSError as error:
+        raise _failed(directory, error) from error
+    return control_directory(point if has_control else directory)
 
 
 @contextlib.contextmanager
