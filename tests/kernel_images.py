@@ -87,8 +87,6 @@ def _unpacked(name: str) -> Path:
             new = target.with_suffix(".new")
             # decompressed at once: seeking backwards in a compressed file restarts it
             with tarfile.open(fileobj=io.BytesIO(lzma.decompress(archive.read_bytes()))) as stored:
-                # early releases of Python 3.11, such as Debian's, have no tar filters
-                stored.extraction_filter = getattr(tarfile, "data_filter", None)
                 for role in ("meta", "data"):
                     member = stored.getmember(f"{role}.img")
                     member.name = role

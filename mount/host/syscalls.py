@@ -22,8 +22,6 @@ FILESYSTEM_TYPE = f"fuse.{SUBTYPE}"
 """Filesystem type of the mounts that `attach` creates."""
 
 _DEVICE = "/dev/fuse"
-_CLONE_FS = 0x00000200
-_CLONE_NEWNS = 0x00020000
 _MNT_FORCE = 1
 _MNT_DETACH = 2
 _UMOUNT_NOFOLLOW = 8
@@ -342,21 +340,17 @@ def enter_mount_namespace(namespace: str) -> None:
     path = f"/proc/{namespace}/ns/mnt" if namespace.isdigit() else namespace
     try:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            os.setns(fd, os.CLONE_NEWNS)
+        finally:
+            os.close(fd)
     except OSError as error:
         raise AttachError(f"mount namespace {namespace}: {error.strerror}", error.errno or errno.EIO) from error
-    try:
-        if _libc().setns(fd, _CLONE_NEWNS) != 0:
-            number = ctypes.get_errno()
-            raise AttachError(f"mount namespace {namespace}: {os.strerror(number)}", number)
-    finally:
-        os.close(fd)
 
 
 def unshare_root_directory() -> None:
     """Unshare this thread's root and working directories from the rest of the process.  Raises OSError."""
-    if _libc().unshare(_CLONE_FS) != 0:
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number))
+    os.unshare(os.CLONE_FS)
 
 
 def _syscall(number: int, *arguments: int | bytes | None) -> int:

@@ -29,9 +29,6 @@ _AT_EMPTY_PATH = 0x1000
 _LIBC = ctypes.CDLL(None, use_errno=True)
 _MFD_CLOEXEC = 1
 _M_ARENA_MAX = -8
-_CLONE_FILES = 0x400
-_CLONE_NEWNS = 0x20000
-_CLONE_NEWNET = 0x40000000
 _SYNC_FILE_RANGE_WRITE = 2
 _SYNC_FILE_RANGE_WRITE_AND_WAIT = 7
 _PUNCH_HOLE_KEEP_SIZE = 3
@@ -58,7 +55,7 @@ def pidfd_getfd(pidfd: int, fd: int) -> int:
 
 def unshare_descriptors() -> None:
     """Give the calling thread a descriptor table of its own, with nothing but /dev/null as the standard streams."""
-    _call("unshare", _CLONE_FILES)
+    os.unshare(os.CLONE_FILES)
     os.closerange(0, os.sysconf("SC_OPEN_MAX"))
     for _ in range(3):
         os.open(os.devnull, os.O_RDWR)
@@ -115,17 +112,12 @@ def network_namespace_of(pid: str) -> Iterator[None]:
     """Run the calling thread in the network namespace of a process for the duration of the context; see setns(2)."""
     with open("/proc/thread-self/ns/net", "rb") as own, open(f"/proc/{pid}/ns/net", "rb") as other:
         # Make sure that we can return: from a user namespace, it may be possible to leave but not to come back.
-        _call("setns", own.fileno(), _CLONE_NEWNET)
-        _call("setns", other.fileno(), _CLONE_NEWNET)
+        os.setns(own, os.CLONE_NEWNET)
+        os.setns(other, os.CLONE_NEWNET)
         try:
             yield
         finally:
-            _call("setns", own.fileno(), _CLONE_NEWNET)
-
-
-def unshare_mounts() -> None:
-    """Move the calling thread into a private copy of its mount namespace; see unshare(2)."""
-    _call("unshare", _CLONE_NEWNS)
+            os.setns(own, os.CLONE_NEWNET)
 
 
 def mount(source: str, directory: str, kind: str, flags: int, data: str) -> None:

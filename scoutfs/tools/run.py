@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.host.linux import MS_RECURSIVE_SLAVE, mount, unshare_mounts
+from scoutfs.host.linux import MS_RECURSIVE_SLAVE, mount
 from scoutfs.host.mount_table import mount_of, mount_table
 from scoutfs.host.paths import KERNEL_DIRECTORY, sysfs_directory, walked_once
 from scoutfs.tools.parser import CommandParser
@@ -74,7 +74,7 @@ def _show_mounts() -> None:
         text = f"{KERNEL_DIRECTORY} has mounts of the kernel module, which would be hidden"
         raise ScoutfsError(f"{text}: unmount them, or start the program directly", errno.EBUSY)
     try:
-        unshare_mounts()
+        os.unshare(os.CLONE_NEWNS)
         sysfs = mount_of(str(parent), mount_table())
         # Stop propagation to the host only for sysfs, so that anything the program mounts elsewhere still propagates.
         mount("", "/" if sysfs is None else sysfs.target, "", MS_RECURSIVE_SLAVE, "")

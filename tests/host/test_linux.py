@@ -16,7 +16,7 @@ OPTIONAL = re.compile(
     r"\b(os\.(RWF_|MFD_|P_PIDFD|pidfd_|memfd_create|copy_file_range)|signal\.pidfd_|fcntl\.F_\w*SEAL|mmap\.MADV_FREE"
     r"|select\.EPOLLEXCLUSIVE|socket\.(TCP_NOTSENT_LOWAT|SO_INCOMING_CPU|IPV6_(DONTFRAG|\w*PATHMTU)|IPPROTO_MPTCP))"
 )
-"""Names that Debian's Python 3.11 has, and conda-forge's Python 3.12 lacks."""
+"""Names that a Python lacks if it is built against an old C library, as on conda-forge."""
 
 
 def test_no_module_needs_names_that_some_pythons_lack() -> None:

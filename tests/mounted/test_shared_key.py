@@ -1,7 +1,6 @@
 """Clusters with a shared key: strangers on their network, mounts without the key, and changes of the key."""
 
 import contextlib
-import ctypes
 import json
 import os
 import select
@@ -28,7 +27,7 @@ from tests.keys.rings import NEW, OLD, OTHER
 from tests.mounted.cluster import STATUS_TIMEOUT, Cluster, Mount, at_once, await_heartbeats, wait_until
 from tests.mounted.hosts import FAST, Hosts
 
-_CLONE_NEWNET, _ETH_P_ALL, _SO_RCVBUFFORCE = 0x40000000, 3, 33
+_ETH_P_ALL, _SO_RCVBUFFORCE = 3, 33
 Address = tuple[str, int]
 
 
@@ -61,7 +60,7 @@ def repeating(step: Callable[[], object], host: SeparateHost | None = None) -> I
 def in_network_of(host: SeparateHost) -> ThreadPoolExecutor:
     def enter() -> None:
         with open(host.namespace) as namespace:
-            assert ctypes.CDLL(None).setns(namespace.fileno(), _CLONE_NEWNET) == 0
+            os.setns(namespace, os.CLONE_NEWNET)
 
     return ThreadPoolExecutor(1, initializer=enter)
 

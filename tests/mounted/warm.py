@@ -5,7 +5,6 @@ process of its own, as if a launcher had started it.  Tests of the launchers use
 """
 
 import atexit
-import ctypes
 import functools
 import gc
 import importlib
@@ -48,7 +47,6 @@ _IMPORTED_LATER = (
     "scoutfs.tools.archive",
 )
 _REQUEST_MAX = 1 << 17
-_CLONE_NEWNET = 0x40000000
 
 
 class Forked:
@@ -259,11 +257,8 @@ def _be_the_command(
 
 
 def _enter(network: str) -> None:
-    # os.setns needs Python 3.12
-    fd = os.open(network, os.O_RDONLY)
-    if ctypes.CDLL(None, use_errno=True).setns(fd, _CLONE_NEWNET) != 0:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), network)
-    os.close(fd)
+    with open(network, "rb") as namespace:
+        os.setns(namespace, os.CLONE_NEWNET)
 
 
 if __name__ == "__main__":

@@ -204,7 +204,7 @@ def _threads(scheduler: Scheduler) -> dict[Any, Any]:
 
     return {
         threading.Lock: Lock,
-        threading._allocate_lock: Lock,  # another object since Python 3.13
+        threading._allocate_lock: Lock,
         threading.RLock: threading._PyRLock,
         threading.Thread: Thread,
         threading.get_native_id: lambda: scheduler.current.tid,
@@ -232,7 +232,7 @@ def _processes(scheduler: Scheduler) -> dict[Any, Any]:
     def refuse(*arguments: object, **keywords: object) -> NoReturn:
         raise error(errno.EAGAIN)
 
-    subprocess._USE_POSIX_SPAWN = False  # Python 3.13 would start blkid with the function that is refused below
+    subprocess._USE_POSIX_SPAWN = False  # subprocess would start blkid with the function that is refused below
     return {
         os.getpid: lambda: scheduler.current.process.pid,
         os.kill: lambda tid, number: scheduler.current.process.machine.send_signal(tid, number),

@@ -234,7 +234,7 @@ def read_quorum_state(control: Path, directory: str) -> LocalNodeState:
 
 def _uncover(mount: MountEntry) -> None:
     """Detach all that hides a mount, in a new mount namespace from which nothing propagates.  Raises OSError."""
-    linux.unshare_mounts()
+    os.unshare(os.CLONE_NEWNS)
     linux.mount("", "/", "", linux.MS_RECURSIVE_SLAVE, "")
     while True:
         table = mount_table(os.fsdecode(Path("/proc/thread-self/mountinfo").read_bytes()))
