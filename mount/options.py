@@ -18,6 +18,7 @@ from dataclasses import KW_ONLY, dataclass, field, replace
 from enum import IntFlag
 from types import MappingProxyType
 from typing import Any
+lazy import difflib
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.quorum.timeouts import HEARTBEAT_TIMEOUT_DEFAULT_MS
@@ -545,8 +546,6 @@ def _unknown(item: str) -> OptionError:
         return OptionError(f"{start}: {name}= needs a context")
     if equals and (name in _FLAGS or option is not None):
         return OptionError(f"{start}: {name} takes no value")
-    import difflib
-
     names = sorted(_BY_NAME)
     if close := difflib.get_close_matches(name, [*names, *_FLAGS], n=1):
         return OptionError(f"{start}: did you mean {close[0]}?")

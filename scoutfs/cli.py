@@ -10,6 +10,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from types import MappingProxyType
+lazy import difflib
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.host.standard_streams import open_missing_streams
@@ -86,8 +87,6 @@ def _information(word: str, arguments: list[str]) -> str:
 
 def _unknown_command(name: str) -> str:
     """Return the error message for a command that does not exist, with suggestions if any are close."""
-    import difflib
-
     word = name.lower().removesuffix(".scoutfs")
     if word in _OTHER_WORDS:
         candidates = [word]

@@ -11,6 +11,7 @@ import os
 import socket
 import struct
 from collections.abc import Callable, Iterable, Iterator
+lazy import subprocess
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.host.linux import clone_mount, make_clone_writable, mount
@@ -386,8 +387,6 @@ def _mount_refusal(directory: str, error: OSError) -> str:
 
 
 def _attach_with_helper(source: str, directory: str, options: MountOptions) -> int:
-    import subprocess
-
     items = [name for flag, name in _HELPER_NAMES if options.flags & flag]
     escaped = source.replace("\\", "\\\\").replace(",", "\\,")
     items += [f"fsname={escaped}", f"subtype={SUBTYPE}", "default_permissions", *options.security]
@@ -433,8 +432,6 @@ _HELPER_NAMES = (
 
 
 def _detach_with_helper(directory: str, *, lazy: bool) -> None:
-    import subprocess
-
     command = ["fusermount3", "-u", *(["-z"] if lazy else []), "--", directory]
     try:
         done = subprocess.run(command, capture_output=True, timeout=_HELPER_SECONDS, check=False)

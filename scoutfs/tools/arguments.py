@@ -11,6 +11,7 @@ import textwrap
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import takewhile
+lazy import importlib.metadata
 
 from scoutfs.errors import ScoutfsError, UsageError
 
@@ -236,6 +237,4 @@ def _number(text: str) -> int:
 
 def version() -> str:
     """Return the line that `--version` prints."""
-    import importlib.metadata
-
     return f"scoutfs {importlib.metadata.version('scoutfs')}"
