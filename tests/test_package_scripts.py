@@ -163,8 +163,8 @@ def make_rpm(directory: Path, python: str, missing: str) -> str:
         (directory / tool).symlink_to(shutil.which(tool) or tool)
     programs = {
         "python3": "exit 1",
-        "python3.15": "echo /usr/bin/python3.15",
-        "own-python": "echo /opt/own/bin/python3.15",
+        "python3.15": "[ $1 = -c ] || echo /usr/bin/python3.15",
+        "own-python": "[ $1 = -c ] || echo /opt/own/bin/python3.15",
         "rpm": f'case " {missing} " in *" $3 "*) exit 1 ;; esac',
         "rpmbuild": 'echo "$@"; exit 1',
     }
@@ -183,9 +183,8 @@ def test_rpmbuild_gets_the_chosen_python(tmp_path: Path) -> None:
 
 
 def test_an_rpm_needs_no_package_of_a_python_from_elsewhere(tmp_path: Path) -> None:
-    assert "--define python /opt/own/bin/python3.15 --define _topdir" in make_rpm(
-        tmp_path, "own-python", "python3.15-devel"
-    )
+    expected = "--define python /opt/own/bin/python3.15 --define _topdir"
+    assert expected in make_rpm(tmp_path, "own-python", "python3.15-devel")
 
 
 def test_make_rpm_refuses_a_chosen_python_that_is_too_old(tmp_path: Path) -> None:
