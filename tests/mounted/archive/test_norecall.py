@@ -15,6 +15,8 @@ from tests.mounted.archive.site import MIB, Site, inode_of, read
 from tests.mounted.cluster import cluster_in
 
 REFUSAL = "No data available"
+LIBC = "libc = ctypes.CDLL(None, use_errno=True); L = ctypes.c_long"
+"""Code that gives access to the system calls that some Pythons lack."""
 
 
 @pytest.fixture(scope="module")
@@ -36,7 +38,7 @@ def offline(site: Site) -> Path:
 
 
 def python(site: Site, path: Path, code: str) -> subprocess.CompletedProcess[str]:
-    start = f"from os import *; import mmap; path = '{path}'; fd = open(path, O_RDONLY)"
+    start = f"from os import *; import ctypes, mmap; {LIBC}; path = '{path}'; fd = open(path, O_RDONLY)"
     return site.cluster.run(sys.executable, "-Sc", f"{start}; {code}", check=False, timeout=20)
 
 
@@ -46,8 +48,11 @@ def python(site: Site, path: Path, code: str) -> subprocess.CompletedProcess[str
         "read(fd, 1)",
         "read(open(path, O_RDWR), 1)",
         "readv(open(path, O_DIRECT), [mmap.mmap(-1, 1 << 20)])",
-        "sendfile(memfd_create(''), fd, 0, 1 << 20)",
-        "copy_file_range(fd, open(path[:-1], O_TMPFILE | O_WRONLY), 1 << 20)",
+        "sendfile(libc.memfd_create(b'', 0), fd, 0, 1 << 20)",
+        (
+            "assert libc.copy_file_range(fd, None, open(path[:-1], O_TMPFILE | O_WRONLY), None, L(1 << 20), 0) >= 0, "
+            "strerror(ctypes.get_errno())"
+        ),
         "execv(path, ['a'])",
         "write(open(path, O_WRONLY), b'x')",
         "write(open(path, O_RDWR), bytes(4096))",
