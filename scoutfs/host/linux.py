@@ -72,7 +72,7 @@ def syncfs(fd: int) -> None:
 
 
 def ioctl(fd: int, number: int, address: int) -> int:
-    """Call ioctl(2) with a raw address.  `fcntl.ioctl` would block all other threads if the argument is large."""
+    """Call ioctl(2) with a raw address, which `fcntl.ioctl` does not accept."""
     return _call("ioctl", fd, number, address)
 
 
