@@ -146,8 +146,9 @@ def test_a_wrong_scheme_gets_advice(bucket: Bucket, scheme: str, advice: str):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("place", ["config", "AWS_CA_BUNDLE", "REQUESTS_CA_BUNDLE", "host"])
 def test_a_self_signed_certificate_is_trusted_once_it_is_configured(
-    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str
 ):
     for name in ("AWS_CA_BUNDLE", "REQUESTS_CA_BUNDLE"):
         monkeypatch.delenv(name, raising=False)
@@ -159,7 +160,12 @@ def test_a_self_signed_certificate_is_trusted_once_it_is_configured(
     target = s3.S3Target("s3://bucket", ARCHIVE, f"https://127.0.0.1:{bucket.server_port}")
     with pytest.raises(TargetError, match="set ca_bundle"):
         target.put("name", [b"one"])
-    (tmp_path / "config").write_text(f"[default]\nca_bundle = {tmp_path}/cert\n")
+    if place == "config":
+        (tmp_path / "config").write_text(f"[default]\nca_bundle = {tmp_path}/cert\n")
+    elif place == "host":
+        monkeypatch.setattr(s3, "HOST_CERTIFICATES", [str(tmp_path / "missing"), str(tmp_path / "cert")])
+    else:
+        monkeypatch.setenv(place, str(tmp_path / "cert"))
     target.put("name", [b"one"])
     assert bucket.received == [b"one"]
 

@@ -4,6 +4,7 @@ import base64
 import errno
 import hashlib
 import io
+import os
 import re
 import threading
 from collections.abc import Iterable, Iterator
@@ -12,6 +13,7 @@ from contextlib import closing, contextmanager, suppress
 from typing import Any
 
 import boto3
+import botocore.session
 from botocore import exceptions
 from botocore.config import Config
 from urllib3.exceptions import HTTPError
@@ -31,6 +33,8 @@ PARTS_AT_ONCE = 2
 THAWED_DAYS = 3
 TIMEOUT = 30
 """Seconds without receiving any data after which a request fails."""
+HOST_CERTIFICATES = "/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"
+"""Files with the certificate authorities that the host trusts, in the Debian and the RHEL family."""
 
 _RENEW = "renew the credentials, see scoutfs-archive(8)"
 _ADD_CREDENTIALS = (
@@ -185,19 +189,24 @@ def _diagnose(error: Exception) -> tuple[type[TargetError], int, str, str]:
 
 
 def _new_client(endpoint: str) -> Any:
-    """Return a client whose uploads never replace an object.  It works with boto3 from 1.26 on, as in Debian 12."""
-    # Uploads are protected by Content-MD5, which every server supports, unlike the checksums that 1.36 adds by default.
-    checksum_options = {"request_checksum_calculation", "response_checksum_validation"} & Config.OPTION_DEFAULTS.keys()
+    """Return a client whose uploads never replace an object."""
     config = Config(
         connect_timeout=TIMEOUT / 3,
         read_timeout=TIMEOUT,
         retries={"mode": "standard", "total_max_attempts": 3},
         max_pool_connections=32,
         s3={"payload_signing_enabled": False},
-        **dict.fromkeys(checksum_options, "when_required"),
+        # Uploads are protected by Content-MD5, which every server supports, unlike boto3's default checksums.
+        request_checksum_calculation="when_required",
+        response_checksum_validation="when_required",
     )
-    client = boto3.Session().client("s3", endpoint_url=endpoint or None, config=config)
-    # Versions before 1.35 lack the parameter IfNoneMatch.
+    session = botocore.session.get_session()
+    # By default, boto3 trusts only a list of its own, without the authorities that the administrator has added.
+    bundle = session.get_config_variable("ca_bundle") or os.environ.get("REQUESTS_CA_BUNDLE")
+    bundle = bundle or next(filter(os.path.exists, HOST_CERTIFICATES), None)
+    client = boto3.Session(botocore_session=session).client(
+        "s3", endpoint_url=endpoint or None, verify=bundle, config=config
+    )
     for operation in ("PutObject", "CompleteMultipartUpload"):
         client.meta.events.register(f"before-sign.s3.{operation}", _forbid_replacing)
     return client
