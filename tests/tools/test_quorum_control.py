@@ -210,3 +210,14 @@ def test_a_failing_mount_is_not_reported_as_missing(
     with monkeypatch.context() as patch, pytest.raises(ControlError, match=text):  # noqa: PT012
         patch.setattr(os, "stat", stat)
         find(tmp_path)
+
+
+@pytest.mark.parametrize(("target", "below"), [("mnt", "sub"), ("mnt/sub", ".")])
+def test_the_control_directory_is_found_through_a_symbolic_link(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, target: str, below: str
+) -> None:
+    (tmp_path / "mnt/sub").mkdir(parents=True)
+    control = recreate(LEADER, tmp_path / "mnt/.scoutfs")
+    (tmp_path / "link").symlink_to(target)
+    monkeypatch.setattr(Path, "is_mount", lambda path: path in (control.parent, Path("/")))
+    assert control_above(tmp_path / "link" / below) == control

@@ -53,7 +53,7 @@ def kernel_controls(directory: Path) -> dict[str, Path]:
 
 def control_above(directory: Path) -> Path:
     """Return the control directory of the mount that contains `directory`.  Raises ControlError."""
-    above = Path(absolute(str(directory)))
+    above = Path(absolute(str(directory))).resolve()
     try:
         point = next(path for path in (above, *above.parents) if file_type(path) and path.is_mount())
         has_control = file_type(point / NAME) == stat.S_IFDIR
