@@ -61,6 +61,13 @@ def test_an_unmounted_share_is_not_mistaken_for_an_empty_directory(directory: Di
             list(listing)
 
 
+ROLE = b"""<AssumeRoleResponse><AssumeRoleResult><Credentials>
+<AccessKeyId>a</AccessKeyId><SecretAccessKey>b</SecretAccessKey><SessionToken>c</SessionToken>
+<Expiration>2100-01-01T00:00:00Z</Expiration>
+</Credentials></AssumeRoleResult></AssumeRoleResponse>"""
+"""Response of STS with temporary credentials."""
+
+
 class Bucket(ThreadingHTTPServer):
     """Server that takes a PUT only with a right Content-MD5, as AWS does with Object Lock; all GETs get `reply`."""
 
@@ -96,8 +103,10 @@ class Handler(BaseHTTPRequestHandler):
         self._send_unless_taken({"ETag": "tag"}, b"")
 
     def do_POST(self) -> None:
-        self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        self._send_unless_taken({}, b"<Result><UploadId>1</UploadId></Result>")
+        if b"Action=AssumeRole" in self.rfile.read(int(self.headers.get("Content-Length", 0))):
+            self._send(200, {}, ROLE)
+        else:
+            self._send_unless_taken({}, b"<Result><UploadId>1</UploadId></Result>")
 
     do_DELETE = do_POST
 
@@ -146,10 +155,8 @@ def test_a_wrong_scheme_gets_advice(bucket: Bucket, scheme: str, advice: str):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("place", ["config", "AWS_CA_BUNDLE", "REQUESTS_CA_BUNDLE", "host"])
-def test_a_self_signed_certificate_is_trusted_once_it_is_configured(
-    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str
-):
+def use_tls(bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> s3.S3Target:
+    """Give the server the self-signed certificate `cert`, which nobody trusts yet, and return a target for it."""
     for name in ("AWS_CA_BUNDLE", "REQUESTS_CA_BUNDLE"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "config"))
@@ -157,7 +164,14 @@ def test_a_self_signed_certificate_is_trusted_once_it_is_configured(
     subprocess.run([*request.split(), "-keyout", "key", "-out", "cert"], cwd=tmp_path, check=True, capture_output=True)
     bucket.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     bucket.tls.load_cert_chain(tmp_path / "cert", tmp_path / "key")
-    target = s3.S3Target("s3://bucket", ARCHIVE, f"https://127.0.0.1:{bucket.server_port}")
+    return s3.S3Target("s3://bucket", ARCHIVE, f"https://127.0.0.1:{bucket.server_port}")
+
+
+@pytest.mark.parametrize("place", ["config", "AWS_CA_BUNDLE", "REQUESTS_CA_BUNDLE", "host"])
+def test_a_self_signed_certificate_is_trusted_once_it_is_configured(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str
+):
+    target = use_tls(bucket, tmp_path, monkeypatch)
     with pytest.raises(TargetError, match="set ca_bundle"):
         target.put("name", [b"one"])
     if place == "config":
@@ -166,6 +180,20 @@ def test_a_self_signed_certificate_is_trusted_once_it_is_configured(
         monkeypatch.setattr(s3, "HOST_CERTIFICATES", [str(tmp_path / "missing"), str(tmp_path / "cert")])
     else:
         monkeypatch.setenv(place, str(tmp_path / "cert"))
+    target.put("name", [b"one"])
+    assert bucket.received == [b"one"]
+
+
+def test_the_authorities_of_the_host_are_trusted_for_a_role_too(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    target = use_tls(bucket, tmp_path, monkeypatch)
+    monkeypatch.setattr(s3, "HOST_CERTIFICATES", [str(tmp_path / "cert")])
+    monkeypatch.setenv("AWS_ENDPOINT_URL_STS", f"https://127.0.0.1:{bucket.server_port}")
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
+        monkeypatch.delenv(name, raising=False)
+    role = "[default]\nrole_arn = arn:aws:iam::123456789012:role/r\nsource_profile = base\n"
+    (tmp_path / "config").write_text(f"{role}[profile base]\naws_access_key_id = a\naws_secret_access_key = b\n")
     target.put("name", [b"one"])
     assert bucket.received == [b"one"]
 
