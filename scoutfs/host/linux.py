@@ -10,7 +10,7 @@ import errno
 import os
 import struct
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 
 SHORTAGES = frozenset({errno.ENOMEM, errno.ENOBUFS, errno.EMFILE, errno.ENFILE})
 """The errnos that indicate a temporary shortage of memory or file descriptors."""
@@ -33,6 +33,9 @@ _SYNC_FILE_RANGE_WRITE = 2
 _SYNC_FILE_RANGE_WRITE_AND_WAIT = 7
 _PUNCH_HOLE_KEEP_SIZE = 3
 _MNT_DETACH = 2
+_RWF_DSYNC = 2
+_PY_BUFFER = struct.Struct("PPnniiPPPPP")
+"""`Py_buffer` of Python's stable ABI.  It begins with the address, the owner and the length in bytes."""
 
 MS_RECURSIVE_SLAVE = 1 << 19 | 1 << 14
 """Flags of mount(2) after which no change below a mount propagates to other namespaces."""
@@ -153,13 +156,23 @@ def punch_hole(fd: int, offset: int, length: int) -> None:
 
 def write_durably(fd: int, parts: Sequence[bytes | bytearray | memoryview], offset: int) -> int:
     """Write like `os.pwritev`, but return only when the data is on stable storage."""
-    flag = getattr(os, "RWF_DSYNC", None)
-    if flag is not None:
-        return os.pwritev(fd, parts, offset, flag)
-    # This build of Python does not support any flags for pwritev.
-    written = os.pwritev(fd, parts, offset)
-    os.fdatasync(fd)
-    return written
+    with ExitStack() as stack:
+        vectors = b"".join(stack.enter_context(_io_vector(part)) for part in parts)
+        while True:
+            with suppress(InterruptedError):
+                return _call("pwritev64v2", fd, vectors, len(parts), ctypes.c_int64(offset), _RWF_DSYNC)
+
+
+@contextmanager
+def _io_vector(data: bytes | bytearray | memoryview) -> Iterator[bytes]:
+    """Yield a `struct iovec` for a buffer, which cannot move meanwhile.  ctypes itself refuses read-only buffers."""
+    view = ctypes.create_string_buffer(_PY_BUFFER.size)
+    ctypes.pythonapi.PyObject_GetBuffer(ctypes.py_object(data), view, 0)
+    try:
+        address, _, length, *_ = _PY_BUFFER.unpack(view)
+        yield struct.pack("PN", address, length)
+    finally:
+        ctypes.pythonapi.PyBuffer_Release(view)
 
 
 def _call(name: str, *arguments: int | bytes | ctypes.c_int64) -> int:

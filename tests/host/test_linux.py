@@ -1,5 +1,6 @@
 """System calls that some Pythons lack."""
 
+import mmap
 import os
 import re
 import signal
@@ -36,10 +37,28 @@ def test_a_process_is_signalled_through_its_descriptor() -> None:
     os.close(pidfd)
 
 
-def test_a_durable_write_without_the_flag_is_followed_by_a_flush(monkeypatch: pytest.MonkeyPatch) -> None:
-    flushed = []
-    monkeypatch.delattr(os, "RWF_DSYNC", raising=False)
-    monkeypatch.setattr(os, "fdatasync", lambda fd: flushed.append(os.pread(fd, 10, 0)))
-    with open(linux.memfd_create("test"), "rb") as file:
-        assert linux.write_durably(file.fileno(), [b"ab", b"c"], 1) == 3
-    assert flushed == [b"\0abc"]
+def test_a_durable_write_takes_any_buffers_and_releases_them() -> None:
+    growing = bytearray(b"cd")
+    with open(linux.memfd_create("test"), "rb") as file, mmap.mmap(-1, 4096) as mapping:
+        mapping[:2] = b"gh"
+        with memoryview(mapping)[:2] as mapped:
+            parts = [b"ab", growing, b"", memoryview(b"xefx")[1:3], mapped]
+            assert linux.write_durably(file.fileno(), parts, 5 << 30) == 8
+            assert os.pread(file.fileno(), 20, (5 << 30) - 1) == b"\0abcdefgh"
+            with pytest.raises(OSError, match="Bad file descriptor"):
+                linux.write_durably(-1, parts, 0)
+    growing += b"fails while the buffer is exported"
+
+
+def test_a_durable_write_has_the_flag_and_is_repeated_after_a_signal(monkeypatch: pytest.MonkeyPatch) -> None:
+    calls = []
+
+    def call(name: str, *arguments: object) -> int:
+        calls.append((name, arguments[-1]))
+        if len(calls) == 1:
+            raise InterruptedError
+        return 1
+
+    monkeypatch.setattr(linux, "_call", call)
+    assert linux.write_durably(0, [b"a"], 0) == 1
+    assert calls == [("pwritev64v2", 2)] * 2  # RWF_DSYNC in <linux/fs.h>
