@@ -192,7 +192,7 @@ def test_the_authorities_of_the_host_are_trusted_for_a_role_too(
     monkeypatch.setenv("AWS_ENDPOINT_URL_STS", f"https://127.0.0.1:{bucket.server_port}")
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
         monkeypatch.delenv(name, raising=False)
-    role = "[default]\nrole_arn = arn:aws:iam::123456789012:role/r\nsource_profile = base\n"
+    role = "[default]\nregion = us-east-1\nrole_arn = arn:aws:iam::123456789012:role/r\nsource_profile = base\n"
     (tmp_path / "config").write_text(f"{role}[profile base]\naws_access_key_id = a\naws_secret_access_key = b\n")
     target.put("name", [b"one"])
     assert bucket.received == [b"one"]
