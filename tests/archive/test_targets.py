@@ -154,7 +154,6 @@ def test_a_wrong_scheme_gets_advice(bucket: Bucket, scheme: str, advice: str):
         s3.S3Target("s3://bucket", ARCHIVE, f"{scheme}127.0.0.1:{bucket.server_port}").marker()
 
 
-@pytest.mark.long
 def use_tls(bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> s3.S3Target:
     """Give the server the self-signed certificate `cert`, which nobody trusts yet, and return a target for it."""
     for name in ("AWS_CA_BUNDLE", "REQUESTS_CA_BUNDLE"):
@@ -167,6 +166,7 @@ def use_tls(bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     return s3.S3Target("s3://bucket", ARCHIVE, f"https://127.0.0.1:{bucket.server_port}")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("place", ["config", "AWS_CA_BUNDLE", "REQUESTS_CA_BUNDLE", "host"])
 def test_a_self_signed_certificate_is_trusted_once_it_is_configured(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str
@@ -179,11 +179,13 @@ def test_a_self_signed_certificate_is_trusted_once_it_is_configured(
     elif place == "host":
         monkeypatch.setattr(s3, "HOST_CERTIFICATES", [str(tmp_path / "missing"), str(tmp_path / "cert")])
     else:
+        monkeypatch.setenv("AWS_CA_BUNDLE", "")  # counts as unset
         monkeypatch.setenv(place, str(tmp_path / "cert"))
     target.put("name", [b"one"])
     assert bucket.received == [b"one"]
 
 
+@pytest.mark.long
 def test_the_authorities_of_the_host_are_trusted_for_a_role_too(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):

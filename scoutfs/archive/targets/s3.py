@@ -202,8 +202,8 @@ def _new_client(endpoint: str) -> Any:
     )
     session = botocore.session.get_session()
     # By default, boto3 trusts only a list of its own, without the authorities that the administrator has added.
-    if not (session.get_config_variable("ca_bundle") or os.environ.get("REQUESTS_CA_BUNDLE")):
-        session.set_config_variable("ca_bundle", next(filter(os.path.exists, HOST_CERTIFICATES), None))
+    configured = session.get_config_variable("ca_bundle") or os.environ.get("REQUESTS_CA_BUNDLE")
+    session.set_config_variable("ca_bundle", configured or next(filter(os.path.exists, HOST_CERTIFICATES), None))
     client = boto3.Session(botocore_session=session).client("s3", endpoint_url=endpoint or None, config=config)
     for operation in ("PutObject", "CompleteMultipartUpload"):
         client.meta.events.register(f"before-sign.s3.{operation}", _forbid_replacing)
