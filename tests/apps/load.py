@@ -20,6 +20,8 @@ BYSTANDER = HOSTS - 1
 
 _ROOT = Path(__file__).parents[2]
 _UNSHARE = ("unshare", "--pid", "--ipc", "--uts", "--fork", "--kill-child")
+_INIT = ("bash", "-c", '"$@"; exit', "init")
+"""First process of a namespace, which reaps orphans.  CTDB's helper keeps its lock while its parent is a zombie."""
 _STEP_TIMEOUT = 240.0
 
 
@@ -102,7 +104,7 @@ class ApplicationWorker(Worker):
         (self.local / "journal").touch()
         python = ("env", f"PYTHONPATH={_ROOT}", sys.executable, "-SBu", "-m", "tests.apps.worker")
         words = (load.name, step, nr, load.hosts.mounts[nr].directory, self.local, *(h.address for h in load.hosts))
-        self.process = load.hosts.clusters[nr].start(*_UNSHARE, *python, *map(str, words))
+        self.process = load.hosts.clusters[nr].start(*_UNSHARE, *_INIT, *python, *map(str, words))
 
     def complaints(self) -> Iterator[Complaint]:
         with (self.local / "journal").open("rb") as file:
