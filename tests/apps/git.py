@@ -57,7 +57,8 @@ def _push(site: Site, tree: Path, token: str) -> None:
     _git(tree, "add", token)
     _git(tree, "commit", "--quiet", f"--message={token}")
     _git(tree, "push", "--quiet", "origin", f"HEAD:refs/heads/{tree.name}")
-    run("sync", site.shared / "origin")  # by default git syncs neither loose objects nor references
+    # By default git syncs neither loose objects nor references.  A sync of its last change covers all earlier ones.
+    run("sync", site.shared / "origin/refs/heads")
 
 
 def _git(directory: Path, *words: object, quiet: bool = True) -> str:

@@ -39,9 +39,9 @@ def main(name: str, step: str, host: str, mount: str, local: str, *addresses: st
     if step == "prepare":
         site.shared.mkdir()
         Path(mount, "probes").mkdir()
-        Path(mount, "lock").touch()
         application.prepare(site)
-        run("sync", Path(mount, "lock"))  # a sync commits all changes of its mount
+        Path(mount, "lock").touch()
+        run("sync", Path(mount, "lock"))  # a sync of the last change covers all earlier ones
     elif step == "check":
         for token in application.check(site):
             site.report("stored", token)
