@@ -50,8 +50,6 @@ class Samba(Application):
     packages = ("ctdb", "samba", "samba-vfs-modules", "smbclient")
     hosts = (0, 1, 2)
     successors = 2
-    # CTDB can be left without a leader if its leader resumes after a fence: see docs/how-to/databases-and-mail.md.
-    without_faults = ("pause",)
 
     def prepare(self, site: Site) -> None:
         make_share(site)
