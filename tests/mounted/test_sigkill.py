@@ -15,11 +15,30 @@ from scoutfs.mount.session.guardian import open_abort
 from tests.mounted.cluster import Cluster, Mount, Volume, is_running, no_copies_of_mounts, wait_until
 from tests.mounted.test_rejoining import children_of
 
+HOLD_UNTIL_ABORT = """
+import contextlib, ctypes, os, sys
+PTRACE_SEIZE, PTRACE_O_TRACEEXIT, WALL = 0x4206, 0x40, 0x40000000
+thread, mount = int(sys.argv[1]), os.open(sys.argv[2], os.O_PATH)
+assert ctypes.CDLL(None).ptrace(*map(ctypes.c_long, (PTRACE_SEIZE, thread, 0, PTRACE_O_TRACEEXIT))) == 0
+print("attached", flush=True)
+os.waitpid(thread, WALL)
+with contextlib.suppress(OSError):
+    os.fstatvfs(mount)  # nobody answers, so only an abort ends this
+"""
+"""Program that keeps a thread of a killed node from exiting until the FUSE connection is aborted."""
 
-def is_blocked_in(pid: int, function: str) -> bool:
-    with contextlib.suppress(OSError):
-        return any(function in path.read_text() for path in Path(f"/proc/{pid}/task").glob("*/stack"))
-    return False
+
+def wait_for_thread_in(pid: int, function: str) -> str:
+    """Wait until a thread of a process is in a kernel function; return its ID."""
+    found: list[str] = []
+
+    def search() -> list[str]:
+        stacks = Path(f"/proc/{pid}/task").glob("*/stack")
+        found.extend(path.parent.name for path in stacks if function in path.read_text())
+        return found
+
+    wait_until(search, f"a wait in {function}")
+    return found[0]
 
 
 def kill_all(pid: int) -> None:
@@ -61,7 +80,7 @@ def test_a_node_exits_while_it_waits_for_its_own_mount(nodes: tuple[Volume, Moun
         wait_until(lambda: "(stopped)" in Path(f"/proc/{pid}/status").read_text(), "the stop")
         syscalls.detach(str(client.directory), lazy=True)
         os.kill(pid, signal.SIGCONT)
-    wait_until(lambda: is_blocked_in(pid, "fuse_conn_destroy"), "the wait for DESTROY")
+    wait_for_thread_in(pid, "fuse_conn_destroy")
     kill_all(pid)
     wait_until(lambda: not is_running(pid), "the exit of all threads")
 
@@ -79,7 +98,10 @@ def test_the_next_command_ends_a_node_that_was_killed_in_a_notification(
     program = cluster.start(sys.executable, "-Ic", f"{code}; signal.pause()")
     program.stdout.readline()
     leader.kill()
-    wait_until(lambda: is_blocked_in(pid, "fuse_reverse_inval_inode"), "the invalidation")
+    thread = wait_for_thread_in(pid, "fuse_reverse_inval_inode")
+    # Some kernels let SIGKILL end that wait.  The node would then exit without help, and the test would show nothing.
+    tracer = cluster.start(sys.executable, "-Ic", HOLD_UNTIL_ABORT, thread, str(client.directory))
+    assert tracer.stdout.readline()
     syscalls.detach(str(client.directory), lazy=True)
     kill_all(pid)
     if command == "mount":
