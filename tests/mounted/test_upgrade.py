@@ -55,7 +55,8 @@ def earlier(tmp_path_factory: pytest.TempPathFactory) -> Path:
     )
     assert archive.returncode == 0, f"this test needs a clone with the commit {EARLIER}: {archive.stderr.decode()}"
     subprocess.run(["tar", "x"], cwd=source, input=archive.stdout, check=True, timeout=60)
-    subprocess.run(["make", "setup"], cwd=source, check=True, timeout=1800)
+    # That version was written for Debian's Python.  It needs os.RWF_DSYNC, which other builds can lack.
+    subprocess.run(["make", "setup", "PYTHON=/usr/bin/python3"], cwd=source, check=True, timeout=1800)
     return source / ".venv" / "bin"
 
 
