@@ -4,7 +4,6 @@ import errno
 import os
 from collections import Counter
 
-from scoutfs.mount.readwrite.staging import ARCHIVER_GRACE
 from tests.mount.requests import Failed
 from tests.world.commands import EAGER, SERVICE, ArchiveService, init_archive, run_command, start_command
 from tests.world.machine import Machine, NodeHistory
@@ -34,12 +33,6 @@ class ArchiveSearch(Search):
         first.run(self._create_quota_files)
         # The other hosts need their recalls to be relayed.
         self._services = [ArchiveService(host) for host in self.random.sample(writable, self.random.randint(1, 2))]
-        self.delays.wait_for_space = self._wait_for_space
-
-    def _wait_for_space(self, host: Machine) -> float:
-        """Return how long a writer waits on a full volume for a service that its host does not have."""
-        has_service = any(service.host is host for service in self._services)
-        return ARCHIVER_GRACE if self.model.may_be_full and not has_service else 0.0
 
     def are_delays_bounded(self) -> bool:
         """Return False also while no service can recall files."""

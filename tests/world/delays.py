@@ -45,8 +45,6 @@ class Delays:
     def __init__(self, world: World, evict_timeout: float) -> None:
         self.bound = evict_timeout + EVICTION_MARGIN + LEADER_MARGIN
         """Seconds for which one failed host may block the others."""
-        self.wait_for_space: Callable[[Machine], float] = lambda host: 0.0
-        """Returns the seconds for which a call on a host may wait for free space, even without any fault."""
         self.waits: list[Wait] = []
         self._world = world
         self._sick: set[Machine] = set()
@@ -92,7 +90,7 @@ class Delays:
             crashed = {host for host, time in self._failed_at.items() if time > wait.since - self.bound}
             wait.sick |= sick
             failures = max(1, len(wait.sick | crashed))
-            assert now - wait.since <= failures * self.bound + self.wait_for_space(wait.host), (
+            assert now - wait.since <= failures * self.bound, (
                 f"{wait.what} on {wait.host} has waited since {wait.since:.3f}, although a majority is healthy; "
                 f"each of {failures} failed hosts may cost {self.bound:.0f} s"
             )

@@ -10,7 +10,6 @@ from collections.abc import Callable
 from functools import partial
 
 from scoutfs.client.connection.discovery import has_left
-from scoutfs.client.volume.transactions import COMMIT_INTERVAL
 from scoutfs.fencing.leases import LENGTH
 from scoutfs.format import ioctl as abi
 from scoutfs.format.quorum import QuorumConfig, SlotAddress
@@ -269,8 +268,6 @@ class Search:
 
         world.wait_until(has_healed, "the cluster to heal", 600.0)
         world.sleep(2.0)
-        if self.model.may_be_full:
-            world.sleep(COMMIT_INTERVAL)  # other nodes get the space of a deleted file only with the next commit
         world.wait_until(has_healed, "the cluster to stay healthy")
         for host in self.hosts:
             host.run(lambda calls, host=host: self._program(calls, host).read_everything())
