@@ -193,6 +193,11 @@ def parse_log(area: LogArea, pages: Sequence[bytes | None]) -> ParsedLog:
     return ParsedLog(records, damage, later, None if may_continue or used > end else end)
 
 
+def begins_log(area: LogArea, page: bytes) -> bool:
+    """Return True if the first page of an area belongs to its log, so that the node has begun to write records."""
+    return _header(area, 0, page) is not None
+
+
 def _header(area: LogArea, position: int, page: bytes) -> Any | None:
     """Return the parsed `PageHeader`, or None unless the page is intact and belongs at this position of this log."""
     blkno = area.page_nr(position)

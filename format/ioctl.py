@@ -120,6 +120,8 @@ INJECT_TOTL_DELTA = _request(25, IN, *TotalEntry.subcons)
 # -- requests that the kernel module lacks (spec 06 §11.3) -------------------------------------------------------------
 
 EnvelopeHead = FixedStruct("number" / Int32ul, "result" / Int32sl)
+COMMITTED_IS_ENOUGH = 1
+"""Value of `result` with which a caller lets a query omit the changes that are only in intent logs."""
 ARGUMENT_AT = 8
 """Offset of the wrapped request's argument in an envelope."""
 BUFFER_AT = 112

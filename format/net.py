@@ -51,6 +51,7 @@ class Command(IntEnum):
     POST_RECALLS = 160
     TAKE_RECALLS = 161
     SYNCED = 164
+    COMMIT_LOGS = 165
     USES = 168
     POST_NAMED_RECALLS = 176
     TAKE_NAMED_RECALLS = 177
@@ -89,6 +90,7 @@ class GreetingFlag(IntFlag):
     NONE = 0
     FAREWELL = 1
     QUORUM = 2
+    COMMIT_LOGS = 1 << 40
     NAMED_RECALLS = 1 << 47
     USES = 1 << 48
     SYNCED = 1 << 49
@@ -119,6 +121,7 @@ EXTENSIONS = (
     | GreetingFlag.RECALLS
     | GreetingFlag.NAMED_RECALLS
     | GreetingFlag.COMMITS
+    | GreetingFlag.COMMIT_LOGS
     | GreetingFlag.OPEN_VERSIONS
     | GreetingFlag.SYNCED
     | GreetingFlag.USES

@@ -50,6 +50,9 @@ NetRoots = FixedStruct("fs_root" / BtreeRoot, "logs_root" / BtreeRoot, "srch_roo
 NetResizeDevices = FixedStruct("new_total_meta_blocks" / Int64ul, "new_total_data_blocks" / Int64ul)
 """Payload of RESIZE_DEVICES (16 bytes): the new sizes in 64 KiB and 4 KiB blocks.  0 leaves a size unchanged."""
 
+NetCommitLogs = FixedStruct("raises_stable_seq" / Int8ul)
+"""Payload of COMMIT_LOGS (spec 07 §3.9)."""
+
 NetLend = FixedStruct("seq" / Int64ul, "first" / Int64ul, "end" / Int64ul, "least" / Int64ul, "extents" / Int64ul)
 """Payload of LEND (40 bytes), which borrows free 4 KiB blocks in transaction `seq` to trim them (spec 07 §3.7)."""
 NetLoan = FixedStruct("end" / Int64ul, "trees" / Bytes(LogTrees.sizeof()))

@@ -94,6 +94,8 @@ class Call:
         self.may_write = flags & os.O_ACCMODE in (os.O_WRONLY, os.O_RDWR)
         self.is_by_number = False
         """True if the caller named the file by its inode number instead of opening it."""
+        self.needs_logs = True
+        """False if a query may omit the changes that are only in intent logs."""
         self.output = b""
         """Bytes that the kernel copies back to the start of the argument, if the ioctl's direction bits allow it."""
 
@@ -185,6 +187,12 @@ class Call:
     def ask_committed(self, question: Callable[..., Any], *arguments: Any) -> Awaitable[Any]:
         """Return `question(items, *arguments)` for the committed items, without a lock.  They may be a second old."""
         return self.mount.reader.ask(self.mount.reader.files.forest.run, lambda items: question(items, *arguments))
+
+    async def commit_logs(self, *, raises_stable_seq: bool = False) -> bool:
+        """Make the committed trees show all changes that were synced on any node; see `LogCommits.wait`."""
+        if self.mount.runner is None or not self.needs_logs:
+            return True
+        return await self.mount.runner.client.log_commits.wait(raises_stable_seq=raises_stable_seq)
 
     async def last_seq(self) -> int:
         """Return the stable seq, up to which all transactions are committed."""

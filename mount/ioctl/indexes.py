@@ -1,9 +1,11 @@
 """Ioctls that query the volume-wide indexes.  They read the committed trees and take no locks (spec 06 §6.1, §8)."""
 
+import errno
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import islice
 
+from scoutfs.errors import ScoutfsError
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.errors import Refused
 from scoutfs.files.items import NUMBER_MAX
@@ -28,6 +30,7 @@ async def walk(call: Call, first: Mapping[str, int], last: Mapping[str, int], ro
     start = IndexedInode(first["seq"], first["ino"])
     end = IndexedInode(last["seq"], last["ino"])
     await _sync_if_missed(call)
+    await call.commit_logs(raises_stable_seq=True)  # a log that cannot be replayed holds back the stable seq
     # Get the stable seq before fetching the roots, so that the roots contain every entry up to that seq.
     end = min(end, IndexedInode(await call.last_seq(), NUMBER_MAX))
     query = partial(walk_inodes, index=_INDEXES[index], first=start, last=end)
@@ -37,6 +40,7 @@ async def walk(call: Call, first: Mapping[str, int], last: Mapping[str, int], ro
 
 async def changes(call: Call, seq: int, ino: int, rows: int, room: int) -> int:
     """List inodes in meta_seq order like `walk`, but continue past the stable seq, and also report that seq."""
+    await call.commit_logs()
     call.output = abi.WALK_CHANGES.build({"seq": await call.last_seq()})
     query = partial(walk_inodes, index=InodeIndexType.META_SEQ, first=IndexedInode(seq, ino))
     found = await _committed(call, query, min(room, ENTRIES_MAX))
@@ -58,6 +62,7 @@ async def search(
         return search_xattrs(forest.run, wanted, first, last, members_max=2 * ENTRIES_MAX)
 
     await _sync_if_missed(call)
+    await _commit_all_logs(call)
     found = await _committed(call, query, room + 1)
     count = await call.put(rows, abi.InoEntry, ({"ino": ino} for ino in found[:room]))
     is_complete = count == len(found)
@@ -69,6 +74,7 @@ async def totals(call: Call, first: Sequence[int], rows: int, room: int) -> int:
     """List the totals of the `totl` xattrs, starting at the name `first`."""
     most = min(entries_in(rows, room, abi.TotalEntry), ENTRIES_MAX)
     await _sync_if_missed(call)
+    await _commit_all_logs(call)
     found = await _committed(call, partial(read_totals, first=(first[0], first[1], first[2])), most)
     entries = ({"name": total.name, "total": total.total, "count": total.count} for total in found)
     return await call.put(rows, abi.TotalEntry, entries)
@@ -81,6 +87,7 @@ async def xattr_index(call: Call, first: Mapping[str, int], last: Mapping[str, i
     if start > end:
         raise Refused("the first position is after the last")
     await _sync_if_missed(call)
+    await _commit_all_logs(call)
     found = await _committed(call, partial(read_xattr_index, first=start, last=end), min(room, ENTRIES_MAX))
     return await call.put(rows, abi.IndexEntry, (dict(zip(("major", "minor", "ino"), row)) for row in found))
 
@@ -98,6 +105,13 @@ async def _sync_if_missed(call: Call) -> None:
     """
     if call.mount.runner is not None and not call.mount.is_synced:
         await call.mount.runner.client.sync()
+
+
+async def _commit_all_logs(call: Call) -> None:
+    if not await call.commit_logs():
+        raise ScoutfsError(
+            "an intent log cannot be replayed, so the result would lack changes: run 'scoutfs status'", errno.EIO
+        )
 
 
 async def _committed[Row](call: Call, query: Callable[[Forest], Iterator[Row]], count: int) -> list[Row]:

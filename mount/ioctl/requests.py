@@ -142,6 +142,7 @@ async def _answer(
 async def _serve_envelope(call: Call) -> None:
     """Run the ioctl wrapped in an `abi.ENVELOPE` call, and store its result or error message in the call's buffer."""
     head = abi.EnvelopeHead.parse(bytes(call.envelope[: abi.ARGUMENT_AT]))
+    call.needs_logs = head.result != abi.COMMITTED_IS_ENOUGH
     try:
         if head.number not in _ROWS:
             raise ScoutfsError("unknown request: the mount process runs a different version", errno.ENOTTY)

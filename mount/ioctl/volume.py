@@ -20,6 +20,7 @@ from scoutfs.mount.readwrite.lost_changes import VOLUME
 
 async def statfs_more(call: Call) -> int:
     """Report the fsid, this node's rid, the latest committed seq and the size of the volume."""
+    await call.commit_logs(raises_stable_seq=True)
     found = {"fsid": call.volume.fsid, "rid": call.mount.rid, "committed_seq": await call.last_seq()}
     found |= asdict(await call.mount.cluster.statfs())
     call.output = abi.STATFS_MORE.build(found | {"reserved": abi.RESERVED_META_BLOCKS})

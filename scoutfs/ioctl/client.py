@@ -59,9 +59,11 @@ class MountedPath:
     methods raise ScoutfsError.
 
     name: name of the file in messages; defaults to `path`
+    forces_commits: see `MountedVolume`
     """
 
-    def __init__(self, path: str | os.PathLike[str], name: str = "") -> None:
+    def __init__(self, path: str | os.PathLike[str], name: str = "", *, forces_commits: bool = True) -> None:
+        self._envelope_flags = 0 if forces_commits else abi.COMMITTED_IS_ENOUGH
         self._path = os.fspath(path)
         self._name = name or self._path
         self._descriptors: dict[int, int] = {}
@@ -96,7 +98,7 @@ class MountedPath:
         """
         envelope = ctypes.create_string_buffer(abi.ENVELOPE_SIZE)
         start = ctypes.addressof(envelope)
-        head = abi.EnvelopeHead.build({"number": ioctl.number, "result": 0})
+        head = abi.EnvelopeHead.build({"number": ioctl.number, "result": self._envelope_flags})
 
         def fill(rows: int) -> None:
             envelope.raw = (head + ioctl.build({**fields, "rows": rows})).ljust(abi.BUFFER_AT, b"\0") + buffer

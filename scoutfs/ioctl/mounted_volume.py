@@ -92,13 +92,15 @@ class MountedVolume:
     constructor and all methods raise ScoutfsError.  Offsets and lengths are in bytes.
 
     name: name of the mount in messages; defaults to `path`
+    forces_commits: `changes`, `indexed` and `totals` first make all nodes commit what `fsync` has returned for.  A
+        program that polls should turn this off, and then sees such changes within 10 seconds.
     """
 
     CHANGES_MAX = ROOM // abi.WalkEntry.sizeof()
 
-    def __init__(self, path: str | os.PathLike[str], name: str = "") -> None:
+    def __init__(self, path: str | os.PathLike[str], name: str = "", *, forces_commits: bool = True) -> None:
         with ExitStack() as stack:
-            self._mount = stack.enter_context(MountedPath(path, name))
+            self._mount = stack.enter_context(MountedPath(path, name, forces_commits=forces_commits))
             self._fd = self._mount.descriptor()
             self._call = self._mount.call
             self._serial = 0

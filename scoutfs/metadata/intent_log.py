@@ -5,7 +5,7 @@ from typing import Any
 
 from scoutfs.format.block import DATA_START_BLKNO, LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE
 from scoutfs.format.btree_columns import NO_ITEMS, Leaf
-from scoutfs.format.intent_log import LogArea, ParsedLog, Record, log_blocks, parse_log
+from scoutfs.format.intent_log import LogArea, ParsedLog, Record, begins_log, log_blocks, parse_log
 from scoutfs.format.keys import Key
 from scoutfs.locks.ranges import lock_of
 from scoutfs.metadata.block_lists import ListHead, read_node
@@ -27,6 +27,11 @@ def find_log(writer: BlockWriter, trees: Any) -> LogArea:
     # The allocator corrects a count that is wrong, after which it would no longer spare the right blocks.
     blknos = tuple(entries[-count:]) if len(entries) == head.first_nr else ()
     return LogArea(writer.fsid, trees.rid, trees.get_trans_seq, head.ref.seq, blknos)
+
+
+def has_records(device: Device, area: LogArea) -> bool:
+    """Return True if a log has at least the beginning of a record.  Raises DeviceError."""
+    return bool(area.pages) and begins_log(area, device.read(area.page_nr(0) * SMALL_BLOCK_SIZE, SMALL_BLOCK_SIZE))
 
 
 def read_log(device: Device, area: LogArea, *, is_strict: bool = False) -> ParsedLog:

@@ -13,7 +13,7 @@ from scoutfs.format.fixed import FixedStruct
 from scoutfs.format.logs import LogMergeComplete, LogTrees
 from scoutfs.format.members import NetMembers
 from scoutfs.format.net import Command, NetError
-from scoutfs.format.payloads import NetCount, NetLend, NetLock, NetResizeDevices, NetRid, OpenInoMapArgs
+from scoutfs.format.payloads import NetCommitLogs, NetCount, NetLend, NetLock, NetResizeDevices, NetRid, OpenInoMapArgs
 from scoutfs.format.recalls import NetNamedRecall, NetRecall, WantedBlock, build_recalls, parse_recalls
 from scoutfs.format.srch import SrchCompact
 from scoutfs.format.superblock import VolumeOptions
@@ -77,6 +77,7 @@ class RequestDispatcher:
 
     volume: handles the commands that read or change the volume
     locks: handles the commands that involve other nodes rather than the volume
+    commit_logs: returns the response to COMMIT_LOGS
     statfs: counts the free space
     roots: reads the roots of the committed trees
     farewell, prove_dead, health, faults, renew: handle FAREWELL, PROVE_DEAD, GET_HEALTH, GET_FAULTS and RENEW
@@ -89,6 +90,7 @@ class RequestDispatcher:
         self,
         volume: VolumeRequests,
         locks: LockAndOmapService,
+        commit_logs: Callable[[int, bytes], Awaitable[bytes]],
         statfs: Callable[[], Awaitable[Statfs]],
         roots: Callable[[], Awaitable[Roots]],
         farewell: Handler,
@@ -139,6 +141,7 @@ class RequestDispatcher:
             Command.USES: _Route(locks.open_ino_map, _ANY_SIZE),
             Command.LEND: _Route(task(volume.lend), NetLend),
             Command.SYNCED: _Route(task(volume.synced)),
+            Command.COMMIT_LOGS: _Route(task(commit_logs), NetCommitLogs),
             Command.POST_RECALLS: _Route(partial(_recalls, board.post, NetRecall), _ANY_SIZE),
             Command.TAKE_RECALLS: _Route(partial(_recalls, board.take, NetRecall), _ANY_SIZE),
             Command.POST_NAMED_RECALLS: _Route(partial(_recalls, board.post, NetNamedRecall), _ANY_SIZE),

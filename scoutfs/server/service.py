@@ -37,6 +37,7 @@ from scoutfs.server.locks.lock_and_omap import LockAndOmapService
 from scoutfs.server.membership import MembersHandler
 from scoutfs.server.requests import MERGE_WAIT_DEFAULT_MS, VolumeRequests
 from scoutfs.server.trees.group_commit import GroupCommit
+from scoutfs.server.trees.log_commits import LogCommits
 from scoutfs.server.trees.mounted_clients import RecordedNode, forget, set_member
 
 RECLAIM_INTERVAL = 1.0
@@ -98,9 +99,14 @@ class Service:
         self._requests = VolumeRequests(
             volume, self._ask_to_commit, data_size, merge_wait_ms, own_rid, self._shares_commits
         )
+        self._replays = Replays(volume, fences, log)
+        self._log_commits = LogCommits(
+            volume, self._ask_to_commit, self._shares_commits, self._requests.recovered, self._replays.failed
+        )
         self._dispatcher = RequestDispatcher(
             volume=self._requests,
             locks=self._locks,
+            commit_logs=self._log_commits.commit_logs,
             statfs=statfs,
             roots=roots,
             farewell=self._farewell,
@@ -120,7 +126,7 @@ class Service:
             clients=clients,
             fences=fences,
             locks=self._locks,
-            work_waits=self._requests.waits,
+            work_waits=self._work_waits,
             running_members=running_members,
             surroundings=surroundings,
             is_unacknowledged=lambda rid: rid in self._connections and self._connections[rid].is_unacknowledged,
@@ -129,7 +135,6 @@ class Service:
             log=log,
         )
         self._history = FaultHistory()
-        self._replays = Replays(volume, fences, log)
         self._connections: dict[int, Connection] = {}  # each node's newest connection
         self._extensions: dict[int, GreetingFlag] = {}  # the answer to each node's last greeting
         self._has_seen_kernel_host = False  # the superblock shows that only after a commit
@@ -160,11 +165,14 @@ class Service:
             ("reconnect", [(node.rid, node.parked_since) for node in clients.parked_clients()]),
             ("report its locks", [(rid, None) for rid in self._locks.locks.recovering]),
             ("release a lock or answer a query", lock_waits),
-            ("commit or merge", self._requests.waits()),
+            ("commit or merge", self._work_waits()),
         ):
             for rid, wait in waits:
                 if node := clients.clients.get(rid) or clients.recorded.get(rid):
                     yield f"node {rid:016x} at {node.address.address} to {duty}", wait
+
+    def _work_waits(self) -> list[tuple[int, Hashable]]:
+        return [*self._requests.waits(), *self._log_commits.waits()]
 
     async def run(self, stopped: trio.Event) -> None:
         """Serve until `stopped`, then send queued messages and close.  Raises ScoutfsError if the server fails."""

@@ -300,6 +300,7 @@ def test_constants_have_the_values_of_the_specification() -> None:
         "POST_NAMED_RECALLS": 176,
         "TAKE_NAMED_RECALLS": 177,
         "SYNCED": 164,
+        "COMMIT_LOGS": 165,
         "USES": 168,
     }
     assert [int(command) for command in net.Command if command < 128] == list(range(20))

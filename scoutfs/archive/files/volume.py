@@ -60,7 +60,7 @@ class ArchivedVolume(MountedVolume):
         with MountedVolume(root, self.name) as whole:
             self._lock_files = lock_files.provide(whole, self.root, self.name, self.fsid)
             with open(whole.open(self._lock_files[RECORDS]), "rb") as records:
-                super().__init__(f"/proc/self/fd/{records.fileno()}", self.name)
+                super().__init__(f"/proc/self/fd/{records.fileno()}", self.name, forces_commits=False)
         self.own_inos = set(self._lock_files.values())
         self.has_cluster_locks = has_cluster_locks(root)
         self._target: tuple[tuple[str, ...], Target] | None = None

@@ -160,7 +160,7 @@ def read_status(root: str, *others: str) -> ArchiveStatus | None:
 
     others: other mount points of the same volume on this host
     """
-    with MountedVolume(root) as volume:
+    with MountedVolume(root, forces_commits=False) as volume:
         fsid = read_fsid(root)
         policy = read_policy(volume, fsid)
         if policy is None and not quotas.own_rules(volume):

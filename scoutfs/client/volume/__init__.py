@@ -25,6 +25,7 @@ The modules:
 
     transactions, transaction   when to commit, and what one commit writes
     intent_log, sync_reports    durability without a commit, and its report to the server
+    log_commits                 commits of all intent logs, before a query of the committed trees
     upkeep                      uncommitted changes that programs cannot observe
     last_commit                 the commit of a node that is leaving
 """

@@ -60,7 +60,8 @@ class NodeQuotas:
         self.no_rules = not rules
 
     def forget(self) -> None:
-        """Drop the cached rules, because the quota lock was revoked or this node is changing them."""
+        """Drop the cached rules and totals, because the quota lock was revoked or this node is changing the rules."""
+        self._snapshot = None
         self._rules = None
         self._version = 0
         self.no_rules = False

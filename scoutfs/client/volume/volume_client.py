@@ -28,6 +28,7 @@ from scoutfs.client.volume.item_cache import ItemCache, RootsNeeded
 from scoutfs.client.volume.last_commit import commit_for_the_last_time
 from scoutfs.client.volume.lock_client import Downgrade, Holder
 from scoutfs.client.volume.locking import Locking
+from scoutfs.client.volume.log_commits import LogCommits
 from scoutfs.client.volume.mutex import FetchNeeded, MetadataMutex
 from scoutfs.client.volume.open_versions import OpenVersions
 from scoutfs.client.volume.quotas import NodeQuotas, RecountNeeded, TotalsNeeded
@@ -184,6 +185,7 @@ class VolumeClient:
             volume, self.transactions, self._cache, self._versions, self._mutex, self._writeback, log
         )
         self._sync_reports = SyncReports(client)
+        self.log_commits = LogCommits(client, self.transactions, has_intent_log=volume.has_intent_log)
         self.quotas = NodeQuotas(time.monotonic)
         self.recounts = Recounts(
             volume, self.transactions, self._mutex, partial(self.finish_deletions, DELETION_TIMEOUT)
@@ -593,6 +595,7 @@ class VolumeClient:
             nursery.start_soon(self._writeback.run)
             nursery.start_soon(self.intent_log.run)
             nursery.start_soon(self._sync_reports.run)
+            nursery.start_soon(self.log_commits.run)
             task_status.started()
             await trio.sleep_forever()  # a node whose farewell is delayed must still be able to release locks
 
@@ -640,6 +643,7 @@ class VolumeClient:
             await self._roots.renew(RootsNeeded())
 
     async def _read_totals(self) -> None:
+        await self.log_commits.wait()  # a log that cannot be replayed must not stop all writes under a rule
         roots = await run_in_thread(super_roots, self.volume)
         self.quotas.install(Snapshot(self._reader, roots))
 

@@ -31,6 +31,8 @@ class Replays:
         """By rid, the time of the last failure, and whether that attempt was allowed to discard records."""
         self._locks: dict[int, frozenset[bytes] | None] = {}
         """By rid, the result of `confine`."""
+        self.failed = self._failures.keys()
+        """The rids of the nodes whose last replay has failed; a live view."""
 
     def delay(self, request: FenceView) -> float:
         """Return the seconds until the next attempt for a fenced node is due."""

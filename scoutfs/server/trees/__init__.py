@@ -11,6 +11,7 @@ The modules:
 
     log_trees, get_log_trees    committing a node's transaction, and opening its next one
     idle_nodes                  when a node without changes must commit
+    log_commits                 commits that a query needs, in order to see what was synced
     replay, replay_view         replay of intent logs on disk, and in memory
     log_merge, merge_splicing   log merges, and their final step
     compaction                  compactions of search files

@@ -106,13 +106,16 @@ class Location(NamedTuple):
     paths: list[bytes]
 
 
-def open_location(args: argparse.Namespace, report: Report | None = None, *, default: bytes = b"/") -> Location:
+def open_location(
+    args: argparse.Namespace, report: Report | None = None, *, default: bytes = b"/", all_logs: bool = False
+) -> Location:
     """Open the volume that `args` names.  Damaged blocks are skipped and reported.
 
     If it is named by a mount, that node first commits its changes, so that the command sees them.
 
     report: called for each damaged block; by default, a message is printed on standard error
     default: the path to use if `args` has no paths and the operand is not on a mount
+    all_logs: see `commit`
 
     Raises VolumeError, DeviceError, and ScoutfsError.
     """
@@ -123,7 +126,7 @@ def open_location(args: argparse.Namespace, report: Report | None = None, *, def
             raise ScoutfsError(f"{args.device}: no ScoutFS volume is mounted here: give the devices of the volume")
         paths = list(getattr(args, "paths", None) or [])
         return Location(_open(args.device, args.metadev, report), paths or [default])
-    commit(mounted)
+    commit(mounted, all_logs=all_logs)
     files = _open(mounted.data, args.metadev or mounted.metadata, report)
     return Location(files, [named.path for named in mounted.operands])
 
@@ -153,7 +156,7 @@ def open_volume(args: argparse.Namespace) -> Iterator[Filesystem]:
 
     After the query, it raises the error of `check_logs`.
     """
-    with open_location(args).files as files:
+    with open_location(args, all_logs=True).files as files:
         yield files
     check_logs(files)
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.format import ioctl as abi
 from scoutfs.host.mount_table import MountEntry, metadata_path, mount_of, mount_table
 from scoutfs.host.paths import absolute
 from scoutfs.ioctl.client import MountedPath
@@ -80,12 +81,14 @@ def on_mount(first: str, others: Sequence[bytes] = ()) -> Mounted | None:
     return Mounted(point, entry.source, None if metadata == entry.source else metadata, operands, has_changes)
 
 
-def commit(mounted: Mounted) -> None:
+def commit(mounted: Mounted, *, all_logs: bool = False) -> None:
     """Commit this node's changes, and other nodes' changes to the named files, so that they are on the devices.
 
     If that takes too long, print a warning and return.  A mount that cannot commit is silently skipped.
+
+    all_logs: also commit all changes that other nodes have synced, and raise the stable seq above them
     """
-    thread = threading.Thread(target=_commit, args=(mounted,), daemon=True)
+    thread = threading.Thread(target=_commit, args=(mounted, all_logs), daemon=True)
     thread.start()
     thread.join(COMMIT_TIMEOUT)
     if thread.is_alive():
@@ -96,13 +99,15 @@ def commit(mounted: Mounted) -> None:
         print(f"scoutfs: {text}: {reason}", file=sys.stderr)
 
 
-def _commit(mounted: Mounted) -> None:
+def _commit(mounted: Mounted, all_logs: bool) -> None:
     with contextlib.suppress(ScoutfsError), MountedPath(mounted.point) as volume:
         for operand in mounted.operands:
             # lstat takes a cluster lock, which makes any other node that has changed the file commit.
             with contextlib.suppress(OSError):
                 os.lstat(operand.local)
         volume.commit()
+        if all_logs:
+            volume.call(abi.STATFS_MORE)  # the only query that does this for any user
 
 
 def _place(mounts: list[MountEntry], word: str) -> _Place | None:
