@@ -13,7 +13,7 @@ import struct
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from functools import cached_property, partial
+from functools import cached_property
 from itertools import count, islice
 from weakref import WeakValueDictionary
 
@@ -56,46 +56,15 @@ LISTING_SIZE = 1 << 40
 THREADS = 64
 """Maximum number of notifications for dentries and inodes that may be blocked at the same time."""
 
-Probed = tuple[int, int, int, int, int]
-"""Size, mode, owner, group and link count that the kernel has cached for a file."""
-Refreshed = tuple[tuple[int, int, int], int]
-"""(Mode, owner, group) that the kernel has cached for an inode, and its birth time in nanoseconds or 0."""
-_Ranges = Iterable[tuple[int, int]]
-
 
 class Notifications:
     """Sender of notifications over one FUSE connection.
 
     fd: descriptor of the connection; with None nothing is sent, as if the kernel had nothing cached
-    drop_unused: makes the kernel drop all unused inodes of the mount
-    probe_size: returns the size that the kernel uses for a file, see `scoutfs.mount.host.syscalls.probe_size`
-    revalidate: makes the kernel look up the cached path of a node id again
-    walk: makes the kernel look up a path of directories; returns 0 or the error number
-    start_write_back: see `scoutfs.mount.host.syscalls.start_write_back`
-    look_up_in: see `KernelConnection.look_up_in`
-    can_force_lookups: returns True if `look_up_in` can reach any directory
-    refresh_attributes: see `KernelConnection.refresh_attributes`
     """
 
-    def __init__(
-        self,
-        fd: int | None,
-        drop_unused: Callable[[], None] = lambda: None,
-        probe_size: Callable[[bytes, bool, Callable[[], object]], Probed | None] = lambda name, locks_inode, end: None,
-        revalidate: Callable[[int], None] = lambda ino: None,
-        walk: Callable[[list[bytes]], int] = lambda names: errno.ENOENT,
-        start_write_back: Callable[[bytes, _Ranges, Callable[[], object]], None] = lambda name, ranges, end: None,
-        look_up_in: Callable[[int, int, list[bytes], bytes, Callable[[], None]], int] = lambda *_: errno.ENOENT,
-        can_force_lookups: Callable[[], bool] = lambda: False,
-        refresh_attributes: Callable[[int], Refreshed | None] = lambda node: None,
-    ) -> None:
+    def __init__(self, fd: int | None) -> None:
         self.has_kernel = fd is not None
-        self.probe_size = probe_size
-        self.walk = walk
-        self.look_up_in = look_up_in
-        self.can_force_lookups = can_force_lookups
-        self.refresh_attributes = refresh_attributes
-        self.start_write_back = start_write_back
         self.maps_direct_io = False
         """True if the kernel can map a file that is opened for direct I/O; set by FUSE_INIT."""
         self.supports_expiry = False
@@ -105,8 +74,6 @@ class Notifications:
         self.backlog: Backlog | None = None
         """Requests that were read from the kernel's queue but have not started; set by `Operations`."""
         self._fd = fd
-        self._drop_unused = drop_unused
-        self._revalidate = revalidate
         self._watches: dict[int, tuple[list[int], ...]] = {}
         """Lists that collect the invalidations of an inode, by inode number.  See `watching`."""
         self._markers: dict[int, trio.Event] = {}
@@ -204,15 +171,6 @@ class Notifications:
         """
         return self._send(_CODE_RETRIEVE, _RETRIEVE.pack(next(self._uniques), node_of(ino))) != errno.ENOENT
 
-    def prune_all(self) -> None:
-        """Drop all unused inodes of the mount with their pages; dirty ones are written back first."""
-        self._drop_unused()
-
-    def drop_directories(self, inos: Iterable[int]) -> None:
-        """Drop the dentries of removed directories, and the negative dentries in them.  Blocks on cluster locks."""
-        for ino in inos:
-            self._revalidate(node_of(ino))
-
     def prune_inodes(self, inos: Iterable[int]) -> None:
         """Drop unused inodes.  Call this in a thread of its own."""
         numbers = list(map(node_of, inos))
@@ -261,69 +219,16 @@ class BlockingNotifications:
     async def grow(self, ino: int, size: int) -> None:
         """Raise the cached size of a file.  Returns once the size is set, even if the thread is still blocked."""
         with trio.CancelScope() as scope:
-            await self._watched(lambda thread: self._notifications.grow(ino, size), scope.cancel)
-
-    async def probe[Tag](
-        self, threads: dict[int, Tag], tag: Tag, locks_inode: bool, blocked: Callable[[], None]
-    ) -> Probed | None:
-        """Run `Notifications.probe_size` in a thread, and return its result.
-
-        threads: maps the ID of that thread to `tag` during the probe, so that handlers can recognize its lookups
-        blocked: called once if the thread blocks on a lock in the kernel
-        """
-
-        def probe(thread: int) -> Probed | None:
-            threads[thread] = tag
-            try:
-                return self._notifications.probe_size(b"size-%d" % thread, locks_inode, partial(threads.pop, thread))
-            finally:
-                threads.pop(thread, None)
-
-        return await self._watched(probe, blocked, Tier.REQUEST_CALL)
-
-    async def start_write_back[Tag](self, threads: dict[int, Tag], tag: Tag, ranges: _Ranges) -> None:
-        """Call `Notifications.start_write_back`; `threads` and `tag` are as for `probe`."""
-
-        def start() -> None:
-            thread = threading.get_native_id()
-            threads[thread] = tag
-            try:
-                self._notifications.start_write_back(b"pages-%d" % thread, ranges, partial(threads.pop, thread))
-            finally:
-                threads.pop(thread, None)
-
-        await offload(start, limiter=self._unlimited, tier=Tier.BACKGROUND_CALL)
+            await offload_watched(lambda _: self._notifications.grow(ino, size), scope.cancel, self._unlimited)
 
     async def begin_invalidation(self, ino: int, start: int, length: int) -> bool:
         """Start to invalidate pages of a file.  Return True when it has finished, or False when it blocks on a page."""
         async with self._beginning:
             with trio.move_on_after(_BLOCKED_TIMEOUT) as scope:
-                await self._watched(lambda _: self._notifications.invalidate_pages(ino, start, length), scope.cancel)
+                await offload_watched(
+                    lambda _: self._notifications.invalidate_pages(ino, start, length), scope.cancel, self._unlimited
+                )
         return not scope.cancelled_caught
-
-    async def _watched(
-        self, function: Callable[[int], Probed | None], blocked: Callable[[], None], tier: Tier = Tier.REQUEST
-    ) -> Probed | None:
-        """Run `function` in a thread, passing it the thread's ID.  Call `blocked` once if that thread blocks."""
-        thread = 0
-
-        def run() -> Probed | None:
-            nonlocal thread
-            thread = threading.get_native_id()
-            return function(thread)
-
-        async def watch() -> None:
-            await trio.sleep(_BLOCKED_POLL)
-            while not is_blocked(thread):
-                await trio.sleep(_BLOCKED_POLL)
-            blocked()
-
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(watch)
-            result = await offload(run, limiter=self._unlimited, tier=tier)
-            nursery.cancel_scope.cancel()
-            return result
-        return None
 
     async def read_queue(self, ino: int) -> None:
         """Wait as `Notifications.read_queue` does."""
@@ -369,17 +274,36 @@ class BlockingNotifications:
             await offload(forget, limiter=self._unlimited, tier=Tier.INVALIDATION)
         return not scope.cancelled_caught
 
-    async def drop_directories(self, inos: Iterable[int]) -> None:
-        """Drop the dentries of removed directories, and the negative dentries in them."""
-        await offload(self._notifications.drop_directories, inos, limiter=self._threads, tier=Tier.BACKGROUND_CALL)
-
     async def prune_inodes(self, inos: Iterable[int]) -> None:
         """Drop unused inodes."""
         await self._send(self._notifications.prune_inodes, inos)
 
-    async def prune_all(self) -> None:
-        """Drop all unused inodes of the mount with their pages; dirty ones are written back first."""
-        await offload(self._notifications.prune_all, limiter=self._threads, tier=Tier.BACKGROUND_CALL)
-
     async def _send[*Arguments](self, function: Callable[[*Arguments], None], *arguments: *Arguments) -> None:
         await offload(function, *arguments, limiter=self._threads, tier=Tier.BACKGROUND)
+
+
+async def offload_watched[Result](
+    function: Callable[[int], Result],
+    blocked: Callable[[], None],
+    limiter: trio.CapacityLimiter,
+    tier: Tier = Tier.REQUEST,
+) -> Result:
+    """Run `function` in a thread, passing it the thread's ID.  Call `blocked` once if that thread blocks."""
+    thread = 0
+
+    def run() -> Result:
+        nonlocal thread
+        thread = threading.get_native_id()
+        return function(thread)
+
+    async def watch() -> None:
+        await trio.sleep(_BLOCKED_POLL)
+        while not is_blocked(thread):
+            await trio.sleep(_BLOCKED_POLL)
+        blocked()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(watch)
+        result = await offload(run, limiter=limiter, tier=tier)
+        nursery.cancel_scope.cancel()
+    return result

@@ -15,7 +15,6 @@ lazy import subprocess
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.host.linux import clone_mount, make_clone_writable, mount
-from scoutfs.mount.fuse.notify import Probed, Refreshed
 from scoutfs.mount.options import MountFlag, MountOptions
 
 SUBTYPE = "scoutfs"
@@ -49,6 +48,11 @@ _STATX_WANTED = 0x21E
 """The statx(2) mask that requests the mode, link count, owner, group and size."""
 _STATX_LENGTH = 256
 """Size of struct statx in bytes."""
+
+Probed = tuple[int, int, int, int, int]
+"""Size, mode, owner, group and link count that the kernel has cached for a file."""
+Refreshed = tuple[tuple[int, int, int], int]
+"""(Mode, owner, group) that the kernel has cached for an inode, and its birth time in nanoseconds or 0."""
 
 
 class _FileHandle(ctypes.Structure):

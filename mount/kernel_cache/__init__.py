@@ -49,6 +49,7 @@ Request handlers report events to this package, and never assign its fields.  Th
 
     inodes               entry point: lookup counts, timeouts, and steps 2 and 3
     inode_state          state of one inode and its pages
+    own_calls            the node's system calls on its own mount, and the table of their threads
     pages, dentries, listings
                          one kernel cache each
     name_checks          expiry of the dentries that another node has made wrong

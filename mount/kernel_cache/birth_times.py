@@ -7,10 +7,9 @@ a STATX, and has read the new birth time back from the kernel's cache.
 
 from collections.abc import Awaitable, Callable, Mapping
 
-from scoutfs.host.workers import Tier, offload
-from scoutfs.mount.fuse.notify import Notifications
-from scoutfs.mount.fuse.protocol import Entry, node_of
+from scoutfs.mount.fuse.protocol import Entry
 from scoutfs.mount.kernel_cache.inode_state import CachedInode
+from scoutfs.mount.kernel_cache.own_calls import OwnCalls, Purpose
 
 _UNCERTAIN = -1
 """Stand-in for the kernel's birth time after replies with different ones, since it ignores overtaken replies."""
@@ -25,11 +24,11 @@ class BirthTimes:
     def __init__(
         self,
         inodes: Mapping[int, CachedInode],
-        notifications: Notifications,
+        own_calls: OwnCalls,
         defer: Callable[[Callable[[], Awaitable[None]]], None],
     ) -> None:
         self._inodes = inodes
-        self._notifications = notifications
+        self._own_calls = own_calls
         self._defer = defer
         self._refreshing: set[int] = set()
 
@@ -61,6 +60,6 @@ class BirthTimes:
         """Make the kernel request the birth time of an inode again, if it has one cached.  Hold no cluster lock."""
         found = self._inodes.get(ino)
         if found is not None and found.birth_time is not None:
-            cached = await offload(self._notifications.refresh_attributes, node_of(ino), tier=Tier.REQUEST_CALL)
+            cached = await self._own_calls.refresh_attributes(Purpose.BIRTH_TIME, ino)
             if cached is not None:
                 _, found.birth_time = cached

@@ -18,6 +18,7 @@ from typing import NoReturn
 import trio
 
 from scoutfs.mount.fuse.notify import BlockingNotifications
+from scoutfs.mount.kernel_cache.own_calls import OwnCalls
 
 SINGLE_WRITES = 4
 """Number of single-page WRITE requests during a file's invalidation after which bulk write-back starts."""
@@ -75,12 +76,11 @@ class _ByInode[Value]:
 class BulkWriteBack:
     """Invalidator for pages that may be dirty, which speeds up their write-back.  Use it from a single event loop."""
 
-    def __init__(self, notifications: BlockingNotifications) -> None:
+    def __init__(self, notifications: BlockingNotifications, own_calls: OwnCalls) -> None:
+        self._own_calls = own_calls
         self._notifications = notifications
         self._files = _ByInode[_File]()
         self._transfers = _ByInode[_Transfer]()
-        self.threads: dict[int, _File] = {}
-        """File that each write-back thread is working on, by thread ID."""
 
     async def invalidate(self, pages: Sequence[tuple[int, int, int]], mappable: set[int]) -> None:
         """Invalidate (inode number, start, length) ranges, and wait until their dirty pages have been written.
@@ -120,17 +120,20 @@ class BulkWriteBack:
             self._transfers.remove(ino, transfer)
             transfer.ended.set()
 
-    def wanted_by(self, pid: int) -> int | None:
-        """Return the inode that the write-back thread `pid` should open, or None if it is no longer needed."""
-        file = self.threads.get(pid)
-        return file.ino if file is not None and file in self._files.of(file.ino) else None
+    def wanted(self, file: _File) -> int | None:
+        """Return the inode that a write-back thread should open, or None if it is no longer needed."""
+        return file.ino if file in self._files.of(file.ino) else None
 
-    def opened(self, pid: int) -> AbstractContextManager[None]:
-        """Record that the write-back thread `pid` has opened its file, and return a `writing` context for its pages.
+    @property  # SHIM
+    def threads(self):  # SHIM
+        return {t for t, c in list(self._own_calls._threads.items()) if c.purpose.name == "WRITE_BACK"}  # SHIM
+
+    def opened(self, file: _File) -> AbstractContextManager[None]:
+        """Record that a write-back thread has opened its file, and return a `writing` context for its pages.
 
         The caller must keep the context entered until the file is closed.
         """
-        file = self.threads[pid]
+        file = self._own_calls._threads[file].state if isinstance(file, int) else file  # SHIM
         file.was_opened = True
         start = min(at for at, _ in file.ranges)
         end = max(at + length for at, length in file.ranges)
@@ -152,7 +155,7 @@ class BulkWriteBack:
                 nursery.start_soon(self._notifications.invalidate_pages, pages[lane::lanes])
 
     async def _write_back(self, file: _File) -> None:
-        await self._notifications.start_write_back(self.threads, file, file.ranges)
+        await self._own_calls.start_write_back(file, file.ranges)
         if file.was_opened:
             # A program may dirty the pages again before the invalidation reaches them, so allow another round.
             await self._wait_for_writes([file])

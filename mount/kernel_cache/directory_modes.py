@@ -4,14 +4,10 @@ Linux ignores such a reply.  ESTALE makes it repeat most calls, but not `fstat`.
 of the node makes Linux ask again, until it shows the new values.
 """
 
-import threading
-
 import trio
 
-from scoutfs.host.workers import Tier, offload
-from scoutfs.mount.fuse.notify import Notifications, Refreshed
-from scoutfs.mount.fuse.protocol import node_of
 from scoutfs.mount.kernel_cache.inode_state import CachedInode
+from scoutfs.mount.kernel_cache.own_calls import OwnCall, OwnCalls, Purpose
 
 TIMEOUT = 5.0
 """Longest delay of a request, in seconds."""
@@ -20,14 +16,13 @@ TIMEOUT = 5.0
 class DirectoryModes:
     """Refreshes of directories in the kernel.  Each takes one thread, however many requests wait for it."""
 
-    def __init__(self, notifications: Notifications) -> None:
-        self._notifications = notifications
+    def __init__(self, own_calls: OwnCalls) -> None:
+        self._own_calls = own_calls
         self._attempts: dict[int, _Attempt] = {}
-        self._own_threads: set[int] = set()
 
-    async def deliver(self, ino: int, found: CachedInode, pid: int) -> bool:
-        """Return True once the overtaken GETATTR of the thread `pid` may succeed, or False if it must fail."""
-        if pid in self._own_threads:
+    async def deliver(self, ino: int, found: CachedInode, own: OwnCall) -> bool:
+        """Return True once an overtaken GETATTR may succeed, or False if it must fail."""
+        if own.purpose is Purpose.DIRECTORY_MODE:
             return True
         # Another node may keep changing them, so any values since those of the reply will do.
         recent = {found.permissions()}
@@ -45,7 +40,7 @@ class DirectoryModes:
     async def _attempt(self, ino: int) -> _Attempt:
         attempt = self._attempts[ino] = _Attempt()
         try:
-            if cached := await offload(self._refresh, ino, tier=Tier.REQUEST_CALL):
+            if cached := await self._own_calls.refresh_attributes(Purpose.DIRECTORY_MODE, ino):
                 attempt.shown, _ = cached
             else:
                 attempt.is_impossible = True
@@ -53,14 +48,6 @@ class DirectoryModes:
             del self._attempts[ino]
             attempt.ended.set()
         return attempt
-
-    def _refresh(self, ino: int) -> Refreshed | None:
-        thread = threading.get_native_id()
-        self._own_threads.add(thread)
-        try:
-            return self._notifications.refresh_attributes(node_of(ino))
-        finally:
-            self._own_threads.discard(thread)
 
 
 class _Attempt:

@@ -27,6 +27,7 @@ from scoutfs.mount.callers.threads import holds_inode_lock
 from scoutfs.mount.fuse.notify import BlockingNotifications
 from scoutfs.mount.kernel_cache.inode_state import CachedInode, Locked
 from scoutfs.mount.kernel_cache.kernel_size import Action, Need, Probe
+from scoutfs.mount.kernel_cache.own_calls import OwnCalls
 from scoutfs.mount.kernel_cache.pages import PageCacheInvalidator
 
 FIRST_PAUSE = 0.001
@@ -108,6 +109,7 @@ class FileSizes:
         known: Callable[[int], CachedInode],
         pages: PageCacheInvalidator,
         notifications: BlockingNotifications,
+        own_calls: OwnCalls,
         device: str,
     ) -> None:
         self._client = client
@@ -115,8 +117,7 @@ class FileSizes:
         self._pages = pages
         self._notifications = notifications
         self._device = device
-        self._probers: dict[int, _Prober] = {}
-        """Running probes, by thread ID."""
+        self._own_calls = own_calls
         self._slow_users: dict[int, float] = {}
         """Time until which a user's readers get no grace period, by user ID."""
         self._step_ended = trio.Event()
@@ -367,7 +368,7 @@ class FileSizes:
             size.probe_blocked(probe)
             self._wake()
 
-        found = await self._notifications.probe(self._probers, prober, locks_inode, blocked)
+        found = await self._own_calls.probe(prober, locks_inode, blocked)
         size.probe_returned(probe, found, prober.arrived.is_set())
         self._wake()
 
@@ -377,15 +378,11 @@ class FileSizes:
 
     # -- requests of probes --------------------------------------------------------------------------------------------
 
-    def is_probe(self, pid: int) -> bool:
-        """Return True if `pid` is one of the node's own threads that probe a size or start a bulk write-back."""
-        return pid in self._probers or pid in self._pages.bulk.threads
+    def is_probe(self, pid):  # SHIM
+        return pid in self._own_calls._threads and self._own_calls._threads[pid].is_probe  # SHIM
 
-    async def probed(self, pid: int) -> tuple[InodeItem, int] | None:
-        """Handle the LOOKUP of a probe: return the inode and size for the reply, or None if `pid` is not probing."""
-        prober = self._probers.get(pid)
-        if prober is None:
-            return None
+    async def probed(self, prober: _Prober) -> tuple[InodeItem, int]:
+        """Handle the LOOKUP of a probe: return the inode and size for the reply."""
         prober.arrived.set()
         found = prober.found
         # A thread that only wants the inode lock must not wait for the cluster lock.  It may be serving an
@@ -404,13 +401,13 @@ class FileSizes:
         found.kept = True
         return inode, size
 
-    async def use_inode_lock(self, ino: int, pid: int) -> None:
-        """Update the kernel's size and permissions of a file while the thread `pid` holds its inode lock.
+    async def use_inode_lock(self, ino: int, prober: _Prober | None = None) -> None:
+        """Update the kernel's size and permissions of a file while the caller of a request holds its inode lock.
 
-        The thread may be a probe or belong to a program.  It keeps the lock while it waits for the reply to its
-        request.
+        prober: state of the caller if it is a probe
         """
-        prober = self._probers.get(pid)
+        if isinstance(prober, int):  # SHIM
+            prober = getattr(self._own_calls._threads.get(prober), "state", None)  # SHIM
         found = self._known(ino) if prober is None else prober.found
         size = found.size_state()
         size.inode_locked()

@@ -18,9 +18,8 @@ import outcome
 import trio
 
 from scoutfs.host.scheduling import is_blocked, is_blocked_in_lookup
-from scoutfs.host.workers import Tier, start_in_thread
-from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.fuse.protocol import node_of
+from scoutfs.mount.kernel_cache.own_calls import OwnCall, OwnCalls, Purpose
 
 THREADS_MAX = 1024
 """Maximum number of unfinished lookups.  Each has a thread."""
@@ -52,19 +51,14 @@ class _Lookup:
 
 
 class ForcedLookups:
-    """Threads that force lookups.  Use it from a single event loop.
+    """Threads that force lookups.  Use it from a single event loop."""
 
-    threads: their lookups by thread ID, so that handlers can recognize their requests
-    """
-
-    def __init__(self, notifications: Notifications) -> None:
-        self._notifications = notifications
-        self.threads: dict[int, _Lookup] = {}
+    def __init__(self, own_calls: OwnCalls) -> None:
+        self._own_calls = own_calls
         self._unfinished = 0
 
-    def before_getattr(self, pid: int, ino: int) -> None:
-        """Count a GETATTR from one of `threads`.  Raises OSError (ESTALE) for the first check of its directory."""
-        lookup = self.threads[pid]
+    def before_getattr(self, lookup: _Lookup, ino: int) -> None:
+        """Count a GETATTR of a forced lookup.  Raises OSError (ESTALE) for the first check of its directory."""
         if lookup.thread and ino == lookup.dir_ino:
             lookup.checks += 1
             if lookup.checks == 1:
@@ -81,7 +75,8 @@ class ForcedLookups:
                 return False
             lookups = [_Lookup(caller, dir_ino, name) for name in names[at : at + AT_ONCE]]
             for lookup in lookups:
-                start_in_thread(partial(self._run, lookup, path), partial(self._ended, lookup), [], Tier.REQUEST_CALL)
+                call = OwnCall(Purpose.FORCED_LOOKUP, lookup)
+                self._own_calls.start(call, partial(self._run, lookup, path), partial(self._ended, lookup))
                 self._unfinished += 1
             for lookup in lookups:
                 if not await _succeeds(lookup):
@@ -89,16 +84,10 @@ class ForcedLookups:
         return True
 
     def _run(self, lookup: _Lookup, path: list[bytes]) -> int:
-        thread = threading.get_native_id()
-
         def opened() -> None:
-            lookup.thread = thread
+            lookup.thread = threading.get_native_id()
 
-        self.threads[thread] = lookup
-        try:
-            return self._notifications.look_up_in(lookup.caller, node_of(lookup.dir_ino), path, lookup.name, opened)
-        finally:
-            del self.threads[thread]
+        return self._own_calls.mount.look_up_in(lookup.caller, node_of(lookup.dir_ino), path, lookup.name, opened)
 
     def _ended(self, lookup: _Lookup, result: outcome.Outcome[int]) -> None:
         self._unfinished -= 1

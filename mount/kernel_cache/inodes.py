@@ -42,6 +42,7 @@ from scoutfs.mount.kernel_cache.inode_state import CachedInode
 from scoutfs.mount.kernel_cache.listings import ReaddirCache
 from scoutfs.mount.kernel_cache.moved_directories import MovedDirectories
 from scoutfs.mount.kernel_cache.name_checks import NameChecks
+from scoutfs.mount.kernel_cache.own_calls import OwnCalls
 from scoutfs.mount.kernel_cache.pages import EndLoans, PageCacheInvalidator
 from scoutfs.mount.kernel_cache.pruning import InodePruning
 
@@ -114,8 +115,16 @@ class KernelInodeCache:
     """
 
     def __init__(
-        self, client: VolumeClient, notifications: Notifications, end_loans: EndLoans, device: str = ""
+        self,
+        client: VolumeClient,
+        notifications: Notifications,
+        own_calls: OwnCalls,
+        end_loans: EndLoans,
+        device: str = "",
     ) -> None:
+        if callable(own_calls):  # SHIM
+            own_calls, end_loans, device = notifications.own_calls, own_calls, end_loans  # SHIM
+        self.own_calls = own_calls
         self._client = client
         self._notifications = notifications
         self._inodes: dict[int, CachedInode] = {}
@@ -134,12 +143,14 @@ class KernelInodeCache:
         """Number of cached inodes above which the next batch is evicted."""
         self._blocking_notifications = BlockingNotifications(notifications)
         self._follow_ups = FollowUps(self._blocking_notifications, self._listings, self._inodes)
-        self._unused = InodePruning(client, self._inodes, notifications)
-        self.pages = PageCacheInvalidator(client, self.known, self._inodes, self._blocking_notifications, end_loans)
-        self.sizes = FileSizes(client, self.known, self.pages, self._blocking_notifications, device)
+        self._unused = InodePruning(client, self._inodes, notifications, own_calls)
+        self.pages = PageCacheInvalidator(
+            client, self.known, self._inodes, self._blocking_notifications, own_calls, end_loans
+        )
+        self.sizes = FileSizes(client, self.known, self.pages, self._blocking_notifications, own_calls, device)
         self.growth = GrowthAnnouncer(client, self._inodes, self.sizes)
-        self.directory_modes = DirectoryModes(notifications)
-        self.birth_times = BirthTimes(self._inodes, notifications, self.pages.defer)
+        self.directory_modes = DirectoryModes(own_calls)
+        self.birth_times = BirthTimes(self._inodes, own_calls, self.pages.defer)
         self.watched: set[int] = set()
         """Files whose dentries the kernel must not cache, because requests are waiting for their offline data."""
         self._changed_root: bytes | None = None
@@ -148,8 +159,8 @@ class KernelInodeCache:
         self.directory_names = DirectoryNames()
         self._spared: set[int] = set()
         """Closed files whose kernel inodes can stay valid after a fence; see `spare_closed_files`."""
-        self.moved_directories = MovedDirectories(client, notifications)
-        self.forced_lookups = ForcedLookups(notifications)
+        self.moved_directories = MovedDirectories(client, notifications, own_calls)
+        self.forced_lookups = ForcedLookups(own_calls)
         self.name_checks = NameChecks(
             client,
             self.dentries,
@@ -414,7 +425,7 @@ class KernelInodeCache:
     def _check_reach(self, now: float) -> None:
         """Find out if lookups can be forced.  If the mount has been covered or detached, expire all dentries."""
         could_force = self._can_force
-        self._can_force = self._notifications.can_force_lookups()
+        self._can_force = self.own_calls.mount.can_force_lookups()
         self._reach_due = now + REACH_INTERVAL
         if could_force and not self._can_force:
             self.pages.defer(partial(self.name_checks.shrink, 0))

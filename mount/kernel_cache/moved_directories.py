@@ -7,7 +7,7 @@ holds no lock yet, until one of its own threads has looked the directory up and 
 """
 
 import errno
-import threading
+from functools import partial
 
 import trio
 
@@ -19,9 +19,9 @@ from scoutfs.files.store import inode_request
 from scoutfs.format.payloads import LockMode
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.host.event_loop import next_turn
-from scoutfs.host.workers import Tier, offload
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.fuse.notify import Notifications
+from scoutfs.mount.kernel_cache.own_calls import OwnCall, OwnCalls, Purpose
 
 TIMEOUT = 5.0
 """Longest delay of a request, in seconds.  If it is not part of a retry, it may hold a lock that our lookup needs."""
@@ -36,28 +36,29 @@ class MovedDirectories:
     callers: {thread ID: directory} for threads that have just looked one of them up
     """
 
-    def __init__(self, client: VolumeClient, notifications: Notifications) -> None:
+    def __init__(self, client: VolumeClient, notifications: Notifications, own_calls: OwnCalls) -> None:
         self._client = client
         self._notifications = notifications
         self.inos: set[int] = set()
         self.callers: dict[int, int] = {}
-        self._own_threads: set[int] = set()
+        self._own_calls = own_calls
 
     def looked_up(self, dir_ino: int, ino: int, pid: int) -> None:
         """Record a LOOKUP reply for the moved directory `ino`, which the kernel may reject with ESTALE."""
-        if pid not in self._own_threads:
-            self.callers[pid] = ino
-            if len(self.callers) > CALLERS_MAX:
-                del self.callers[next(iter(self.callers))]
-            # Without attributes for the parent, the retry has to send a request.
-            self._notifications.invalidate_attributes(dir_ino)
+        self.callers[pid] = ino
+        if len(self.callers) > CALLERS_MAX:
+            del self.callers[next(iter(self.callers))]
+        # Without attributes for the parent, the retry has to send a request.
+        self._notifications.invalidate_attributes(dir_ino)
 
     async def move_dentry(self, pid: int) -> None:
         """Make the kernel move the dentry of the directory that the thread `pid`, one of `callers`, just looked up."""
         ino = self.callers.pop(pid)
         with trio.move_on_after(TIMEOUT):
             while ino in self.inos and (names := await self._path(ino)):
-                error = await offload(self._walk, names, tier=Tier.REQUEST_CALL)
+                error = await self._own_calls.run(
+                    OwnCall(Purpose.MOVED_DIRECTORY), partial(self._own_calls.mount.walk, names)
+                )
                 if not error:
                     self.inos.discard(ino)
                 elif error != errno.ESTALE:
@@ -75,15 +76,6 @@ class MovedDirectories:
             if len(names) % LEVELS_AT_ONCE == 0:
                 await next_turn()
         return list(reversed(names.values()))
-
-    def _walk(self, names: list[bytes]) -> int:
-        """Look up a path in the calling thread; return the errno, or 0.  Blocks."""
-        thread = threading.get_native_id()
-        self._own_threads.add(thread)
-        try:
-            return self._notifications.walk(names)
-        finally:
-            self._own_threads.discard(thread)
 
 
 def _link(items: Items, ino: int) -> Link | None:

@@ -33,6 +33,7 @@ from scoutfs.mount.callers.progress import ThreadProgress
 from scoutfs.mount.fuse.notify import BlockingNotifications
 from scoutfs.mount.kernel_cache.bulk_write_back import BulkWriteBack
 from scoutfs.mount.kernel_cache.inode_state import CachedInode, Locked, outside
+from scoutfs.mount.kernel_cache.own_calls import OwnCalls
 from scoutfs.mount.kernel_cache.stale_ranges import StaleRanges
 
 INVALIDATION_TIMEOUT = 0.002
@@ -111,6 +112,7 @@ class PageCacheInvalidator:
         known: Callable[[int], CachedInode],
         inodes: Mapping[int, CachedInode],
         notifications: BlockingNotifications,
+        own_calls: OwnCalls,
         end_loans: EndLoans,
     ) -> None:
         self._client = client
@@ -127,7 +129,7 @@ class PageCacheInvalidator:
         self._woken = trio.Event()
         """Event that wakes `run` when a step is added to `_deferred`."""
         self.stale_ranges = StaleRanges()
-        self.bulk = BulkWriteBack(notifications)
+        self.bulk = BulkWriteBack(notifications, own_calls)
         self.discarding: dict[int, set[trio.Event]] = {}
         """Completion events of the invalidations that `discard` has started, by inode."""
         self.mapped: set[int] = set()

@@ -21,6 +21,7 @@ from scoutfs.format.superblock import ROOT_INO
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.fuse.notify import BlockingNotifications, Notifications
 from scoutfs.mount.kernel_cache.inode_state import CachedInode
+from scoutfs.mount.kernel_cache.own_calls import OwnCalls
 
 PAUSE = 30.0
 """Seconds between searches for unlinked inodes.  The pause doubles after each unsuccessful eviction."""
@@ -38,7 +39,10 @@ class InodePruning:
     inodes: all inodes that the kernel has cached, by number
     """
 
-    def __init__(self, client: VolumeClient, inodes: Mapping[int, CachedInode], notifications: Notifications) -> None:
+    def __init__(
+        self, client: VolumeClient, inodes: Mapping[int, CachedInode], notifications: Notifications, own_calls: OwnCalls
+    ) -> None:
+        self._own_calls = own_calls
         self._client = client
         self._inodes = inodes
         self._notifications = notifications
@@ -84,7 +88,7 @@ class InodePruning:
     async def evict_all(self) -> None:
         """Evict all unused inodes."""
         if not self._notifications.supports_prune:
-            await self._blocking_notifications.prune_all()
+            await self._own_calls.drop_unused()
         await self._evict([ino for ino, found in self._inodes.items() if not found.opens and ino != ROOT_INO])
 
     async def _evict(self, inos: list[int]) -> None:
@@ -138,11 +142,11 @@ class InodePruning:
             for found in unlinked.values():
                 found.unlinked = True
             if self._notifications.supports_prune:
-                await self._blocking_notifications.drop_directories(unlinked)
+                await self._own_calls.drop_directories(unlinked)
             else:
                 pause = PAUSE if is_new or not unlinked else min(2 * pause, PAUSE_MAX)
                 if too_many or unlinked:
-                    await self._blocking_notifications.prune_all()
+                    await self._own_calls.drop_unused()
             await trio.sleep(pause)
 
     async def _find_unlinked(self, groups: Iterable[int]) -> dict[int, CachedInode]:

@@ -37,6 +37,7 @@ from scoutfs.mount.fuse.protocol import Entry, Request, attributes_of
 from scoutfs.mount.fuse.root import RootDirectory
 from scoutfs.mount.kernel_cache.file_size import existing
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
+from scoutfs.mount.kernel_cache.own_calls import OwnCall, Purpose
 from scoutfs.mount.readwrite.directory import Lister, OpenDirectory
 from scoutfs.mount.readwrite.scans import scan_xattrs
 from scoutfs.mount.readwrite.staging import StagingWaits
@@ -116,7 +117,7 @@ class FileLookup:
                 entry = self._entry(inode, parent_ino, timeout)
                 if inode.is_directory and is_name:
                     self._cache.directory_names.add(parent_ino, name, ino)
-                    if ino in moved.inos and request.pid not in self._cache.forced_lookups.threads:
+                    if ino in moved.inos and self._cache.own_calls.of(request).purpose is Purpose.NONE:
                         moved.looked_up(parent_ino, ino, request.pid)
                 if not entry.attr_timeout and self._cache.known(ino).lacks_access():
                     entry.entry_timeout = 0.0
@@ -144,14 +145,14 @@ class FileLookup:
 
     async def lookup_probed(self, request: Request) -> Entry | None:
         """Return the file that a size probe or a bulk write-back thread is looking up, or None for other callers."""
-        if request.pid in self._cache.pages.bulk.threads:
-            entry = self._written_back(request)
+        own = self._cache.own_calls.of(request)
+        if own.purpose is Purpose.WRITE_BACK:
+            entry = self._written_back(own)
             self._cache.remember(entry.st_ino)
             return entry
-        probed = await self._cache.sizes.probed(request.pid)
-        if probed is None:
+        if own.purpose is not Purpose.SIZE_PROBE:
             return None
-        inode, size = probed
+        inode, size = await self._cache.sizes.probed(own.state)
         entry = attributes_of(inode, 0)
         entry.st_size = size
         self._cache.remember(entry.st_ino)
@@ -159,36 +160,36 @@ class FileLookup:
         return entry
 
     async def getattr(self, ino: int, request: Request) -> Entry:
-        entry = await self._getattr(ino, request)
+        entry = await self._getattr(ino, request, self._cache.own_calls.of(request))
         if request.wants_birth_time:
             self._cache.birth_times.replying(entry)
         return entry
 
-    async def _getattr(self, ino: int, request: Request) -> Entry:
-        if request.pid in self._cache.forced_lookups.threads:
-            self._cache.forced_lookups.before_getattr(request.pid, ino)
+    async def _getattr(self, ino: int, request: Request, own: OwnCall) -> Entry:
+        if own.purpose is Purpose.FORCED_LOOKUP:
+            self._cache.forced_lookups.before_getattr(own.state, ino)
             return self._attributes(await self.inode(ino))
         if request.pid in self._cache.moved_directories.callers:
             await self._cache.moved_directories.move_dentry(request.pid)
         found = self._cache.known(ino)
         if found.kept or found.opens:
-            return await self._current_attributes(ino, request)
+            return await self._current_attributes(ino, request, own)
         earlier = found.permissions()
         with self._cache.watching(ino) as invalidations:
-            entry = await self._current_attributes(ino, request)
+            entry = await self._current_attributes(ino, request, own)
         if invalidations and any(earlier) and found.permissions() != earlier:
-            if S_ISDIR(entry.st_mode) and await self._cache.directory_modes.deliver(ino, found, request.pid):
+            if S_ISDIR(entry.st_mode) and await self._cache.directory_modes.deliver(ino, found, own):
                 return entry
             # An invalidation has overtaken this reply, so the kernel will ignore it and check permissions against the
             # old mode.  ESTALE makes it retry the call instead (spec 05 §10.5).
             raise _stale()
         return entry
 
-    async def _current_attributes(self, ino: int, request: Request) -> Entry:
+    async def _current_attributes(self, ino: int, request: Request, own: OwnCall) -> Entry:
         if ino == ROOT_INO:
-            return await self._root_attributes(request)
-        if request.pid in self._cache.pages.bulk.threads:
-            return self._written_back(request)
+            return await self._root_attributes(request, own)
+        if own.purpose is Purpose.WRITE_BACK:
+            return self._written_back(own)
         unverified = self._cache.directory_names.take_unverified(request.pid, ino)
         if unverified is not None:
             # Repeat the lookup to get its error.  If the node has recovered since, the path walk must start over.
@@ -201,7 +202,7 @@ class FileLookup:
             await self._cache.name_checks.admit(ino, request.pid)
             inode = await self.inode(ino)
         found = self._cache.known(ino)
-        if found.opens and not self._cache.sizes.is_probe(request.pid):
+        if found.opens and not own.is_probe:
             found.pages().add_reader(request.pid, request.uid)
             found.size_state().thread_seen(request.pid)
             if not found.replied(inode, True):
@@ -223,9 +224,10 @@ class FileLookup:
 
     async def getxattr(self, ino: int, name: bytes, request: Request) -> bytes:
         self._check_attribute(name)
+        own = self._cache.own_calls.of(request)
         if ino == ROOT_INO and name == ACCESS_NAME:
-            value = await self._root_access_list(request)
-        elif self._cache.sizes.is_probe(request.pid):
+            value = await self._root_access_list(own)
+        elif own.is_probe:
             # Hide the attributes from a probe, or its chown(2) would remove the file's capabilities.
             value = None
             if name == ACCESS_NAME:
@@ -336,21 +338,22 @@ class FileLookup:
         self._cache.introduced(dir_ino, ino, timeout > 0 and name_timeout > 0, inode.is_directory)
         return entry
 
-    def _written_back(self, request: Request) -> Entry:
+    def _written_back(self, own: OwnCall) -> Entry:
         """Return attributes for a bulk write-back thread.  They may be stale, so make the kernel ignore them."""
-        inode = self._latest(request)
+        inode = self._latest(own)
         self._cache.uncached(inode.ino)
         self._cache.directories.outdate(inode.ino)
         entry = attributes_of(inode, 0)
         entry.st_size = self._cache.known(inode.ino).size_shown(inode)
         return entry
 
-    def _latest(self, request: Request) -> InodeItem:
+    def _latest(self, own: OwnCall) -> InodeItem:
         """Return the file that a bulk write-back thread is working on, as of its last open.
 
         Takes no cluster lock.  Raises OSError (ENOENT) if the write-back is no longer needed.
         """
-        ino = self._cache.pages.bulk.wanted_by(request.pid)
+        own = own if isinstance(own, OwnCall) else self._cache.own_calls.of(own)  # SHIM
+        ino = self._cache.pages.bulk.wanted(own.state)
         if ino is None or not self._cache.pages.is_mappable(ino) or (inode := self._cache.known(ino).latest) is None:
             raise OSError(errno.ENOENT, os.strerror(errno.ENOENT))
         return inode
@@ -363,8 +366,8 @@ class FileLookup:
         entry.attr_timeout = self._cache.attribute_timeout(inode.ino, None, named=True)
         return entry
 
-    async def _root_attributes(self, request: Request) -> Entry:
-        waits = not self._cache.sizes.is_probe(request.pid)
+    async def _root_attributes(self, request: Request, own: OwnCall) -> Entry:
+        waits = not own.is_probe
         root, is_current = await self.root.for_reply(waits=waits)
         if waits and is_current and self._cache.dentries.is_unsafe(ROOT_INO):
             await self._cache.name_checks.admit(ROOT_INO, request.pid)
@@ -373,8 +376,8 @@ class FileLookup:
             root, is_current = await self.root.for_reply()
         return self._attributes(cast(InodeItem, root.inode)) if is_current else attributes_of(root.inode, 0)
 
-    async def _root_access_list(self, request: Request) -> bytes | None:
-        root, is_current = await self.root.for_reply(waits=not self._cache.sizes.is_probe(request.pid))
+    async def _root_access_list(self, own: OwnCall) -> bytes | None:
+        root, is_current = await self.root.for_reply(waits=not own.is_probe)
         if not is_current:
             self._cache.uncached(ROOT_INO)
         return root.acl

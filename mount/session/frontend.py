@@ -13,7 +13,6 @@ import trio
 
 from scoutfs.client.node_lifecycle import RETRY_INTERVAL
 from scoutfs.files.inode import SIZE_MAX
-from scoutfs.host.workers import Tier, offload
 from scoutfs.log import RepeatFilter
 from scoutfs.mount.callers.threads import all_threads
 from scoutfs.mount.file_locks.lost import LostLocks, holders_text
@@ -110,7 +109,7 @@ class Frontends:
         with self._kernel.session(operations):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(make_way)
-                nursery.start_soon(evict_retired, operations, self._kernel.drop_unused)
+                nursery.start_soon(evict_retired, operations, self._kernel.own_calls)
                 await self._kernel.serve()
                 nursery.cancel_scope.cancel()
             with trio.move_on_after(DRAIN_TIMEOUT):
@@ -225,7 +224,7 @@ class Frontend:
             with trio.move_on_after(PAGES_TIMEOUT):
                 await cache.spare_closed_files()
             inos = {*open_files(), *cache.left_behind().files}
-            if await offload(self._retirement.retire, inos, tier=Tier.REQUEST_CALL):
+            if await self._retirement.retire(inos):
                 return
             text = "for its open files to be closed, because its directory is covered or unmounted"
             self._waits(text)

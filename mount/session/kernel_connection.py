@@ -11,9 +11,11 @@ import pyfuse3
 from scoutfs.host.mount_table import mount_of, mount_table, mounted_at
 from scoutfs.mount.callers.threads import find_directory, has_own_proc
 from scoutfs.mount.control import tree as control
-from scoutfs.mount.fuse.notify import Notifications, Probed, Refreshed
+from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.host import syscalls
 from scoutfs.mount.host.privileges import may_open_handles
+from scoutfs.mount.host.syscalls import Probed, Refreshed
+from scoutfs.mount.kernel_cache.own_calls import OwnCalls
 from scoutfs.mount.session.dispatch import Operations
 
 IDLE_TASKS = 32
@@ -50,17 +52,9 @@ class KernelConnection:
         self.is_fuseblk = is_fuseblk
         self.is_read_only = is_read_only
         self.is_noatime = is_noatime
-        self.notifications = Notifications(
-            fuse,
-            self.drop_unused,
-            self.probe_size,
-            self.revalidate,
-            self.walk,
-            self.start_write_back,
-            self.look_up_in,
-            self.can_force_lookups,
-            self.refresh_attributes,
-        )
+        self.notifications = Notifications(fuse)
+        self.own_calls = OwnCalls(self)
+        self.notifications.own_calls = self.own_calls  # SHIM
         self.was_found_lost = False
         """True once `is_lost` has returned True."""
         self._hangups = select.poll()

@@ -6,13 +6,14 @@ file handles get a new inode with the same node ID.
 """
 
 import stat
-import threading
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from functools import partial
 
 import trio
 
-from scoutfs.host.workers import Tier, offload
 from scoutfs.mount.fuse.protocol import Entry, Request
+from scoutfs.mount.kernel_cache.own_calls import OwnCall, OwnCalls, Purpose
 from scoutfs.mount.session.dispatch import Operations
 
 EVICT_DELAY = 1.0
@@ -21,8 +22,20 @@ EVICT_DELAY = 1.0
 The delay is needed because the kernel releases the dentry only after the close request.
 """
 
-Probe = Callable[[bytes, bool, Callable[[], object]], object | None]
-"""Blocking function that looks up a name in `.scoutfs`, see `KernelConnection.probe_size`."""
+
+@dataclass(slots=True)
+class _Lookup:
+    """State of the thread.
+
+    wanted: inode to retire, or 0 between two lookups
+    answered: inode that `Retirement.entry` has returned for the current lookup; 0 if it has not been called
+    """
+
+    wanted: int = 0
+    answered: int = 0
+
+    def end(self) -> None:
+        self.wanted = 0
 
 
 class Retirement:
@@ -31,38 +44,37 @@ class Retirement:
     remember: called with the inode number whenever a reply increments a lookup count
     """
 
-    def __init__(self, probe: Probe, remember: Callable[[int], object]) -> None:
-        self._probe = probe
+    def __init__(self, own_calls: OwnCalls, remember: Callable[[int], object]) -> None:
+        self._own_calls = own_calls
         self._remember = remember
-        self._wanted: dict[int, int] = {}
-        """Inode to retire, by the ID of the thread that is looking it up."""
-        self._answered = 0
-        """Inode that `entry` has returned for the current lookup; 0 if it has not been called."""
 
-    def retire(self, inos: Iterable[int]) -> bool:
-        """Retire inodes; return False if `.scoutfs` is unreachable.  Blocks on requests to this node."""
-        tid = threading.get_native_id()
+    async def retire(self, inos: Iterable[int]) -> bool:
+        """Retire inodes; return False if `.scoutfs` is unreachable."""
+        lookup = _Lookup()
+        return await self._own_calls.run(OwnCall(Purpose.RETIREMENT, lookup), partial(self._look_up, lookup, inos))
+
+    def _look_up(self, lookup: _Lookup, inos: Iterable[int]) -> bool:
         for ino in inos:
-            self._wanted[tid] = ino
-            self._answered = 0
-            probed = self._probe(b"retired", False, self._wanted.clear)
+            lookup.wanted, lookup.answered = ino, 0
+            probed = self._own_calls.mount.probe_size(b"retired", False, lookup.end)
             # Success is not enough: another filesystem with the same file name may be covering the mount.
-            if probed is None or self._answered != ino:
+            if probed is None or lookup.answered != ino:
                 return False
         return True
 
     def entry(self, request: Request) -> Entry | None:
         """Return the reply to a lookup by `retire`, or None for any other caller.  The new inode stays unused."""
-        if (ino := self._wanted.get(request.pid)) is None:
+        own = self._own_calls.of(request)
+        if own.purpose is not Purpose.RETIREMENT or not (ino := own.state.wanted):
             return None
         self._remember(ino)
-        self._answered = ino
+        own.state.answered = ino
         entry = Entry(0, ino, stat.S_IFREG)
         entry.generation = 1
         return entry
 
 
-async def evict_retired(operations: Operations, drop_unused: Callable[[], None]) -> None:
+async def evict_retired(operations: Operations, own_calls: OwnCalls) -> None:
     """Make the kernel forget retired inodes once they are unused.  Until then, a deleted file may keep its space.
 
     Notifications cannot address a retired inode, so the kernel has to drop all unused inodes of the mount.
@@ -71,5 +83,5 @@ async def evict_retired(operations: Operations, drop_unused: Callable[[], None])
         closed = trio.Event()
         operations.retired_closed = closed
         await trio.sleep(EVICT_DELAY)
-        await offload(drop_unused, tier=Tier.BACKGROUND_CALL)
+        await own_calls.drop_unused()
         await closed.wait()

@@ -116,7 +116,7 @@ def build_node(
         free_space.current,
     )
     control = ControlDentry(kernel.open_control, kernel.is_mounted, client)
-    retirement = Retirement(kernel.probe_size, access.cache.remember)
+    retirement = Retirement(kernel.own_calls, access.cache.remember)
     leaving = Leaving(
         steps, kernel, participation, access, control, frontends.disconnected, mount.publication.release_directory, log
     )

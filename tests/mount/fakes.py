@@ -1,5 +1,6 @@
 """Stand-ins for the kernel, and for a mount whose values in the control directory are set by the test."""
 
+import errno
 from dataclasses import dataclass, field
 
 from scoutfs.fencing.requests import FenceView
@@ -18,6 +19,22 @@ class Kernel(Notifications):
         super().__init__(None)
         self.supports_expiry = True
         self.is_before_6_16 = False
+
+
+class UnreachableMount:
+    """`OwnMount` to which no path leads."""
+
+    def can_force_lookups(self) -> bool:
+        return False
+
+    def look_up_in(self, *arguments: object) -> int:
+        return errno.ENODEV
+
+    def probe_size(self, *arguments: object) -> None:
+        return None
+
+    walk = look_up_in
+    start_write_back = refresh_attributes = revalidate = drop_unused = probe_size
 
 
 @dataclass

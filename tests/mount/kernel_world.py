@@ -1,6 +1,5 @@
 """A simulated kernel that records notifications, and a client whose locks can be revoked."""
 
-import errno
 from collections.abc import Iterable
 from contextlib import nullcontext
 
@@ -9,15 +8,17 @@ import trio.testing
 
 from scoutfs.format.payloads import LockMode
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
+from scoutfs.mount.kernel_cache.own_calls import OwnCalls
 from tests import from_thread
 from tests.deadlines import until
+from tests.mount.fakes import UnreachableMount
 from tests.mount.memory_client import MemoryClient
 
 INO = 1030
 DIRECTORY = 2050
 
 
-class Kernel:
+class Kernel(UnreachableMount):
     """Recorder of notifications.
 
     unknown: inodes that the kernel does not know yet
@@ -37,12 +38,6 @@ class Kernel:
 
     def watching(self, ino: int) -> nullcontext[list[int]]:
         return nullcontext([])
-
-    def can_force_lookups(self) -> bool:
-        return False
-
-    def look_up_in(self, *arguments: object) -> int:
-        return errno.ENODEV
 
     def knows(self, ino: int) -> bool:
         self.asked.append(ino)
@@ -69,10 +64,10 @@ class Kernel:
     def prune_inodes(self, inos: list[int]) -> None:
         self.told.append(("unused", *inos))
 
-    def drop_directories(self, inos: Iterable[int]) -> None:
-        self.told += [("directory", ino) for ino in inos]
+    def revalidate(self, node: int) -> None:
+        self.told.append(("directory", node >> 32))
 
-    def prune_all(self) -> None:
+    def drop_unused(self) -> None:
         self.told.append(("all unused",))
 
     async def until_unlocked(self, ino: int) -> None:
@@ -83,7 +78,7 @@ class Kernel:
 class World:
     def __init__(self) -> None:
         self.client, self.kernel = MemoryClient(), Kernel()
-        self.cache = KernelInodeCache(self.client, self.kernel, self._end_loans)
+        self.cache = KernelInodeCache(self.client, self.kernel, OwnCalls(self.kernel), self._end_loans)
 
     async def _end_loans(self, lock: object, first: int) -> None:
         """Only request handlers lend blocks, and this world has none."""

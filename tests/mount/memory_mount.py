@@ -60,15 +60,10 @@ async def serve(fuse: int) -> None:
     view = FakeMount()
     kind = OlderKernel if "older-kernel" in sys.argv else Notifications
     attached = KernelConnection(sys.argv[1], fuse, mounted_at(sys.argv[1]).device)
-    notifications = kind(
-        fuse,
-        attached.drop_unused,
-        attached.probe_size,
-        look_up_in=attached.look_up_in,
-        can_force_lookups=attached.can_force_lookups,
-        refresh_attributes=attached.refresh_attributes,
+    notifications = kind(fuse)
+    cache = KernelInodeCache(
+        client, notifications, attached.own_calls, lambda *lock: files.runner.backed.end_under(*lock), attached.device
     )
-    cache = KernelInodeCache(client, notifications, lambda *lock: files.runner.backed.end_under(*lock), attached.device)
     root = RootDirectory(client.world.inode(1))
 
     def log(level: int, text: str) -> None:

@@ -8,9 +8,10 @@ from scoutfs.mount.control.tree import ControlTree, control_directory
 from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.fuse.root import RootDirectory
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
+from scoutfs.mount.kernel_cache.own_calls import OwnCalls
 from scoutfs.mount.readwrite.files import ReadWriteFiles
 from scoutfs.mount.session.dispatch import Operations, RequestErrors
-from tests.mount.fakes import FakeMount
+from tests.mount.fakes import FakeMount, UnreachableMount
 from tests.mount.memory_client import MemoryClient
 from tests.mount.requests import Requests, caller
 
@@ -21,11 +22,14 @@ REGULAR = stat.S_IFREG | 0o644
 class Mounted:
     """Operations over a client in memory; `kernel` receives the notifications."""
 
-    def __init__(self, kernel: Any = None, *, acl: bool = True) -> None:
+    def __init__(self, kernel: Any = None, *, acl: bool = True, own_calls: OwnCalls | None = None) -> None:
         self.client, self.view = MemoryClient(), FakeMount()
         self.world = self.client.world
         self.cache = KernelInodeCache(
-            self.client, kernel or Notifications(None), lambda *lock: files.runner.backed.end_under(*lock)
+            self.client,
+            kernel or Notifications(None),
+            own_calls or OwnCalls(UnreachableMount()),
+            lambda *lock: files.runner.backed.end_under(*lock),
         )
         root = RootDirectory(self.world.inode(1))
         errors = RequestErrors(self.view.log)

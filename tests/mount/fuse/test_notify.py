@@ -42,14 +42,12 @@ def test_each_dentry_is_expired_by_a_message_of_its_own(monkeypatch: pytest.Monk
 def test_all_notifications_name_inodes_by_node_ids() -> None:
     kernel, mount = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with kernel, mount:
-        revalidated: list[int] = []
-        notifications = Notifications(mount.fileno(), revalidate=revalidated.append)
+        notifications = Notifications(mount.fileno())
         notifications.invalidate_attributes(7)
         notifications.invalidate_pages(7, 0, 1)
         notifications.prune_inodes([7])
-        notifications.drop_directories([7])
         sent = [struct.unpack_from("=Q", kernel.recv(4096), at)[0] for at in (16, 16, 32)]
-        assert sent + revalidated == [7 << 32] * 4
+        assert sent == [7 << 32] * 3
 
 
 async def test_abandoned_invalidations_of_locked_pages_leave_threads_for_others() -> None:

@@ -20,8 +20,10 @@ from scoutfs.mount.ioctl.caller import CallingThread
 from scoutfs.mount.ioctl.recalls import RecallRelay
 from scoutfs.mount.ioctl.requests import handlers
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
+from scoutfs.mount.kernel_cache.own_calls import OwnCalls
 from scoutfs.mount.options import parse_options
 from scoutfs.mount.readwrite.runner import OperationRunner
+from tests.mount.fakes import UnreachableMount
 from tests.mount.memory_client import BLOCK, MemoryClient
 
 USER = Caller(1000, 1000, {1000}, Capability(0))
@@ -71,7 +73,12 @@ class Served:
     def __init__(self, options: str = "") -> None:
         self.client, self.caller, self._data = MemoryClient(), ROOT, b""
         self.world, self.server = self.client.world, Server(self.client)
-        cache = KernelInodeCache(self.client, Notifications(None), lambda *lock: self.runner.backed.end_under(*lock))
+        cache = KernelInodeCache(
+            self.client,
+            Notifications(None),
+            OwnCalls(UnreachableMount()),
+            lambda *lock: self.runner.backed.end_under(*lock),
+        )
         self.runner = OperationRunner(self.client, cache, print)
         data = SimpleNamespace(size=self.client.total_data_blocks * BLOCK)
         volume = SimpleNamespace(fsid=0x0123456789ABCDEF, fmt_vers=2, data=data)

@@ -16,7 +16,9 @@ import trio
 from scoutfs.host import scheduling
 from scoutfs.mount.control.tree import FIRST_INO
 from scoutfs.mount.kernel_cache import file_size, inodes, pruning
+from scoutfs.mount.kernel_cache.own_calls import OwnCall, OwnCalls, Purpose
 from scoutfs.mount.readwrite import files
+from tests.mount.fakes import UnreachableMount
 from tests.mount.file_inode import PAGE, FileInode
 from tests.mount.kernel_world import Kernel
 from tests.mount.mounted_in_memory import Mounted
@@ -85,14 +87,15 @@ class Linux(FileInode):
     has_kernel = supports_expiry = supports_prune = maps_direct_io = True
     is_before_6_16 = False
     watching = Kernel.watching
-    can_force_lookups = Kernel.can_force_lookups
 
     def __init__(self, choices: random.Random, nursery: trio.Nursery) -> None:
         super().__init__()
         self.random, self.nursery, self.stalls = choices, nursery, choices.choice([0.03, 0.1, 0.3])
         self.tids, self.threads = itertools.count(1), dict[int, Thread]()
         self.stops: dict[tuple[str, str], list[tuple[float, trio.Event]]] = {}
-        self.mounted = Mounted(self)
+        self.own_calls = OwnCalls(UnreachableMount())
+        vars(self.own_calls).update(probe=self.probe, start_write_back=self.start_write_back)
+        self.mounted = Mounted(self, own_calls=self.own_calls)
         self.requests = self.mounted.operations
 
     def in_background(self, caller: Thread, work: Callable[[Thread], Awaitable[None]]) -> None:
@@ -160,15 +163,15 @@ class Linux(FileInode):
         with trio.CancelScope() as scope:
             await self._in_thread("grow", run, scope.cancel)
 
-    async def probe(self, threads: dict[int, Any], tag: Any, locks_inode: bool, blocked: Callable[[], None]) -> Any:
+    async def probe(self, state: object, locks_inode: bool, blocked: Callable[[], None]) -> Any:
         async def run(thread: Thread) -> Any:
-            threads[thread.tid], version = tag, self.version
-            await self.change_attributes(thread, await thread.request("lookup", FIRST_INO, b"size"), version)
-            if locks_inode:
-                with suppress(Failed):
-                    await self.setattr(thread)
-            found = self.size, *self.access
-            del threads[thread.tid]
+            with self.own_calls.recorded(thread.tid, OwnCall(Purpose.SIZE_PROBE, state)):
+                version = self.version
+                await self.change_attributes(thread, await thread.request("lookup", FIRST_INO, b"size"), version)
+                if locks_inode:
+                    with suppress(Failed):
+                        await self.setattr(thread)
+                found = self.size, *self.access
             await thread.preempt("return")
             return found
 
@@ -190,7 +193,7 @@ class Linux(FileInode):
         await ended.wait()
         return results[0]
 
-    async def start_write_back(self, threads: object, tag: object, ranges: object) -> None:
+    async def start_write_back(self, state: object, ranges: object) -> None:
         """Do nothing, as if the file could not be opened."""
 
     async def read_queue(self, ino: int) -> None:

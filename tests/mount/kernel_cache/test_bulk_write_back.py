@@ -8,7 +8,7 @@ from trio.testing import wait_all_tasks_blocked
 
 from scoutfs.mount.kernel_cache.bulk_write_back import SINGLE_WRITES, BulkWriteBack
 
-INO, THREAD = 5, 77
+INO = 5
 
 
 class Invalidation:
@@ -16,7 +16,8 @@ class Invalidation:
 
     def __init__(self) -> None:
         notifications: Any = self
-        self.bulk, self.may_return, self.has_ended = BulkWriteBack(notifications), trio.Event(), False
+        self.bulk, self.may_return, self.has_ended = BulkWriteBack(notifications, notifications), trio.Event(), False
+        self.file: Any = None
 
     async def run(self) -> None:
         await self.bulk.invalidate([(INO, 0, 1 << 20)], {INO})
@@ -29,12 +30,12 @@ class Invalidation:
 
     async def invalidate_pages(self, pages: object) -> None:
         for _ in range(SINGLE_WRITES):
-            assert not self.bulk.threads
+            assert self.file is None
             self.bulk.write_arrived(INO)
         await self.may_return.wait()
 
-    async def start_write_back(self, threads: dict[int, object], tag: object, ranges: object) -> None:
-        threads[THREAD] = tag
+    async def start_write_back(self, state: object, ranges: object) -> None:
+        self.file = state
         await trio.sleep_forever()
 
     async def read_queue(self, ino: int) -> None:
@@ -46,17 +47,17 @@ async def invalidation(nursery: trio.Nursery) -> Invalidation:
     made = Invalidation()
     nursery.start_soon(made.run)
     await wait_all_tasks_blocked()
-    assert made.bulk.wanted_by(THREAD) == INO
+    assert made.bulk.wanted(made.file) == INO
     return made
 
 
 async def test_a_thread_that_has_not_opened_its_file_is_abandoned(invalidation: Invalidation):
     assert await invalidation.ends()
-    assert invalidation.bulk.wanted_by(THREAD) is None
+    assert invalidation.bulk.wanted(invalidation.file) is None
 
 
 async def test_a_write_back_that_has_begun_is_awaited(invalidation: Invalidation):
-    with invalidation.bulk.opened(THREAD):
+    with invalidation.bulk.opened(invalidation.file):
         assert not await invalidation.ends()
         (write := invalidation.bulk.writing(INO, 0, 4096)).__enter__()
     assert not await invalidation.ends()

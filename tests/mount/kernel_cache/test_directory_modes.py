@@ -8,8 +8,9 @@ import trio
 import trio.testing
 
 from scoutfs.host.workers import event_loop
-from scoutfs.mount.fuse.notify import Notifications, Refreshed
+from scoutfs.mount.host.syscalls import Refreshed
 from scoutfs.mount.kernel_cache.directory_modes import DirectoryModes
+from scoutfs.mount.kernel_cache.own_calls import OwnCalls
 
 OLD, NEW = (0o40755, 0, 0), (0o40700, 0, 0)
 
@@ -20,14 +21,15 @@ async def test_requests_share_a_refresh_whose_own_request_does_not_wait_for_it()
     results = []
 
     async def getattr_of(pid: int) -> None:
-        results.append(await modes.deliver(2, found, pid))
+        results.append(await modes.deliver(2, found, own_calls.of(SimpleNamespace(pid=pid))))
 
     def refresh(node: int) -> Refreshed:
         trio.from_thread.run(trio.testing.wait_all_tasks_blocked, trio_token=event_loop())
         trio.from_thread.run(getattr_of, threading.get_native_id(), trio_token=event_loop())
         return shown.pop(0), 0
 
-    modes = DirectoryModes(Notifications(None, refresh_attributes=refresh))
+    own_calls = OwnCalls(SimpleNamespace(refresh_attributes=refresh))
+    modes = DirectoryModes(own_calls)
     async with trio.open_nursery() as nursery:
         for _ in range(100):
             nursery.start_soon(getattr_of, 0)
