@@ -29,7 +29,7 @@ from tests.mount.requests import Failed, caller, refused
 
 async def test_a_file_that_one_thread_uses_needs_no_step_and_no_announcement(file: File, autojump_clock):
     linux = file.linux
-    with mock.patch.object(linux, "grow", None), mock.patch.object(linux, "probe", None):
+    with mock.patch.object(linux, "grow", None), mock.patch.object(linux.own_calls, "probe", None):
         await file.append()
         assert len(await file.read()) == 10_003
         await linux.setattr(file.thread, mode=0o600)
@@ -185,7 +185,7 @@ async def test_a_stalled_reader_briefly_delays_one_append(file: File, autojump_c
 
 
 async def test_without_a_path_to_the_mount_a_file_can_grow_but_a_shrunk_file_is_not_cached(file: File, autojump_clock):
-    with mock.patch.object(file.linux, "probe", mock.AsyncMock(return_value=None)):
+    with mock.patch.object(file.linux.own_calls, "probe", mock.AsyncMock(return_value=None)):
         await file.resize_elsewhere(20_000)
         assert len(await file.read()) == 20_000
         assert not (await file.open()).direct_io
