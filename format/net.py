@@ -55,6 +55,7 @@ class Command(IntEnum):
     USES = 168
     POST_NAMED_RECALLS = 176
     TAKE_NAMED_RECALLS = 177
+    NOTICE = 180
 
 
 _COMMANDS = frozenset(Command)
@@ -91,6 +92,7 @@ class GreetingFlag(IntFlag):
     FAREWELL = 1
     QUORUM = 2
     COMMIT_LOGS = 1 << 40
+    NOTICES = 1 << 46
     NAMED_RECALLS = 1 << 47
     USES = 1 << 48
     SYNCED = 1 << 49
@@ -125,6 +127,7 @@ EXTENSIONS = (
     | GreetingFlag.OPEN_VERSIONS
     | GreetingFlag.SYNCED
     | GreetingFlag.USES
+    | GreetingFlag.NOTICES
 )
 """The extensions that a client offers in its greeting.  The server replies with the subset it supports (spec 07 §3)."""
 

@@ -23,6 +23,7 @@ from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import fs_key, key_fields
 from scoutfs.files.namespace.rename import Names
 from scoutfs.format.keys import FsType, Zone
+from scoutfs.format.notices import Notice
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.host.memory import scaled
 from scoutfs.locks.messages import may_read
@@ -531,6 +532,9 @@ class KernelInodeCache:
     async def files_grown(self, sizes: Mapping[int, int]) -> list[int]:
         """Give the kernel the sizes of files that another node has extended; return those that are open here."""
         return await self.growth.received(sizes)
+
+    async def noticed(self, notice: Notice) -> None:
+        """Pass the change that another node reports to the kernel."""
 
     async def prune_unlinked(self) -> None:
         """Evict the unused inodes that are known to have no links, so that they can be deleted."""

@@ -139,6 +139,7 @@ class RequestDispatcher:
             Command.FILE_LOCKS: _Route(locks.file_lock_messages, _ANY_SIZE),
             Command.GROWTH: _Route(locks.open_ino_map, _ANY_SIZE),
             Command.USES: _Route(locks.open_ino_map, _ANY_SIZE),
+            Command.NOTICE: _Route(locks.open_ino_map, _ANY_SIZE),
             Command.LEND: _Route(task(volume.lend), NetLend),
             Command.SYNCED: _Route(task(volume.synced)),
             Command.COMMIT_LOGS: _Route(task(commit_logs), NetCommitLogs),

@@ -302,6 +302,7 @@ def test_constants_have_the_values_of_the_specification() -> None:
         "SYNCED": 164,
         "COMMIT_LOGS": 165,
         "USES": 168,
+        "NOTICE": 180,
     }
     assert [int(command) for command in net.Command if command < 128] == list(range(20))
 

@@ -10,6 +10,8 @@ The modules:
     tenures                     how long the node keeps a lock that others want
     roots                       newer B-tree roots after a grant
     ancestry                    the parents of directories, for a rename
+    relay                       requests that the server passes to all other nodes
+    notices                     messages about changes that kernels would not ask about
     growth                      messages about files that were extended
     uses                        messages about how the nodes have used files
 

@@ -9,6 +9,7 @@ from scoutfs.client.volume.lock_client import Downgrade, Holder
 from scoutfs.files.batch import ItemChange, WriteBatch
 from scoutfs.files.data.extent_map import Piece
 from scoutfs.files.store import LockRequest
+from scoutfs.format.notices import Notice
 from scoutfs.locks.messages import serves
 
 
@@ -53,6 +54,9 @@ class KernelSide(Protocol):
     async def files_grown(self, sizes: Mapping[int, int]) -> list[int]:
         """Update the kernel's sizes of files that another node has extended; return the inodes that are open here."""
 
+    async def noticed(self, notice: Notice) -> None:
+        """Pass the change that another node reports to the kernel, within a bounded time."""
+
     async def prune_unlinked(self) -> None:
         """Make the kernel drop all unused inodes that are known to be unlinked, and wait until it has done so."""
 
@@ -74,6 +78,9 @@ class NoKernel:
 
     async def files_grown(self, sizes: Mapping[int, int]) -> list[int]:
         return []
+
+    async def noticed(self, notice: Notice) -> None:
+        pass
 
     async def prune_unlinked(self) -> None:
         pass

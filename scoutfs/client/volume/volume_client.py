@@ -30,6 +30,7 @@ from scoutfs.client.volume.lock_client import Downgrade, Holder
 from scoutfs.client.volume.locking import Locking
 from scoutfs.client.volume.log_commits import LogCommits
 from scoutfs.client.volume.mutex import FetchNeeded, MetadataMutex
+from scoutfs.client.volume.notices import Notices
 from scoutfs.client.volume.open_versions import OpenVersions
 from scoutfs.client.volume.quotas import NodeQuotas, RecountNeeded, TotalsNeeded
 from scoutfs.client.volume.recounts import Recounts
@@ -152,6 +153,7 @@ class VolumeClient:
         self.release = self._locking.release
         self.lock_ahead = self._locking.lock_ahead
         self.open_inodes = OpenInodes()
+        self.notices = Notices(client, self._locking, self.open_inodes)
         self.dropped_inodes = self.open_inodes.dropped
         self.keep_inode = self.open_inodes.add
         self.drop_inode = self.open_inodes.discard
@@ -670,6 +672,9 @@ class VolumeClient:
             return None
         if request.command is Command.GROWTH:
             self._growth.asked(request)
+            return None
+        if request.command is Command.NOTICE:
+            self.notices.asked(request)
             return None
         if request.command is Command.USES:
             return self.uses.answer(request.payload)

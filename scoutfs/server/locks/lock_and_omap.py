@@ -97,7 +97,7 @@ class LockAndOmapService:
             wake()
 
     def open_ino_map(self, rid: int, session: ServerSession, request: PeerRequest) -> None:
-        """Handle OPEN_INO_MAP, GROWTH or USES.  On FormatError, the caller must close the connection."""
+        """Handle a request that is relayed.  On FormatError, the caller must close the connection."""
         if self._keep(rid, session, request):
             sends = self._maps[request.command].request(rid, request.id, request.payload, defer=self.awaits_greetings)
             self._send_maps(request.command, sends)

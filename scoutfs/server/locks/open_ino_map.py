@@ -1,7 +1,7 @@
 """Open-inode queries, which the server relays from one node to all the others.  Pure.
 
 OPEN_INO_MAP (spec 03 §8.12) asks about a whole inode group, and GROWTH (spec 07 §3.5) about selected inodes in a group.
-USES (spec 07 §3.12) asks about any inodes.
+USES (spec 07 §3.12) asks about any inodes.  NOTICE (spec 07 §3.13) reports a change, and asks about its group.
 """
 
 from dataclasses import dataclass, field
@@ -10,10 +10,17 @@ from typing import NamedTuple
 
 from scoutfs.format import uses
 from scoutfs.format.net import Command, GreetingFlag
+from scoutfs.format.notices import Notice
 from scoutfs.format.payloads import InoMap, OpenInoMapArgs, parse_payload
+from scoutfs.locks.ranges import LOCK_GROUP
 
 NEEDED_FLAGS = MappingProxyType(
-    {Command.OPEN_INO_MAP: GreetingFlag.NONE, Command.GROWTH: GreetingFlag.GROWTH, Command.USES: GreetingFlag.USES}
+    {
+        Command.OPEN_INO_MAP: GreetingFlag.NONE,
+        Command.GROWTH: GreetingFlag.GROWTH,
+        Command.USES: GreetingFlag.USES,
+        Command.NOTICE: GreetingFlag.NOTICES,
+    }
 )
 """The relayed commands, each with the extension that a node must have in order to be asked."""
 
@@ -38,16 +45,16 @@ Send = AskMap | AnswerMap
 
 @dataclass
 class _Bitmap:
-    """The question of OPEN_INO_MAP or GROWTH, and the union of the answers so far."""
+    """The question of OPEN_INO_MAP, GROWTH or NOTICE, and the union of the answers so far."""
 
     group: int
-    grown: InoMap | None  # the selected inodes for GROWTH; None for OPEN_INO_MAP
+    news: InoMap | Notice | None  # the request to pass on; None for OPEN_INO_MAP
     bits: int = 0
 
     def request(self, id: int) -> bytes:
-        if self.grown is None:
+        if self.news is None:
             return OpenInoMapArgs.build({"group_nr": self.group, "req_id": id})
-        return self.grown._replace(req_id=id).build()
+        return self.news._replace(req_id=id).build()
 
     def add(self, payload: bytes) -> bool:
         """Merge a node's answer; return False if it belongs to another question."""
@@ -119,6 +126,9 @@ class OpenInoMaps:
         elif self._command is Command.GROWTH:
             grown = InoMap.parse_growth(payload)
             query = _Query(rid, id, _Bitmap(grown.group, grown))
+        elif self._command is Command.NOTICE:
+            notice = Notice.parse(payload)
+            query = _Query(rid, id, _Bitmap(notice.ino // LOCK_GROUP, notice))
         else:
             query = _Query(rid, id, _Bitmap(parse_payload(OpenInoMapArgs, payload, "OPEN_INO_MAP").group_nr, None))
         if defer:

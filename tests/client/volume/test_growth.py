@@ -8,8 +8,8 @@ import trio
 
 from scoutfs.client.connection import client
 from scoutfs.client.connection.renewals import NodeEnded
-from scoutfs.client.volume.growth import WINDOW
 from scoutfs.client.volume.held_locks import NoKernel
+from scoutfs.client.volume.relay import WINDOW
 from scoutfs.format.block import FormatError
 from scoutfs.format.net import EXTENSIONS, Command, GreetingFlag
 from scoutfs.format.payloads import InoMap
