@@ -62,6 +62,7 @@ from scoutfs.mount.host.access_mode import DEFAULT_MODE, MountMode
 from scoutfs.mount.kernel_cache.bulk_write_back import WriteBackHandle
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.kernel_cache.kernel_size import Need
+from scoutfs.mount.kernel_cache.own_calls import Purpose
 from scoutfs.mount.readwrite.lookup import FileLookup, entry_ino, read_lock
 from scoutfs.mount.readwrite.loss_reports import before_link, before_rename
 from scoutfs.mount.readwrite.lost_changes import LostChanges
@@ -119,9 +120,10 @@ class ReadWriteFiles(FileLookup):
         self._cache.forget(ino, count)
 
     async def setattr(self, ino: int, new: NewAttributes, size: int | None, request: Request) -> Entry:
-        if self._cache.sizes.is_probe(request.pid):
+        own = self._cache.own_calls.of(request)
+        if own.purpose is Purpose.SIZE_PROBE:
             # A probe calls chown(2) only to take the inode lock.  Use the lock, and fail the call to change nothing.
-            await self._cache.sizes.use_inode_lock(ino, request.pid)
+            await self._cache.sizes.use_inode_lock(ino, own.state)
             raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
         found = self._cache.known(ino)
         async with self._cache.sizes.changing(ino, size or 0):
@@ -137,7 +139,7 @@ class ReadWriteFiles(FileLookup):
                 # Spec 05 §10.6, rule 6.  The kernel applies this reply late, and the file may have grown again by then.
                 # So a probe shrinks the size first, and the reply changes nothing.
                 with suppress(ScoutfsError, trio.Cancelled):  # the change is made
-                    await self._cache.sizes.use_inode_lock(ino, request.pid)
+                    await self._cache.sizes.use_inode_lock(ino)
             entry.st_size = await self._cache.sizes.set(ino, request.pid, True)
             # This reply overwrites any newer mode that a probe has delivered in the meantime.
             found.size_state().access_seen((inode.mode, inode.uid, inode.gid, inode.nlink), found.opens > 0)
@@ -255,7 +257,7 @@ class ReadWriteFiles(FileLookup):
         try:
             if self._cache.known(ino).lacks_access():
                 with suppress(ScoutfsError, trio.Cancelled):  # the link is made
-                    await self._cache.sizes.use_inode_lock(ino, request.pid)
+                    await self._cache.sizes.use_inode_lock(ino)
             await self._of_old_inode(entry, inode, request)
         except BaseException:
             self._cache.forget(ino, 1)
@@ -393,8 +395,9 @@ class ReadWriteFiles(FileLookup):
     async def open(self, ino: int, flags: int, request: Request) -> tuple[OpenedFile, OpenReply]:
         """Open a regular file, after giving the kernel its current size; return the handle and the reply flags."""
         pages = self._cache.pages
-        if request.pid in pages.bulk.threads:
-            handle = WriteBackHandle(self._latest(request).ino, pages.bulk.opened(request.pid))
+        own = self._cache.own_calls.of(request)
+        if own.purpose is Purpose.WRITE_BACK:
+            handle = WriteBackHandle(self._latest(own).ino, pages.bulk.opened(own.state))
             # A FLUSH would consume a pending write-back error, which belongs to the program.
             return handle, OpenReply(False, True, True)
         if ino in pages.discarding:

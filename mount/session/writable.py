@@ -81,7 +81,9 @@ class ReadWriteAccess:
         self._file_locks = None if options.given.local_lock else client.share_file_locks()
         self._client = VolumeClient(prepared.volume, client, log, self._use_of)
         self._background = Background(self._client, log)
-        self.cache = KernelInodeCache(self._client, kernel.notifications, self._end_loans, kernel.device)
+        self.cache = KernelInodeCache(
+            self._client, kernel.notifications, kernel.own_calls, self._end_loans, kernel.device
+        )
         self.project_account = ProjectSpace(self._client).account
         self.files = ReadWriteFiles(
             self._client,
