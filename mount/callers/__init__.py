@@ -38,6 +38,7 @@ marked * also need the right to trace the thread, which for another user's takes
   * Which processes rely on a lost lock?      file_locks.lost           none: they get no signal
     Which threads lost changes, and does      session.rejoining,        all hidden threads are one caller, so only the
     the caller descend from one?              readwrite.loss_reports    first of them is told
+  * Who is in syncfs, before Linux 6.18?      session.sync_writes       every thread that waits for a page
   * Does this sync discard its error?         readwrite.loss_reports    no: the loss counts as reported
 
     Permissions

@@ -324,6 +324,20 @@ def sleeps() -> set[Sleep]:
     return found
 
 
+def syncfs_callers() -> list[int]:
+    """Return the threads that are in syncfs(2), on any filesystem.  Blocks.
+
+    Unlike `syscall`, the stack also shows a thread that was preempted.  If it is hidden, any wait for a page counts.
+    """
+    found = []
+    for _, tid in all_threads():
+        if re.search(rb"\nState:\t[DR]", read_status(tid)):
+            stack = _read(tid, "stack")
+            if b"sys_syncfs" in stack or (not stack and _is_page_wait(_read(tid, "wchan"))):
+                found.append(tid)
+    return found
+
+
 def _call(tid: int) -> SystemCall:
     text = _read(tid, "syscall")
     place = _read(tid, "wchan")
