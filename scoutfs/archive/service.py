@@ -302,7 +302,8 @@ class _Background:
             volume.set_note("collect", time=now)
             return
         collector.update_round_ages(volume)
-        interval = DAY if note.get("error") else round_interval(volume.policy)
+        # A copy that a round has thawed must be read before it is cold again.
+        interval = DAY if note.get("error") or note.get("is_in_doubt") else round_interval(volume.policy)
         if has_waited(note["time"], now, interval):
             collected = collector.collect(volume, is_scheduled=True)
             _log.info("%s: %s", volume.name, collector.summary(collected))

@@ -22,6 +22,8 @@ class MemoryStore:
         self.are_packs_cold = False
         self.errors: dict[str, type[TargetError]] = {}
         """{object name: the error that reading it raises}."""
+        self.thaws: list[str] = []
+        """Names of the objects whose thaw was requested."""
         self.downloads: list[int] = []
         """Size of each range that was read from a pack."""
 
@@ -72,7 +74,8 @@ class MemoryTarget(Target):
             yield data
 
     def thaw(self, name: str) -> None:
-        """Do nothing: the test decides when."""
+        """Note the request.  The test decides when it is done."""
+        self._store.thaws.append(name)
 
     def delete(self, name: str) -> None:
         self._request("delete", name)

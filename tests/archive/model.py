@@ -22,13 +22,14 @@ from scoutfs.api import BlockedCall, ScoutfsError
 from scoutfs.archive import administration
 from scoutfs.archive.catalog.catalog import CatalogKeeper
 from scoutfs.archive.files.contents import PackReader
-from scoutfs.archive.files.decisions import IdleFileTracker
+from scoutfs.archive.files.decisions import CopyPurpose, IdleFileTracker
 from scoutfs.archive.files.lock_files import ROOT_INO
 from scoutfs.archive.files.marks import WorkQueue
 from scoutfs.archive.files.scanner import FileMarker, Scanner
 from scoutfs.archive.jobs import collector, copier, recall, releaser, space
 from scoutfs.archive.jobs.reconcile import reconcile
 from scoutfs.archive.restore import conflicts, restore
+from scoutfs.archive.targets.targets import ColdObject
 from tests.archive.memory_host import Killed, MemoryHost
 from tests.archive.memory_target import MemoryStore, flipped
 from tests.archive.memory_volume import BLOCK, CAPACITY, MemoryInode, MemoryVolume
@@ -37,6 +38,7 @@ DAY = 86400
 KEEP_DELETED, COPY_AFTER = 30 * DAY, 600
 """Seconds of the default policy."""
 RECORD = b"scoutfs.hide.archive.1"
+LABEL = b"scoutfs.hide.archive.id"
 REPAIRED = b"scoutfs.hide.archive.repaired"
 SHAPES = "small", "blocks", "sparse"
 
@@ -46,7 +48,7 @@ class Version:
     """Contents that a file has had.
 
     mtime: unique to each write, so it tells which contents a restored file claims to have
-    pack: object with the copy that was recorded last, as long as that is intact
+    pack, span: object with the copy that was recorded last, as long as that is intact, and its place there
     needed_until: true time until which the copy must be kept
     """
 
@@ -54,10 +56,22 @@ class Version:
     mtime: int
     pack: str | None = None
     needed_until: float = float("inf")
+    span: slice | None = None
 
-    def is_in(self, pack: bytes) -> bool:
+    def is_in(self, pack: bytes, span: slice) -> bool:
         blocks = (self.data[at : at + BLOCK] for at in range(0, len(self.data), BLOCK))
-        return bool(pack) and b"".join(filter(any, blocks)) in pack
+        return bool(pack) and b"".join(filter(any, blocks)) in pack[span]
+
+
+def place_of(volume: MemoryVolume, ino: int) -> tuple[str | None, slice]:
+    """Return the object that the record of a file names, and the place of its data there."""
+    words = volume.nodes[ino].xattrs.get(RECORD, b"").decode().split()
+    return (f"packs/{words[1]}.tar", slice(int(words[3]), int(words[3]) + int(words[4]))) if words else (None, slice(0))
+
+
+def repack(volume: MemoryVolume, inos: Iterable[int]) -> None:
+    """Move the copies of files to a new pack."""
+    list(copier.copy(volume, inos, purpose=CopyPurpose.REPACK))
 
 
 @dataclass(eq=False)
@@ -124,21 +138,21 @@ class ArchiveModel:
         return FileMarker(self.volume).state(self.volume.describe(ino)).name.lower()
 
     def recorded_pack(self, ino: int) -> str | None:
-        words = self.volume.nodes[ino].xattrs.get(RECORD, b"").decode().split()
-        return f"packs/{words[1]}.tar" if words else None
+        return place_of(self.volume, ino)[0]
 
     # -- users -------------------------------------------------------------------------------------------------------
 
-    def write(self, path: str, shape: str = "small") -> int:
+    def write(self, path: str, shape: str = "small", *, data: bytes = b"") -> int:
         """Create a file or overwrite it, and return its inode number."""
         volume, random = self.volume, Random(serial := next(self._serials))
         if not (ino := volume.paths().get(path)):
             volume.link(ino := volume.create(stat.S_IFREG | 0o644), *self._place(path))
-        data = {
+        shapes = {
             "small": random.randbytes(100),
             "blocks": random.randbytes(BLOCK + 100),
             "sparse": random.randbytes(BLOCK) + bytes(BLOCK) + random.randbytes(100),
-        }[shape]
+        }
+        data = data or shapes[shape]
         earlier = volume.nodes[ino]
         is_suspect = self.state(ino) == "conflict" or self._awaits_reconcile()
         volume.write(ino, data)
@@ -166,6 +180,14 @@ class ArchiveModel:
         """Write a file, and have it released."""
         self.release([ino := self.write(path, shape)])
         return ino
+
+    def add_twin(self, old: str, new: str) -> None:
+        """Have a file released that has another owner than `old`, but its contents and its birth time."""
+        if new not in self.volume.paths():
+            ino = self.write(new, data=self.files[self.ino(old)].version.data)
+            self.volume.set_inode(ino, crtime=self.volume.inode(self.ino(old)).crtime)
+            self.give_away(new)
+            self.release([ino])
 
     def link(self, old: str, new: str) -> None:
         if (ino := self.ino(old)) != self.volume.paths().get(new):
@@ -478,7 +500,6 @@ class ArchiveModel:
         store, name = self.store, self.recorded_pack(ino)
         words = self.volume.nodes[ino].xattrs[RECORD].split()
         offset, list_offset = int(words[3]), int(words[5])
-        self._are_packs_damaged = True
         if how == "lose":
             store.lose(name)
         elif how == "truncate":
@@ -488,9 +509,67 @@ class ArchiveModel:
             store.flip(name, offset + 50)
         elif list_offset + 50 < len(store.data[name]):
             store.flip(name, list_offset + 50)
+        self._note_damaged_pack(name)
+
+    def mislay_pack(self, ino: int) -> None:
+        """Repack a file, and let its old copy rot.  During one round, that is cold and the new pack is missing."""
+        self.collect()
+        old, span = place_of(self.volume, ino)
+        self.command(lambda: [repack(self.volume, [ino])])
+        store, new = self.store, self.recorded_pack(ino)
+        if new == old or len(store.data.get(old, b"")) <= span.start + 50:
+            return
+        store.flip(old, span.start + 50)
+        self._note_damaged_pack(old)
+        mislaid, store.errors[old] = store.data.pop(new), ColdObject
+        self.run(partial(collector.collect, self.volume))
+        store.data[new] = mislaid
+        del store.errors[old]
+        self.collect()
+
+    def go_back(self, *, is_replaced: bool, deleted: str | None = None) -> None:
+        """Let the volume be a backup, to which the site returns months after all copies have been repacked.
+
+        is_replaced: a restored volume has done that
+        deleted: path of a file that a user deletes before the first round, and then wants back
+        """
+        self.collect()
+        later = MemoryVolume(self.host) if is_replaced else self.volume.clone()
+        if is_replaced:
+            if self._is_history_damaged:
+                return
+            self.restore_to(later)
+            administration.adopt(later, force=bool(later.note("restore")))
+        inos = set(later.paths().values())
+        repack(later, inos)
+        for days in 0, 31, 2:
+            self.let_pass(days * DAY)
+            collector.collect(later)
         for version in self.versions:
-            if version.pack == name and not version.is_in(store.data.get(name, b"")):
-                version.pack = None
+            if version.pack and version.pack not in self.store.data and version.needed_until > self.clock.true_time:
+                moved = (place_of(later, ino) for ino in inos if later.inode(ino).mtime == version.mtime)
+                intact = (it for it in moved if version.is_in(self.store.data.get(it[0], b""), it[1]))
+                version.pack, version.span = next(intact, (None, None))
+        administration.adopt(self.volume, force=True)
+        self._keeper = None
+        self._note_cataloged()
+        if deleted:
+            self.delete(deleted)
+            self.undelete(deleted)
+        self.collect()
+        self.collect()  # the first round may have found a conflict
+
+    def forget_ids(self) -> None:
+        """Make the volume and its catalog look as if version 0.4.0 had written them."""
+        for ino in self.files:
+            self.volume.set_hidden(ino, {LABEL: None})
+        self.volume.commit()
+        for name in self.store.names("catalog"):
+            with suppress(OSError, EOFError, zlib.error):
+                lines = list(map(json.loads, gzip.decompress(self.store.data[name]).splitlines()))
+                for line in lines:
+                    line.get("xattrs", {}).pop(LABEL.decode(), None)
+                self.store.data[name] = gzip.compress("".join(f"{json.dumps(it)}\n" for it in lines).encode())
 
     def damage_catalog(self, age: int, how: str) -> None:
         """`flip` a bit of a catalog object, `truncate` it or `lose` it; the newest has the `age` 0."""
@@ -616,8 +695,8 @@ class ArchiveModel:
             assert matching, f"the restored inode {ino} has wrong bytes"
             return ModelFile(matching[-1])
         assert candidates, f"the restored inode {ino} has a wrong mtime"
-        pack = f"packs/{volume.nodes[ino].xattrs[RECORD].split()[1].decode()}.tar"
-        lost = [it for it in candidates if not it.is_in(self.store.data.get(pack, b""))]
+        pack, span = place_of(volume, ino)
+        lost = [it for it in candidates if not it.is_in(self.store.data.get(pack, b""), span)]
         assert lost, f"the restored inode {ino} cannot be read, although its copy is intact"
         return ModelFile(Version(lost[-1].data, lost[-1].mtime))
 
@@ -643,7 +722,7 @@ class ArchiveModel:
             return
         for ino, file in self.files.items():
             if ino in self.volume.nodes and self._has_copy(ino):
-                file.version.pack = self.recorded_pack(ino)
+                file.version.pack, file.version.span = place_of(self.volume, ino)
                 if not file.is_unlisted:
                     self._reclaim({file.version.mtime})
 
@@ -658,7 +737,8 @@ class ArchiveModel:
 
     def _is_recorded(self, ino: int, version: Version) -> bool:
         """Return True if the record of a file leads to an intact copy of a version."""
-        if not version.is_in(self.store.data.get(self.recorded_pack(ino), b"")):
+        pack, span = place_of(self.volume, ino)
+        if not version.is_in(self.store.data.get(pack, b""), span):
             return False
         stored = int(self.volume.nodes[ino].xattrs[RECORD].split()[4])
         return self._recorded_mtime(ino) == version.mtime and bool(stored) == any(version.data)
@@ -714,6 +794,12 @@ class ArchiveModel:
         else:  # without a checksum, nothing can tell this from what was written
             file.version = self._new_version(data, self.volume.inode(ino).mtime)
             self._after_user()
+
+    def _note_damaged_pack(self, name: str) -> None:
+        self._are_packs_damaged = True
+        for version in self.versions:
+            if version.pack == name and not version.is_in(self.store.data.get(name, b""), version.span):
+                version.pack = None
 
     def _note_cataloged(self) -> None:
         for file in self.files.values():

@@ -178,9 +178,9 @@ def test_a_repacked_copy_does_not_expire_while_it_is_unreadable(model: ArchiveMo
     assert "nothing is deleted in this round, because the copy of volume/kept" in problems[0]
 
 
-@pytest.mark.parametrize(("size", "state"), [(None, "offline"), (100, "lost")])
-def test_a_cold_copy_replaces_a_missing_one_unless_it_is_short(
-    model: ArchiveModel, monkeypatch: pytest.MonkeyPatch, size: int | None, state: str
+@pytest.mark.parametrize(("size", "is_thawed"), [(None, True), (100, False)])
+def test_a_cold_copy_is_thawed_for_a_missing_one_unless_it_is_short(
+    model: ArchiveModel, monkeypatch: pytest.MonkeyPatch, size: int | None, is_thawed: bool
 ):
     snapshot, _ = snapshot_from_before_a_repack(model, monkeypatch)
     ino = model.ino("kept")
@@ -188,7 +188,9 @@ def test_a_cold_copy_replaces_a_missing_one_unless_it_is_short(
     model.store.are_packs_cold = True
     administration.adopt(snapshot, force=True)
     collector.collect(snapshot)
-    assert FileMarker(snapshot).state(snapshot.describe(ino)).name.lower() == state
+    assert FileMarker(snapshot).state(snapshot.describe(ino)).name == "LOST"
+    assert model.store.thaws == [model.recorded_pack(ino)] * is_thawed
+    assert snapshot.note("collect")["is_in_doubt"] == is_thawed
 
 
 def repacked(model: ArchiveModel, monkeypatch: pytest.MonkeyPatch) -> tuple[str, str, bytes]:
@@ -251,6 +253,7 @@ def test_an_intact_copy_replaces_one_that_cannot_be_verified(
 
 def test_a_copy_of_version_0_2_0_replaces_a_missing_one(model: ArchiveModel, monkeypatch: pytest.MonkeyPatch):
     old, new, contents = repacked(model, monkeypatch)
+    model.forget_ids()
     store, owner = model.store, f' {model.volume.fsid} {model.ino("kept")}"'.encode()
     for name in store.names("catalog"):
         lines = gzip.decompress(store.data[name]).splitlines(keepends=True)

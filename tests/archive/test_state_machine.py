@@ -31,7 +31,7 @@ from tests.archive.model import DAY, SHAPES, ArchiveModel, Interruption
 from tests.budget import SEED, examples, soak
 
 FAULTS = "rot", "repair", "throttle", "list", "attributes", "volume", "pack", "catalog", "target clock", "host clock"
-FAULTS += "shared clock", "none"
+FAULTS += "shared clock", "mislaid", "backup", "twin", "none"
 
 paths = st.sampled_from(["a", "b", "c", "d/a", "d/b", "d/e/a"])
 picks = st.integers(0, 5)
@@ -199,6 +199,18 @@ class ArchiveMachine(RuleBasedStateMachine):
                     _pick([1, 0, 1, 2, 3, 4], choice.file), _pick(["flip", "lose", "truncate"], choice.variant)
                 )
                 model.restore()
+            case "mislaid":
+                model.mislay_pack(ino)
+            case "backup":
+                if choice.variant % 3 == 2:
+                    model.forget_ids()
+                model.go_back(is_replaced=bool(choice.variant % 2), deleted=path if choice.variant < 6 else None)
+            case "twin":
+                model.add_twin(path, f"twin-{choice.variant}")
+                if choice.variant % 2:
+                    model.forget_ids()
+                model.damage_pack(ino, "lose")
+                model.collect()
             case "attributes":
                 model.copy_attributes(path, f"duplicate-{choice.variant}")
             case "volume":

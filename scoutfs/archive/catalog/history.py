@@ -40,7 +40,7 @@ _TABLES = (
     "deletions (volume, ino, number, PRIMARY KEY (volume, ino)) WITHOUT ROWID",
     # The last record that was current, or else the last record.  Data versions cannot order them: a repair can lower
     # them.
-    "records (volume, ino, is_current, number, record, PRIMARY KEY (volume, ino))",
+    "records (volume, ino, is_current, number, record, label, PRIMARY KEY (volume, ino))",
     # Each name, with the last object that lists it.  The name still exists if that object has the inode's last row.
     # `links` is the inode's number of names in this directory if it had several hard links then, and otherwise 0.
     "names (volume, parent, name, ino, number, links, stamp, PRIMARY KEY (volume, parent, name, ino)) WITHOUT ROWID",
@@ -227,10 +227,11 @@ class CatalogTree:
         )
         if row.record:
             self._execute(
-                "INSERT INTO records VALUES (?, ?, ?, ?, ?) ON CONFLICT (volume, ino) DO UPDATE"
-                " SET is_current = excluded.is_current, number = excluded.number, record = excluded.record"
+                "INSERT INTO records VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT (volume, ino) DO UPDATE"
+                " SET record = excluded.record, label = excluded.label,"
+                " is_current = excluded.is_current, number = excluded.number"
                 " WHERE (excluded.is_current, excluded.number) >= (is_current, number)",
-                (*inode, row.is_current, number, row.record),
+                (*inode, row.is_current, number, row.record, row.label),
             )
         links = Counter(parent for parent, _ in row.names if len(row.names) > 1)
         stamp = _stamp(row)
@@ -303,15 +304,15 @@ class CatalogTree:
 
         The last row may lack that record, if it was written before the record was committed on the volume.
         """
-        has_links, is_compressed, data, record = self._execute(
+        has_links, is_compressed, data, record, label = self._execute(
             "SELECT EXISTS (SELECT 1 FROM names INDEXED BY linked WHERE volume = rows.volume AND ino = rows.ino"
-            " AND links > 0), is_compressed, data, coalesce(record, '')"
+            " AND links > 0), is_compressed, data, coalesce(record, ''), coalesce(label, '')"
             " FROM rows LEFT JOIN records USING (volume, ino) WHERE volume = ? AND ino = ?",
             inode,
         ).fetchone()
         row = CatalogRow._make(marshal.loads(zlib.decompress(data) if is_compressed else data))
         if record != row.record:
-            row = row._replace(record=record, is_current=False)
+            row = row._replace(record=record, label=label, is_current=False)
         if self.with_deleted and not row.size and (copy := row.copy):
             row = row._replace(size=copy.size, is_current=False)
         return CatalogFile(inode[0], row, bool(has_links))

@@ -57,7 +57,7 @@ class CatalogPast:
         self._barriers: dict[tuple[InodeId, int], Barriers] = {}
         # The rows of directories, and those of files whose copy was current.
         self._execute(
-            "CREATE TABLE past (volume, ino, digest, number, place, data, PRIMARY KEY (volume, digest, ino, number))"
+            "CREATE TABLE past (volume, ino, digest, number, copy, data, PRIMARY KEY (volume, digest, ino, number))"
         )
 
     def with_copy(self, file: CatalogFile, record: CopyRecord) -> CatalogFile:
@@ -95,13 +95,11 @@ class CatalogPast:
         """Return the inode whose rows describe a file's copy.  It may be from before an adoption."""
         if self._nearest(file.inode, record.digest, file.number):
             return file.inode
-        query = (
-            "SELECT volume, ino FROM past WHERE volume = ? AND digest = ? AND place = ? ORDER BY number DESC LIMIT 1"
-        )
+        query = "SELECT volume, ino FROM past WHERE volume = ? AND digest = ? AND copy = ? ORDER BY number DESC LIMIT 1"
         for volume, numbers in self._volumes:
             # The indexes find the rows if the inode has kept its number, as in a repair.  A restore changes it.
             self._nearest((volume, file.row.ino), record.digest, file.number)
-            values = volume, record.digest, _place(record)
+            values = volume, record.digest, record.identity
             unread = (number for number in numbers if volume != file.volume and number not in self._loaded)
             while not (found := self._execute(query, values).fetchone()) and (number := next(unread, 0)):
                 self._load(number)
@@ -194,13 +192,9 @@ class CatalogPast:
             for row in found:
                 if state := _state_in(row, header.time):
                     digest, data = state
-                    values = header.volume, row.ino, digest, number, _place(row.copy), marshal.dumps(data)
+                    identity = record.identity if (record := row.copy) else ""
+                    values = header.volume, row.ino, digest, number, identity, marshal.dumps(data)
                     self._execute("REPLACE INTO past VALUES (?, ?, ?, ?, ?, ?)", values)
-
-
-def _place(record: CopyRecord | None) -> str:
-    """Return the column `place`, which identifies a copy on any volume.  Other files may have the same digest."""
-    return f"{record.pack} {record.offset}" if record else ""
 
 
 def _in_state(file: CatalogFile, number: int, state: Sequence[Any]) -> CatalogFile:

@@ -19,6 +19,8 @@ from scoutfs.archive.targets.packs import CopyRecord
 BODY_MAX = 8 << 20
 """Uncompressed size at which a catalog object is closed.  Counting rows is not enough: users control their size."""
 
+_LABEL = marks.LABEL.decode()
+
 
 class DamagedCatalog(ScoutfsError):
     """Error for a catalog object that is missing or cannot be decoded (EBADMSG)."""
@@ -54,6 +56,7 @@ class CatalogRow(NamedTuple):
     is_current: True if `record` describes the current contents
     in_conflict: True if the file differs from the copy in `record`; its `size` may then be wrong too
     is_changed_in_conflict: True if a program also wrote to it after the conflict arose
+    label: that of the copy.  It is stored among the `xattrs`, because version 0.4.0 refuses a row with another field.
     """
 
     ino: int = 0
@@ -77,6 +80,7 @@ class CatalogRow(NamedTuple):
     lacks_names: bool = False
     in_conflict: bool = False
     is_changed_in_conflict: bool = False
+    label: str = ""
 
     @classmethod
     def of(cls, file: Description, policy: Policy) -> CatalogRow:
@@ -101,12 +105,17 @@ class CatalogRow(NamedTuple):
             is_current=marks.current_record(file, policy) is not None and not marks.is_changed_in_conflict(file),
             in_conflict=in_conflict,
             is_changed_in_conflict=marks.is_changed_in_conflict(file),
+            label=to_text(own.label()) if own else "",
         )
 
     @property
     def copy(self) -> CopyRecord | None:
         """The decoded copy record, or None if there is none."""
-        return CopyRecord.parse(to_bytes(self.record))
+        return CopyRecord.parse(to_bytes(self.record), to_bytes(self.label))
+
+    def with_copy(self, record: CopyRecord) -> CatalogRow:
+        """Return this row with another copy record."""
+        return self._replace(record=to_text(record.build()), label=to_text(record.label()))
 
     @property
     def has_contents(self) -> bool:
@@ -154,6 +163,8 @@ def build_body(rest: Iterator[CatalogRow]) -> bytes:
 
 
 def _build_line(line: CatalogHeader | CatalogRow) -> bytes:
+    if isinstance(line, CatalogRow) and line.label:
+        line = line._replace(xattrs=line.xattrs | {_LABEL: b64encode(to_bytes(line.label)).decode()}, label="")
     return json.dumps({name: value for name, value in zip(line._fields, line) if value}).encode() + b"\n"
 
 
@@ -188,7 +199,10 @@ def to_bytes(text: str) -> bytes:
 
 def _parse[Line: (CatalogHeader, CatalogRow)](kind: type[Line], number: int, line: bytes) -> Line:
     try:
-        found = kind(**json.loads(line))
+        fields = json.loads(line)
+        if label := fields.get("xattrs", {}).pop(_LABEL, ""):
+            fields["label"] = to_text(b64decode(label))
+        found = kind(**fields)
         if list(map(type, found)) != list(map(type, kind())):
             raise TypeError("a field has the wrong type")
         if isinstance(found, CatalogRow):

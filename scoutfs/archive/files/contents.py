@@ -304,7 +304,8 @@ class StoredCopy:
         record = self._record
         position = 0
         segments = [(0, record.size)] if record.stored == record.size else self._sparse_map()
-        for start, end in packs.pieces(segments):
+        # The copy may be the first part of a later one, which was made after the file had been extended.
+        for start, end in packs.pieces((start, min(end, record.size)) for start, end in segments):
             data = self._data.read(position, position + end - start)
             if len(data) != end - start:
                 return

@@ -14,6 +14,8 @@ from scoutfs.archive.targets.packs import BLOCK_SIZE, CopyRecord, whole_blocks
 PREFIX = b"scoutfs.hide.archive."
 """Common prefix of the xattrs that hold the policy, the notes, and the per-file state below."""
 RECORD = PREFIX + b"1"
+LABEL = PREFIX + b"id"
+"""Xattr with the ID of the copy in `RECORD`; see `CopyRecord.label`."""
 RULE = PREFIX + b"rule"
 FAILURE = PREFIX + b"failure"
 CONFLICT = PREFIX + b"conflict"
@@ -104,12 +106,17 @@ class Fetches(NamedTuple):
 
 def own_record(file: Description, policy: Policy) -> CopyRecord | None:
     """Return a file's copy record, current or not; None if it has none made for this archive, volume and inode."""
-    record = CopyRecord.parse(file.xattrs.get(RECORD, b""))
+    record = CopyRecord.parse(file.xattrs.get(RECORD, b""), file.xattrs.get(LABEL, b""))
     if record is None or record.archive != policy.archive:
         return None
     if record.fsid and (record.fsid, record.ino) != (policy.fsid, file.inode.ino):
         return None
     return record
+
+
+def recorded(record: CopyRecord) -> dict[bytes, bytes]:
+    """Return the xattrs that give a file a copy record."""
+    return ({LABEL: record.label()} if record.copy_id else {}) | {RECORD: record.build()}
 
 
 def current_record(file: Description, policy: Policy) -> CopyRecord | None:

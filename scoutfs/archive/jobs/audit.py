@@ -23,7 +23,7 @@ from scoutfs.archive.files.scanner import Ancestry, ChangeFeed, readable_files
 from scoutfs.archive.files.volume import GONE, ArchivedVolume
 from scoutfs.archive.jobs import copier, releaser
 from scoutfs.archive.jobs.expiry import PackReferences
-from scoutfs.archive.jobs.relocation import relocate
+from scoutfs.archive.jobs.relocation import OtherPlace, relocate
 from scoutfs.archive.targets.targets import ColdObject, Target, UnreadableObject
 from scoutfs.host.quoting import shown
 
@@ -48,7 +48,7 @@ class ScrubProgress(NamedTuple):
 
     after: last pack read in the current pass; empty between passes
     begun: start time of the current pass
-    has_gaps: True if some copy was unreadable during this pass
+    has_gaps: True if some copy was cold or unreadable during this pass
     verified: start time of the last pass that read every copy
     """
 
@@ -73,15 +73,17 @@ class ScrubProgress(NamedTuple):
 class CopyChecks(NamedTuple):
     """Result of verifying the archived copies of a set of files.
 
-    checked, conflicts: number of files checked, and number found to differ from their copies
+    verified, conflicts: number of files whose copies were read and found good, and number found to differ from them
     problems: messages about problems that are not recorded in any file's archive state
-    has_gaps: True if some copy or file was unreadable
+    has_gaps: True if some copy was cold, or some copy or file was unreadable
+    doubt: a place that could not be verified, but may be all that is left of a file
     """
 
-    checked: int
+    verified: int
     conflicts: int
     problems: list[str]
     has_gaps: bool
+    doubt: OtherPlace | None = None
 
 
 def stored_packs(target: Target) -> dict[str, int]:
@@ -110,7 +112,7 @@ def survey(target: Target, first: int, head: CatalogHead, stored: dict[str, int]
                     continue
                 is_live = is_present and row.is_current
                 found.references.add(record, is_live=is_live)
-                if is_live and not record.is_complete_in(stored):
+                if (is_live or (is_present and row.in_conflict)) and not record.is_complete_in(stored):
                     found.suspects.add(row.ino)
         except DamagedCatalog as error:
             found.references.is_complete = False
@@ -148,23 +150,26 @@ def check_copies(volume: ArchivedVolume, inos: Iterable[int], doubtful: InodeSet
     counts = Counter[str]()
     bad, replaceable = InodeSet(), InodeSet()
     unreadable = ""
-    for ino, error in releaser.verify(volume, inos):
-        counts["checked"] += 1
-        if isinstance(error, BadCopy | UnreadableObject) or (isinstance(error, ColdObject) and ino in doubtful):
+    for ino, error in releaser.verify(volume, inos, lambda _: counts.update(["verified"])):
+        if isinstance(error, BadCopy | UnreadableObject) or (error and ino in doubtful):
             replaceable.add(ino)
         if isinstance(error, BadCopy):
             bad.add(ino)
         elif isinstance(error, DataConflict):
             counts["conflicts"] += 1
-        elif error and not isinstance(error, ColdObject) and error.errno not in GONE:
+        elif isinstance(error, ColdObject):
+            counts["cold"] += 1
+        elif error and error.errno not in GONE:
             counts["unreadable"] += 1
             if not unreadable:
                 unreadable = f"{volume.name}/{shown(path_of(volume, Ancestry(volume), ino))[-200:]}: {error}"
-    counts["bad"] = sum(1 for _ in bad - relocate(volume, replaceable, stored))
+    moved, doubt = relocate(volume, replaceable, stored)
+    counts["bad"] = sum(1 for _ in bad - moved)
     for _ in copier.copy(volume, bad):
         pass
     problems = list(_problems(counts, unreadable))
-    return CopyChecks(counts["checked"], counts["conflicts"], problems, has_gaps=bool(counts["unreadable"]))
+    has_gaps = bool(counts["unreadable"] or counts["cold"])
+    return CopyChecks(counts["verified"], counts["conflicts"], problems, has_gaps, doubt)
 
 
 def verify_all(volume: ArchivedVolume, progress: copier.Progress) -> Iterator[copier.Outcome]:

@@ -28,7 +28,7 @@ from scoutfs.archive.jobs import audit, copier, expiry
 from scoutfs.archive.jobs.audit import CatalogSurvey, CopyChecks, ScrubProgress
 from scoutfs.archive.jobs.expiry import CollectionPlan, FullRound, RoundLog
 from scoutfs.archive.jobs.reconcile import reconcile
-from scoutfs.archive.jobs.relocation import needed_copy
+from scoutfs.archive.jobs.relocation import OtherPlace, needed_copy
 from scoutfs.archive.targets import packs
 from scoutfs.archive.targets.targets import ColdObject, ObjectExists, Target, TargetError, UnreadableObject
 from scoutfs.host.quoting import shown
@@ -42,7 +42,7 @@ class Collected(NamedTuple):
 
     condemned, deleted, repacked: numbers of packs
     missing: number of packs that the retained catalog refers to but the target lacks
-    verified, conflicts: number of files whose copies were read, and how many of those differ from their copies
+    verified, conflicts: number of files whose copies were read and found good, and of those that differ from theirs
     problems: messages about anything else that needs the administrator's attention
     """
 
@@ -67,13 +67,15 @@ def collect(volume: ArchivedVolume, *, dry_run: bool = False, is_scheduled: bool
             return _Round(volume).predict()
     try:
         reconcile(volume)
-        collected = _Round(volume).run(is_scheduled)
+        this_round = _Round(volume)
+        collected = this_round.run(is_scheduled)
     except TargetError:
         raise  # probably temporary; without a note, the service retries soon
     except ScoutfsError as error:
         volume.set_note("collect", time=volume.clock.now(), error=str(error)[:400])
         raise
-    volume.set_note("collect", time=volume.clock.now(), problems=[text[:600] for text in collected.problems])
+    problems = [text[:600] for text in collected.problems]
+    volume.set_note("collect", time=volume.clock.now(), problems=problems, is_in_doubt=this_round.is_in_doubt)
     volume.sync()
     return collected
 
@@ -116,6 +118,8 @@ class _Round:
     """One round of the collector.  It holds `PACKS` while it uses the catalog, to exclude other rounds and adoption."""
 
     def __init__(self, volume: ArchivedVolume) -> None:
+        self.is_in_doubt = False
+        """True if a file with a bad copy may have another one, which a later round must verify."""
         self._volume = volume
         self._problems: list[str] = []
         self._stored: dict[str, int] = {}
@@ -153,6 +157,8 @@ class _Round:
             to_read, to_move = audit.files_in(volume.target, head, scrubbed, sparse)
         to_read.update(doubtful)
         checks = audit.check_copies(volume, to_read, doubtful, self._stored)
+        if checks.doubt:
+            self._restart_keep_deleted(checks.doubt)
         self._problems += checks.problems
         if policy.scrub:
             volume.set_note("scrub", **scrub.advanced(after, begun, checks.has_gaps)._asdict())
@@ -178,16 +184,26 @@ class _Round:
             remedy = "it may name a copy of a lost file, so copy it back from a mirror, or else delete it"
             self._problems.append(f"nothing is deleted in this round, because {error}; {remedy}")
             return True
-        if found is None:
-            return False
-        ino, record = found
-        path = f"{volume.name}/{shown(audit.path_of(volume, Ancestry(volume), ino))[-200:]}"
-        cause = f"the copy of {path} is bad, and {record.objects()[0]} has another one"
-        remedy = "if that is cold or unreadable, thaw it or copy it back from a mirror"
-        self._problems.append(
-            f"nothing is deleted in this round, because {cause}: {remedy}, then run scoutfs archive collect DIR"
-        )
-        return True
+        if found:
+            self._report_other_place(found)
+        return found is not None
+
+    def _restart_keep_deleted(self, doubt: OtherPlace) -> None:
+        """Keep an unverified place as long as a deleted file's copy.  Its file may be deleted before the next round."""
+        volume = self._volume
+        with volume.locked(PACKS), volume.locked(RECORDS):
+            _save_log(volume, RoundLog())
+        self._report_other_place(doubt)
+
+    def _report_other_place(self, place: OtherPlace) -> None:
+        self.is_in_doubt = True
+        volume = self._volume
+        path = f"{volume.name}/{shown(audit.path_of(volume, Ancestry(volume), place.ino))[-200:]}"
+        cause = f"the copy of {path} is bad, and {place.record.objects()[0]} may have another one"
+        remedy = "if that is cold, wait for its thaw, and if it is unreadable, copy it back from a mirror"
+        text = f"nothing is deleted in this round, because {cause}: {remedy}; then run scoutfs archive collect DIR"
+        if text not in self._problems:
+            self._problems.append(text)
 
     def _check_still_allowed(self, policy: Policy) -> None:
         """Raise TargetError unless the volume still owns the archive and `policy` is still in effect."""
@@ -318,7 +334,7 @@ class _Round:
             deleted_bytes=sum(sizes[pack] for pack in plan.deleted),
             repacked=len(plan.repacked),
             missing=len(survey.references.packs - sizes.keys()),
-            verified=checks.checked,
+            verified=checks.verified,
             conflicts=checks.conflicts,
             problems=self._problems,
         )

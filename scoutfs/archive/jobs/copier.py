@@ -65,6 +65,8 @@ def copy(
                 pack = _Pack(volume, lists, progress, purpose)
                 with volume.uploading(pack.name), suppress(_Abandoned), closing(pack.stream(rest)) as stream:
                     _upload(target, pack.name, stream)
+                    if purpose is CopyPurpose.REPACK:
+                        pack.read_back()
                     pack.record(tenure)
             volume.sync()
             yield list(pack.outcomes.items())
@@ -87,7 +89,7 @@ class _Pack:
         self._marker = FileMarker(volume)
         self._old_packs = PackReader(volume)
         self._records: dict[int, CopyRecord] = {}
-        """Records of the files written so far.  Their `list_offset` is still relative to the start of `lists`."""
+        """Records of the files written so far.  Until the pack ends, their `list_offset` is relative to `lists`."""
         self._size = 0
         self._parents = set[int]()
         self._directories = InodeSet()
@@ -125,6 +127,17 @@ class _Pack:
         if self._size:
             yield from self._last_member()
 
+    def read_back(self) -> None:
+        """Verify the new copies, and drop the bad ones.  The copies that they replace may be the only other ones."""
+        reader = PackReader(self._volume)
+        for ino, record in list(self._records.items()):
+            try:
+                with reader.open(record) as contents:
+                    contents.verify()
+            except BadCopy as error:
+                self.outcomes[ino] = error
+                del self._records[ino]
+
     def record(self, tenure: Tenure) -> None:
         """Add the files that are still unchanged to the catalog, then store their copy records on the volume."""
         if not self._records:
@@ -135,17 +148,17 @@ class _Pack:
         catalog.append_in_turns(volume, self._uncataloged(self._parents))
         with volume.locked(RECORDS):
             catalog.check_tenure(volume, tenure)
-            accepted: list[tuple[Description, bytes]] = []
+            accepted: list[tuple[Description, CopyRecord]] = []
             catalog.append(volume, self._rows(accepted.append))
             for file, record in accepted:
-                if self._marker.mark(file, {marks.RECORD: record, marks.FAILURE: None, marks.CONFLICT: None}):
+                if self._marker.mark(file, {**marks.recorded(record), marks.FAILURE: None, marks.CONFLICT: None}):
                     self.outcomes[file.inode.ino] = None
             volume.sync()
 
-    def _rows(self, accept: Callable[[tuple[Description, bytes]], None]) -> Iterator[CatalogRow]:
+    def _rows(self, accept: Callable[[tuple[Description, CopyRecord]], None]) -> Iterator[CatalogRow]:
         """Yield catalog rows for the uploaded files that are unchanged and still need a copy, and for their ancestors.
 
-        accept: called with (file, encoded record) for each such file
+        accept: called with (file, record) for each such file
         """
         volume = self._volume
         parents = set[int]()
@@ -159,10 +172,9 @@ class _Pack:
                     if self._marker.state(file) in (ArchiveState.COPIED, ArchiveState.OFFLINE):
                         self.outcomes[ino] = None  # another copier was faster
                     continue
-                value = record._replace(list_offset=self._size + record.list_offset).build()
-                yield CatalogRow.of(file._replace(xattrs=file.xattrs | {marks.RECORD: value}), volume.policy)
+                yield CatalogRow.of(file._replace(xattrs=file.xattrs | marks.recorded(record)), volume.policy)
                 own = {name: value for name, value in file.xattrs.items() if marks.is_own(name)}
-                accept((file._replace(xattrs=own), value))
+                accept((file._replace(xattrs=own), record))
                 parents.update(parent for parent, _ in file.names)
         for ino in self._uncataloged(parents):
             if directory := volume.describe(ino, committed=True) or volume.describe(ino):
@@ -217,7 +229,9 @@ class _Pack:
         offset = self._size + len(header)
         stored = sum(end - start for start, end in segments)
         self._size = offset + stored + len(packs.padding(stored))
-        self._lists.write(f"# {json.dumps(to_text(path))}\n".encode())
+        old = marks.current_record(file, self._volume.policy)
+        copy_id = old.identity if old else secrets.token_hex(8)
+        self._lists.write(f"# {json.dumps(to_text(path))} {copy_id}\n".encode())
         list_offset = self._lists.tell()
         digest = hashlib.sha256()
         done = 0
@@ -255,6 +269,7 @@ class _Pack:
             mtime=inode.mtime,
             fsid=self._volume.fsid,
             ino=inode.ino,
+            copy_id=copy_id,
         )
 
     def _check_version(self, file: Description) -> None:
@@ -267,6 +282,8 @@ class _Pack:
         header = packs.lists_header(self.name, size)
         yield header
         self._size += len(header)
+        for ino, record in self._records.items():
+            self._records[ino] = record._replace(list_offset=self._size + record.list_offset)
         self._lists.seek(0)
         yield from iter(lambda: self._lists.read(PIECE_SIZE), b"")
         yield packs.padding(size) + packs.END

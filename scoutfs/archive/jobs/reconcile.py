@@ -55,9 +55,11 @@ def repair_effect(row: CatalogRow, record: CopyRecord, file: Description | None,
     if file.inode.crtime != row.crtime and names.isdisjoint(file.names) and not marks.own_record(file, policy):
         return RepairEffect.FILE_LOST
     own = marks.current_record(file, policy)
-    if marks.own_record(file, policy) == record and _has_true_conflict(row, record, file):
+    # The labels may differ, because version 0.4.0 leaves them out of its rows.
+    has_record = marks.own_record(file, policy) is not None and file.xattrs[marks.RECORD] == record.build()
+    if has_record and _has_true_conflict(row, record, file):
         return RepairEffect.NONE
-    if own == record and row.is_current and not row.in_conflict:
+    if has_record and own and row.is_current and not row.in_conflict:
         return RepairEffect.NONE
     if marks.current_record(file._replace(xattrs=file.xattrs | {marks.RECORD: record.build()}), policy):
         return RepairEffect.RECORD_LOST
@@ -161,7 +163,7 @@ class _Comparison:
                 reason = OLDER if effect is RepairEffect.ROLLED_BACK else UNCOMPARED
                 is_changed = has_later_edits(row, record, file) or marks.is_changed_in_conflict(file)
                 changes = marks.in_conflict(file, reason, is_changed=is_changed)
-                marker.mark(file, changes | {marks.RECORD: record.build(), marks.FAILURE: None})
+                marker.mark(file, changes | {**marks.recorded(record), marks.FAILURE: None})
         return missing
 
     def _last_rows(self) -> Iterator[list[CatalogRow]]:

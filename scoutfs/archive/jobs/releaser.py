@@ -117,7 +117,9 @@ def _check(
     try:
         # Only the online data can be lost.  But the release also clears a failure, which takes a check of everything.
         outline = compare(volume, reader, file, record, skips_offline=not marks.failure(file)).outline
-    except ColdObject:
+    except ColdObject as error:
+        if marks.failure(file) and not file.inode.offline_blocks:
+            raise BadCopy(marks.failure(file)) from error  # nothing has been read that refutes it
         # The digest in the record cannot vouch for a part of a file, but a recall has verified what it staged.
         if file.inode.offline_blocks and (marks.FETCHED not in file.xattrs or marks.failure(file)):
             raise

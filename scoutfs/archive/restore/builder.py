@@ -8,6 +8,7 @@ import stat
 from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from functools import cached_property
 from itertools import islice
 from typing import NamedTuple
 
@@ -19,7 +20,10 @@ from scoutfs.archive.catalog.past import CatalogPast
 from scoutfs.archive.catalog.rows import CatalogRow
 from scoutfs.archive.files import marks
 from scoutfs.archive.files.descriptors import closing_fd
+from scoutfs.archive.files.lock_files import RECORDS
 from scoutfs.archive.files.volume import ArchivedVolume
+from scoutfs.archive.jobs.audit import stored_packs
+from scoutfs.archive.jobs.relocation import Condition, PlaceSearch
 from scoutfs.archive.restore import conflicts, new_inodes
 from scoutfs.archive.restore.conflicts import OTHER_CONTENTS
 from scoutfs.archive.restore.imported_trees import ImportedTrees
@@ -308,10 +312,10 @@ class TreeRestorer:
             self._report(self._names(name), NO_COPY)
             return
         row = self._placed(restorable)
-        missing = self._missing_copy(row)
+        row_with_copy, missing = self._with_stored_copy(row)
         if missing and self._is_undelete:
             raise ScoutfsError(f"not restored: {missing}", errno.ENOENT)
-        new = self._in_project(row, self._path[-1].project)
+        new = self._in_project(row_with_copy, self._path[-1].project)
         differences = _differences(file, restorable, row)
         # A warning must not wait in the queue: after a kill, the next run would not repeat it.
         is_plain = stat.S_ISREG(row.mode) and not (missing or differences or _is_remembered(file, row))
@@ -360,14 +364,24 @@ class TreeRestorer:
             is_offline = found.inode.offline_blocks > 0
             if not is_same or (is_offline and record is None):
                 raise ScoutfsError(OTHER_CONTENTS, errno.EEXIST)
-            if is_offline and record and (missing := self._packs.problem(record)):
-                self._failed(self._names(name), missing)
+            if is_offline and record:
+                self._check_copy(name, found, row.with_copy(record))
             is_edited = file.row.is_edited and _has_version(found, file.row)
             if record is None and not is_edited and _has_version(found, row) and not marks.conflict(found):
                 self._take_over(found, row)
         # Only root can set a crtime, so a user cannot plant a file here and receive the remaining hard links.
         if is_same and found.inode.crtime == row.crtime:
             self._remember(file, self._placed(restorable), found.inode.ino)
+
+    def _check_copy(self, name: bytes, found: Description, row: CatalogRow) -> None:
+        """Report an existing file whose copy, which is that of `row`, is missing, or give it another place."""
+        moved, missing = self._with_stored_copy(row)
+        if missing:
+            self._failed(self._names(name), missing)
+        elif moved != row and (record := moved.copy):
+            with self._volume.locked(RECORDS):
+                changes = {**marks.recorded(record), marks.FAILURE: None}
+                self._volume.set_hidden(found.inode.ino, changes, found.inode.data_version)
 
     def _take_over(self, found: Description, row: CatalogRow) -> None:
         """Attach the copy record to an online file that looks like the archived version but may be corrupt."""
@@ -400,9 +414,23 @@ class TreeRestorer:
         """Return the row with which a restorable file may appear in the current directory."""
         return self._past.row_behind(file, [self._path[-1].barriers]) if file.row.has_contents else file.row
 
-    def _missing_copy(self, row: CatalogRow) -> str:
+    def _with_stored_copy(self, row: CatalogRow) -> tuple[CatalogRow, str]:
+        """Return (row, problem).  If the target lacks the row's copy, the row gets another place that is intact."""
         record = row.copy if row.has_contents else None
-        return self._packs.problem(record) if record else ""
+        missing = self._packs.problem(record) if record else ""
+        place = self._other_places.find(row) if missing else None
+        if place is None:
+            return row, missing
+        if place.condition is Condition.INTACT:
+            return row.with_copy(place.record), ""
+        remedy = "if that is cold, wait for its thaw; then run this command again"
+        return row, f"{missing}, and {place.record.objects()[0]} may have another one, but cannot be read: {remedy}"
+
+    @cached_property
+    def _other_places(self) -> PlaceSearch:
+        search = PlaceSearch(self._volume, self._database, stored_packs(self._volume.target))
+        search.load_for_missing()
+        return search
 
     def _remember(self, file: CatalogFile, row: CatalogRow, ino: int) -> None:
         if _is_remembered(file, row):

@@ -62,7 +62,7 @@ def attach(volume: ArchivedVolume, inode: Inode, row: CatalogRow, record: CopyRe
     if file is None or (file.inode.size, file.inode.mtime) != (inode.size, inode.mtime):
         raise FileChanged
     is_same = has_checksums(OnlineContents(volume, file.inode), record)
-    changes: dict[bytes, bytes | None] = {marks.RECORD: record.bound(volume.fsid, file.inode).build()}
+    changes: dict[bytes, bytes | None] = {**marks.recorded(record.bound(volume.fsid, file.inode))}
     if not is_same:
         # `resolve` would otherwise put the copy under attributes that were meant for other contents.
         if InodeAccess.of(file.inode, file.xattrs) != InodeAccess.of_row(row):
@@ -132,7 +132,7 @@ def _take_volume(volume: ArchivedVolume, reader: PackReader, file: Description) 
         now = _unchanged(volume, file)
         if now.inode.offline_blocks:
             raise FileChanged
-        _mark(volume, now, {marks.RECORD: None, marks.CONFLICT: None, marks.FAILURE: None})
+        _mark(volume, now, {marks.RECORD: None, marks.LABEL: None, marks.CONFLICT: None, marks.FAILURE: None})
     for outcomes in copier.copy(volume, [ino]):
         for _, error in outcomes:
             if error:
@@ -189,10 +189,10 @@ def _recreate(
     empty = volume.describe(ino, lasting=True)
     if empty is None or empty.inode.size != record.size or empty.inode.online_blocks:
         raise FileChanged
-    bound = record.bound(volume.fsid, empty.inode).build()
+    bound = marks.recorded(record.bound(volume.fsid, empty.inode))
     with volume.locked(RECORDS):
-        _mark(volume, _unchanged(volume, empty), {marks.RECORD: bound} | marks.in_conflict(empty, marks.conflict(file)))
-    return empty._replace(xattrs=empty.xattrs | {marks.RECORD: bound})
+        _mark(volume, _unchanged(volume, empty), {**bound, **marks.in_conflict(empty, marks.conflict(file))})
+    return empty._replace(xattrs=empty.xattrs | bound)
 
 
 def _unchanged(volume: ArchivedVolume, file: Description) -> Description:

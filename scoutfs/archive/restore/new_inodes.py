@@ -109,7 +109,7 @@ def apply_attributes(volume: ArchivedVolume, fd: int, row: CatalogRow, offline: 
     inode = volume.set_attributes(found.st_ino, size_offline=bool(offline), crtime=row.crtime, **project, **contents)
     if offline:
         record = offline.bound(volume.fsid, inode or described(volume, found.st_ino).inode)
-        volume.set_hidden(found.st_ino, {marks.RECORD: record.build()})
+        volume.set_hidden(found.st_ino, marks.recorded(record))
     if not is_symlink and found.st_mode != row.mode:
         os.chmod(path, stat.S_IMODE(row.mode))
 

@@ -30,6 +30,7 @@ _RECORD = re.compile(
     rb"(?P<numbers>(?: [0-9]{1,20}){7} -?[0-9]{1,30})"
     rb"(?: (?P<fsid>[0-9a-f]{16}) (?P<ino>[0-9]{1,20}))?"
 )
+_LABEL = re.compile(rb"(?P<id>[0-9a-f]{16}|[0-9a-f]{32}:[0-9]{1,20}) (?P<digest>[0-9a-f]{8})")
 
 
 class CopyRecord(NamedTuple):
@@ -40,6 +41,8 @@ class CopyRecord(NamedTuple):
     list_offset, pieces: position of the checksum list in the pack, and its number of lines
     size, version, data_seq, mtime: the file's attributes when it was copied
     fsid, ino: the only volume and inode for which the record is valid; "" and 0 in records of version 0.2.0
+    copy_id: the ID from the copy's *label*, or "" without one.  Version 0.4.0 refuses a record with more words, so the
+        label is an xattr of its own.
     """
 
     archive: str
@@ -55,22 +58,46 @@ class CopyRecord(NamedTuple):
     mtime: int
     fsid: str = ""
     ino: int = 0
+    copy_id: str = ""
 
     @classmethod
-    def parse(cls, data: bytes) -> CopyRecord | None:
-        """Decode a record, or return None if it is malformed."""
+    def parse(cls, data: bytes, label: bytes = b"") -> CopyRecord | None:
+        """Decode a record, or return None if it is malformed.
+
+        label: ignored if it is that of other contents, as when version 0.4.0 has copied the file again
+        """
         found = _RECORD.fullmatch(data)
         if found is None:
             return None
         names = found["names"].decode().split()
         numbers = map(int, found["numbers"].split())
         fsid = (found["fsid"] or b"").decode()
-        return cls._make([*names, *numbers, fsid, int(found["ino"] or 0)])
+        labeled = _LABEL.fullmatch(label)
+        copy_id = labeled["id"].decode() if labeled and names[2].startswith(labeled["digest"].decode()) else ""
+        return cls._make([*names, *numbers, fsid, int(found["ino"] or 0), copy_id])
 
     def build(self) -> bytes:
         """Encode the record."""
-        words = self if self.fsid else self[:-2]
+        words = self[:-1] if self.fsid else self[:-3]
         return " ".join(map(str, words)).encode()
+
+    def label(self) -> bytes:
+        """Encode the label, or return b"" if the copy has none."""
+        return f"{self.copy_id} {self.digest[:8]}".encode() if self.copy_id else b""
+
+    @property
+    def identity(self) -> str:
+        """ID of the copy, wherever it is stored.  That of a copy without a label is derived from its place."""
+        return self.copy_id or f"{self.pack}:{self.offset}"
+
+    @property
+    def original_id(self) -> str:
+        """ID that the copy got when it was first made, or "" if its ID is derived."""
+        return "" if ":" in self.copy_id else self.copy_id
+
+    def moved_to(self, pack: str, offset: int, list_offset: int) -> CopyRecord:
+        """Return this record with another place.  It keeps its ID, by which a restore finds its owner."""
+        return self._replace(pack=pack, offset=offset, list_offset=list_offset, copy_id=self.identity)
 
     def bound(self, fsid: str, inode: Inode) -> CopyRecord:
         """Return a copy of this record that is valid for `inode` on the volume `fsid`.
