@@ -8,6 +8,8 @@ Its callers may be 64-bit programs with other numbers, and its own calls split a
 SENDFILE: int
 UTIMENSAT: int
 MSYNC: int
+OPEN: int
+OPENAT: int
 IO_URING_ENTER: int
 LISTINGS: tuple[int, ...]
 """The calls that read a directory."""

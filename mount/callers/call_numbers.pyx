@@ -18,7 +18,10 @@ cdef extern from "<sys/syscall.h>":
     #define __NR__llseek NO_CALL
     #endif
 
-    /* Newer architectures have only getdents64. */
+    /* Newer architectures have only getdents64 and openat. */
+    #ifndef __NR_open
+    #define __NR_open NO_CALL
+    #endif
     #ifndef __NR_getdents
     #define __NR_getdents NO_CALL
     #endif
@@ -50,6 +53,8 @@ cdef extern from "<sys/syscall.h>":
     const int mount "NUMBER(mount)"
     const int mremap "NUMBER(mremap)"
     const int msync "NUMBER(msync)"
+    const int open "NUMBER(open)"
+    const int openat "NUMBER(openat)"
     const int pwrite64 "NUMBER(pwrite64)"
     const int pwritev "NUMBER(pwritev)"
     const int pwritev2 "NUMBER(pwritev2)"
@@ -67,6 +72,8 @@ ARE_KNOWN = are_known
 SENDFILE = sendfile
 UTIMENSAT = utimensat
 MSYNC = msync
+OPEN = open
+OPENAT = openat
 IO_URING_ENTER = io_uring_enter
 LISTINGS = getdents, getdents64
 TRUNCATES = truncate, ftruncate

@@ -213,6 +213,15 @@ def truncated_size(call: bytes) -> int | None:
     return None
 
 
+def opens_to_truncate(call: bytes) -> bool:
+    """Return True if `call`, a result of `system_call`, is known to open a file with O_TRUNC."""
+    if not call[:1].isdigit() or not _is_64_bit(call):
+        return False
+    fields = call.split()
+    at = {call_numbers.OPEN: 2, call_numbers.OPENAT: 3}.get(int(fields[0]))
+    return at is not None and int(fields[at], 16) & os.O_TRUNC != 0
+
+
 def fcntl_arguments(call: bytes) -> Fcntl:
     """Return the details of `call`, a result of `system_call` for a thread that is in fcntl(2)."""
     fields = call.split()

@@ -104,6 +104,7 @@ class ReadWriteOpenFile:
         """True if the volume has an archiver; None until a read needs to know."""
         self.wants_recall = False
         """True if a read of offline data recalls the whole file, even with `norecall`."""
+        self._keeps_waiting = inode is not None and runner.staging.keeps_waiting(inode, flags)
         self._is_full = False
         """True if the last attempt to borrow blocks was refused for lack of space or quota."""
         self._known: tuple[bytes, int] | None = None
@@ -154,7 +155,7 @@ class ReadWriteOpenFile:
             attempt = partial(self._read_direct, offset, size)
         try:
             return await self._runner.staging.once_staged(
-                Waits.READ, locks, attempt, self.ino, is_explicit=self.wants_recall
+                Waits.READ, locks, attempt, self.ino, must_wait=self.wants_recall or self._keeps_waiting
             )
         except (OSError, ScoutfsError) as error:  # the archiver's refusal is an OSError
             if error.errno in (errno.ENOSPC, errno.EDQUOT) or (pages and error.errno == errno.ENODATA):
@@ -163,7 +164,7 @@ class ReadWriteOpenFile:
 
     def write(self, offset: int, data: Buffer | Spooled, request: Request) -> Awaitable[int]:
         """Write `data` at `offset`, and return the number of bytes written; see `Write.run`."""
-        return Write(self._runner, self.ino, offset, data, request, self.direct_io).run()
+        return Write(self._runner, self.ino, offset, data, request, self.direct_io, self._keeps_waiting).run()
 
     async def _read_unlocked(self, offset: int, size: int) -> Buffer | None:
         """Try a direct read without holding the cluster lock; return None if it has to be repeated under the lock.

@@ -14,6 +14,7 @@ So the node scans /proc for such threads, and makes the request that blocks them
 
 import errno
 import logging
+import os
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext, suppress
@@ -29,13 +30,13 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.files.data.extents import check_online, read_extents
 from scoutfs.files.errors import NoDataSpace, OfflineError, QuotaExceeded
 from scoutfs.files.inode import SIZE_MAX, read_inode
-from scoutfs.files.inode_item import read_inode_item
+from scoutfs.files.inode_item import InodeItem, read_inode_item
 from scoutfs.files.items import Items
 from scoutfs.files.long_scans import Progress
 from scoutfs.files.namespace.links import links
 from scoutfs.files.store import LockRequest, inode_request
 from scoutfs.files.xattr.reading import find_xattr
-from scoutfs.format.ioctl import POLICY_XATTR
+from scoutfs.format.ioctl import O_IOCTLS, POLICY_XATTR
 from scoutfs.format.payloads import LockMode
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.locks.ranges import LOCK_GROUP
@@ -46,6 +47,7 @@ from scoutfs.mount.callers.threads import (
     Sleep,
     SystemCall,
     in_own_thread,
+    opens_to_truncate,
     sleeps,
     system_call,
     truncated_size,
@@ -134,13 +136,13 @@ class StagingWaits:
         attempt: Callable[[], Awaitable[Result]],
         ino: int = 0,
         *,
-        is_explicit: bool = False,
+        must_wait: bool = False,
     ) -> Result:
         """Call `attempt` and return its result, retrying after offline data is staged or space is freed.
 
         locks: locks that the kernel holds for the request
         ino: file for which the attempt allocates blocks, if any
-        is_explicit: the caller has asked for a recall, so it waits even with `norecall`
+        must_wait: wait for offline data even with `norecall`
 
         Raises OSError: the error that the archiver reported, or EINTR if the request has to give way.  With
         `norecall`, raises OfflineError instead of waiting for offline data.
@@ -149,14 +151,14 @@ class StagingWaits:
         waiter = None
         pause = FIRST_PAUSE
         is_write_back = op is Waits.WRITE and not locks.inode  # it must not wait for space; see `backed_pages`
+        # A write-back has no caller to tell, and its stores would be lost.
+        must_wait |= is_write_back and locks.pages is not None
         try:
             while True:
                 returns = self._backed.returns
                 try:
                     return await attempt()
                 except OfflineError as error:
-                    # A write-back has no caller to tell, and its stores would be lost.
-                    must_wait = is_explicit or (is_write_back and locks.pages is not None)
                     if not (must_wait or self._may_recall()):
                         self._log_refusal(error.ino)
                         raise
@@ -191,6 +193,28 @@ class StagingWaits:
                 if locks.pages is not None and op is not Waits.READ:
                     # Any revocation during the wait skipped these pages, so they may be stale.
                     pages.invalidate_after_reply(waiter.ino, *locks.pages)
+
+    async def check_open(self, inode: InodeItem, flags: int, pid: int) -> None:
+        """Raise OfflineError if `norecall` forbids the thread `pid` to open a file, because it could read offline data.
+
+        Failing the read instead would be too late: `perl -pi` takes that for EOF, and replaces the file.
+        """
+        if not inode.offline_blocks or self._may_recall() or not _is_for_reading(flags):
+            return
+        # Linux leaves O_TRUNC out of an OPEN.
+        if not (flags & os.O_TRUNC or opens_to_truncate(await _call_of(pid))):
+            self._log_refusal(inode.ino)
+            raise OfflineError(inode.ino, 0, 0)
+
+    def keeps_waiting(self, inode: InodeItem, flags: int) -> bool:
+        """Return True if a new handle waits for offline data even with `norecall`, as after a later release.
+
+        That holds unless it is for ioctls, or for writing to a file that is offline already.  A program that has opened
+        its file may not expect any further error.
+        """
+        if flags & O_IOCTLS:
+            return False
+        return _is_for_reading(flags) or not inode.offline_blocks or self._may_recall()
 
     async def has_archiver(self) -> bool:
         """Return True if an archiver policy is set on the volume."""
@@ -361,6 +385,10 @@ class StagingWaits:
                 await self._cache.expire_dentries(names)
         watch.is_used = True
         return watch
+
+
+def _is_for_reading(flags: int) -> bool:
+    return flags & (os.O_ACCMODE | O_IOCTLS) in (os.O_RDONLY, os.O_RDWR)
 
 
 def _scan() -> tuple[set[Sleep], float]:

@@ -42,16 +42,25 @@ class Write:
     page cache.  The third kind is the write-back of dirty *pages* of a mapping.
 
     direct_io: the handle was opened with FUSE's `direct_io` flag
+    must_wait: wait for offline data even with `norecall`
     """
 
     def __init__(
-        self, runner: OperationRunner, ino: int, offset: int, data: Buffer | Spooled, request: Request, direct_io: bool
+        self,
+        runner: OperationRunner,
+        ino: int,
+        offset: int,
+        data: Buffer | Spooled,
+        request: Request,
+        direct_io: bool,
+        must_wait: bool,
     ) -> None:
         self.runner = runner
         self.ino = ino
         self.offset = offset
         self.data = data
         self.request = request
+        self._must_wait = must_wait
         self.cache = runner.cache
         self.found = runner.cache.known(ino)
         self.cached = self.found.pages()
@@ -174,7 +183,9 @@ class Write:
             while self._done < len(self.data):
                 if self._done:
                     await trio.lowlevel.checkpoint_if_cancelled()
-                self._done = await self.runner.staging.once_staged(Waits.WRITE, locks, attempt, self.ino)
+                self._done = await self.runner.staging.once_staged(
+                    Waits.WRITE, locks, attempt, self.ino, must_wait=self._must_wait
+                )
         except ScoutfsError, OSError, trio.Cancelled:
             if not self._done:
                 raise

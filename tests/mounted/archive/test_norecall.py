@@ -38,7 +38,8 @@ def offline(site: Site) -> Path:
 
 
 def python(site: Site, path: Path, code: str) -> subprocess.CompletedProcess[str]:
-    start = f"from os import *; import ctypes, mmap; {LIBC}; path = '{path}'; fd = open(path, O_RDONLY)"
+    """Run code that has a descriptor for ioctls, the only kind for which a read can fail."""
+    start = f"from os import *; import ctypes, mmap; {LIBC}; path = '{path}'; fd = open(path, O_ASYNC)"
     return site.cluster.run(sys.executable, "-Sc", f"{start}; {code}", check=False, timeout=20)
 
 
@@ -46,8 +47,10 @@ def python(site: Site, path: Path, code: str) -> subprocess.CompletedProcess[str
     "code",
     [
         "read(fd, 1)",
-        "read(open(path, O_RDWR), 1)",
-        "readv(open(path, O_DIRECT), [mmap.mmap(-1, 1 << 20)])",
+        "open(path, O_RDONLY)",
+        "open(path, O_RDONLY | O_NONBLOCK | O_NOATIME)",
+        "open(path, O_RDWR | O_CREAT)",
+        "readv(open(path, O_ASYNC | O_DIRECT), [mmap.mmap(-1, 1 << 20)])",
         "sendfile(libc.memfd_create(b'', 0), fd, 0, 1 << 20)",
         (
             "assert libc.copy_file_range(fd, None, open(path[:-1], O_TMPFILE | O_WRONLY), None, L(1 << 20), 0) >= 0, "
@@ -55,7 +58,7 @@ def python(site: Site, path: Path, code: str) -> subprocess.CompletedProcess[str
         ),
         "execv(path, ['a'])",
         "write(open(path, O_WRONLY), b'x')",
-        "write(open(path, O_RDWR), bytes(4096))",
+        "write(open(path, O_ASYNC | O_RDWR), bytes(4096))",
         "open(path, O_WRONLY | O_APPEND)",
         "truncate(path, 1)",
     ],
@@ -97,15 +100,43 @@ def test_refusals_share_a_line_of_the_log(site: Site, offline: Path):
     assert 0 < counts[-1] <= counts[0] + 1
 
 
-def test_online_parts_can_be_read_and_the_file_can_be_replaced(site: Site):
+def test_a_partly_offline_file_cannot_be_read_but_replaced(site: Site):
     path, data = site.file("part", 2 * MIB, "release")
     inode = inode_of(path)
     with MountedVolume(site.root) as volume:
         volume.stage(inode.ino, 0, data[: MIB + 4096], inode.data_version)
     done = subprocess.run(["cat", path], capture_output=True, timeout=60, check=False)
-    assert (done.returncode, done.stdout) == (1, data[: MIB + 4096])
+    assert (done.returncode, done.stdout) == (1, b"")
     path.write_bytes(b"new")
     assert read(path) == b"new"
+
+
+def test_an_edit_in_place_leaves_an_offline_file_alone(site: Site):
+    path, data = site.file("edited", 100_000, "release")
+    assert REFUSAL in site.cluster.run("perl", "-pi", "-e", "s/a/b/", str(path), check=False).stderr
+    site.archive("recall", path)
+    assert read(path) == data
+
+
+@pytest.mark.real_kernel
+def test_an_offline_file_can_be_opened_for_update_if_that_truncates_it(site: Site):
+    path, _ = site.file("updated", 100_000, "release")
+    with open(path, "w+b") as file:
+        file.write(b"new")
+    assert read(path) == b"new"
+
+
+@pytest.mark.parametrize("mode", ["rb", "ab"])
+def test_a_file_that_is_released_while_it_is_open_is_recalled(site: Site, mode: str):
+    path, data = site.file(f"open-{mode}", 100_000)
+    with open(path, mode, buffering=0) as file:
+        site.archive("release", path)
+        assert not inode_of(path).online_blocks
+        if mode == "rb":
+            assert file.read() == data
+        else:
+            data += b"x" * file.write(b"x")
+    assert read(path) == data
 
 
 @pytest.mark.parametrize("uid", [0, 7])
