@@ -193,7 +193,8 @@ USES_LOCAL = 1
 O_IOCTLS = 0o20000
 """O_ASYNC, the flag of open(2) that marks a descriptor as one for ioctls, which does not count as a reader.
 
-Linux gives it no meaning for regular files.  Unlike O_NOATIME, it is not reserved for the owner of the file.
+Linux gives it no meaning for regular files.  Unlike O_NOATIME, it is not reserved for the owner of the file.  With
+`norecall`, such a descriptor can be opened for an offline file, and its reads fail instead.
 """
 
 WANT_RECALL = _request(153, 0, _pad(8))

@@ -345,6 +345,7 @@ class ReadWriteFiles(FileLookup):
         try:
             ino = entry.st_ino
             await self._check_open(await self.inode(ino), flags, request)
+            await self._staging.check_open(await self.inode(ino), flags, request.pid)
             if flags & os.O_TRUNC:
                 await self.runner.truncate(ino, 0, writer(request), request.pid)
             inode = await self.inode(ino)
@@ -405,6 +406,9 @@ class ReadWriteFiles(FileLookup):
                 await dropped.wait()
         inode = await self.inode(ino)
         _check_retention(inode, flags, request)
+        if inode.offline_blocks:
+            await self._staging.check_open(inode, flags, request.pid)
+            inode = await self.inode(ino)  # the check may have waited
         if inode.offline_blocks and flags & os.O_APPEND and flags & os.O_ACCMODE and not flags & os.O_NONBLOCK:
             # The append would wait for the data while holding the inode lock.  Wait now, while no kernel lock is held.
             inode = await self._staging.once_staged(Waits.WRITE, KernelLocks(request.pid), partial(self._online, ino))

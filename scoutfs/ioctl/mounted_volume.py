@@ -277,10 +277,11 @@ class MountedVolume:
     def open(self, ino: int, flags: int = os.O_RDONLY) -> int:
         """Open any inode except the root by number, and return the descriptor.  Fails with ESTALE if it is unlinked.
 
-        The descriptor does not count as a reader of the file.
+        The descriptor does not count as a reader of the file, and `norecall` does not refuse it.
         """
+        flags |= os.O_NOATIME | abi.O_IOCTLS | os.O_CLOEXEC
         try:
-            return linux.open_by_handle(self._fd, 0x81, struct.pack("<Q8x", ino), flags | os.O_NOATIME | os.O_CLOEXEC)
+            return linux.open_by_handle(self._fd, 0x81, struct.pack("<Q8x", ino), flags)
         except OSError as error:
             raise ScoutfsError(f"inode {ino}: {error.strerror}", error.errno or errno.EIO) from error
 
