@@ -1,8 +1,10 @@
 """The reply to FUSE_INIT, the kernel's first request, in which we choose the protocol features."""
 
+import contextlib
 import errno
 import struct
 from mmap import PAGESIZE
+from pathlib import Path
 
 ASYNC_READ = 1 << 0
 BIG_WRITES = 1 << 5
@@ -45,6 +47,8 @@ HAS_EXPIRE_ONLY = 1 << 35
 """The kernel can expire a dentry instead of removing it.  Removal detaches any mounts on it and breaks getcwd(2)."""
 DIRECT_IO_ALLOW_MMAP = 1 << 36
 """Files opened for direct I/O can be mapped with MAP_SHARED.  Available since Linux 6.6."""
+REQUEST_TIMEOUT = 1 << 42
+"""We, rather than the host's default, say how long a request may wait before the kernel aborts the whole connection."""
 
 MAJOR = 7
 MINOR = 31
@@ -58,8 +62,12 @@ MAX_BACKGROUND = 0xFFFF
 By default it sends 12 at a time.  The requests that it holds back keep their pages locked too, so revoking a cluster
 lock would block on requests that we cannot see.
 """
+LONGEST_TIMEOUT = 0xFFFF
+"""Longest request timeout that a reply can name, in seconds.  It cannot ask for none."""
+SETTINGS = "/proc/sys/fs/fuse"
+"""Directory of the host's FUSE settings."""
 
-_INIT_OUT = struct.Struct("=IIIIHHIIH2xI28x")
+_INIT_OUT = struct.Struct("=IIIIHHIIH2xI4xH22x")
 
 
 def init_reply(major: int, readahead: int, offered: int, *, acl: bool, keeps_pages: bool, locks: bool = False) -> bytes:
@@ -79,7 +87,37 @@ def init_reply(major: int, readahead: int, offered: int, *, acl: bool, keeps_pag
         wanted |= AUTO_INVAL_DATA
     if locks:
         wanted |= LOCKS
+    return _reply(readahead, offered, wanted, MAX_WRITE)
+
+
+def plain_init_reply(offered: int, max_write: int) -> bytes:
+    """Return the struct fuse_init_out for a connection that needs no optional feature."""
+    return _reply(0, offered, INIT_EXT, max_write)
+
+
+def timeout_warning() -> str:
+    """Return a warning if the host limits the time for which a request may wait; otherwise an empty string."""
+    for name, seconds in (("max_request_timeout", 0), ("default_request_timeout", LONGEST_TIMEOUT)):
+        if value := _setting(name):
+            effect = f"Linux ends this mount if a request, such as for a file lock, waits for {seconds or value} s"
+            return f"fs.fuse.{name} is set, so {effect}: set it to 0, and mount again"
+    return ""
+
+
+def _reply(readahead: int, offered: int, wanted: int, max_write: int) -> bytes:
+    # A request for a file lock or for offline data may wait for any time.  But naming a timeout would create one on a
+    # host that has none.
+    has_timeout = bool(offered & REQUEST_TIMEOUT and _setting("default_request_timeout"))
+    if has_timeout:
+        wanted |= REQUEST_TIMEOUT
     time_granularity_ns = 1
-    limits = MAX_BACKGROUND, MAX_BACKGROUND, MAX_WRITE, time_granularity_ns, MAX_WRITE // PAGESIZE
+    limits = MAX_BACKGROUND, MAX_BACKGROUND, max_write, time_granularity_ns, max_write // PAGESIZE
     high, low = divmod(offered & wanted, 1 << 32)
-    return _INIT_OUT.pack(MAJOR, MINOR, readahead, low, *limits, high)
+    return _INIT_OUT.pack(MAJOR, MINOR, readahead, low, *limits, high, LONGEST_TIMEOUT if has_timeout else 0)
+
+
+def _setting(name: str) -> int:
+    """Return one of the host's FUSE settings, or 0 if it has no such setting, as before Linux 6.15."""
+    with contextlib.suppress(OSError):
+        return int(Path(SETTINGS, name).read_text())
+    return 0

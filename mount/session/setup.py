@@ -33,6 +33,7 @@ from scoutfs.member.handle import MemberHandle, MemberOptions, spawn_member
 from scoutfs.member.process import MonotonicClock
 from scoutfs.mount.cluster.membership import WantedRole
 from scoutfs.mount.control.running_options import RunningOptions
+from scoutfs.mount.fuse.init_flags import timeout_warning
 from scoutfs.mount.host import syscalls
 from scoutfs.mount.host.daemonize import ExitCode, LogFile, MountLog, Readiness
 from scoutfs.mount.options import NOT_A_MEMBER
@@ -195,6 +196,9 @@ class _MountSession:
                     self._member.reap()
                 raise
             self._say("attached")
+            if warning := timeout_warning():
+                self._log(logging.WARNING, warning)
+                self._say_delay(f"warning: {warning}")
             if options.is_member and options.wait is None:
                 self._note_missing_majority()
             mount = MountContext(self._host, kernel, self._options, role, CarriedState(), self._publication, self._log)
