@@ -4,6 +4,7 @@ The modules:
 
     syscalls                       mounting, unmounting, and the node's calls on its own mount
     fuseblk, loop_devices          mounts of the type fuseblk, and the devices that they require
+    sync_page                      the dirty page of such a device, through which older kernels pass on sync(2)
     access_mode                    whether the mount is currently `ro` or `noatime`
     utab                           libmount's record of mount options
     daemonize                      the move into the background, and the log

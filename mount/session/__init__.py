@@ -14,7 +14,7 @@ The modules:
     access                      the interface to its file access
     writable, norecovery        file access in a cluster, and without one
     dispatch, inflight          request handlers, and the table of suspended requests
-    syncing                     sync(2), syncfs(2) and the end of umount(2)
+    syncing, sync_writes        the time limit of a sync, and syncs that arrive as writes to the loop device
 
     steps                       the driver of a node's lifecycle
     startup, leaving            how a node becomes usable, and how it leaves

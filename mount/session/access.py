@@ -75,6 +75,9 @@ class VolumeAccess(Protocol):
     def failing(self) -> str:
         """Reason why commits are failing; empty if they are not."""
 
+    def oldest_write(self) -> float | None:
+        """Return the age in seconds of the oldest I/O while a commit is writing blocks without errors; else None."""
+
     def lock_handlers(self, callers: Callers, unanswered: Callable[[], list[Request]], /) -> LockHandlers | None:
         """Return new handlers for file lock requests, or None if Linux keeps the locks itself."""
 

@@ -115,6 +115,10 @@ async def _no_project(ino: int) -> None:
     return None
 
 
+async def _nothing() -> None:
+    return None
+
+
 async def _call(commit: Callable[[], Awaitable[None]]) -> None:
     await commit()
 
@@ -142,6 +146,7 @@ class Operations:
     mapped: see `Dispatcher.mapped`
     retiring: see `Retirement.entry`
     lost_changes: changes that fences have discarded
+    oldest_write: see `VolumeAccess.oldest_write`
     """
 
     def __init__(
@@ -168,6 +173,7 @@ class Operations:
         mapped: object = False,
         retiring: Callable[[Request], Entry | None] = lambda request: None,
         lost_changes: LostChanges | None = None,
+        oldest_write: Callable[[], float | None] = lambda: None,
     ) -> None:
         unanswered = unanswered or UnansweredRequests(fuse, InflightRequests(log))
         self.files = files
@@ -186,10 +192,11 @@ class Operations:
         """True once Linux has unmounted the filesystem.  Only a mount of the type fuseblk learns that."""
         self._statfs = statfs
         self._project_of = project_of
-        self._waiting_for = self.inflight.waiting_for
+        self._commit_in_time = partial(
+            commit_in_time, waiting_for=self.inflight.waiting_for, oldest_write=oldest_write, log=log
+        )
         self._before_unmount = before_unmount
         self._retiring = retiring
-        self._log = log
         self._locks = file_locks
         self._init_reply = partial(init_reply, acl=acl, keeps_pages=keeps_pages, locks=file_locks is not None)
         self._notifications = notifications or Notifications(fuse)
@@ -239,7 +246,7 @@ class Operations:
     async def destroy(self, request: Request) -> None:
         """Commit everything before umount(2) returns."""
         self.is_unmounted = True
-        await self._before_unmount(partial(commit_in_time, "umount", self.files.sync, self._waiting_for, self._log))
+        await self._before_unmount(partial(self._commit_in_time, "umount", self.files.sync))
 
     def interrupt(self, unique: int, request: Request) -> None:
         self.inflight.interrupt(unique)
@@ -253,10 +260,23 @@ class Operations:
 
     async def syncfs(self, request: Request) -> None:
         """Commit everything for sync(2) and syncfs(2)."""
+        await self.commit_all("sync")
+        await self.files.report_loss(VOLUME, request)
+
+    async def commit_all(self, name: str, await_stores: Callable[[], Awaitable[None]] = _nothing) -> None:
+        """Commit all changes, also the deletions and access times that are due.  See `commit_in_time` for errors.
+
+        name: name of the request for the log
+        await_stores: waits for the write-back of mappings, if Linux has not done so
+        """
+
+        async def commit() -> None:
+            await await_stores()
+            await self.files.sync()
+
         await self.files.finish_deletions()
         await self.files.store_access_times()
-        await commit_in_time("sync", self.files.sync, self._waiting_for, self._log)
-        await self.files.report_loss(VOLUME, request)
+        await self._commit_in_time(name, commit)
 
     def forget(self, counts: list[tuple[int, int]], request: Request) -> None:
         for ino, count in counts:

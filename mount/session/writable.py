@@ -40,7 +40,7 @@ WRITE_BACK_REPORT_DELAY = 2.0
 LOANS_TIMEOUT = 5.0
 """Seconds for which an unmount tries to free the blocks on loan.  Without a server, that could block forever."""
 COMMIT_INTERVAL = 2.0
-"""Seconds between commits if the kernel does not forward sync(2).  This limits what a crash can lose."""
+"""Seconds between commits on a mount that sync(2) does not reach.  This limits what a crash can lose."""
 
 POLL_INTERVAL = 0.5
 """Seconds between two checks for failing commits during an unmount."""
@@ -78,6 +78,7 @@ class ReadWriteAccess:
     ) -> None:
         self._options = options
         self._kernel = kernel
+        self._volume = prepared.volume
         self._file_locks = None if options.given.local_lock else client.share_file_locks()
         self._client = VolumeClient(prepared.volume, client, log, self._use_of)
         self._background = Background(self._client, log)
@@ -114,6 +115,11 @@ class ReadWriteAccess:
     @property
     def failing(self) -> str:
         return self._client.transactions.failing
+
+    def oldest_write(self) -> float | None:
+        if self.failing or not self._client.transactions.is_writing:
+            return None
+        return max(self._volume.meta.health.blocked_for, self._volume.data.health.blocked_for)
 
     def lock_handlers(self, callers: Callers, unanswered: Callable[[], list[Request]]) -> LockHandlers | None:
         if self._file_locks is None:

@@ -144,7 +144,7 @@ class Transactions:
         self._scope = trio.CancelScope()
         self._committing = False
         """True from the moment that a transaction is closed until its commit has succeeded."""
-        self._is_writing = False
+        self.is_writing = False
         """True while the commit is preparing or writing blocks, as opposed to waiting for the server."""
         self._is_empty_commit = False
         """True if the current or most recent commit has no changes."""
@@ -388,7 +388,7 @@ class Transactions:
 
     async def _commit_once(self, transaction: NodeTransaction) -> None:
         self._begin_step(f"commit of transaction {transaction.seq} is writing blocks")
-        self._is_writing = True
+        self.is_writing = True
         prepare = partial(transaction.prepare, self._cache)
         async with self._mutex.lock():
             if self._cache.dirty_count > FEW_ITEMS:
@@ -415,7 +415,7 @@ class Transactions:
         First waits for all data reads in flight, because the commit lets other nodes reuse freed blocks.
         """
         self._unwritten_since = None
-        self._is_writing = False
+        self.is_writing = False
         await self.reads.ended()
         self._begin_step(f"commit of transaction {transaction.seq} is waiting for the server")
 
@@ -461,7 +461,7 @@ class Transactions:
 
     async def _end_unflushed(self, transaction: NodeTransaction, *, is_committed: bool) -> None:
         transaction.is_outcome_unknown = False
-        self._is_writing = not is_committed
+        self.is_writing = not is_committed
         async with self._mutex.lock():
             if is_committed:
                 transaction.flushed()
@@ -537,7 +537,7 @@ class Transactions:
             except ScoutfsError as error:
                 if self._server.is_abandoned():
                     raise
-                if self._is_writing and self._unwritten_since is None:
+                if self.is_writing and self._unwritten_since is None:
                     self._unwritten_since = trio.current_time()
                 self.failing = f"{what} failed, retrying every {RETRY_PAUSE:.0f} s: {error}"
                 failures.changed(what, logging.ERROR, self.failing)
