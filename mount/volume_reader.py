@@ -31,7 +31,7 @@ UNCHANGING_TIMEOUT = 3600.0
 class RootsSource(Protocol):
     """Source of the tree roots.
 
-    unchanging: no node is expected to write to the volume; a warning is logged if one does
+    unchanging: no node is expected to write to the volume; a message is logged if one does
     """
 
     @property
@@ -175,8 +175,8 @@ class VolumeReader:
     def _note_change(self) -> None:
         if self._unchanging:
             self._unchanging = False
-            text = "another node is writing to the volume, so reads may return stale data, or data of other files"
-            self._log(logging.WARNING, f"{text}: mount without norecovery")
+            text = "another node is writing to the volume, so this mount follows its commits without caching"
+            self._log(logging.INFO, f"{text}; a mount without norecovery is faster, and sees changes at once")
 
     def _use_latest_roots(self) -> None:
         """Make the next query use the latest roots.  Call this only while no query is running."""

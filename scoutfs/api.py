@@ -33,6 +33,7 @@ from scoutfs.files.quota_ledger import (
 )
 from scoutfs.files.quota_rules import Rule, RuleName, parse_rule, rule_text
 from scoutfs.files.quota_usage import charged_bytes, extra_metadata
+from scoutfs.files.unlocked_reads import ChangedWhileRead
 from scoutfs.files.walk import Visited, walk
 from scoutfs.files.xattr.indexes import IndexedInode, Total
 from scoutfs.files.xattr.reading import XattrName
@@ -59,6 +60,7 @@ __all__ = [
     "BadTag",
     "BlockError",
     "BlockedCall",
+    "ChangedWhileRead",
     "DamagedBlock",
     "DamagedItem",
     "DataExtent",

@@ -26,8 +26,9 @@ from scoutfs.mount.fuse.protocol import DirectoryReply, Entry, OpenReply, Reques
 from scoutfs.mount.fuse.root import RootDirectory, root_directory
 from scoutfs.mount.kernel_cache.directory_names import DirectoryNames
 from scoutfs.mount.norecovery.erofs import RefusingChanges
+from scoutfs.mount.norecovery.long_cache import LongCache
 from scoutfs.mount.norecovery.open_file import OpenFile
-from scoutfs.mount.volume_reader import VolumeReader
+from scoutfs.mount.volume_reader import LOOK_INTERVAL, VolumeReader
 from scoutfs.storage.device import DeviceError
 
 FIRST_LISTED, MOST_LISTED = 32, 512
@@ -60,6 +61,7 @@ class NoRecoveryFiles(RefusingChanges):
         self._report = report
         self._acl = acl
         self.directory_names = DirectoryNames()
+        self.long_cache = LongCache(reader, notifications)
         self.root = RootGuard(
             root,
             lambda: reader.ask(root_directory, reader.files),
@@ -85,13 +87,15 @@ class NoRecoveryFiles(RefusingChanges):
         try:
             inode = await self._reader.ask(self._reader.files.lookup, parent, name)
         except NotFound:
-            return Entry(self._entry_timeout(parent))
+            timeout = self._entry_timeout(parent)
+            return Entry(timeout if self.long_cache.add_missing(parent, name) else min(timeout, LOOK_INTERVAL))
         except DeviceError:
             # Failing the lookup of a cached directory would detach the mounts below it.
             ino = self.directory_names.find(parent, name)
             if ino is None:
                 raise
             self.directory_names.returned_unverified(request.pid, ino)
+            self.long_cache.add(parent, name, ino)
             return Entry(0, ino, S_IFDIR)
         # The kernel looks up "." to open a file handle, which must fail for an unlinked inode.
         if not inode.nlink and name == b".":
@@ -102,7 +106,8 @@ class NoRecoveryFiles(RefusingChanges):
         return entry
 
     def _introduced(self, parent: int, name: bytes, inode: Inode) -> None:
-        """Record the name of a directory that a reply passes to the kernel.  Other file types are ignored."""
+        """Record an inode and its name, which a reply passes to the kernel."""
+        self.long_cache.add(parent, name, inode.ino)
         if inode.is_directory and name not in (b".", b".."):
             self.directory_names.add(parent, name, inode.ino)
 
@@ -112,6 +117,7 @@ class NoRecoveryFiles(RefusingChanges):
     def forget(self, ino: int, count: int) -> None:
         """Drop the state of an inode that the kernel has evicted together with its pages."""
         self.directory_names.remove(ino)
+        self.long_cache.forget(ino, count)
 
     async def getattr(self, ino: int, request: Request) -> Entry:
         if ino == ROOT_INO:
@@ -146,11 +152,14 @@ class NoRecoveryFiles(RefusingChanges):
     async def open(self, ino: int, flags: int, request: Request) -> tuple[OpenFile, OpenReply]:
         """Open a file for reading."""
         self.refuse_writing(flags)
+        if not self._reader.unchanging:
+            await self._reader.latest()
         inode = await self._inode(ino)
         if not inode.is_regular:
             raise OSError(errno.EISDIR if inode.is_directory else errno.ENXIO, "not a regular file")
-        file = OpenFile(self._reader, self.buffers, self._prefetcher, ino)
-        return file, OpenReply(keep_cache=self._reader.unchanging)
+        file = OpenFile(self._reader, self.buffers, self._prefetcher, inode)
+        # Beside a writer, nothing could drop cached pages before later ones join them.
+        return file, OpenReply(direct_io=not self._reader.unchanging, keep_cache=self._reader.unchanging)
 
     async def find_data(self, ino: int, offset: int, request: Request) -> int | None:
         return await self._reader.ask(self._reader.files.find_data, ino, offset)

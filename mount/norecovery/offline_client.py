@@ -4,8 +4,8 @@ from collections.abc import Callable
 
 import trio
 
+from scoutfs.files.unlocked_reads import CurrentRoots
 from scoutfs.host.workers import offload
-from scoutfs.metadata.forest import super_roots
 from scoutfs.metadata.free_space import Statfs, read_statfs
 from scoutfs.metadata.snapshot import Roots
 from scoutfs.storage.volume import Volume
@@ -24,6 +24,7 @@ class OfflineClient:
 
     def __init__(self, volume: Volume) -> None:
         self._volume = volume
+        self._current_roots = CurrentRoots(volume)
         self.ended = trio.Event()
         """Event that is never set, because no server can fence this node."""
         self.tried = trio.Event()
@@ -35,7 +36,7 @@ class OfflineClient:
 
     async def roots(self) -> Roots:
         """Read the roots from the superblock.  Raises VolumeError or DeviceError."""
-        return await offload(super_roots, self._volume)
+        return await offload(self._current_roots)
 
     async def statfs(self) -> Statfs:
         """Count the free blocks.  Raises VolumeError, DeviceError or DamagedBlock."""

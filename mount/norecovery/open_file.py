@@ -5,9 +5,9 @@ import os
 from typing import NamedTuple
 
 from scoutfs.files.data.extent_map import ExtentMap, KnownExtents, Piece, read_map
-from scoutfs.files.errors import NotFound
-from scoutfs.files.inode import BLOCK_SIZE, read_inode
+from scoutfs.files.inode import BLOCK_SIZE, Inode, read_inode
 from scoutfs.files.items import Items
+from scoutfs.files.unlocked_reads import ATTEMPTS, ChangedWhileRead, Location, has_same_contents
 from scoutfs.format.checksum import Buffer
 from scoutfs.mount.fuse.buffers import ZEROS, ReplyBuffers
 from scoutfs.mount.fuse.prefetch import FileView, Prefetcher
@@ -17,40 +17,64 @@ from scoutfs.mount.volume_reader import VolumeReader
 
 
 class _Version(NamedTuple):
-    """Size and known extents of a file, as of the reader's `generation` or later.  See `VolumeReader.generation`."""
+    """Inode and known extents of a file, as of the reader's `generation` or later.  See `VolumeReader.generation`."""
 
     generation: int
-    size: int
+    inode: Inode
     extents: KnownExtents
 
 
-class OpenFile:
-    """Handle of an open regular file, which caches its size and the extents read so far."""
+class _Range(NamedTuple):
+    """The place of a byte range of a file.
 
-    def __init__(self, reader: VolumeReader, buffers: ReplyBuffers, prefetcher: Prefetcher, ino: int) -> None:
+    extents: a map that covers the range; None past EOF
+    length: bytes up to EOF
+    """
+
+    generation: int
+    location: Location
+    extents: ExtentMap | None
+    length: int
+
+
+class OpenFile:
+    """Handle of an open regular file, which caches its inode and the extents read so far.
+
+    inode: the file's state at the open, to which all pages that Linux caches for this handle must belong
+    """
+
+    def __init__(self, reader: VolumeReader, buffers: ReplyBuffers, prefetcher: Prefetcher, inode: Inode) -> None:
         self._reader = reader
         self._buffers = buffers
         self._prefetcher = prefetcher
-        self.ino = ino
-        self._version = _Version(-1, 0, KnownExtents())
+        self.ino = inode.ino
+        self._opened = inode
+        self._version = _Version(-1, inode, KnownExtents())
 
     async def read(self, offset: int, size: int, *, pages: bool = False, pid: int = 0, uid: int = 0) -> Buffer:
         """Return `size` bytes at `offset`, or fewer at EOF.  Holes read as zeros.
 
         The result is valid only until the next read of any file.  Raises OfflineError for offline data, because
-        nothing can stage it without a cluster.
+        nothing can stage it without a cluster, and ChangedWhileRead; see `unlocked_reads`.
         """
         first, skipped = divmod(offset, BLOCK_SIZE)
-        version, known, pieces, length = await self._locate(await self._reader.fresh(), offset, size)
-        is_hole = not any(piece.blkno for piece in pieces)
-        if known is None or (is_hole and length <= len(ZEROS)):
-            return ZEROS[:length]
-        view = FileView(version.generation, known, version.size)
-        buffer = await self._prefetcher.take(self, view, first, pieces)
-        if not buffer:
-            buffer = await self._read_pieces(pieces)
-        self._buffers.hand_out(buffer)
-        return buffer[skipped : skipped + length]
+        found = await self._locate(await self._reader.fresh(), offset, size)
+        for _ in range(ATTEMPTS):
+            generation, (inode, pieces), known, length = used = found
+            if pages and not has_same_contents(self._opened, inode):
+                raise ChangedWhileRead
+            is_hole = not any(piece.blkno for piece in pieces)
+            if known is None or (is_hole and length <= len(ZEROS)):
+                return ZEROS[:length]
+            async with self._buffers.few:
+                view = FileView((generation, inode), known, inode.size)
+                buffer = await self._prefetcher.take(self, view, first, pieces) or await self._read_pieces(pieces)
+                if (latest := await self._reader.latest()) != generation:
+                    found = await self._locate(latest, offset, size)
+            if found.location == used.location:
+                self._buffers.hand_out(buffer)
+                return buffer[skipped : skipped + length]
+        raise ChangedWhileRead
 
     async def write(self, offset: int, data: Buffer | Spooled, request: Request) -> int:
         """Raise OSError (EBADF), since the file is open only for reading."""
@@ -60,54 +84,43 @@ class OpenFile:
         """Close the handle, and drop its prefetched data."""
         self._prefetcher.forget(self)
 
-    async def _locate(
-        self, generation: int, offset: int, size: int
-    ) -> tuple[_Version, ExtentMap | None, list[Piece], int]:
-        """Map a byte range to disk: return the file's version, the extent map, the pieces, and the length up to EOF.
-
-        The map is None for a range past EOF.  Raises OfflineError.
-        """
+    async def _locate(self, generation: int, offset: int, size: int) -> _Range:
+        """Map a byte range to disk, as of `generation` or later.  Raises OfflineError."""
         reader = self._reader
         version = self._version
         if version.generation < generation:
-            try:
-                inode = await reader.ask(reader.files.inode, self.ino)
-            except NotFound as error:
-                raise OSError(errno.ESTALE, os.strerror(errno.ESTALE)) from error
-            version = _Version(generation, inode.size, KnownExtents())
+            version = _Version(generation, await reader.ask(reader.files.forest.run, self._inode), KnownExtents())
             self._version = version
-        stop = min(offset + size, version.size)
-        if stop <= offset:
-            return version, None, [], 0
-        first, last = offset // BLOCK_SIZE, (stop - 1) // BLOCK_SIZE
-        known = version.extents.find(first, last)
-        if known is None:
-            current, known = await reader.ask(self._read_map, first, last, version.extents.ahead(first))
-            if current != version.size:
+        while (stop := min(offset + size, version.inode.size)) > offset:
+            first, last = offset // BLOCK_SIZE, (stop - 1) // BLOCK_SIZE
+            if (known := version.extents.find(first, last)) is not None:
+                location = Location(version.inode, known.pieces(first, last))
+                return _Range(version.generation, location, known, stop - offset)
+            inode, known = await reader.ask(self._read_map, first, last, version.extents.ahead(first))
+            if inode != version.inode:
                 # The map comes from newer roots than the size.  Blocks that a truncate has freed would read as a hole.
-                self._version = _Version(generation, current, KnownExtents())
-                self._version.extents.add(known)
-                return await self._locate(generation, offset, size)
+                version = self._version = _Version(version.generation, inode, KnownExtents())
             version.extents.add(known)
-        return version, known, known.pieces(first, last), stop - offset
+        return _Range(version.generation, Location(version.inode, []), None, 0)
 
-    def _read_map(self, first: int, last: int, ahead: int) -> tuple[int, ExtentMap]:
-        """Return the size of the file and the extent map of blocks `first` to `last`, both from the same roots."""
+    def _inode(self, items: Items) -> Inode:
+        inode = read_inode(items, self.ino, self._reader.files.volume.fmt_vers)
+        # A running node may have begun to free the blocks of an unlinked file, which would read as zeros.
+        if inode is None or not (inode.nlink or self._reader.unchanging):
+            raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
+        return inode
+
+    def _read_map(self, first: int, last: int, ahead: int) -> tuple[Inode, ExtentMap]:
+        """Return the inode and the extent map of blocks `first` to `last`, both from the same roots."""
         files = self._reader.files
         blocks = files.volume.data.size // BLOCK_SIZE
-
-        def read(items: Items) -> tuple[int, ExtentMap]:
-            inode = read_inode(items, self.ino, files.volume.fmt_vers)
-            if inode is None:
-                raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
-            return inode.size, read_map(items, self.ino, blocks, first, last, ahead)
-
-        return files.forest.run(read)
+        return files.forest.run(
+            lambda items: (self._inode(items), read_map(items, self.ino, blocks, first, last, ahead))
+        )
 
     async def _read_pieces(self, pieces: list[Piece]) -> memoryview:
         """Read the blocks of the pieces from the device, and return a buffer that starts with them."""
         length = sum(piece.length for piece in pieces) * BLOCK_SIZE
-        async with self._buffers.few:
-            buffer = self._buffers.take(length)
-            await self._reader.read(pieces, buffer[:length]).wait()
+        buffer = self._buffers.take(length)
+        await self._reader.read(pieces, buffer[:length]).wait()
         return buffer

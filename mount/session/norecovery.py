@@ -84,6 +84,7 @@ class NoRecoveryAccess:
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         task_status.started()
+        await self.files.long_cache.run()
 
     async def refusal(self) -> str:
         return ""

@@ -17,6 +17,7 @@ The modules:
 
     filesystem                  read-only access without a mount
     file_objects, walk          Python file objects, and traversal of a tree
+    unlocked_reads              the proof that data which was read without a lock is the file's own
     replayed                    the synced state, including the intent logs
     rebuild, outdated           lost names and stale extents on a damaged volume
 """

@@ -7,7 +7,8 @@ from typing import IO, Any, Self
 from scoutfs.errors import ScoutfsError
 from scoutfs.files import quota_rules
 from scoutfs.files.data import extents as data
-from scoutfs.files.errors import DamagedItem, NoAttribute, NotADirectory, NotFound, TooManyLinks
+from scoutfs.files.data.extent_map import ExtentMap
+from scoutfs.files.errors import DamagedItem, NoAttribute, NotADirectory, NotFound, TooManyLinks, WrongType
 from scoutfs.files.file_objects import ClassOrInstanceMethod, Name, file_object
 from scoutfs.files.inode import BLOCK_SIZE, Inode, read_inode, read_inodes
 from scoutfs.files.items import NUMBER_MAX, key_of
@@ -16,6 +17,7 @@ from scoutfs.files.namespace.directory import DirectoryEntry, Listed
 from scoutfs.files.namespace.links import Link, read_target
 from scoutfs.files.rebuild import rebuild
 from scoutfs.files.replayed import with_logs_replayed
+from scoutfs.files.unlocked_reads import ATTEMPTS, ChangedWhileRead, CurrentRoots, Location, has_same_contents
 from scoutfs.files.xattr import indexes, reading, search
 from scoutfs.files.xattr.indexes import FIRST_INDEXED, LAST_INDEXED, IndexedInode, Total
 from scoutfs.files.xattr.reading import XattrName
@@ -29,7 +31,7 @@ from scoutfs.metadata.blocks import DEFAULT_CACHE_BYTES, BlockReader
 from scoutfs.metadata.damaged import Damage, DamagedSnapshot, Report
 from scoutfs.metadata.forest import Forest, super_roots
 from scoutfs.metadata.free_space import Statfs, read_statfs
-from scoutfs.metadata.snapshot import Roots
+from scoutfs.metadata.snapshot import Roots, Snapshot
 from scoutfs.metadata.stable_seq import read_stable_seq
 from scoutfs.storage.damaged import RootlessVolume, open_readable
 from scoutfs.storage.volume import Volume
@@ -77,6 +79,8 @@ class Filesystem:
         self.forest = Forest(self.blocks, get_roots or self._super_roots, self.damage)
         self._committed = Forest(self.blocks, self._super_roots)
         self._fmt_vers = volume.fmt_vers
+        self._current_roots = CurrentRoots(volume)
+        self._first_roots: Roots | None = None
 
     @classmethod
     def open_volume(
@@ -254,19 +258,68 @@ class Filesystem:
     def read(self, ino: int, offset: int, size: int) -> bytes:
         """Return up to `size` bytes of a regular file, fewer only at EOF; holes read as zeros.
 
-        Raises NotFound, WrongType, and OfflineError if a part is offline.
+        Raises NotFound, WrongType, OfflineError if a part is offline, and ChangedWhileRead if each commit changes it.
         """
-        inode = self.inode(ino)
-        return self.forest.run(lambda items: data.read_data(self.volume, items, inode, offset, size))
+        return self.read_with_inode(ino, offset, size)[1]
+
+    def read_with_inode(self, ino: int, offset: int, size: int) -> tuple[Inode, bytes]:
+        """Read like `read`, and return the state of the inode to which the bytes belong; see `unlocked_reads`."""
+
+        def locate(snapshot: Snapshot) -> tuple[Roots, Location]:
+            return snapshot.roots, self._locate(snapshot, ino, offset, size)
+
+        roots, location = self.forest.run(locate)
+        for _ in range(ATTEMPTS):
+            blocks = b"".join(
+                self.volume.data.read(blkno * BLOCK_SIZE, count * BLOCK_SIZE) if blkno else bytes(count * BLOCK_SIZE)
+                for blkno, count in location.pieces
+            )
+            used = location
+            if self._current_roots() != roots:
+                self.refresh()
+                roots, location = self.forest.run(locate)
+            if location == used:
+                skipped = offset % BLOCK_SIZE
+                return used.inode, blocks[skipped : skipped + min(size, used.inode.size - offset)]
+        raise ChangedWhileRead
+
+    def _locate(self, snapshot: Snapshot, ino: int, offset: int, size: int) -> Location:
+        inode = read_inode(snapshot, ino, self._fmt_vers) if 0 < ino <= NUMBER_MAX else None
+        # A running node may have begun to free the blocks of an unlinked file, which would read as zeros.
+        if inode is None or (not inode.nlink and snapshot.roots != self._first_roots):
+            raise NotFound(f"inode {ino} does not exist")
+        if not inode.is_regular:
+            raise WrongType(f"inode {ino} is not a regular file")
+        stop = min(offset + size, inode.size)
+        if not 0 <= offset < stop:
+            return Location(inode, [])
+        first, last = offset // BLOCK_SIZE, (stop - 1) // BLOCK_SIZE
+        extents = list(data.read_extents(snapshot, ino, self._total_data_blocks, first, last))
+        return Location(inode, ExtentMap(ino, first, last, extents).pieces(first, last))
 
     def contents(self, ino: int) -> Iterator[tuple[int, bytes]]:
         """Yield (offset, bytes) of the data of a regular file, without holes, in pieces of at most 1 MiB.
 
-        Raises the errors of `read`.
+        Raises the errors of `read`.  All pieces belong to one version of the file, or ChangedWhileRead is raised.
         """
+        inode = self.inode(ino)
         for start, length in self.data_segments(ino):
             for offset in range(start, start + length, READ_SIZE):
-                yield offset, self.read(ino, offset, min(READ_SIZE, start + length - offset))
+                yield offset, self.read_version(inode, offset, min(READ_SIZE, start + length - offset))
+        self.check_version(inode)
+
+    def read_version(self, inode: Inode, offset: int, size: int) -> bytes:
+        """Read like `read`, but raise ChangedWhileRead if the file has other contents than it had as `inode`."""
+        found, contents = self.read_with_inode(inode.ino, offset, size)
+        if not has_same_contents(inode, found):
+            raise ChangedWhileRead
+        return contents
+
+    def check_version(self, inode: Inode) -> None:
+        """Raise ChangedWhileRead or NotFound if a file has other contents than it had as `inode`."""
+        found = self.inode(inode.ino)
+        if not has_same_contents(inode, found) or (inode.nlink and not found.nlink):
+            raise ChangedWhileRead
 
     def extents(self, ino: int) -> Iterator[data.DataExtent]:
         """Yield the extents of a file as stored, ascending, including those past EOF; holes have none."""
@@ -362,4 +415,6 @@ class Filesystem:
         return self.volume.data.size // BLOCK_SIZE
 
     def _super_roots(self) -> Roots:
-        return super_roots(self.volume)
+        roots = super_roots(self.volume)
+        self._first_roots = self._first_roots or roots
+        return roots

@@ -37,7 +37,7 @@ from scoutfs.server.locks.lock_and_omap import LockAndOmapService
 from scoutfs.server.membership import MembersHandler
 from scoutfs.server.requests import MERGE_WAIT_DEFAULT_MS, VolumeRequests
 from scoutfs.server.trees.group_commit import GroupCommit
-from scoutfs.server.trees.log_commits import LogCommits
+from scoutfs.server.trees.log_commits import AwaitedCommits
 from scoutfs.server.trees.mounted_clients import RecordedNode, forget, set_member
 
 RECLAIM_INTERVAL = 1.0
@@ -100,7 +100,7 @@ class Service:
             volume, self._ask_to_commit, data_size, merge_wait_ms, own_rid, self._shares_commits
         )
         self._replays = Replays(volume, fences, log)
-        self._log_commits = LogCommits(
+        self._log_commits = AwaitedCommits(
             volume, self._ask_to_commit, self._shares_commits, self._requests.recovered, self._replays.failed
         )
         self._dispatcher = RequestDispatcher(

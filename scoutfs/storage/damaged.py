@@ -17,6 +17,7 @@ from scoutfs.format.superblock import EXTENSION_FLAGS, FORMAT_VERSION_MAX, Super
 from scoutfs.storage.claims import Sharing
 from scoutfs.storage.device import RESCAN, Device, DeviceError
 from scoutfs.storage.identity import Identity, Proof, identify, intact_super_block
+from scoutfs.storage.overlay import Guarded
 from scoutfs.storage.signatures import probe
 from scoutfs.storage.system import SystemIO
 from scoutfs.storage.volume import SUPER_OFFSET, Volume, VolumeError
@@ -59,6 +60,7 @@ def open_readable(
         found = identify(devices, _readable)
         if found.meta_super is None and found.backup is not None:
             report(f"{_damage_of(found.meta, 'superblock')}: its backup is used, which has the last commit", False)
+        without_super = found.meta if found.meta_super is None else None
         found = found.restored()
         super_block = found.meta_super or rootless_super_block(found)
         meta = _metadata(found, super_block, report)
@@ -69,6 +71,8 @@ def open_readable(
         volume: Volume = RootlessVolume(meta, data, super_block, single_device=metadata_path is None)
     else:
         volume = Volume(meta, data, super_block, single_device=metadata_path is None, is_whole=False)
+    if without_super is not None:
+        volume.meta = Guarded(volume.meta, without_super, SUPER_OFFSET)
     volume.is_doubtful = is_doubtful
     volume.is_unproven = found.is_unproven
     return volume

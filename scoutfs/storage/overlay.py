@@ -72,6 +72,33 @@ class Patched(Overlay):
         self._device.write(offset, *parts, durable=durable)
 
 
+class Guarded(_View):
+    """View of `device` that stands in for a lost superblock, for as long as no node writes a new one.
+
+    A reader notices a running node only by that block, so the view must not hide a change of it.
+
+    real: the device that has lost the block
+    offset: the place of the block
+    """
+
+    def __init__(self, device: Device, real: Device, offset: int) -> None:
+        super().__init__(device)
+        self.sizes = device.sizes
+        self._real = real
+        self._offset = offset
+        self._lost = _block_at(real, offset)
+        """What is left of the block.  None if it is unreadable: a failing disk is too slow to try for each file."""
+        self._shown = _block_at(device, offset) or bytes(ALIGNMENT)
+
+    def read(self, offset: int, length: int) -> bytes:
+        """Read like `Device.read`.  A read of just the superblock fails with EBUSY once that has changed."""
+        if (offset, length) != (self._offset, ALIGNMENT):
+            return self._device.read(offset, length)
+        if self._lost is not None and _block_at(self._real, offset) not in (self._lost, None):
+            raise DeviceError(self.path, "a node has written a new superblock: open the volume again", errno.EBUSY)
+        return self._shown
+
+
 class Draft(_View):
     """View of `device` whose writes stay in memory, for as long as one block of the device keeps its contents.
 
@@ -124,3 +151,10 @@ class Draft(_View):
 
     def flush(self, *, since: int | None = None) -> None:
         """Do nothing, because no write reaches the device."""
+
+
+def _block_at(device: Device, offset: int) -> bytes | None:
+    try:
+        return device.read(offset, ALIGNMENT)
+    except DeviceError:
+        return None

@@ -12,7 +12,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.files.acl import remove_attribute, set_attribute
 from scoutfs.files.attributes import NewAttributes, set_attributes
 from scoutfs.files.caller import ROOT
-from scoutfs.files.data.extents import DataExtent, read_data, read_extents
+from scoutfs.files.data.extents import DataExtent, read_extents
 from scoutfs.files.data.truncate import finish_truncate, set_size
 from scoutfs.files.data.writing import preallocate, write
 from scoutfs.files.data.zeroing import zero
@@ -26,6 +26,7 @@ from scoutfs.files.namespace.rename import Names
 from scoutfs.files.quota_rules import read_rules
 from scoutfs.files.xattr.reading import read_xattrs
 from scoutfs.storage.volume import Volume
+from tests.files.contents import read_data
 
 ROOT_INO = 1
 XATTRS = (b"user.a", b"user.long", b"scoutfs.srch.s", b"scoutfs.totl.t.1.2.3", b"scoutfs.hide.h")

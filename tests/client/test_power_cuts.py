@@ -8,7 +8,6 @@ from zlib import crc32
 
 import pytest
 
-from scoutfs.files.data.extents import read_data
 from scoutfs.files.data.move_blocks import Move, move_blocks
 from scoutfs.files.inode import read_inode
 from tests.budget import SEED, budget, soak
@@ -27,6 +26,7 @@ from tests.client.cut_scripts import (
 )
 from tests.client.file_trees import Tree
 from tests.client.power_cuts import cuts
+from tests.files.contents import read_data
 from tests.memory_volume import snapshot
 from tests.world.operations import Operations
 from tests.world.world import World, simulated

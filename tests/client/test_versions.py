@@ -14,7 +14,7 @@ from scoutfs.files.attributes import NewAttributes, has_privileges, set_attribut
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import ROOT, Caller, Capability
 from scoutfs.files.data.archive import release, stage
-from scoutfs.files.data.extents import DataExtent, read_data, read_extents
+from scoutfs.files.data.extents import DataExtent, read_extents
 from scoutfs.files.data.truncate import finish_truncate, set_size
 from scoutfs.files.data.writing import preallocate, write
 from scoutfs.files.errors import Stale
@@ -28,6 +28,7 @@ from tests.budget import SEED, budget, soak
 from tests.client.cut_checks import SUPER_PAGE
 from tests.client.power_cuts import Cut, Flush, Write, cuts
 from tests.client.recovery import LogReader, replayed_volume
+from tests.files.contents import read_data
 from tests.memory import Image, MemoryIO
 from tests.memory_volume import snapshot
 from tests.world.clients import crash_server, start_clients

@@ -8,7 +8,6 @@ from types import SimpleNamespace
 from typing import Any
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.files.data.extents import read_data
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.items import key_fields
 from scoutfs.files.namespace.links import read_target
@@ -19,6 +18,7 @@ from scoutfs.metadata.btree import FIRST_KEY, Root
 from scoutfs.metadata.forest import Forest
 from scoutfs.metadata.snapshot import Roots
 from scoutfs.storage.volume import Volume
+from tests.files.contents import read_data
 from tests.metadata.building import Blocks
 
 SEARCHED = b"scoutfs.hide.srch.common"

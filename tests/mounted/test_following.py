@@ -108,6 +108,29 @@ def test_a_mount_without_a_cluster_detects_another_writer(built: Built):
     assert mount.read("errors") == ""
 
 
+def test_a_mount_without_a_cluster_mixes_no_cached_pages_with_new_ones(built: Built):
+    writer = built.mount(FAST, "wait=20", slot=0)
+    size = 4 << 20
+    for name in ("rewritten", "replaced", "kept"):
+        commit(writer, name, b"a" * size)
+    built.cluster.run("scoutfs", "sync", str(writer.directory))
+    top = built.mount("ro", "norecovery").directory
+    with (top / "rewritten").open("rb", buffering=0) as early, (top / "kept").open("rb") as kept:
+        assert early.read(BLOCK) == (top / "replaced").read_bytes()[:BLOCK] == b"a" * BLOCK
+        assert not (top / "new").exists()
+        commit(writer, "rewritten", b"b" * size)
+        commit(writer, "new", b"c")
+        commit(writer, "next", b"d")
+        (writer.directory / "next").rename(writer.directory / "replaced")
+        built.cluster.run("scoutfs", "sync", str(writer.directory))
+        # These calls are answered from the kernel's cache, unless the mount invalidates it by itself.
+        wait_until(lambda: (top / "new").exists() and (top / "replaced").stat().st_size == 1, "the new names")
+        with pytest.raises(OSError, match=os.strerror(errno.ESTALE)):
+            os.pread(early.fileno(), BLOCK, size - BLOCK)
+        assert (top / "rewritten").read_bytes() == b"b" * size
+        assert kept.read() == b"a" * size
+
+
 def test_a_mount_without_a_cluster_writes_nothing_and_needs_no_server(built: Built):
     built.builder.add(1, b"f", REGULAR)
     built.commit()

@@ -161,13 +161,13 @@ def test_the_scans_of_the_archiver_leave_fsync_without_commits(world: World) -> 
     writer.run(append, "writer/log", b"x")
     world.sleep(30)
     asked = []
-    real = service.LogCommits._commit
+    real = service.AwaitedCommits._commit
 
     async def counted(self: Any, remaining: Any, is_awaited: Any) -> None:
         asked.append(remaining)
         await real(self, remaining, is_awaited)
 
-    service.LogCommits._commit = counted
+    service.AwaitedCommits._commit = counted
     for _ in range(20):
         writer.run(append, "writer/log", b"x")
         world.sleep(1)

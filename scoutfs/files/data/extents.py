@@ -6,14 +6,13 @@ from collections.abc import Callable, Iterator
 from enum import IntFlag
 from typing import NamedTuple
 
-from scoutfs.files.errors import OfflineError, WrongType
+from scoutfs.files.errors import OfflineError
 from scoutfs.files.inode import BLOCK_SIZE, AnyInode, Inode
 from scoutfs.files.items import NUMBER_MAX, Items, damaged, key_fields, key_of
 from scoutfs.files.long_scans import Progress, scan
 from scoutfs.format.extent import ExtentFlag
 from scoutfs.format.keys import FsType, Zone
 from scoutfs.metadata.extents import MappedExtent
-from scoutfs.storage.volume import Volume
 
 BLOCK_MAX = (1 << 52) - 1
 """Highest block number of a file."""
@@ -154,30 +153,6 @@ def check_online(
         scan_extents(items, inode.ino, total_data_blocks, progress, check, None, (end - 1) // BLOCK_SIZE)
 
 
-def read_data(volume: Volume, items: Items, inode: Inode, offset: int, size: int) -> bytes:
-    """Return up to `size` bytes of a regular file starting at `offset`, fewer only at EOF; holes read as zeros.
-
-    Raises OfflineError if any of the data is offline, WrongType, DamagedItem, DeviceError, and errors from reading
-    items.
-    """
-    if not inode.is_regular:
-        raise WrongType(f"inode {inode.ino} is not a regular file")
-    stop = min(offset + size, inode.size)
-    if offset < 0 or stop <= offset:
-        return b""
-    first = offset // BLOCK_SIZE
-    last = (stop - 1) // BLOCK_SIZE
-    pieces: list[bytes] = []
-    at = first
-    for start, count, blkno in _runs(volume, items, inode, first, last):
-        pieces.append(bytes((start - at) * BLOCK_SIZE))
-        pieces.append(volume.data.read(blkno * BLOCK_SIZE, count * BLOCK_SIZE))
-        at = start + count
-    pieces.append(bytes((last + 1 - at) * BLOCK_SIZE))
-    skipped = offset - first * BLOCK_SIZE
-    return b"".join(pieces)[skipped : skipped + stop - offset]
-
-
 def find_data(items: Items, inode: AnyInode, total_data_blocks: int, offset: int) -> int | None:
     """Return the next offset with data, like SEEK_DATA, or None if there is none.  Offline extents count as data."""
     found = _seek(items, inode, total_data_blocks, offset, os.SEEK_DATA)
@@ -247,24 +222,3 @@ def fiemap(items: Items, ino: int, total_data_blocks: int, first: int = 0) -> It
         pending = Mapping(logical, physical, length, int(flags))
     if pending:
         yield pending._replace(flags=pending.flags | FiemapFlag.LAST)
-
-
-def _runs(volume: Volume, items: Items, inode: AnyInode, first: int, last: int) -> Iterator[tuple[int, int, int]]:
-    """Yield (file block, number of blocks, device block) of the written blocks; contiguous extents are merged."""
-    run: tuple[int, int, int] | None = None
-    for extent in read_extents(items, inode.ino, volume.data.size // BLOCK_SIZE, first, last):
-        start = max(extent.start, first)
-        stop = min(extent.end, last + 1)
-        if extent.offline:
-            raise OfflineError(inode.ino, start * BLOCK_SIZE, (stop - start) * BLOCK_SIZE)
-        if extent.unwritten:
-            continue
-        blkno = extent.blkno + start - extent.start
-        if run and run[0] + run[1] == start and run[2] + run[1] == blkno:
-            run = run[0], run[1] + stop - start, run[2]
-            continue
-        if run:
-            yield run
-        run = start, stop - start, blkno
-    if run:
-        yield run

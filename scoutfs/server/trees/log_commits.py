@@ -23,7 +23,7 @@ Transaction = tuple[int, int]
 """The rid of a node, and the seq of one of its transactions."""
 
 
-class LogCommits:
+class AwaitedCommits:
     """The commits that queries are waiting for.
 
     ask_to_commit: asks a node to commit its transaction

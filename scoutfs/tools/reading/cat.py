@@ -50,8 +50,12 @@ def _pieces(files: Filesystem, path: bytes) -> Iterator[tuple[int, bytes]]:
     if not inode.is_regular:
         kind = type_name(inode)
         raise ScoutfsError(f"this is a {kind}, not a regular file")
-    for offset in range(0, inode.size, READ_SIZE):
-        yield offset, files.read(inode.ino, offset, READ_SIZE)
+    if inode.size:
+        # The first read may move on to a later commit.  All others must fit it.
+        inode, data = files.read_with_inode(inode.ino, 0, READ_SIZE)
+        yield 0, data
+    for offset in range(READ_SIZE, inode.size, READ_SIZE):
+        yield offset, files.read_version(inode, offset, READ_SIZE)
     if files.may_be_older(inode.ino):
         raise ScoutfsError(MAY_BE_OLDER)
 

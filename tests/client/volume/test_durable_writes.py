@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from scoutfs.files.caller import ROOT
-from scoutfs.files.data.extents import read_data
 from scoutfs.files.data.truncate import finish_truncate, set_size
 from scoutfs.files.inode import BLOCK_SIZE, read_inode
 from scoutfs.storage.device import DeviceError
 from tests.client.power_cuts import Flush, Write
+from tests.files.contents import read_data
 from tests.memory_volume import snapshot
 from tests.mount.requests import Failed
 from tests.world import steps

@@ -140,7 +140,7 @@ async def test_pages_stay_cached_until_the_volume_changes(volume, autojump_clock
     async def kept() -> bool:
         info = await operations.open(ino, os.O_RDONLY, CALLER)
         await operations.release(info.fh)
-        assert not info.direct_io
+        assert info.direct_io != info.keep_cache
         return info.keep_cache
 
     assert await kept()

@@ -170,10 +170,10 @@ def test_a_second_run_copies_only_missing_and_changed_files(rich: Commands, targ
 def test_an_interrupted_copy_is_consistent_and_can_continue(
     rich: Commands, target: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    real_read = Filesystem.read
+    real_read = Filesystem.read_with_inode
     reads = 0
 
-    def read(files: Filesystem, ino: int, offset: int, size: int) -> bytes:
+    def read(files: Filesystem, ino: int, offset: int, size: int) -> tuple[Any, bytes]:
         nonlocal reads
         reads += 1
         if reads == 30:
@@ -181,7 +181,7 @@ def test_an_interrupted_copy_is_consistent_and_can_continue(
         return real_read(files, ino, offset, size)
 
     with monkeypatch.context() as patched:
-        patched.setattr(Filesystem, "read", read)
+        patched.setattr(Filesystem, "read_with_inode", read)
         done = rich.on_paths("cp", "-r", "files", str(target))
     assert done.status == 130
     assert "interrupted; run the same command again to continue\n" in done.err
@@ -282,15 +282,15 @@ def test_setuid_is_dropped_for_another_owner(rich: Commands, target: Path, monke
 
 
 def test_damaged_files_do_not_stop_the_copy(rich: Commands, target: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    real_read = Filesystem.read
+    real_read = Filesystem.read_with_inode
     damaged = manifest(NAME)[b"./files/sz8192"]["ino"]
 
-    def read(files: Filesystem, ino: int, offset: int, size: int) -> bytes:
+    def read(files: Filesystem, ino: int, offset: int, size: int) -> tuple[Any, bytes]:
         if ino == damaged:
             raise DamagedItem("an extent is damaged")
         return real_read(files, ino, offset, size)
 
-    monkeypatch.setattr(Filesystem, "read", read)
+    monkeypatch.setattr(Filesystem, "read_with_inode", read)
     done = rich.on_paths("cp", "-r", "files", str(target))
     assert done.status == 1
     assert "scoutfs: cp: files/sz8192: contents: an extent is damaged\n" in done.err

@@ -56,7 +56,7 @@ def test_a_planted_file_is_replaced(rich: Commands, target: Path, monkeypatch: p
 def test_a_file_that_replaces_the_temporary_one_gets_nothing(
     rich: Commands, target: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    before_call(monkeypatch, "read", lambda: plant(next(target.iterdir()), USER, USER))
+    before_call(monkeypatch, "read_with_inode", lambda: plant(next(target.iterdir()), USER, USER))
     rich.on_paths("cp", "perms/m4755", str(target / "file"))
     found = (target / "file").stat()
     assert (found.st_uid, found.st_mode & 0o6000) == (USER, 0)

@@ -21,6 +21,7 @@ from scoutfs.files.errors import OfflineError
 from scoutfs.files.filesystem import READ_SIZE, Filesystem
 from scoutfs.files.inode import BLOCK_SIZE, SIZE_MAX, Inode
 from scoutfs.files.rebuild import LOST_FOUND_INO
+from scoutfs.files.unlocked_reads import ChangedWhileRead
 from scoutfs.files.walk import Visited, join, walk
 from scoutfs.format.dirent import is_possible_name
 from scoutfs.host.quoting import shown
@@ -39,6 +40,8 @@ _BY_DESCRIPTOR = b"/proc/self/fd/%d"
 _LOCK_FILES = ROOT_INO, 1, FOLDER.encode()
 """The archiver's lock directory as (starting inode, depth, name).  It is not copied: each volume creates its own."""
 _LINKS_REMEMBERED = 50_000
+_REPEATS = 3
+"""Number of further attempts to copy a file that a running node changes."""
 _FULL = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EROFS})
 
 
@@ -331,7 +334,15 @@ class Copier:
             self._links.popitem(last=False)
 
     def _created(self, parent: _Directory, name: bytes, visited: Visited) -> bool:
-        """Copy a file under a temporary name and rename it.  Return False, after reporting it, if it is incomplete."""
+        """Copy a file, and again if a node changes it meanwhile.  Return False, after reporting it, if incomplete."""
+        for _ in range(_REPEATS):
+            with contextlib.suppress(ChangedWhileRead):
+                return self._create(parent, name, visited)
+            visited = visited._replace(inode=self._files.inode(visited.inode.ino))
+        return self._create(parent, name, visited)
+
+    def _create(self, parent: _Directory, name: bytes, visited: Visited) -> bool:
+        """Copy a file under a temporary name and rename it.  Raises ChangedWhileRead."""
         inode = visited.inode
         temporary = join(parent.base, _TEMPORARY % inode.ino)
         _remove(temporary)
@@ -386,6 +397,7 @@ class Copier:
                 complete = self._piece(fd, visited, offset, size) and complete
                 if not complete and not self._settings.partial:
                     return False
+        self._files.check_version(inode)  # the holes may be those of a later version
         os.ftruncate(fd, inode.size)
         if self._settings.fsync:
             os.fsync(fd)
@@ -397,8 +409,10 @@ class Copier:
         With --partial, the chunk's readable blocks are still copied.
         """
         try:
-            _write(fd, self._files.read(visited.inode.ino, offset, size), offset)
+            _write(fd, self._files.read_version(visited.inode, offset, size), offset)
             return True
+        except ChangedWhileRead:
+            raise
         except OfflineError as error:
             self._report.add(visited.path, "offline", error)
         except ScoutfsError as error:
@@ -407,7 +421,7 @@ class Copier:
             for block in range(offset, offset + size, BLOCK_SIZE):
                 with contextlib.suppress(ScoutfsError):
                     rest = min(BLOCK_SIZE, offset + size - block)
-                    _write(fd, self._files.read(visited.inode.ino, block, rest), block)
+                    _write(fd, self._files.read_version(visited.inode, block, rest), block)
         return False
 
     def _check(self, error: OSError, directory: bytes) -> None:
