@@ -36,6 +36,7 @@ _AT_FDCWD = -100
 _FSOPEN_CLOEXEC = 1
 _FSMOUNT_CLOEXEC = 1
 _FSPICK_CLOEXEC = 1
+_FSCONFIG_SET_STRING = 1
 _FSCONFIG_CMD_CREATE = 6
 _FSCONFIG_CMD_RECONFIGURE = 7
 _HELPER_SECONDS = 30
@@ -104,13 +105,15 @@ def kernel_options(fd: int, options: MountOptions, root_mode: int) -> str:
     return ",".join([*items, *options.security])
 
 
-def detached_mount(kind: str) -> int:
+def detached_mount(kind: str, **options: str) -> int:
     """Create an unattached filesystem of type `kind`, and return a descriptor for its root.  Closing that destroys it.
 
     Needs root.  Raises OSError.
     """
     context = _syscall(_SYS_FSOPEN, kind.encode(), _FSOPEN_CLOEXEC)
     try:
+        for name, value in options.items():
+            _syscall(_SYS_FSCONFIG, context, _FSCONFIG_SET_STRING, name.encode(), value.encode(), 0)
         _syscall(_SYS_FSCONFIG, context, _FSCONFIG_CMD_CREATE, None, None, 0)
         return _syscall(_SYS_FSMOUNT, context, _FSMOUNT_CLOEXEC, 0)
     finally:

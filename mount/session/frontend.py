@@ -13,6 +13,7 @@ import trio
 
 from scoutfs.client.node_lifecycle import RETRY_INTERVAL
 from scoutfs.files.inode import SIZE_MAX
+from scoutfs.host.workers import offload
 from scoutfs.log import RepeatFilter
 from scoutfs.mount.callers.threads import all_threads
 from scoutfs.mount.file_locks.lost import LostLocks, holders_text
@@ -22,6 +23,7 @@ from scoutfs.mount.session.carried_state import Loss
 from scoutfs.mount.session.context import MountContext
 from scoutfs.mount.session.dispatch import Operations
 from scoutfs.mount.session.retirement import Retirement, evict_retired
+from scoutfs.mount.session.sync_writes import SyncWrites
 
 POLL_INTERVAL = 0.2
 """Seconds between two checks of the lost file locks."""
@@ -46,6 +48,7 @@ class Frontends:
         """Frontend of the current node, while an earlier one is still serving."""
         self._has_next = trio.Event()
         self._kernel = mount.kernel
+        self._log = mount.log
 
     @property
     def is_unmounted(self) -> bool:
@@ -75,11 +78,20 @@ class Frontends:
         self._has_next.set()
 
     async def run(self) -> None:
-        """Answer FUSE requests until the connection ends."""
+        """Answer FUSE requests, and the writes of the sync page, until the connection ends."""
         await self._has_next.wait()
-        while await self._serve(self._advance()):
-            pass
+        frontend = self._advance()
+        async with trio.open_nursery() as nursery:
+            if (page := self._kernel.sync_page) is not None:
+                read_queue = self._kernel.notifications.read_queue
+                nursery.start_soon(SyncWrites(page, lambda: frontend.operations, read_queue, self._log).run)
+            while await self._serve(frontend):
+                frontend = self._advance()
+            nursery.cancel_scope.cancel()
         self.disconnected.set()
+        if page is not None:
+            # The node may take long to leave, and the next mount of the volume wants the same device number.
+            await offload(page.close)
 
     def _advance(self) -> Frontend:
         assert self._next is not None

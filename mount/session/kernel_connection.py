@@ -14,6 +14,7 @@ from scoutfs.mount.control import tree as control
 from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.host import syscalls
 from scoutfs.mount.host.privileges import may_open_handles
+from scoutfs.mount.host.sync_page import SyncPage
 from scoutfs.mount.host.syscalls import Probed, Refreshed
 from scoutfs.mount.kernel_cache.own_calls import OwnCalls
 from scoutfs.mount.session.dispatch import Operations
@@ -35,6 +36,7 @@ class KernelConnection:
     is_fuseblk: Linux passes on sync(2) and the end of umount(2), see `scoutfs.mount.host.fuseblk`
     is_read_only: returns True while the filesystem is mounted with `ro`
     is_noatime: the same for `noatime`
+    sync_page: the way by which sync(2) arrives, if Linux sends no request for it
     """
 
     def __init__(
@@ -45,6 +47,7 @@ class KernelConnection:
         is_fuseblk: bool = False,
         is_read_only: Callable[[], bool] = lambda: False,
         is_noatime: Callable[[], bool] = lambda: False,
+        sync_page: SyncPage | None = None,
     ) -> None:
         self.directory = directory
         self.fuse = fuse
@@ -52,6 +55,7 @@ class KernelConnection:
         self.is_fuseblk = is_fuseblk
         self.is_read_only = is_read_only
         self.is_noatime = is_noatime
+        self.sync_page = sync_page
         self.notifications = Notifications(fuse)
         self.own_calls = OwnCalls(self)
         self.notifications.own_calls = self.own_calls  # SHIM

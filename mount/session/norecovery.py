@@ -66,6 +66,9 @@ class NoRecoveryAccess:
         self.space = NoChanges()
         self._blocks = blocks
 
+    def oldest_write(self) -> None:
+        return None
+
     def lock_handlers(self, callers: Callers, unanswered: Callable[[], list[Request]]) -> None:
         return None
 

@@ -142,6 +142,7 @@ def build_node(
         mapped=access.mapped,
         retiring=retirement.entry,
         lost_changes=carried.lost_changes,
+        oldest_write=access.oldest_write,
     )
     frontend = Frontend(mount, access, operations, retirement)
 
