@@ -45,7 +45,7 @@ marked * also need the right to trace the thread, which for another user's takes
   * Which groups and capabilities has it?     readwrite, session,       its primary group; all capabilities for root,
                                               control.root_guard        and none for other users
   * The same, for an ioctl                    ioctl.caller              no capabilities, even for root
-    Did a capability let it act as owner?     readwrite.files           yes: Linux has checked it
+    Did a capability let it act as owner?     readwrite.files           only for root: others get EPERM
   * Is this empty SETATTR part of a write?    readwrite.files           yes: the set-id bits are cleared
   * What is in its memory and descriptors?    ioctl.caller              nothing: the ioctl fails with EPERM
 

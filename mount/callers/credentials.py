@@ -32,15 +32,19 @@ _CAPGET_VERSION = 0x20080522
 
 
 class _SetIdGroups:
-    """The set of groups for which a caller may set or keep S_ISGID.  It reads /proc only on demand, which is rare."""
+    """The set of groups for which a caller may set or keep S_ISGID.  It reads /proc only on demand, which is rare.
 
-    __slots__ = ("_request",)
+    assumed: a group that counts if /proc does not show the caller
+    """
 
-    def __init__(self, request: Request) -> None:
+    __slots__ = ("_assumed", "_request")
+
+    def __init__(self, request: Request, assumed: int | None = None) -> None:
         self._request = request
+        self._assumed = assumed
 
     def __contains__(self, gid: object) -> bool:
-        if gid == self._request.gid:
+        if gid == self._request.gid or (gid == self._assumed and proven_caller(self._request) is None):
             return True
         return isinstance(gid, int) and known_caller(self._request).may_set_group_id(gid)
 
@@ -73,12 +77,14 @@ def writer(request: Request) -> Caller:
     return chowner(request) if request.kills_set_ids else ROOT
 
 
-def chowner(request: Request) -> Caller:
-    """Return the credentials for a chown(2) that the kernel has already authorized.
+def chowner(request: Request, checked_gid: int | None = None) -> Caller:
+    """Return the credentials for a chown(2) or chmod(2) that the kernel has already authorized.
 
     CAP_FSETID only lets the caller keep S_ISGID; it does not preserve S_ISUID.
+
+    checked_gid: the group that the kernel has accepted, which counts for a caller whose groups are unknown
     """
-    return Caller(0, 0, _SetIdGroups(request), _WITHOUT_FSETID)
+    return Caller(0, 0, _SetIdGroups(request, checked_gid), _WITHOUT_FSETID)
 
 
 def changer(request: Request) -> Caller:
@@ -143,7 +149,8 @@ def has_capability(request: Request, capability: Capability) -> bool:
 def may_override(request: Request, capability: Capability) -> bool:
     """Return True if `capability` may be the reason why the kernel allowed an operation reserved for a file's owner.
 
-    The result is also True if /proc does not show the thread, or if the thread acts for another user, as in overlayfs.
+    The result is also True if the thread acts for another user, as in overlayfs.  If /proc does not show the thread, it
+    is True only for root: any other user may have passed as the former owner.
     A capability in another user namespace counts too: the kernel has checked that the file's owner is mapped there.
     """
     try:
@@ -152,7 +159,7 @@ def may_override(request: Request, capability: Capability) -> bool:
         effective = int(status.partition(b"\nCapEff:")[2].split()[0], 16)
         return own_uid != request.uid or bool(effective & _BITS[capability])
     except ValueError, IndexError:
-        return True
+        return request.uid == 0
 
 
 def _is_mount_owner(request: Request) -> bool:

@@ -827,6 +827,7 @@ cdef tuple _owner(Request request):
 
 cdef tuple _decode_setattr(fuse_setattr_in* new, Request request):
     """Decode a SETATTR request into (inode number, `NewAttributes`, new size or None)."""
+    cdef uint32_t touch = 1 << 7 | 1 << 8  # FATTR_ATIME_NOW and FATTR_MTIME_NOW
     cdef bint resizes = new.valid & FATTR_SIZE != 0
     request.kills_set_ids = resizes and new.valid & FATTR_KILL_SUIDGID != 0
     values = (
@@ -836,6 +837,7 @@ cdef tuple _decode_setattr(fuse_setattr_in* new, Request request):
         <int64_t>new.atime * NANOSECONDS + new.atimensec if new.valid & FATTR_ATIME else None,
         # A size change updates the mtime by itself.
         <int64_t>new.mtime * NANOSECONDS + new.mtimensec if new.valid & FATTR_MTIME and not resizes else None,
+        new.valid & touch == touch,
     )
     return request.ino, new_tuple(NewAttributes, values), new.size if resizes else None
 

@@ -61,6 +61,8 @@ Request handlers report events to this package, and never assign its fields.  Th
     file_size            threads and waits that carry out these decisions
     growth               announcements of new sizes to other nodes
     directory_modes      delivery of a directory's new mode and owner if Linux has ignored a reply
+    notifier             notices to the other nodes that have an inode cached
+    owners               delivery of a new owner or group to their kernels
     birth_times          replacement of birth times that have changed
     follow_ups           repeated and deferred notifications
     pruning              eviction of unused inodes, which would keep other nodes from deleting files

@@ -33,6 +33,7 @@ class CachedInode:
     may_be_deleted: the file was cached before a fence, and has not been seen with a link since.  Other nodes were free
         to delete it in the meantime, and may be halfway through.
     kept: the kernel may have valid cached attributes
+    has_acls: the kernel may have cached ACLs, or their absence.  They have no timeout, even if the attributes have.
     proved: the kernel has sent a request for the inode, which proves that notifications will reach it
     set_ids: the mode in the last reply had S_ISUID or S_ISGID
     shared: 0 if no other node has the file open; otherwise a counter that advances with each revocation of the lock
@@ -52,6 +53,7 @@ class CachedInode:
         self.unlinked = False
         self.may_be_deleted = False
         self.kept = False
+        self.has_acls = False
         self.proved = False
         self.set_ids = False
         self.shared = 1

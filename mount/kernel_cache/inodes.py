@@ -23,7 +23,7 @@ from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import fs_key, key_fields
 from scoutfs.files.namespace.rename import Names
 from scoutfs.format.keys import FsType, Zone
-from scoutfs.format.notices import Notice
+from scoutfs.format.notices import Notice, NoticeKind
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.host.memory import scaled
 from scoutfs.locks.messages import may_read
@@ -43,7 +43,9 @@ from scoutfs.mount.kernel_cache.inode_state import CachedInode
 from scoutfs.mount.kernel_cache.listings import ReaddirCache
 from scoutfs.mount.kernel_cache.moved_directories import MovedDirectories
 from scoutfs.mount.kernel_cache.name_checks import NameChecks
+from scoutfs.mount.kernel_cache.notifier import Notifier
 from scoutfs.mount.kernel_cache.own_calls import OwnCalls
+from scoutfs.mount.kernel_cache.owners import Owners
 from scoutfs.mount.kernel_cache.pages import EndLoans, PageCacheInvalidator
 from scoutfs.mount.kernel_cache.pruning import InodePruning
 
@@ -150,6 +152,8 @@ class KernelInodeCache:
         )
         self.sizes = FileSizes(client, self.known, self.pages, self._blocking_notifications, own_calls, device)
         self.growth = GrowthAnnouncer(client, self._inodes, self.sizes)
+        self.notifier = Notifier(client)
+        self.owners = Owners(client, self._inodes, self.sizes, self.notifier, own_calls)
         self.directory_modes = DirectoryModes(own_calls)
         self.birth_times = BirthTimes(self._inodes, own_calls, self.pages.defer)
         self.watched: set[int] = set()
@@ -258,8 +262,13 @@ class KernelInodeCache:
     def changed(self, ino: int) -> None:
         """Invalidate the attributes of an inode after a change that the kernel does not know about."""
         found = self._inodes.get(ino)
-        if found is not None and found.kept:
+        if found is not None and (found.kept or found.has_acls):
             self._invalidate_attributes(ino, found)
+
+    def acl_replied(self, ino: int) -> None:
+        """Record that an ACL was read under its lock.  Reply without a checkpoint."""
+        if (found := self._inodes.get(ino)) is not None:
+            found.has_acls = True
 
     def uncached(self, ino: int) -> bool:
         """Make the kernel ignore the attributes or the ACL in the reply that is about to be sent.
@@ -283,7 +292,7 @@ class KernelInodeCache:
             self._invalidate_attributes(ino, found)
 
     def _invalidate_attributes(self, ino: int, found: CachedInode) -> None:
-        found.kept = False
+        found.kept = found.has_acls = False
         self.directories.outdate(ino)
         if not self._notifications.invalidate_attributes(ino):
             self._follow_ups.repeat(inos=[ino])
@@ -535,6 +544,8 @@ class KernelInodeCache:
 
     async def noticed(self, notice: Notice) -> None:
         """Pass the change that another node reports to the kernel."""
+        if notice.kind == NoticeKind.OWNER:
+            await self.owners.received(notice)
 
     async def prune_unlinked(self) -> None:
         """Evict the unused inodes that are known to have no links, so that they can be deleted."""
@@ -545,6 +556,7 @@ class KernelInodeCache:
         zone, first, *_ = key_fields(lock.start)
         if zone != Zone.FS or not may_read(lock.old_mode):
             return
+        self.notifier.lock_moved(first // LOCK_GROUP)
         lost = not may_read(lock.new_mode)
         inodes = [(ino, found) for ino in range(first, first + LOCK_GROUP) if (found := self._inodes.get(ino))]
         for _, found in inodes:
@@ -639,8 +651,8 @@ class KernelInodeCache:
             found.lock_revoked()
             if (record := self.dentries.directories.get(ino)) is not None:
                 record.revoked()
-            if found.kept:
-                found.kept = False
+            if found.kept or found.has_acls:
+                found.kept = found.has_acls = False
                 self.directories.outdate(ino)
                 if not self._notifications.invalidate_attributes(ino) and found.lookups:
                     missed.append(ino)

@@ -19,10 +19,10 @@ MOVED_DIRECTORY (`moved_directories`)
     Call: open(2) of each directory on a path, with O_PATH.
     Requests: GETATTR and LOOKUP.  Locks: the inode lock of one parent, shared, and the rename mutex if it is free.
     Without a path: the dentry moves when a program looks up the new name.
-DIRECTORY_MODE (`directory_modes`), BIRTH_TIME (`birth_times`)
+DIRECTORY_MODE (`directory_modes`), BIRTH_TIME (`birth_times`), NEW_OWNER (`owners`)
     Call: statx(2) with AT_STATX_FORCE_SYNC of an inode that is opened by its file handle.
     Requests: GETATTR or STATX.  Locks: none.
-    Without a path: the waiting request gets ESTALE, or the attributes stay uncached.
+    Without a path: the waiting request gets ESTALE, the attributes stay uncached, or the old owner stays until a stat.
 RETIREMENT (`session.retirement`)
     Call: statx(2) of a private name in `.scoutfs`.
     Requests: GETATTR of the root, LOOKUP.  Locks: none.
@@ -77,6 +77,7 @@ class Purpose(enum.Enum):
     MOVED_DIRECTORY = enum.auto()
     DIRECTORY_MODE = enum.auto()
     BIRTH_TIME = enum.auto()
+    NEW_OWNER = enum.auto()
     RETIREMENT = enum.auto()
     EVICTION = enum.auto()
 
@@ -135,9 +136,9 @@ class OwnCalls:
         """Start such a function, and later call `ended` with its outcome in the event loop."""
         start_in_thread(self._recording(call, function), ended, [], Tier.REQUEST_CALL)
 
-    async def refresh_attributes(self, purpose: Purpose, ino: int) -> Refreshed | None:
+    async def refresh_attributes(self, purpose: Purpose, ino: int, state: object = None) -> Refreshed | None:
         """Make the kernel request the attributes of an inode; return those that it has then, or None."""
-        return await self.run(OwnCall(purpose), partial(self.mount.refresh_attributes, node_of(ino)))
+        return await self.run(OwnCall(purpose, state), partial(self.mount.refresh_attributes, node_of(ino)))
 
     async def probe(self, state: object, locks_inode: bool, blocked: Callable[[], None]) -> Probed | None:
         """Probe the size that the kernel uses for a file.

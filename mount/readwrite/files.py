@@ -16,9 +16,9 @@ import trio
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.acl import Access, permits, remove_attribute, set_attribute
-from scoutfs.files.attributes import NO_ATTRIBUTES, NewAttributes, prepare_write, set_attributes
+from scoutfs.files.attributes import NO_ATTRIBUTES, NewAttributes, prepare_write, set_attributes_and_compare
 from scoutfs.files.batch import WriteBatch
-from scoutfs.files.caller import ROOT, Capability
+from scoutfs.files.caller import Capability
 from scoutfs.files.data.allocation import Preallocation
 from scoutfs.files.data.extents import check_online
 from scoutfs.files.errors import (
@@ -90,7 +90,8 @@ It has no name that could change, and none by which an overlay could revalidate 
 class ReadWriteFiles(FileLookup):
     """Handlers of all file requests on a node of a cluster.  They raise ScoutfsError or OSError.
 
-    The kernel has already checked permissions, including the permission to change attributes.
+    The kernel has already checked permissions, but perhaps before another node changed them.  So the handlers check
+    again whatever depends on the owner or the group (spec 05 §10.11).
 
     needs_flush: the kernel must report every close(2), because closing releases POSIX locks
     """
@@ -127,13 +128,20 @@ class ReadWriteFiles(FileLookup):
             raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
         found = self._cache.known(ino)
         async with self._cache.sizes.changing(ino, size or 0):
-            inode = await self._set_attributes(ino, new, size, request)
+            inode, concerns_others = await self._set_attributes(ino, new, size, request)
             generation = self._client.generation(ino)
             entry = attributes_of(inode, 0)
             # A truncate has already recorded its size, and the lock may have moved since.
             found.replied(inode, size is None)
             if size:
                 await self._cache.growth.announce({ino: found})
+            if concerns_others:
+                with suppress(ScoutfsError, OSError, trio.Cancelled):  # the change is made
+                    # This reply must not undo what the notice of a later change has delivered in the meantime.
+                    inode = await self._cache.owners.report(ino)
+                    generation = self._client.generation(ino)
+                    entry = attributes_of(inode, 0)
+                    found.replied(inode, True)
         if inode.is_regular:
             if size is None and found.opens and not found.size_state().is_exact():
                 # Spec 05 §10.6, rule 6.  The kernel applies this reply late, and the file may have grown again by then.
@@ -146,10 +154,27 @@ class ReadWriteFiles(FileLookup):
         entry.attr_timeout = self._cache.setattr_timeout(ino, generation)
         return entry
 
-    async def _set_attributes(self, ino: int, new: NewAttributes, size: int | None, request: Request) -> InodeItem:
+    async def _set_attributes(
+        self, ino: int, new: NewAttributes, size: int | None, request: Request
+    ) -> tuple[InodeItem, bool]:
+        """Return the changed inode, and True if the other nodes need a notice; see `kernel_cache.owners`."""
+        concerns_others = False
+
         async def change(through: Executor) -> InodeItem:
-            caller, capability = (chowner(request), _CHOWN) if _changes_owner(new) else (ROOT, _FOWNER)
-            changed: InodeItem = await _as_owner(request, capability, through.run, set_attributes, ino, new, caller)
+            nonlocal concerns_others
+            changed: InodeItem
+            if _changes_owner(new):
+                caller, capability = chowner(request, new.gid), _CHOWN
+            else:
+                caller, capability = chowner(request, self._cache.known(ino).permissions()[2]), _FOWNER
+            arguments = set_attributes_and_compare, ino, new, caller
+            try:
+                changed, concerns_others = await _as_owner(request, capability, through.run, *arguments)
+            except NotPermitted:
+                if not new.is_touch or size is not None:
+                    raise
+                await self._check_touch(ino, request)
+                changed, _ = await through.run(*arguments)
             if new.atime is not None:
                 self.runner.access_times.forget(ino, new.atime)
             return changed
@@ -174,7 +199,15 @@ class ReadWriteFiles(FileLookup):
             if self._has_stored_pages(ino, new):
                 await self._cache.pages.drop(ino)
             inode = await change(self._client)
-        return inode
+        return inode, concerns_others
+
+    async def _check_touch(self, ino: int, request: Request) -> None:
+        """Raise PermissionError if a caller who is not the owner is known to lack the permission to write."""
+        caller = proven_caller(request)
+        if caller is None or may_override(request, Capability.DAC_OVERRIDE):
+            return
+        if not await self._client.ask(read_lock(ino), permits, await self.inode(ino), Access.WRITE, caller, self._acl):
+            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
 
     async def _undoes_failed_write(self, ino: int, size: int, pid: int) -> bool:
         """Return True if a truncate is the kernel's cleanup after a failed O_DIRECT write, not a call by a program.

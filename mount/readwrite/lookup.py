@@ -160,7 +160,11 @@ class FileLookup:
         return entry
 
     async def getattr(self, ino: int, request: Request) -> Entry:
-        entry = await self._getattr(ino, request, self._cache.own_calls.of(request))
+        own = self._cache.own_calls.of(request)
+        if own.purpose is Purpose.NEW_OWNER and own.state.ino == ino:
+            entry = await self._cache.owners.answer(own.state, partial(self._current_attributes, ino, request, own))
+        else:
+            entry = await self._getattr(ino, request, own)
         if request.wants_birth_time:
             self._cache.birth_times.replying(entry)
         return entry
@@ -236,6 +240,8 @@ class FileLookup:
             if name == b"security.capability":
                 await self._staging.before_change(ino, request.pid)
             value = await self._client.ask(read_lock(ino), find_xattr, ino, name)
+        if name in ACL_NAMES:
+            self._cache.acl_replied(ino)
         if value is None:
             raise NoAttribute(f"inode {ino} has no attribute {name!r}")
         return value

@@ -21,16 +21,21 @@ from scoutfs.files.xattr.writing import CAPABILITIES, remove_file_capabilities
 
 
 class NewAttributes(NamedTuple):
-    """New values for `set_attributes`; None keeps the old value.  Times are in nanoseconds; ctime always changes."""
+    """New values for `set_attributes`; None keeps the old value.  Times are in nanoseconds; ctime always changes.
+
+    is_touch: the caller has asked for the current time as both times, which needs only the permission to write
+    """
 
     mode: int | None = None
     uid: int | None = None
     gid: int | None = None
     atime: int | None = None
     mtime: int | None = None
+    is_touch: bool = False
 
 
 NO_ATTRIBUTES = NewAttributes()
+_SPECIAL_BITS = stat.S_ISUID | stat.S_ISGID | stat.S_ISVTX
 
 
 def set_attributes(
@@ -42,7 +47,7 @@ def set_attributes(
     chown(2) with both IDs set to -1.  Permission to change the times must already have been checked.
 
     checked_uid: user whose permissions were checked before the cluster lock was granted.  The inode must still belong
-        to this user, unless the call only changes times or clears set-id bits.  Quotas treat them as unprivileged.
+        to this user, who must be in its new group.  Quotas treat the user as unprivileged.
 
     Raises NotPermitted (also for a retained inode), Unsupported for the mode of a symbolic link, QuotaExceeded if an
     unprivileged caller's chgrp would exceed the new group's quota, and the errors of `WriteBatch`.
@@ -53,8 +58,12 @@ def set_attributes(
     changes_owner = new.uid is not None or new.gid is not None or new == NO_ATTRIBUTES
     if mode is None and changes_owner and not inode.is_directory:
         mode = without_privileges(inode, caller)
-    if checked_uid is not None and checked_uid != inode.uid and not _allowed_for_others(inode, new, mode):
-        raise NotPermitted(f"inode {ino} belongs to user {inode.uid}")
+    if checked_uid is not None:
+        # Any user may call chown(2) without an owner and a group, if that changes nothing.
+        if checked_uid != inode.uid and (new != NO_ATTRIBUTES or mode not in (None, inode.mode)):
+            raise NotPermitted(f"inode {ino} belongs to user {inode.uid}")
+        if new.gid not in (None, inode.gid) and new.gid not in caller.groups:
+            raise NotPermitted(f"user {checked_uid} is not in group {new.gid}")
     if inode.retention:
         raise NotPermitted(f"inode {ino} is retained")
     gid = inode.gid if new.gid is None else new.gid
@@ -75,6 +84,16 @@ def set_attributes(
         inode.mtime = new.mtime
     set_changed(batch, inode)
     return inode
+
+
+def set_attributes_and_compare(
+    batch: WriteBatch, ino: int, new: NewAttributes, caller: Caller, checked_uid: int | None = None
+) -> tuple[InodeItem, bool]:
+    """Run `set_attributes`.  Also return True if the owner, the group, a set-id bit or the sticky bit has changed."""
+    inode = batch.open(ino)
+    before = inode.uid, inode.gid, inode.mode & _SPECIAL_BITS
+    inode = set_attributes(batch, ino, new, caller, checked_uid)
+    return inode, before != (inode.uid, inode.gid, inode.mode & _SPECIAL_BITS)
 
 
 def without_privileges(inode: InodeItem, caller: Caller) -> int:
@@ -121,15 +140,6 @@ def prepare_write(batch: WriteBatch, ino: int, caller: Caller) -> InodeItem:
     written_by(batch, inode, caller)
     set_changed(batch, inode)
     return inode
-
-
-def _allowed_for_others(inode: InodeItem, new: NewAttributes, mode: int | None) -> bool:
-    """Return True if a non-owner may make this change, because it only sets times or clears set-id bits."""
-    if new == NO_ATTRIBUTES:
-        return mode in (None, inode.mode)
-    if new.mode is None:
-        return new.uid is None and new.gid is None
-    return not (new.mode ^ stat.S_IMODE(inode.mode)) & ~(stat.S_ISUID | stat.S_ISGID) and not new.mode & ~inode.mode
 
 
 def _check_owner(inode: InodeItem, new: NewAttributes, caller: Caller) -> None:

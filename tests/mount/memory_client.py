@@ -58,6 +58,7 @@ class MemoryClient:
         self.questions = 0
         self.announced: list[dict[int, int]] = []
         self.open_elsewhere: set[int] = set()
+        self.notices = SimpleNamespace(send=self._no_other_node)
         self._last_generation = 0
 
     # -- locks: granted immediately unless the test has revoked them -------------------------------------------------
@@ -217,6 +218,9 @@ class MemoryClient:
         """Record an announcement."""
         self.announced.append(dict(sizes))
         return self.open_elsewhere & sizes.keys()
+
+    async def _no_other_node(self, notice) -> int:
+        return 0
 
     async def finish_deletions(self) -> None:
         """Delete the inodes that the kernel does not use."""

@@ -111,9 +111,10 @@ class Requests(Connection):
     async def getattr(self, ino, who):
         return attributes_of(await self.send(GETATTR, ino, bytes(16), who))
 
-    async def setattr(self, ino, who, **new):
-        """Set those of mode, uid, gid, size, atime and mtime that are given."""
+    async def setattr(self, ino, who, is_touch=False, **new):
+        """Set those of mode, uid, gid, size, atime and mtime that are given.  `is_touch`: both times are "now"."""
         valid = sum(FATTR[name] for name in new) | (FATTR_KILL_SUIDGID if who.uid and "size" in new else 0)
+        valid |= 0x180 if is_touch else 0
         mode, uid, gid, size, atime, mtime = (new.get(name, 77) for name in FATTR)
         seconds, nanoseconds = zip(divmod(atime, 10**9), divmod(mtime, 10**9))
         body = struct.pack("=I12xQ8xqq8xII4xI4xII4x", valid, size, *seconds, *nanoseconds, mode, uid, gid)

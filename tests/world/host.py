@@ -250,6 +250,7 @@ class _Kernel(KernelConnection):
     def refresh_attributes(self, node: int) -> Any:
         if self.can_force_lookups():
             with contextlib.suppress(Failed), self._mount.open_handle(node) as inode:
+                inode.has_attributes = False  # AT_STATX_FORCE_SYNC
                 self._mount.refresh(inode)
                 return inode.access[:3], 0
         return None

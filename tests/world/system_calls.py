@@ -406,6 +406,10 @@ class SystemCalls:
             run(self._thread.request("fallocate", file.inode.ino, _KEEP_SIZE, offset, length))
             file.inode.invalidate_attributes()
 
+    def check_owner(self, file: File, uid: int) -> bool:
+        """Return the result of `inode_owner_or_capable` for a user, as in fchmod(2).  It sends no request."""
+        return file.inode.access[1] == uid
+
     def chown(self, file: File, uid: int) -> None:
         file.inode.check()
         run(file.inode.setattr(self._thread, uid=uid))

@@ -66,7 +66,7 @@ def test_capabilities_in_another_user_namespace_do_not_count():
 
 
 @root_only
-def test_may_override_trusts_the_kernel_about_capabilities():
+def test_may_override_trusts_the_kernel_about_visible_capabilities():
     with process(user=1234, group=77) as pid:
         assert not may_override(request(pid, 1234, 77), Capability.FOWNER)
         assert may_override(request(pid, 4321, 77), Capability.FOWNER), "an overlay acts as its mounter"
@@ -75,7 +75,7 @@ def test_may_override_trusts_the_kernel_about_capabilities():
         assert not may_override(request(pid, 1234, 0), Capability.FOWNER)
     with process("unshare", "--user", "--map-root-user") as pid:
         assert may_override(request(pid, 1234, 77), Capability.FOWNER), "for owners that are known there"
-    assert may_override(request(0, 1234, 77), Capability.FOWNER), "pid 0: the caller is in another PID namespace"
+    assert not may_override(request(0, 1234, 77), Capability.FOWNER), "pid 0: a hidden caller may be the former owner"
 
 
 def test_a_thread_outside_the_pid_namespace():

@@ -148,9 +148,41 @@ async def test_a_previous_owner_cannot_change_the_mode(mounted, monkeypatch):
     ino, _ = await mounted.new()
     mounted.other_mount(set_attributes, ino, NewAttributes(mode=0o6755), ROOT)
     await refused(errno.EPERM, mounted.operations.setattr(ino, USER, mode=0o666))
-    # the kernel requests this before a write to a set-id program
-    await mounted.operations.setattr(ino, USER, mode=0o755)
-    assert mounted.world.inode(ino).mode == stat.S_IFREG | 0o755
+    await refused(errno.EPERM, mounted.operations.setattr(ino, USER, mode=0o755))
+    await refused(errno.EPERM, mounted.operations.setattr(ino, USER, atime=1, mtime=1))
+    assert mounted.world.inode(ino).mode == stat.S_IFREG | 0o6755
+
+
+@pytest.fixture
+def visible_user():
+    """Make /proc show `USER` in the group 88, without capabilities."""
+    with mock.patch("scoutfs.mount.callers.credentials._status", return_value=(frozenset({88}), Capability(0), ())):
+        yield
+
+
+@pytest.mark.parametrize(("group", "kept"), [(88, stat.S_ISGID), (99, 0)])
+async def test_an_owner_sets_the_group_id_bit_only_for_an_own_group(mounted, visible_user, group, kept):
+    """The kernel has checked the group that the file had before."""
+    ino, _ = await mounted.new()
+    mounted.other_mount(set_attributes, ino, NewAttributes(uid=USER.uid, gid=group), ROOT)
+    await mounted.operations.setattr(ino, USER, mode=0o2755)
+    assert mounted.world.inode(ino).mode == stat.S_IFREG | 0o755 | kept
+
+
+async def test_an_owner_cannot_return_a_file_to_a_foreign_group(mounted, visible_user):
+    """The kernel lets an owner set the group that it believes the file to have."""
+    ino, _ = await mounted.new()
+    mounted.other_mount(set_attributes, ino, NewAttributes(uid=USER.uid, gid=88), ROOT)
+    await refused(errno.EPERM, mounted.operations.setattr(ino, USER, gid=99))
+
+
+@pytest.mark.parametrize(("mode", "may_write"), [(0o664, True), (0o644, False)])
+async def test_a_previous_owner_needs_the_permission_to_write_for_a_touch(mounted, visible_user, mode, may_write):
+    ino, _ = await mounted.new()
+    mounted.other_mount(set_attributes, ino, NewAttributes(mode=mode, gid=88, mtime=1), ROOT)
+    touch = mounted.operations.setattr(ino, USER, atime=5, mtime=5, is_touch=True)
+    await (touch if may_write else refused(errno.EACCES, touch))
+    assert mounted.world.inode(ino).mtime == (5 if may_write else 1)
 
 
 async def test_chgrp_into_a_full_group_needs_privileges(mounted, monkeypatch):
