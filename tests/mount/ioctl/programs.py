@@ -6,6 +6,7 @@ import os
 from collections.abc import AsyncIterator
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.caller import ROOT, Caller, Capability
@@ -80,6 +81,7 @@ class Served:
             lambda *lock: self.runner.backed.end_under(*lock),
         )
         self.runner = OperationRunner(self.client, cache, print)
+        self.client.log_commits = SimpleNamespace(wait=mock.AsyncMock(return_value=True))
         data = SimpleNamespace(size=self.client.total_data_blocks * BLOCK)
         volume = SimpleNamespace(fsid=0x0123456789ABCDEF, fmt_vers=2, data=data)
         reader = SimpleNamespace(files=SimpleNamespace(volume=volume))
