@@ -5,19 +5,20 @@ what the thread does after the reply.  The node infers that from /proc, and so r
 interface promises.  CONTRIBUTING.md#code says when another guess is justified.
 
 /proc is silent about a thread outside the node's PID namespace, whose requests carry the thread ID 0.  The questions
-marked * also need the right to trace the thread, which for another user's takes CAP_SYS_PTRACE.
+marked * also need the right to trace the thread, which for another user's takes CAP_SYS_PTRACE, and which Yama can deny
+even to root.  Without an answer, the node prefers a delay or an error to a loss.
 
     question                                  who asks                  assumed if /proc is silent
 
     Coherence
   * Does this GETATTR hold the inode lock?    kernel_cache.file_size    no: after a remote shrink, it can wait for
                                                                         seconds and then return the old size
-    Has a reader run since its reply?         kernel_cache.file_size    yes: a starved reader can see zeros at EOF
-    Has a split append sent its second half?  kernel_cache.pages        yes: another node may append in between
+    Has a reader run since its reply?         kernel_cache.file_size    no: growth waits for the whole grace period
+    Has a split append sent its second half?  kernel_cache.pages        no: the lock waits for it, for up to a second
     Has a caller left its system call?        kernel_cache.file_size,   yes, after a fixed time
                                               kernel_cache.pages
-  * Is this truncate only Linux's cleanup     readwrite.files           only if the node has failed all of a write;
-    after a failed direct write?                                        otherwise it can cut off remote appends
+  * Is this truncate only Linux's cleanup     readwrite.files           yes, if its size is the cached one: it fails
+    after a failed direct write?                                        with EAGAIN rather than change the size
   * May a reader store to a mapping?          readwrite.backed_pages    yes: on a full volume, reading a hole can fail
   * Is it prefaulting a refused page?         readwrite.backed_pages    no: it is not killed, and keeps retrying
 
@@ -26,6 +27,7 @@ marked * also need the right to trace the thread, which for another user's takes
                                               blocking_waiters
   * Is this GETXATTR part of a truncate?      readwrite.staging         no: the truncate waits under the inode lock
   * Who else needs a page that has failed?    readwrite.staging         nobody: their next READ waits again
+  * Does this OPEN have O_TRUNC?              readwrite.staging         no: with `norecall`, it fails
     Which program is waiting?                 ioctl.recalls             none: the status shows it as unknown
 
     Waits and file locks
@@ -36,10 +38,10 @@ marked * also need the right to trace the thread, which for another user's takes
 
     After a fence
   * Which processes rely on a lost lock?      file_locks.lost           none: they get no signal
-    Which threads lost changes, and does      session.rejoining,        all hidden threads are one caller, so only the
-    the caller descend from one?              readwrite.loss_reports    first of them is told
+    Which threads lost changes, and does      session.rejoining,        every hidden thread may have lost them, so it
+    the caller descend from one?              readwrite.loss_reports    is told at every sync
   * Who is in syncfs, before Linux 6.18?      session.sync_writes       every thread that waits for a page
-  * Does this sync discard its error?         readwrite.loss_reports    no: the loss counts as reported
+  * Does this sync discard its error?         readwrite.loss_reports    yes: the loss does not count as reported
 
     Permissions
   * Which groups and capabilities has it?     readwrite, session,       its primary group; all capabilities for root,

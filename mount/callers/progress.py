@@ -27,8 +27,11 @@ class ThreadProgress:
         self._run_time: float | None = None  # the thread's CPU time when it was first sampled
 
     def has_run(self) -> bool:
-        """Return True if the thread has had a chance to run: it is asleep, has used some CPU time, or is invisible."""
-        return read_state(self.tid) != b"R" or self._seconds_run() >= _RUN
+        """Return True if the thread has had a chance to run: it is asleep, has used some CPU time, or has ended.
+
+        That is never known of a thread in another pid namespace, so every wait for it needs a timeout.
+        """
+        return self.tid != 0 and (read_state(self.tid) != b"R" or self._seconds_run() >= _RUN)
 
     def has_returned(self, may_be_blocked: bool) -> bool:
         """Return True if the thread seems to have returned from the system call whose last request we answered.

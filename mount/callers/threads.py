@@ -121,6 +121,23 @@ def has_own_proc() -> bool:
     return False
 
 
+def is_tracing_forbidden() -> bool:
+    """Return True if Yama lets no process trace another, not even root's."""
+    with suppress(OSError), open("/proc/sys/kernel/yama/ptrace_scope", "rb") as file:
+        return int(file.read()) >= 3
+    return False
+
+
+def is_untraceable(tid: int) -> bool:
+    """Return True if this process lacks the right to see the system calls of a thread.  Blocks."""
+    try:
+        with open(f"/proc/{tid}/syscall", "rb", buffering=0) as file:
+            file.read(1)
+    except OSError as error:
+        return isinstance(error, PermissionError)
+    return False
+
+
 async def in_own_thread[Result](function: Callable[[], Result]) -> Result:
     """Run a function that a user could block indefinitely, outside the thread limits that other work depends on."""
     return await offload(function, limiter=trio.CapacityLimiter(1), tier=Tier.REQUEST)

@@ -35,8 +35,8 @@ Each call can block a worker process and hold 1 MiB of data.
 """
 
 _OUT_OF_REACH = (
-    "an ioctl was refused because the calling process is inaccessible: the mount needs CAP_SYS_PTRACE, and a /proc"
-    " whose PID namespace contains the process"
+    "an ioctl was refused because the calling process is inaccessible: the mount needs CAP_SYS_PTRACE, a"
+    " kernel.yama.ptrace_scope below 3, and a /proc whose PID namespace contains the process"
 )
 
 

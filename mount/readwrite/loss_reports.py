@@ -6,7 +6,7 @@ from functools import partial
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.host.event_loop import next_turn
 from scoutfs.mount.callers.processes import lineage
-from scoutfs.mount.callers.threads import ignores_sync_errors, system_call
+from scoutfs.mount.callers.threads import ignores_sync_errors, in_own_thread, is_untraceable, system_call
 from scoutfs.mount.readwrite.lookup import entry_ino, read_lock
 from scoutfs.mount.readwrite.lost_changes import VOLUME, LostChanges
 from scoutfs.mount.readwrite.scans import find_links
@@ -24,10 +24,11 @@ class ChangesLost(OSError):
         super().__init__(errno.EIO, LOSS_TEXT)
 
 
-async def report_loss(client: VolumeClient, lost: LostChanges, ino: int, tid: int) -> None:
+async def report_loss(client: VolumeClient, lost: LostChanges, ino: int, tid: int, *, is_ioctl: bool = False) -> None:
     """Raise ChangesLost if the thread `tid` is syncing an inode with lost changes that it has not been notified of.
 
     ino: inode number of the file or directory, or `VOLUME`
+    is_ioctl: the request is an ioctl, whose error always reaches the caller
 
     Raises ScoutfsError if the names of the inode cannot be read.
     """
@@ -35,8 +36,7 @@ async def report_loss(client: VolumeClient, lost: LostChanges, ino: int, tid: in
     if lost.has_names and ino != VOLUME:
         inos |= await _predecessors(client, lost, ino, {ino})
     if any(each in lost for each in inos):
-        # sync(2) and umount(2) send the same request as syncfs(2), but discard its error.
-        is_heard = ino != VOLUME or not ignores_sync_errors(await system_call(tid))
+        is_heard = ino != VOLUME or is_ioctl or await _returns_errors(tid)
         if lost.tell(inos, [tid, *lineage(tid)], is_heard=is_heard):
             raise ChangesLost
 
@@ -61,6 +61,13 @@ async def before_link(client: VolumeClient, lost: LostChanges, ino: int) -> None
 def has_unreported_loss(lost: LostChanges, pid: int) -> bool:
     """Return True if a sync of the whole volume by the process `pid` would report a loss."""
     return VOLUME in lost and lost.tell([VOLUME], [pid, *lineage(pid)], is_heard=False)
+
+
+async def _returns_errors(tid: int) -> bool:
+    """Return False if a thread may be in sync(2) or umount(2), which are like syncfs(2) but discard its error."""
+    if await in_own_thread(partial(is_untraceable, tid)):
+        return False
+    return not ignores_sync_errors(await system_call(tid))
 
 
 async def _predecessors(client: VolumeClient, lost: LostChanges, ino: int, below: set[int]) -> set[int]:

@@ -31,7 +31,7 @@ class LostChanges:
     Linux reports a failed write-back once to every descriptor that was open at the time.  That would miss programs that
     open a file only to sync it, so this class tracks threads instead.  Each thread that existed at the fence gets the
     error once.  A newer thread, such as sync(1) in a script, acts on behalf of its process or of its nearest ancestor
-    that existed at the fence.
+    that existed at the fence.  Threads outside the node's PID namespace all have the ID 0, so they always get it.
     """
 
     def __init__(self) -> None:
@@ -93,7 +93,7 @@ class LostChanges:
             else:
                 # All callers without a visible ancestor share the ID 0.
                 caller = -next((pid for pid in processes if pid in loss.threads), 0)
-            must_fail |= caller not in loss.told
-            if is_heard:
+            must_fail |= not thread or caller not in loss.told
+            if is_heard and thread:
                 loss.told.add(caller)
         return must_fail

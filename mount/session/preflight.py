@@ -27,6 +27,7 @@ from scoutfs.keys.ring import KeyRing
 from scoutfs.metadata.blocks import DamagedBlock
 from scoutfs.metadata.damaged import Report
 from scoutfs.mount.callers import call_numbers
+from scoutfs.mount.callers.threads import is_tracing_forbidden
 from scoutfs.mount.cluster.device_key import check_key, needs_key
 from scoutfs.mount.cluster.shared_keys import checked_keys
 from scoutfs.mount.cluster.slots import check_writable, find_slot
@@ -175,6 +176,11 @@ def check_platform(options: MountOptions, page_size: int, say: Callable[[str], N
         say(
             "warning: a 32-bit node recognizes no system calls, so programs that share a file across hosts or wait"
             " for offline data may block or fail: use a 64-bit host for them; see mount.scoutfs(8)"
+        )
+    if is_tracing_forbidden() and not options.norecovery:
+        say(
+            "warning: kernel.yama.ptrace_scope=3 hides the system calls and memory of programs from the node, so some"
+            " ioctls fail with EPERM, and a truncate can fail with EAGAIN: set it to 2, and reboot"
         )
 
 

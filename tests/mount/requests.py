@@ -23,6 +23,7 @@ IOCTL, READDIRPLUS, RENAME2, LSEEK = 39, 44, 45, 46
 TMPFILE, STATX = 51, 52
 WRITE_CACHE, LOCKOWNER, WRITE_KILL_SUIDGID = 1, 2, 4
 FATTR = {"mode": 1, "uid": 2, "gid": 4, "size": 8, "atime": 16, "mtime": 32}
+FATTR_FH = 1 << 6
 FATTR_KILL_SUIDGID = 1 << 11
 
 SHORT_ENTRY = 128 + 24 + 8
@@ -118,6 +119,11 @@ class Requests(Connection):
         mode, uid, gid, size, atime, mtime = (new.get(name, 77) for name in FATTR)
         seconds, nanoseconds = zip(divmod(atime, 10**9), divmod(mtime, 10**9))
         body = struct.pack("=I12xQ8xqq8xII4xI4xII4x", valid, size, *seconds, *nanoseconds, mode, uid, gid)
+        return attributes_of(await self.send(SETATTR, ino, body, who))
+
+    async def ftruncate(self, ino, who, size):
+        """Truncate through a descriptor, as Linux also does after a failed direct write."""
+        body = struct.pack("=I12xQ64x", FATTR["size"] | FATTR_FH, size)
         return attributes_of(await self.send(SETATTR, ino, body, who))
 
     async def readlink(self, ino, who):

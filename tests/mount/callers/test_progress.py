@@ -40,7 +40,7 @@ async def test_a_thread_makes_progress_by_sleeping_running_or_ending():
 
 async def test_a_thread_in_another_pid_namespace_is_assumed_to_return_after_a_delay(autojump_clock: MockClock):
     progress = ThreadProgress(0)
-    assert progress.has_run()
+    assert not progress.has_run()
     assert not progress.has_returned(False)
     await trio.sleep(1)
     assert (progress.has_returned(True), progress.has_returned(False)) == (False, True)

@@ -9,6 +9,7 @@ from unittest import mock
 import pytest
 import trio
 
+from scoutfs.files.data.writing import write
 from scoutfs.files.errors import NotPermitted, QuotaExceeded
 from scoutfs.mount.kernel_cache import file_size, pages
 from scoutfs.mount.kernel_cache.file_size import GRACE
@@ -17,7 +18,7 @@ from scoutfs.mount.kernel_cache.inode_state import REFILLS_MAX
 from scoutfs.mount.readwrite.write import Write
 from tests.mount.kernel_cache.linux_model import PAGE, Thread
 from tests.mount.kernel_cache.model_file import File
-from tests.mount.requests import Failed
+from tests.mount.requests import Failed, caller
 
 
 async def read_and_sleep(file: File, offset: int, length: int) -> bytes:
@@ -291,3 +292,19 @@ async def test_a_misplaced_append_does_not_wait_for_its_announcement(file: File,
     with mock.patch.object(GrowthAnnouncer, "announce_write") as announce_write:
         await append()
     announce_write.assert_not_called()
+
+
+async def test_a_hidden_reader_sees_no_padding(file: File, autojump_clock):
+    """Rule 17.  It is preempted with the last page while another node extends the file, and /proc does not show it."""
+    linux, reader = file.linux, Thread(file.linux, "reader")
+    reader.who, file.thread.state = caller(pid=0), b"S"
+
+    async def read(size: int) -> None:
+        data = await linux.read(reader, file.reader, size - 1, 10)
+        assert b"\0" not in data
+
+    for _ in range(2):
+        size = len(file.contents())
+        async with file.during(linux.stop("reader", "copy", GRACE / 2), read, size):
+            await file.elsewhere(write, None, b"theirs")
+            await linux.mounted.cache.files_grown({linux.ino: size + 6})

@@ -1,7 +1,10 @@
 """The callers that a sync tells of a loss (docs/design.md#lost-changes)."""
 
+from functools import partial
+
 import pytest
 
+from scoutfs.mount.readwrite import loss_reports
 from scoutfs.mount.readwrite.lost_changes import VOLUME, LostChanges
 
 INIT, SCRIPT, OTHER_SCRIPT, THREAD = 1, 10, 20, 21
@@ -45,3 +48,18 @@ def test_a_second_loss_is_reported_again(lost: LostChanges) -> None:
     lost.fenced([INIT, SCRIPT])
     lost.add(FILE)
     assert lost.tell([FILE], child_of(SCRIPT, 101))
+
+
+def test_no_hidden_caller_consumes_the_error_of_another(lost: LostChanges) -> None:
+    assert lost.tell([FILE], [0])
+    assert lost.tell([FILE], [100, 100])  # it has no visible ancestor
+    assert lost.tell([FILE], [0])
+
+
+async def test_an_untraceable_sync_may_be_one_that_drops_the_error(lost: LostChanges, monkeypatch) -> None:
+    monkeypatch.setattr(loss_reports, "is_untraceable", lambda tid: True)
+    report = partial(loss_reports.report_loss, None, lost, VOLUME, THREAD)
+    for is_ioctl in False, False, True:
+        with pytest.raises(loss_reports.ChangesLost):
+            await report(is_ioctl=is_ioctl)
+    await report()

@@ -21,7 +21,7 @@ async def test_truncation_after_a_failed_direct_write_keeps_data_appended_by_oth
     mounted.other_mount(write, ino, None, b"theirs", ROOT)
     mounted.world.low = True
     await refused(errno.ENOSPC, mounted.operations.write(handle, 0, bytes(4096)))
-    await refused(errno.EAGAIN, mounted.operations.setattr(ino, who, size=0))
+    await refused(errno.EAGAIN, mounted.operations.ftruncate(ino, who, 0))
     assert mounted.world.contents(ino) == b"theirs"
 
 
@@ -32,31 +32,49 @@ FTRUNCATE_32 = b"194 0x3 0x1000 0x0 0x0 0x0 0x0 0xffd01200 0xf7f41549"
 
 @pytest.mark.parametrize(
     ("call", "size", "is_refused"),
-    [(WORKER, 4096, True), (WORKER, 100, False), (AIO_32, 4096, True), (FTRUNCATE_32, 4096, False)],
-    ids=["io_uring", "io_uring-below-the-cached-size", "32-bit-aio", "32-bit-ftruncate"],
+    [(WORKER, 4096, True), (WORKER, 100, False), (AIO_32, 4096, True), (FTRUNCATE_32, 4096, False), (b"", 4096, True)],
+    ids=["io_uring", "io_uring-below-the-cached-size", "32-bit-aio", "32-bit-ftruncate", "untraceable"],
 )
 async def test_truncation_by_an_unknown_call_after_a_partly_failed_write(monkeypatch, call, size, is_refused):
     monkeypatch.setattr("scoutfs.mount.callers.threads._read", lambda *_: call)
     mounted, who = Mounted(Kernel()), caller(pid=os.getpid())
     ino, handle = await mounted.new(flags=os.O_WRONLY | os.O_DIRECT, who=who)
-    await mounted.operations.setattr(ino, who, size=4096)
+    await mounted.operations.ftruncate(ino, who, 4096)
     await mounted.operations.write(handle, 4096, bytes(4096))
     mounted.world.low = True
     await refused(errno.ENOSPC, mounted.operations.write(handle, 1 << 30, bytes(4096)))
     mounted.world.low = False
     if is_refused:
-        await refused(errno.EAGAIN, mounted.operations.setattr(ino, who, size=size))
-    await mounted.operations.setattr(ino, who, size=size)
+        await refused(errno.EAGAIN, mounted.operations.ftruncate(ino, who, size))
+    await mounted.operations.ftruncate(ino, who, size)
     assert len(mounted.world.contents(ino)) == size
 
 
-async def test_a_caller_outside_the_pid_namespace_can_truncate_to_a_stale_size():
+@pytest.mark.parametrize("size", [0, 4096])
+async def test_a_hidden_caller_cuts_off_nothing_with_a_write_from_a_bad_address(size, nursery):
+    """Such a write sends only the truncate.  A program that did ask for it succeeds with the next attempt."""
+    mounted, who = Mounted(Kernel()), caller(pid=0)
+    nursery.start_soon(mounted.cache.run)
+    ino, handle = await mounted.new(flags=os.O_WRONLY | os.O_DIRECT, who=who)
+    await mounted.operations.write(handle, 0, bytes(size))
+    await mounted.client.lose(ino)
+    mounted.other_mount(write, ino, None, b"theirs", ROOT)
+    mounted.client.grant(ino)
+    await refused(errno.EAGAIN, mounted.operations.ftruncate(ino, who, size))
+    assert mounted.world.contents(ino) == bytes(size) + b"theirs"
+    await mounted.operations.ftruncate(ino, who, size)
+    assert mounted.world.contents(ino) == bytes(size)
+
+
+async def test_a_truncate_without_a_descriptor_is_never_refused():
     mounted, who = Mounted(), caller(pid=0)
     ino, handle = await mounted.new(flags=os.O_WRONLY | os.O_DIRECT, who=who)
-    await mounted.operations.write(handle, 0, bytes(4096))
     mounted.other_mount(write, ino, None, b"theirs", ROOT)
-    await mounted.operations.setattr(ino, who, size=4096)
-    assert mounted.world.contents(ino) == bytes(4096)
+    mounted.world.low = True
+    await refused(errno.ENOSPC, mounted.operations.write(handle, 0, bytes(4096)))
+    mounted.world.low = False
+    await mounted.operations.setattr(ino, who, size=0)
+    assert mounted.world.contents(ino) == b""
 
 
 @pytest.mark.parametrize("is_granted_again", [False, True])

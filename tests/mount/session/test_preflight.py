@@ -246,3 +246,10 @@ def test_an_architecture_with_unknown_system_calls_gets_a_warning(images, tmp_pa
     said: list[str] = []
     prepare(request(images, tmp_path, "quorum_slot_nr=1"), said.append).volume.close()
     assert [text.partition(",")[0] for text in said] == ["warning: a 32-bit node recognizes no system calls"] * warnings
+
+
+def test_a_yama_that_forbids_tracing_is_named(images, tmp_path, monkeypatch):
+    monkeypatch.setattr("scoutfs.mount.session.preflight.is_tracing_forbidden", lambda: True)
+    said: list[str] = []
+    prepare(request(images, tmp_path, "quorum_slot_nr=1"), said.append).volume.close()
+    assert ["kernel.yama.ptrace_scope=3" in text for text in said] == [True]
