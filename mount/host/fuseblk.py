@@ -1,9 +1,10 @@
 """Mounting with the filesystem type fuseblk.
 
-Only for this type does the kernel forward sync(2), and block umount(2) until the FUSE server has replied.  The type
-requires a block device, so each mount gets a tiny loop device of its own (docs/design.md#mounting-and-unmounting).
+Only for this type can a FUSE server learn of sync(2), and block umount(2) until it has replied.  The type requires a
+block device, so each mount gets a tiny loop device of its own (docs/design.md#mounting-and-unmounting).
 """
 
+import contextlib
 import errno
 import os
 import re
@@ -13,44 +14,54 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.host.linux import mount
 from scoutfs.host.threads import start_thread
 from scoutfs.mount.host import loop_devices, syscalls
+from scoutfs.mount.host.sync_page import SyncPage
 from scoutfs.mount.options import MountOptions
 
 FILESYSTEM_TYPE = f"fuseblk.{syscalls.SUBTYPE}"
 
-FIRST_RELEASE = (6, 18)
-"""The first Linux release that sends FUSE_SYNCFS to a FUSE server like ours."""
+SYNCFS_RELEASE = (6, 18)
+"""The first Linux release that sends FUSE_SYNCFS to a FUSE server like ours.  Earlier ones need a `SyncPage`."""
 
 
-def attach(source: str, directory: str, options: MountOptions, *, root_mode: int, fsid: int) -> int:
-    """Mount a fuseblk filesystem on `directory` and return the FUSE descriptor, like `syscalls.attach`.
+def attach(
+    source: str, directory: str, options: MountOptions, *, root_mode: int, fsid: int
+) -> tuple[int, SyncPage | None]:
+    """Mount a fuseblk filesystem on `directory`.  Return the FUSE descriptor, and the sync page if it needs one.
 
     source: absolute path to show as the source in the mount table
     fsid: the volume's ID, from which the device number is derived
 
     Raises ScoutfsError, with the reason, if fuseblk cannot be used on this host.
     """
-    if not is_supported():
-        raise ScoutfsError(f"this requires Linux {'.'.join(map(str, FIRST_RELEASE))}")
     if os.geteuid() != 0:
         raise ScoutfsError("this needs root")
-    fuse = syscalls.open_fuse()
     try:
-        data = f"{syscalls.kernel_options(fuse, options, root_mode)},blksize={loop_devices.BLOCK_SIZE}"
-        loop = loop_devices.create(loop_devices.numbers_of(fsid, directory))
-        try:
-            _mount_as(source, os.fstat(loop).st_rdev, directory, options.flags, data)
-        finally:
-            os.close(loop)
+        with contextlib.ExitStack() as undo:
+            fuse = syscalls.open_fuse()
+            undo.callback(os.close, fuse)
+            page = None if sends_syncfs() or options.norecovery else SyncPage()
+            if page is not None:
+                undo.callback(page.close)
+            backing = loop_devices.memory_file() if page is None else page.backing
+            loop = loop_devices.create(loop_devices.numbers_of(fsid, directory), backing)
+            try:
+                data = f"{syscalls.kernel_options(fuse, options, root_mode)},blksize={loop_devices.BLOCK_SIZE}"
+                _mount_as(source, os.fstat(loop).st_rdev, directory, options.flags, data)
+                undo.callback(syscalls.detach, directory, lazy=True, force=True)
+                if page is not None:
+                    page.begin(loop)
+            finally:
+                os.close(loop)
+            undo.pop_all()
     except (OSError, ScoutfsError) as error:
-        os.close(fuse)
         raise ScoutfsError(f"cannot mount on a loop device: {error}", error.errno or errno.EIO) from error
-    return fuse
+    return fuse, page
 
 
-def is_supported(release: str | None = None) -> bool:
-    """Return True if the kernel forwards sync(2) to fuseblk servers.  `release` defaults to the running kernel's."""
+def sends_syncfs(release: str | None = None) -> bool:
+    """Return True if the kernel sends fuseblk servers a request for sync(2).  `release` defaults to the running one."""
     found = re.match(r"(\d+)\.(\d+)", os.uname().release if release is None else release)
-    return found is not None and (int(found[1]), int(found[2])) >= tuple(FIRST_RELEASE)
+    return found is not None and (int(found[1]), int(found[2])) >= SYNCFS_RELEASE
 
 
 def _mount_as(source: str, device: int, directory: str, flags: int, data: str) -> None:

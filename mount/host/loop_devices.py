@@ -44,13 +44,19 @@ def numbers_of(fsid: int, directory: str) -> list[int]:
     return [NUMBERS[zlib.crc32(name) % len(NUMBERS)] for name in (volume, volume + os.fsencode(directory))]
 
 
-def create(numbers: Sequence[int]) -> int:
-    """Create a memory-backed loop device and return a descriptor for it.  Raises OSError.
+def memory_file() -> int:
+    """Return a descriptor for a backing file in memory.  Raises OSError."""
+    backing = linux.memfd_create("scoutfs")
+    os.ftruncate(backing, BLOCK_SIZE)
+    return backing
+
+
+def create(numbers: Sequence[int], backing: int) -> int:
+    """Create a loop device and return a descriptor for it.  Closes the descriptor `backing`.  Raises OSError.
 
     The device gets the first available number in `numbers`, or else any free number.  It is detached on its last close.
     """
-    with _closing(linux.memfd_create("scoutfs")) as backing, _control() as control:
-        os.ftruncate(backing, BLOCK_SIZE)
+    with _closing(backing), _control() as control:
         config = _CONFIG.pack(backing, BLOCK_SIZE, *[0] * 8, _AUTOCLEAR, b"scoutfs", b"", b"", 0, 0)
         for number in numbers:
             for _ in range(_ATTEMPTS_OF_NUMBER):

@@ -88,6 +88,8 @@ class Host:
         self._guardian.guard(kernel.device, kernel.fuse)
         with contextlib.ExitStack() as stack:
             stack.callback(os.close, kernel.fuse)
+            if kernel.sync_page is not None:
+                stack.callback(kernel.sync_page.close)
             # These handlers catch the signals that arrive between the lifecycles of two nodes.
             for number in signals_to_handle(*ENDING_SIGNALS):
                 old = signal.signal(number, lambda number, frame: self.defer_signal(number))
@@ -125,10 +127,10 @@ def _attach(prepared: Prepared, log: Log) -> KernelConnection:
     source = prepared.volume.data_path
     root_mode = prepared.root.inode.mode
     try:
-        fuse = fuseblk.attach(source, directory, options, root_mode=root_mode, fsid=prepared.volume.fsid)
+        fuse, sync_page = fuseblk.attach(source, directory, options, root_mode=root_mode, fsid=prepared.volume.fsid)
         is_fuseblk = True
     except ScoutfsError as error:
-        fuse = syscalls.attach(source, directory, options, root_mode=root_mode)
+        fuse, sync_page = syscalls.attach(source, directory, options, root_mode=root_mode), None
         is_fuseblk = False
         if not options.norecovery:
             text = f"sync(1) does not reach this mount, which commits changes every {COMMIT_INTERVAL:.0f} s instead"
@@ -136,4 +138,4 @@ def _attach(prepared: Prepared, log: Log) -> KernelConnection:
     mounted = mounted_at(directory)
     device = "" if mounted is None else mounted.device
     mode = AccessMode(device, is_read_only=options.read_only, is_noatime=options.noatime)
-    return KernelConnection(directory, fuse, device, is_fuseblk, mode.is_read_only, mode.is_noatime)
+    return KernelConnection(directory, fuse, device, is_fuseblk, mode.is_read_only, mode.is_noatime, sync_page)

@@ -47,9 +47,17 @@ def each_type(cluster: Cluster, request: pytest.FixtureRequest) -> None:
     """Run a test once for each type of mount: they commit and unmount in different ways."""
     cluster.mount_type = f"{request.param}.scoutfs"
     if request.param == "fuse":
-        cluster.constants["scoutfs.mount.host.fuseblk.FIRST_RELEASE"] = (999, 0)
-    elif not fuseblk.is_supported():
-        pytest.skip("mounts have the type fuseblk only from Linux 6.18 on")
+        cluster.constants["scoutfs.mount.host.loop_devices._CONTROL"] = "/nonexistent"
+
+
+@pytest.fixture(params=["request", "page"])
+def each_sync(request: pytest.FixtureRequest) -> str:
+    """Run a test once for each way in which a sync reaches a node.  Return the `mount_command` for it."""
+    if request.param == "page":
+        return "older_kernel_mount"
+    if not fuseblk.sends_syncfs():
+        pytest.skip("Linux sends SYNCFS only from 6.18 on")
+    return "mount.scoutfs"
 
 
 @pytest.fixture

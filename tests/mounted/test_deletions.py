@@ -15,7 +15,7 @@ from scoutfs.files.filesystem import Filesystem
 from scoutfs.mount.host import fuseblk
 from tests.mounted.cluster import Cluster, Volume, wait_until
 
-pytestmark = pytest.mark.skipif(not fuseblk.is_supported(), reason="needs sync(2) and PRUNE of Linux 6.18")
+pytestmark = pytest.mark.skipif(not fuseblk.sends_syncfs(), reason="needs PRUNE of Linux 6.18")
 
 TOTAL = "scoutfs.totl.files.77.0.0"
 

@@ -192,7 +192,7 @@ def test_locks_are_released_on_close_or_exit_despite_pending_io(cluster: Cluster
             assert int(here.read_bytes()[-8:]) == before + 3 * lock_turns.TURNS
 
 
-@pytest.mark.skipif(not fuseblk.is_supported(), reason="older kernels would block in the close")
+@pytest.mark.skipif(not fuseblk.sends_syncfs(), reason="older kernels would block in the close")
 def test_closing_an_offline_file_releases_posix_locks(cluster: Cluster):
     path = cluster.mount(cluster.volume(1, loop=False), 0, "wait=30").directory / "file"
     path.write_bytes(b"archived")

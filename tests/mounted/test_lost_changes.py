@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from scoutfs.mount.host import fuseblk
 from tests.mounted.cluster import at_once
 from tests.mounted.hosts import Hosts
 from tests.mounted.test_rejoining import NO_COMMITS, QUICK, await_rejoin, fence
@@ -31,9 +30,8 @@ SYNCS = {
     "directory created again and renamed": "test -e o || { mkdir x && echo more >> x/file && mv x o; } && sync o/file",
     "name created by another node": "sync remote",
     "lost rename": "echo more >> renamed && sync renamed",
+    "syncfs": "sync --file-system .",
 }
-if fuseblk.is_supported():
-    SYNCS["syncfs"] = "sync --file-system ."
 
 
 @contextlib.contextmanager
@@ -55,9 +53,10 @@ def script(directory: Path) -> Iterator[Callable[[str], tuple[bool, str]]]:
 
 
 def test_each_kind_of_sync_reports_a_loss_once_to_each_script(
-    make_hosts: Callable[..., Hosts], subtests: pytest.Subtests
+    make_hosts: Callable[..., Hosts], subtests: pytest.Subtests, each_sync: str
 ) -> None:
     hosts = make_hosts("hosts", 1, 1)
+    hosts.clusters[1].mount_command = each_sync
     hosts.set_constants(QUICK | NO_COMMITS)
     at_once(lambda: hosts.mount(0, "wait=60"), lambda: hosts.mount(1, "wait=60"))
     mount, top = hosts.mounts[1], hosts.mounts[1].directory / "top"

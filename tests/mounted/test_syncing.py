@@ -13,10 +13,6 @@ from scoutfs.mount.host import fuseblk, loop_devices
 from scoutfs.mount.session.writable import COMMIT_INTERVAL
 from tests.mounted.cluster import Cluster, Mount, Scenarios, in_mount_namespace, no_copies_of_mounts, wait_until
 
-needs_fuseblk = pytest.mark.skipif(
-    not fuseblk.is_supported(), reason="the kernel passes on sync(2) only from Linux 6.18 on"
-)
-
 COMMANDS = ("sync -f", "umount -i", "fusermount3 -u")
 
 
@@ -49,9 +45,12 @@ def assert_nothing_is_lost_after(command: str, cluster: Cluster) -> None:
     assert_changed(cluster.mount(volume, 0, "wait=60").directory)
 
 
-@needs_fuseblk
-def test_a_node_killed_after_a_sync_has_lost_nothing(clusters, scenarios: Scenarios):
-    scenarios({each: partial(assert_nothing_is_lost_after, each, clusters(each.replace(" ", ""))) for each in COMMANDS})
+def test_a_node_killed_after_a_sync_has_lost_nothing(clusters, scenarios: Scenarios, each_sync: str):
+    def check(command: str, cluster: Cluster) -> None:
+        cluster.mount_command = each_sync
+        assert_nothing_is_lost_after(command, cluster)
+
+    scenarios({each: partial(check, each, clusters(each.replace(" ", ""))) for each in COMMANDS})
 
 
 def test_a_norecovery_mount_shows_what_is_only_in_an_intent_log(cluster: Cluster):
@@ -73,8 +72,8 @@ def shown(cluster: Cluster, mount: Mount) -> tuple[str, str, Path]:
     return entry.source, entry.type, Path(f"/sys/dev/block/{entry.device}/loop/backing_file")
 
 
-@needs_fuseblk
-def test_the_loop_device_ends_with_the_mount(cluster: Cluster):
+def test_the_loop_device_ends_with_the_mount(cluster: Cluster, each_sync: str):
+    cluster.mount_command = each_sync
     volume = cluster.volume(1, loop=False)
     mount = cluster.mount(volume, 0, "wait=20")
     source, kind, backing = shown(cluster, mount)
@@ -86,8 +85,8 @@ def test_the_loop_device_ends_with_the_mount(cluster: Cluster):
     wait_until(lambda: not backing.exists() or backing.stat().st_ino != number, "the end of the loop device")
 
 
-@needs_fuseblk
-def test_a_volume_has_the_same_device_number_at_every_mount(cluster: Cluster):
+def test_a_volume_has_the_same_device_number_at_every_mount(cluster: Cluster, each_sync: str):
+    cluster.mount_command = each_sync
     volume = cluster.volume(1, loop=False)
     first = cluster.mount(volume, 0, "wait=20")
     number = first.directory.stat().st_dev

@@ -33,6 +33,7 @@ MODULES = {
     "detached_fenced": "tests.mounted.detached_fenced",
     "faulty_mount": "tests.mounted.faulty_mount",
     "module_mount": "tests.mounted.module_mount",
+    "older_kernel_mount": "tests.mounted.older_kernel_mount",
     "memory_mount": "tests.mount.memory_mount",
     "mount_process": "tests.member.mount_process",
     "breakpoints": "tests.mounted.breakpoints",

@@ -19,10 +19,10 @@ from scoutfs.mount.options import parse_options
     ],
 )
 def test_kernel_versions_that_forward_sync(release: str, supported: bool):
-    assert fuseblk.is_supported(release) is supported
+    assert fuseblk.sends_syncfs(release) is supported
 
 
 def test_the_reason_for_a_refusal(monkeypatch, tmp_path):
-    monkeypatch.setattr(fuseblk, "FIRST_RELEASE", (99, 18))
-    with pytest.raises(ScoutfsError, match=r"this requires Linux 99\.18"):
+    monkeypatch.setattr("os.geteuid", lambda: 1000)
+    with pytest.raises(ScoutfsError, match="this needs root"):
         fuseblk.attach("/dev/x", str(tmp_path), parse_options(""), root_mode=0o40755, fsid=1)
