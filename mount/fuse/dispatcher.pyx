@@ -51,6 +51,7 @@ cdef extern from "Python.h":
     object PyObject_Vectorcall(object function, PyObject** arguments, size_t count, PyObject* keywords)
 
 cdef extern from "<fcntl.h>":
+    int O_WRONLY
     int O_DIRECT
 
 cdef extern from "<linux/stat.h>":
@@ -84,6 +85,7 @@ cdef enum:
     TMPFILE = 51  # FUSE_TMPFILE, which the headers of Linux before 6.1 lack
     STATX = 52  # FUSE_STATX of Linux 6.6
     INIT_EXT = 1 << 30  # FUSE_INIT_EXT: 32 more flags follow
+    BY_HANDLE = 1 << 6  # FATTR_FH
     FSYNC_FDATASYNC = 1
     PAGE = 4096
     ALIGNED_WRITE = 65536  # writes of at least this size have their data aligned for direct I/O
@@ -829,6 +831,7 @@ cdef tuple _decode_setattr(fuse_setattr_in* new, Request request):
     """Decode a SETATTR request into (inode number, `NewAttributes`, new size or None)."""
     cdef uint32_t touch = 1 << 7 | 1 << 8  # FATTR_ATIME_NOW and FATTR_MTIME_NOW
     cdef bint resizes = new.valid & FATTR_SIZE != 0
+    request.flags = O_WRONLY if resizes and new.valid & BY_HANDLE else 0  # a truncate through a descriptor
     request.kills_set_ids = resizes and new.valid & FATTR_KILL_SUIDGID != 0
     values = (
         new.mode & 0o7777 if new.valid & FATTR_MODE else None,

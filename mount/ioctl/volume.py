@@ -70,7 +70,7 @@ async def sync(call: Call) -> int:
     """Commit this node's changes.  Like syncfs(2), fail if earlier changes were lost when the node was fenced."""
     await call.runner().access_times.flush()
     await commit(call)
-    await call.runner().report_loss(VOLUME, call.thread.tid)
+    await call.runner().report_loss(VOLUME, call.thread.tid, is_ioctl=True)
     return 0
 
 

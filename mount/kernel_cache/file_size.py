@@ -283,7 +283,8 @@ class FileSizes:
         with trio.CancelScope(deadline=now + GRACE, shield=True):
             while readers := _yet_to_run(readers):
                 await trio.sleep(FIRST_PAUSE)
-        self._slow_users |= dict.fromkeys(_yet_to_run(readers).values(), now + SLOW_USER)
+        # A hidden reader always takes the whole period, which says nothing about its user.
+        self._slow_users |= {uid: now + SLOW_USER for reader, uid in _yet_to_run(readers).items() if reader.tid}
         found.size_state().readers_ran(grace_period)
 
     async def inode(self, ino: int) -> InodeItem:

@@ -32,7 +32,7 @@ from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.callers.progress import ThreadProgress
 from scoutfs.mount.fuse.notify import BlockingNotifications
 from scoutfs.mount.kernel_cache.bulk_write_back import BulkWriteBack
-from scoutfs.mount.kernel_cache.inode_state import CachedInode, Locked, outside
+from scoutfs.mount.kernel_cache.inode_state import CachedInode, Locked, Pages, outside
 from scoutfs.mount.kernel_cache.own_calls import OwnCalls
 from scoutfs.mount.kernel_cache.stale_ranges import StaleRanges
 
@@ -642,14 +642,14 @@ class PageCacheInvalidator:
             with trio.move_on_after(APPEND_TIMEOUT):
                 await answered.wait()
                 appender = ThreadProgress(pid)
-                while not appender.has_run():
+                while not (appender.has_run() or _is_written_at(pages, offset)):
                     await trio.sleep(INVALIDATION_TIMEOUT)
             await self._notifications.read_queue(ino)
             group.revoked = lock
             group.invalidating = {ino: [(offset, 1)]}
             group.admits_programs = True
             self._wake()
-            while group.admitted or any(at == offset for at, _ in pages.ranges(Locked.WRITE)):
+            while group.admitted or _is_written_at(pages, offset):
                 await self._changed.wait()
             group.revoked = None
             group.invalidating = {}
@@ -698,6 +698,11 @@ class PageCacheInvalidator:
 
     def _group(self, ino: int) -> _Group:
         return self._groups[ino // LOCK_GROUP]
+
+
+def _is_written_at(pages: Pages, offset: int) -> bool:
+    """Return True if a WRITE that begins at `offset` may be waiting for the cluster lock."""
+    return any(at == offset for at, _ in pages.ranges(Locked.WRITE))
 
 
 class _Revoked:

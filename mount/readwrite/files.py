@@ -179,7 +179,7 @@ class ReadWriteFiles(FileLookup):
                 self.runner.access_times.forget(ino, new.atime)
             return changed
 
-        if size is not None and await self._undoes_failed_write(ino, size, request.pid):
+        if size is not None and request.flags and await self._undoes_failed_write(ino, size, request.pid):
             # The kernel has not raised its size for the parts of the write that succeeded.
             self._cache.known(ino).size_state().attributes_answered(size)
             inode = await self.inode(ino)
@@ -212,9 +212,9 @@ class ReadWriteFiles(FileLookup):
     async def _undoes_failed_write(self, ino: int, size: int, pid: int) -> bool:
         """Return True if a truncate is the kernel's cleanup after a failed O_DIRECT write, not a call by a program.
 
-        The kernel then truncates the file to its cached size.  That size may be stale, so the truncate could discard
-        what other nodes have appended.  A write from a bad address fails without sending a request, so the thread's
-        current system call is checked as well.
+        The kernel then truncates the file to its cached size, through the descriptor.  That size may be stale, so the
+        truncate could discard what other nodes have appended.  A write from a bad address fails without sending a
+        request, so the thread's current system call is checked as well.  In doubt, the result is True.
         """
         found = self._cache.known(ino)
         if not found.changers:
@@ -231,9 +231,8 @@ class ReadWriteFiles(FileLookup):
             return False
         # The call cannot be identified for an io_uring thread, a 32-bit program or a hidden caller.
         if has_failed:
-            return is_cached_size or may_submit_io(call)
-        # Size 0 may come from O_TRUNC.
-        return size > 0 and found.shared > 0 and call != b""
+            return is_cached_size or not call or may_submit_io(call)
+        return found.shared > 0
 
     def _has_stored_pages(self, ino: int, new: NewAttributes) -> bool:
         """Return True if mappings may have dirty pages whose write-back would overwrite a new mtime."""
