@@ -115,10 +115,6 @@ async def _no_project(ino: int) -> None:
     return None
 
 
-async def _nothing() -> None:
-    return None
-
-
 async def _call(commit: Callable[[], Awaitable[None]]) -> None:
     await commit()
 
@@ -192,7 +188,7 @@ class Operations:
         """True once Linux has unmounted the filesystem.  Only a mount of the type fuseblk learns that."""
         self._statfs = statfs
         self._project_of = project_of
-        self._commit_in_time = partial(
+        self.commit_in_time = partial(
             commit_in_time, waiting_for=self.inflight.waiting_for, oldest_write=oldest_write, log=log
         )
         self._before_unmount = before_unmount
@@ -246,7 +242,7 @@ class Operations:
     async def destroy(self, request: Request) -> None:
         """Commit everything before umount(2) returns."""
         self.is_unmounted = True
-        await self._before_unmount(partial(self._commit_in_time, "umount", self.files.sync))
+        await self._before_unmount(partial(self.commit_in_time, "umount", self.files.sync))
 
     def interrupt(self, unique: int, request: Request) -> None:
         self.inflight.interrupt(unique)
@@ -260,23 +256,10 @@ class Operations:
 
     async def syncfs(self, request: Request) -> None:
         """Commit everything for sync(2) and syncfs(2)."""
-        await self.commit_all("sync")
-        await self.files.report_loss(VOLUME, request)
-
-    async def commit_all(self, name: str, await_stores: Callable[[], Awaitable[None]] = _nothing) -> None:
-        """Commit all changes, also the deletions and access times that are due.  See `commit_in_time` for errors.
-
-        name: name of the request for the log
-        await_stores: waits for the write-back of mappings, if Linux has not done so
-        """
-
-        async def commit() -> None:
-            await await_stores()
-            await self.files.sync()
-
         await self.files.finish_deletions()
         await self.files.store_access_times()
-        await self._commit_in_time(name, commit)
+        await self.commit_in_time("sync", self.files.sync)
+        await self.files.report_loss(VOLUME, request)
 
     def forget(self, counts: list[tuple[int, int]], request: Request) -> None:
         for ino, count in counts:

@@ -98,8 +98,10 @@ class SyncWrites:
         if self._is_overdue:
             raise TimeoutError
         operations = self._serving()
+        # Not the access times: storing them at each periodic write-back would take locks from other readers.
+        await operations.files.finish_deletions()
         try:
-            await operations.commit_all("sync or write-back", partial(self._await_stores, operations))
+            await operations.commit_in_time("sync or write-back", partial(self._commit_with_stores, operations))
         except TimeoutError:
             self._is_overdue = True
             nursery.start_soon(self._finish_commit, operations)
@@ -110,8 +112,8 @@ class SyncWrites:
             await operations.files.sync()
         self._is_overdue = False
 
-    async def _await_stores(self, operations: Operations) -> None:
-        """Wait for the write-back of mappings, which these kernels start for a sync, but do not wait for."""
+    async def _commit_with_stores(self, operations: Operations) -> None:
+        """Commit, also the write-back of mappings, which these kernels start for a sync, but do not wait for."""
         # A store to an offline file can wait beyond the timeout, and must not hold up the other changes.
         await operations.files.sync()
         # Twice, because Linux holds back the write of a page until an earlier one of the same page has been answered.
@@ -121,6 +123,7 @@ class SyncWrites:
             writes = _write_backs(operations)
             while writes := writes & _write_backs(operations):
                 await trio.sleep(POLL_INTERVAL)
+        await operations.files.sync()
 
 
 def _write_backs(operations: Operations) -> set[int]:
