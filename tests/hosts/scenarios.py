@@ -180,7 +180,8 @@ def test_array_starts_late(cluster: Cluster) -> None:
         host.power_on()
     on_all(cluster.hosts, Guest.wait_for_network)
     cluster.restart_target(keep_keys=True, outage=180.0)
-    assert cluster.run_on_all("systemctl is-active /mnt") == ["active"] * 3
+    # A login does not wait for the array.
+    cluster.run_on_all("until systemctl is-active /mnt; do sleep 1; done")
 
 
 def refusal_at_boot(clone: Guest) -> str:
