@@ -10,6 +10,9 @@ from construct import Container, Int32ul, Int64ul, Struct
 from scoutfs.format.checksum import Buffer, checksum
 from scoutfs.format.fixed import FixedStruct
 
+SECTOR_SIZE = 512
+"""Size in bytes of the largest write that a power cut cannot tear."""
+
 SMALL_BLOCK_SIZE = 4096
 """Size in bytes of superblocks, quorum blocks and file data blocks.  Also the unit of block numbers 16 to 31."""
 
@@ -17,6 +20,8 @@ LARGE_BLOCK_SIZE = 65536
 """Size in bytes of all other metadata blocks.  Also the unit of the block numbers in references."""
 
 SUPER_BLKNO = 16
+SUPER_OFFSET = SUPER_BLKNO * SMALL_BLOCK_SIZE
+"""Byte offset of the superblock on either device."""
 QUORUM_BLKNO = 17
 QUORUM_MAX_SLOTS = 15
 META_START_BLKNO = 2
@@ -101,6 +106,11 @@ def seal(block: Buffer, size: int) -> bytes:
     body = memoryview(block)[4:]
     padding = bytes(size - max(len(block), 4))
     return b"".join((checksum(body, padding).to_bytes(4, "little"), body, padding))
+
+
+def is_sealed(block: Buffer) -> bool:
+    """Return True if the first four bytes of a block are its checksum."""
+    return int.from_bytes(block[:4], "little") == checksum(memoryview(block)[4:])
 
 
 def verify_block(

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from construct import Const, ConstructError, Int8ul, Int64ul, PrefixedArray, Struct
 
-from scoutfs.format.block import QUORUM_MAX_SLOTS, SMALL_BLOCK_SIZE, seal
+from scoutfs.format.block import QUORUM_MAX_SLOTS, SECTOR_SIZE, SMALL_BLOCK_SIZE, is_sealed, seal
 from scoutfs.format.checksum import Buffer
 from scoutfs.format.quorum import QuorumBlock, QuorumConfig
 
@@ -14,6 +14,9 @@ Confirmations = Struct("magic" / Const(b"DEAD"), "rids" / PrefixedArray(Int8ul, 
 OFFSET = 2048
 RIDS_MAX = 255
 
+_PLAIN_CRC = SECTOR_SIZE - 4
+"""Offset of the checksum that the block has without confirmations.  It verifies the first sector by itself."""
+
 
 def spare_slot(config: QuorumConfig) -> int | None:
     """Return the highest unused slot, whose quorum block holds the confirmations; None if all slots are in use."""
@@ -21,13 +24,27 @@ def spare_slot(config: QuorumConfig) -> int | None:
 
 
 def parse_confirmations(block: Buffer) -> tuple[int, ...]:
-    """Return the confirmed rids in a verified 4096-byte quorum block; empty if it has none."""
+    """Return the confirmed rids in a 4096-byte quorum block; empty if it has none.
+
+    A torn write can add numbers that are no node's rid.
+    """
     try:
-        return tuple(Confirmations.parse(bytes(block)[OFFSET:]).rids)
+        return tuple(filter(None, Confirmations.parse(bytes(block)[OFFSET:]).rids))
     except ConstructError:
         return ()
 
 
 def build_confirmations(block: QuorumBlock, rids: Sequence[int]) -> bytes:
     """Encode a quorum block that holds confirmations.  Only the last `RIDS_MAX` of `rids` are kept."""
-    return seal(block.build()[:OFFSET] + Confirmations.build({"rids": rids[-RIDS_MAX:]}), SMALL_BLOCK_SIZE)
+    plain = block.build()
+    start = (plain[:_PLAIN_CRC] + plain[:4]).ljust(OFFSET, b"\0")
+    return seal(start + Confirmations.build({"rids": rids[-RIDS_MAX:]}), SMALL_BLOCK_SIZE)
+
+
+def without_tear(block: bytes) -> bytes:
+    """Return a quorum block as it is or, if a write of its confirmations was torn, without them."""
+    if is_sealed(block) or any(block[SECTOR_SIZE:OFFSET]):
+        return block
+    plain = seal(block[:_PLAIN_CRC], SMALL_BLOCK_SIZE)
+    saved = block[_PLAIN_CRC:SECTOR_SIZE]
+    return plain if plain[:4] == (saved if any(saved) else block[:4]) else block

@@ -57,9 +57,10 @@ class RecordBlock:
 
     def with_key(self, key: int) -> RecordBlock:
         """Return a copy of the block with `key` added.  If the block is full, the oldest key is dropped."""
-        if key in self.keys:
-            return self
         at = self.count % KEYS_PER_BLOCK
+        # A torn write can leave the key without the count.  The next key would then overwrite it.
+        if key in self.keys and key != self.keys[at]:
+            return self
         return RecordBlock(self.fsid, at + 1, (*self.keys[:at], key, *self.keys[at + 1 :]))
 
     def build(self) -> bytes:

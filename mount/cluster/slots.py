@@ -12,8 +12,8 @@ from scoutfs.host.addresses import is_local
 from scoutfs.mount.options import NOT_A_MEMBER
 from scoutfs.quorum.leaders import previous_leaders, with_nodes_ended
 from scoutfs.quorum.roster import running_rids
-from scoutfs.storage.backup import write_super_block
 from scoutfs.storage.confirmations import confirmed
+from scoutfs.storage.super_writes import write_super_block
 from scoutfs.storage.volume import Volume
 
 

@@ -36,7 +36,7 @@ from scoutfs.metadata.blocks import BlockReader, DamagedBlock, StaleBlockError
 from scoutfs.metadata.btree import Root
 from scoutfs.metadata.snapshot import Roots, Snapshot
 from scoutfs.storage.device import Device, DeviceError
-from scoutfs.storage.volume import SUPER_OFFSET
+from scoutfs.storage.super_writes import read_whole
 
 ATTEMPTS_MAX = 5
 """Maximum number of attempts if the volume changes during the check."""
@@ -449,7 +449,7 @@ class _Check:
 
     def _changed(self) -> bool:
         """Return True if the superblock on disk has changed since the check began."""
-        fresh = self._meta.read(SUPER_OFFSET, SMALL_BLOCK_SIZE)
+        fresh = read_whole(self._meta)
         # A replay in memory and the server's next commit give their superblocks the same write counter.
         header = BlockHeader.parse(fresh[: BlockHeader.sizeof()])
         return (header.seq, header.crc) != (self._raw.hdr.seq, self._raw.hdr.crc)

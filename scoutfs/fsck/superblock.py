@@ -10,11 +10,11 @@ from scoutfs.format.block import (
     SMALL_BLOCK_SIZE,
     BlockError,
 )
-from scoutfs.format.checksum import checksum
 from scoutfs.format.superblock import EXTENSION_FLAGS, SuperBlock, SuperBlockStruct, SuperFlag
 from scoutfs.fsck.kinds import Kind
 from scoutfs.fsck.report import Report
 from scoutfs.storage.device import Device
+from scoutfs.storage.super_writes import read_whole
 from scoutfs.storage.volume import SUPER_OFFSET, is_earlier_metadata
 
 _COUNTER_MAX = 1 << 63
@@ -27,10 +27,7 @@ def read(device: Device, report: Report) -> SuperBlock | None:
 
     Raises ScoutfsError if its format version is not supported.
     """
-    raw = device.read(SUPER_OFFSET, SMALL_BLOCK_SIZE)
-    if not _is_whole(raw):
-        # A server may have been writing it during the first read.
-        raw = device.read(SUPER_OFFSET, SMALL_BLOCK_SIZE)
+    raw = read_whole(device)
     try:
         return SuperBlock.parse(raw, "superblock")
     except BlockError as error:
@@ -100,7 +97,3 @@ def check_options(super_block: SuperBlock, report: Report) -> None:
             report.add(Kind.VOLUME_OPTION, where, option=name, problem=f"{zone_blocks} is out of range")
     elif zone_blocks:
         report.add(Kind.VOLUME_OPTION, where, option=name, problem=f"its value is {zone_blocks}, but it is not set")
-
-
-def _is_whole(raw: bytes) -> bool:
-    return int.from_bytes(raw[:4], "little") == checksum(memoryview(raw)[4:])

@@ -30,7 +30,7 @@ from scoutfs.repair.small_blocks import (
 )
 from scoutfs.repair.surviving import LogRecords, logged_items, needs_later_version
 from scoutfs.repair.suspect_inodes import AffectedFile, AffectedFiles
-from scoutfs.repair.transaction import Replacement, commit, count_write, counted
+from scoutfs.repair.transaction import Replacement, commit, count_write, counted, read_block
 from scoutfs.storage.backup import COPIED_BLOCKS, Backup
 from scoutfs.storage.damaged import doubtful_blocks
 from scoutfs.storage.device import Device
@@ -376,9 +376,7 @@ class _Repair:
         writes = [self._replacement(offset, block) for offset, block in blocks.items()]
         data_super = new_data_super_block(self._meta, self._data, new)
         if data_super is not None:
-            writes.append(
-                Replacement("data", SUPER_OFFSET, self._data.read(SUPER_OFFSET, SMALL_BLOCK_SIZE), data_super)
-            )
+            writes.append(Replacement("data", SUPER_OFFSET, read_block(self._data, SUPER_OFFSET), data_super))
         writes.append(self._replacement(SUPER_OFFSET, new.build()))
         if self._backup is not None:
             # Until the superblock has been written, the backup may be all that there is.
@@ -387,7 +385,7 @@ class _Repair:
 
     def _replacement(self, offset: int, block: bytes) -> Replacement:
         """Return the write of a 4 KiB block on the metadata device."""
-        return Replacement("meta", offset, self._device.read(offset, SMALL_BLOCK_SIZE), block)
+        return Replacement("meta", offset, read_block(self._device, offset), block)
 
     def _view(self, role: str, writes: Sequence[Replacement]) -> Overlay:
         """Return a view of a device as it would be after the writes."""

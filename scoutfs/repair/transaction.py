@@ -17,6 +17,7 @@ from scoutfs.format.block import QUORUM_BLKNO, QUORUM_MAX_SLOTS, SMALL_BLOCK_SIZ
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.host.paths import sync_directory
 from scoutfs.storage.device import Device
+from scoutfs.storage.super_writes import read_whole, replace_super
 from scoutfs.storage.volume import SUPER_OFFSET
 
 _FORMAT = "scoutfs-undo-1"
@@ -52,7 +53,7 @@ def count_write(device: Device, super_block: SuperBlock) -> SuperBlock:
     and the changed counter makes `take_back` refuse to do that.
     """
     block = counted(super_block).build()
-    device.write(SUPER_OFFSET, block, durable=True)
+    replace_super(device, block)
     return SuperBlock.parse(block)
 
 
@@ -66,7 +67,7 @@ def commit(devices: Mapping[str, Device], writes: Sequence[Replacement], undo: P
     if undo is not None:
         _save(undo, [*_witnesses(devices, writes), *writes])
     for write in writes:
-        devices[write.role].write(write.offset, write.new, durable=True)
+        _write(devices[write.role], write.offset, write.new)
 
 
 def read_undo(path: Path) -> list[Replacement]:
@@ -90,12 +91,24 @@ def take_back(devices: Mapping[str, Device], writes: Sequence[Replacement]) -> N
     """
     for write in writes:
         device = devices[write.role]
-        if device.read(write.offset, SMALL_BLOCK_SIZE) not in (write.old, write.new):
+        if read_block(device, write.offset) not in (write.old, write.new):
             text = f"the block at byte {write.offset} has changed since the repair, which can no longer be undone"
             raise ScoutfsError(f"{device.path}: {text}")
     for write in writes:
         if write.old != write.new:
-            devices[write.role].write(write.offset, write.old, durable=True)
+            _write(devices[write.role], write.offset, write.old)
+
+
+def read_block(device: Device, offset: int) -> bytes:
+    """Return the current contents of a block for a `Replacement`.  Raises DeviceError."""
+    return read_whole(device) if offset == SUPER_OFFSET else device.read(offset, SMALL_BLOCK_SIZE)
+
+
+def _write(device: Device, offset: int, block: bytes) -> None:
+    if offset == SUPER_OFFSET:
+        replace_super(device, block)
+    else:
+        device.write(offset, block, durable=True)
 
 
 def _witnesses(devices: Mapping[str, Device], writes: Sequence[Replacement]) -> Iterator[Replacement]:
@@ -106,7 +119,7 @@ def _witnesses(devices: Mapping[str, Device], writes: Sequence[Replacement]) -> 
     """
     places = {("meta", (QUORUM_BLKNO + slot) * SMALL_BLOCK_SIZE) for slot in range(QUORUM_MAX_SLOTS)}
     for role, offset in sorted({*places, ("data", SUPER_OFFSET)} - {(write.role, write.offset) for write in writes}):
-        block = devices[role].read(offset, SMALL_BLOCK_SIZE)
+        block = read_block(devices[role], offset)
         yield Replacement(role, offset, block, block)
 
 

@@ -11,6 +11,7 @@ The modules:
     lease                      the time limit on a node's I/O
     reservations/              fencing through the devices
     questions, confirmations   on-disk queries whether a node is alive, and records that it is dead
+    super_writes               superblocks that survive a power cut in the middle of their write
     backup                     the second copy of the start of the metadata device
     damaged, overlay           views of damaged volumes, and of changes that a device does not have
 """

@@ -8,6 +8,7 @@ from scoutfs.format.block import (
     LARGE_BLOCK_SIZE,
     META_START_BLKNO,
     SMALL_BLOCK_SIZE,
+    SUPER_OFFSET,
     BlockError,
     BlockHeader,
     Magic,
@@ -15,7 +16,6 @@ from scoutfs.format.block import (
 )
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.storage.device import Device, DeviceError
-from scoutfs.storage.volume import SUPER_OFFSET
 
 COPIED_BLOCKS = range(META_START_BLKNO, BACKUP_BLOCKS)
 """The 64 KiB blocks at the start of the device that can hold metadata.  Block n of a backup is a copy of block n."""
@@ -38,13 +38,16 @@ class Backup:
         return cls(first) if first and second and first.tag == second.tag else None
 
     @classmethod
-    def find(cls, meta: Device, fsid: int, *, skips_unreadable: bool = False) -> Backup | None:
+    def find(
+        cls, meta: Device, fsid: int, *, skips_unreadable: bool = False, total_blocks: int = 2**64
+    ) -> Backup | None:
         """Return the backup of the volume `fsid`, or None if it has no valid one.  Raises DeviceError.
 
         skips_unreadable: ignore places that cannot be read, as a rescue from a failing disk must
+        total_blocks: the number of 64 KiB metadata blocks, if it is known
         """
         found: list[Backup] = []
-        for place in places(meta.size // LARGE_BLOCK_SIZE):
+        for place in places(min(total_blocks, meta.size // LARGE_BLOCK_SIZE)):
             # On a single device, file data follows the metadata, and users could forge a backup there.
             if found and place >= found[0].super_block.total_meta_blocks:
                 break
@@ -95,18 +98,6 @@ class Backup:
         if SuperBlock.parse(super_block).raw.server_meta_avail != self.super_block.raw.server_meta_avail:
             return bytes(SMALL_BLOCK_SIZE)
         return replace(self.page, super_block=super_block).build()
-
-
-def write_super_block(device: Device, block: bytes) -> None:
-    """Durably replace the superblock of a device on which no server runs, and its backup.  Raises DeviceError."""
-    new = SuperBlock.parse(block)
-    backup = None
-    if new.is_meta:
-        size = min(new.total_meta_blocks * LARGE_BLOCK_SIZE, device.size)
-        backup = Backup.find(device.part(0, size), new.fsid)
-    device.write(SUPER_OFFSET, block, durable=True)
-    if backup is not None:
-        device.write(backup.offset, backup.page_for(block), durable=True)
 
 
 def erase_backups(meta: Device) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import SMALL_BLOCK_SIZE, BlockError
-from scoutfs.format.confirmations import build_confirmations, parse_confirmations, spare_slot
+from scoutfs.format.confirmations import build_confirmations, parse_confirmations, spare_slot, without_tear
 from scoutfs.format.quorum import QuorumBlock, QuorumConfig
 from scoutfs.storage.device import Device, DeviceError
 from scoutfs.storage.volume import QUORUM_OFFSET
@@ -39,13 +39,18 @@ def confirm(device: Device, fsid: int, config: QuorumConfig, rids: Iterable[int]
         )
     block, known = _read(device, fsid, slot)
     new = [rid for rid in rids if rid not in known]
-    if new:
-        device.write(QUORUM_OFFSET + slot * SMALL_BLOCK_SIZE, build_confirmations(block, [*known, *new]), durable=True)
+    if not new:
+        return
+    offset = QUORUM_OFFSET + slot * SMALL_BLOCK_SIZE
+    # Version 0.4.0 has written no checksum of the first sector.  Adding it changes only that sector.
+    if known and (current := build_confirmations(block, known)) != device.read(offset, SMALL_BLOCK_SIZE):
+        device.write(offset, current, durable=True)
+    device.write(offset, build_confirmations(block, [*known, *new]), durable=True)
 
 
 def _read(device: Device, fsid: int, slot: int) -> tuple[QuorumBlock, tuple[int, ...]]:
     raw = device.read(QUORUM_OFFSET + slot * SMALL_BLOCK_SIZE, SMALL_BLOCK_SIZE)
     try:
-        return QuorumBlock.parse(raw, fsid=fsid, slot=slot), parse_confirmations(raw)
+        return QuorumBlock.parse(without_tear(raw), fsid=fsid, slot=slot), parse_confirmations(raw)
     except BlockError:
         return QuorumBlock(fsid, slot), ()

@@ -27,6 +27,7 @@ from scoutfs.storage.backup import Backup
 from scoutfs.storage.creation import SINGLE_ROUNDING, WRITTEN_BLOCKS, single_device_split_max
 from scoutfs.storage.device import Device, DeviceError
 from scoutfs.storage.overlay import Overlay
+from scoutfs.storage.super_writes import read_whole
 from scoutfs.storage.volume import (
     SUPER_OFFSET,
     VolumeError,
@@ -128,14 +129,10 @@ def intact_super_block(device: Device) -> SuperBlock | None:
     """
     if not device.reaches(SUPER_OFFSET + SMALL_BLOCK_SIZE):
         return None
-    # A server may have been writing the block during the first read.
-    for _ in range(2):
-        try:
-            return SuperBlock.parse(device.read(SUPER_OFFSET, SMALL_BLOCK_SIZE))
-        except BlockError as error:
-            if error.field == "fmt_vers":
-                return read_super_block(device)
-    return None
+    try:
+        return SuperBlock.parse(read_whole(device))
+    except BlockError as error:
+        return read_super_block(device) if error.field == "fmt_vers" else None
 
 
 def identify(devices: Sequence[Device], read_super: _ReadSuper = intact_super_block) -> Identity:

@@ -9,6 +9,8 @@ from typing import Self
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.backup import START_BYTES, sample_of
 from scoutfs.format.block import LARGE_BLOCK_SIZE, QUORUM_BLKNO, SMALL_BLOCK_SIZE, SUPER_BLKNO, BlockError, Magic
+from scoutfs.format.block import SUPER_OFFSET as SUPER_OFFSET
+from scoutfs.format.confirmations import without_tear
 from scoutfs.format.generation import Generation
 from scoutfs.format.quorum import QuorumBlock, QuorumConfig
 from scoutfs.format.superblock import FORMAT_VERSION_MAX, FORMAT_VERSION_MIN, SuperBlock
@@ -16,11 +18,9 @@ from scoutfs.storage.claims import Sharing
 from scoutfs.storage.device import RESCAN, Device, DeviceError, DeviceTooSmall, VolumeSizes
 from scoutfs.storage.lease import Lease
 from scoutfs.storage.reservations.reservations import NodeKey
+from scoutfs.storage.super_writes import read_whole
 from scoutfs.storage.system import SystemIO
 from scoutfs.waits import Waits
-
-SUPER_OFFSET = SUPER_BLKNO * SMALL_BLOCK_SIZE
-"""Byte offset of the superblock on either device."""
 
 QUORUM_OFFSET = QUORUM_BLKNO * SMALL_BLOCK_SIZE
 """Byte offset of the quorum block of slot 0 on the metadata device."""
@@ -296,11 +296,11 @@ class Volume(VolumeSizes):
 def read_super_block(device: Device) -> SuperBlock:
     """Read and verify the superblock of `device`; raises VolumeError or DeviceError.
 
-    Checks magic, crc, blkno and format version.  The caller checks the flags and sizes, which depend on the role of
-    the device.
+    Checks magic, crc, blkno and format version, after completing a torn write.  The caller checks the flags and sizes,
+    which depend on the role of the device.
     """
     place = _place(device)
-    raw = device.read(SUPER_OFFSET, SMALL_BLOCK_SIZE)
+    raw = read_whole(device)
     magic = int.from_bytes(raw[4:8], "little")
     if magic != Magic.SUPER:
         text = f"not a ScoutFS volume, or {_DAMAGED}: check the device name; if it is right, {_WHAT_TO_DO}"
@@ -325,7 +325,7 @@ def read_quorum_block(device: Device, fsid: int, slot: int) -> QuorumBlock:
     """Read and verify the quorum block of `slot`.  Raises DeviceError or BlockError."""
     raw = device.read(QUORUM_OFFSET + slot * SMALL_BLOCK_SIZE, SMALL_BLOCK_SIZE)
     try:
-        return QuorumBlock.parse(raw, fsid=fsid, slot=slot)
+        return QuorumBlock.parse(without_tear(raw), fsid=fsid, slot=slot)
     except BlockError as error:
         raise BlockError(f"{device.path}: {error.what}", error.field, error.stored, error.expected) from error
 

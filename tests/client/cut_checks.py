@@ -2,16 +2,17 @@
 
 from bisect import bisect_right
 from collections import defaultdict
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.files.items import NUMBER_MAX
 from scoutfs.files.xattr.indexes import IndexedInode
+from scoutfs.format.block import is_sealed
 from scoutfs.format.keys import InodeIndexType
 from scoutfs.fsck.check import check_volume
 from scoutfs.fsck.kinds import Kind, Severity
-from scoutfs.storage import Device
+from scoutfs.storage import Device, read_super_block
 from scoutfs.storage.volume import SUPER_OFFSET, Volume
 from tests.client.file_trees import ABSENT, Found, State, found_tree
 from tests.client.power_cuts import SECTOR, ZEROS, Cut, Flush, TrackedImage, Write
@@ -113,10 +114,11 @@ class Checker:
     def check(self, cut: Cut) -> Opened:
         """Check the volume after a cut."""
         self.count += 1
-        key = cut.page("meta", SUPER_PAGE), cut.page("data", SUPER_PAGE), self.logs.records(cut)
+        whole = _without_tear(cut)
+        key = whole.page("meta", SUPER_PAGE), cut.page("data", SUPER_PAGE), self.logs.records(whole)
         known = self.known.get(key)
         where = self._where(cut)
-        if known is None or self.count % self.sample == 0 or not self._same(cut, known):
+        if known is None or self.count % self.sample == 0 or not self._same(whole, known):
             self.opened += 1
             known = self.reopened(cut)
             self.replays += bool(known.records)
@@ -128,12 +130,13 @@ class Checker:
     def reopened(self, cut: Cut) -> Opened:
         """Open the volume after a cut, on independent images."""
         names = [history.name for history in self.histories]
-        records = sorted(filter(None, self.logs.records(cut)))
+        whole = _without_tear(cut)
+        records = sorted(filter(None, self.logs.records(whole)))
         if self.only_replays and not records:
             return _only_read(cut.built(), names)
         after = opened(cut.built(), names, self._where(cut), seed=self.count + self.seed)
         assert sorted(after.records) == records
-        for number in self.logs.pages(cut):
+        for number in self.logs.pages(whole):
             after.pages.pop(number, None)
         return after
 
@@ -185,6 +188,14 @@ class Checker:
                 if start // BLOCK_SIZE not in mapped[ino] and any(data[start : start + BLOCK_SIZE]):
                     return f"inode {ino}, byte {start}: a hole"
         return ""
+
+
+def _without_tear(cut: Cut) -> Cut:
+    """Return the cut with the superblock that readers make of a torn one."""
+    if is_sealed(cut.page("meta", SUPER_PAGE)):
+        return cut
+    with Device.open("meta", io=MemoryIO(cut.built())) as meta:
+        return replace(cut, overlay=cut.overlay | {("meta", SUPER_PAGE): read_super_block(meta).build()})
 
 
 def nearest(history: History, found: State) -> str:

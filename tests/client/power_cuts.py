@@ -5,7 +5,6 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from scoutfs.format.block import QUORUM_BLKNO, QUORUM_MAX_SLOTS, SUPER_BLKNO
 from tests.memory import PAGE, Image, MemoryIO
 
 SECTOR = 512
@@ -22,11 +21,6 @@ class Write(NamedTuple):
     offset: int
     data: bytes
     durable: bool
-
-    @property
-    def is_atomic(self) -> bool:
-        """True for the write of a superblock or a quorum block, which the device must never tear."""
-        return SUPER_BLKNO <= self.offset // PAGE < QUORUM_BLKNO + QUORUM_MAX_SLOTS
 
 
 class Flush(NamedTuple):
@@ -101,7 +95,7 @@ def cuts(base: dict[str, Image], log: Sequence[Write | Flush], seed: int, random
     """Yield possible contents of the devices after a cut at each place of a log; each is valid until the next is taken.
 
     Of the unflushed writes there survive: none; all; and `random_cuts` times a random selection in any order, whole or
-    torn between pages of 4 KiB or sectors of 512 bytes.  Only atomic writes are never torn.
+    torn between pages of 4 KiB or sectors of 512 bytes.
     """
     rng = random.Random(seed)
     stable = {name: image.copy() for name, image in base.items()}
@@ -116,7 +110,7 @@ def cuts(base: dict[str, Image], log: Sequence[Write | Flush], seed: int, random
             continue
         pending.append(entry)
         yield Cut(place, "everything", stable, _overlay(stable, pending))
-        for _ in range(random_cuts if len(pending) > 1 or not entry.is_atomic else 1):
+        for _ in range(random_cuts):
             yield Cut(place, "random", stable, _some(stable, pending, rng))
         if entry.durable:
             stable[entry.device].write(entry.offset, entry.data)
@@ -149,11 +143,11 @@ def _some(stable: dict[str, Image], pending: Sequence[Write], rng: random.Random
     overlay: Pages = {}
     for write in rng.sample(pending, rng.randint(0, len(pending))):
         first, count = write.offset // PAGE, len(write.data) // PAGE
-        torn = not write.is_atomic and rng.random() < 0.5
+        torn = rng.random() < 0.5
         for number in rng.sample(range(count), rng.randint(0, count)) if torn else range(count):
             data = write.data[number * PAGE : (number + 1) * PAGE]
             key = write.device, first + number
-            if torn and rng.random() < (0.8 if write.durable else 0.2):
+            if torn and rng.random() < (0.8 if write.durable or count == 1 else 0.2):
                 old = overlay.get(key)
                 data = _torn(stable[write.device].pages.get(key[1], ZEROS) if old is None else old, data, rng)
             overlay[key] = data

@@ -17,6 +17,7 @@ from scoutfs.server.trees.log_trees import next_trees, open_transaction
 from scoutfs.server.trees.mounted_clients import RecordedNode, record, recorded_nodes
 from scoutfs.server.trees.volume import ServerVolume
 from scoutfs.storage.backup import Backup
+from scoutfs.storage.super_writes import STAGING_OFFSET
 from scoutfs.storage.volume import SUPER_OFFSET, Volume
 from tests.memory import Image
 from tests.server.mounts import copied, new_images
@@ -223,7 +224,7 @@ def test_a_superblock_whose_write_failed_late_is_written_again() -> None:
     world.io.pwrite = fails_late  # type: ignore[method-assign]
     (change,) = world.run(mount(2))
     assert change.error is None
-    assert [entry and entry[0] for entry in world.io.log] == [None, SUPER_OFFSET, backup.offset, None]
+    assert [entry and entry[0] for entry in world.io.log] == [STAGING_OFFSET, None, SUPER_OFFSET, backup.offset, None]
     assert world.rids() == [1, 2]
     world.run(mount(3))
     assert world.rids() == [1, 2, 3]

@@ -13,10 +13,10 @@ from typing import Any
 
 import outcome
 
-from scoutfs.format.superblock import SuperBlock
+from scoutfs.format.block import BlockHeader
 from scoutfs.storage.volume import SUPER_OFFSET
 from tests import reservation_model
-from tests.client.power_cuts import Flush, Write
+from tests.client.power_cuts import SECTOR, Flush, Write
 from tests.memory import PAGE, Image, MemoryIO
 from tests.world.descriptors import error
 from tests.world.scheduler import Scheduler, WaitQueue
@@ -62,18 +62,21 @@ class Storage:
         return copy
 
     def lose_cache(self) -> None:
-        """Lose power: each page that was not flushed either survives or not."""
+        """Lose power: each sector that was not flushed either survives or not."""
         for path, pages in self._unflushed.items():
             for page, durable in pages.items():
-                if self.scheduler.random.random() < 0.5:
-                    self.images[path].write(page * PAGE, durable)
+                # A quarter of the pages is lost, a quarter survives, and the others are torn at random.
+                lost = min(max(int(self.scheduler.random.random() * 512) - 128, 0), 255)
+                for number, at in enumerate(range(0, PAGE, SECTOR)):
+                    if lost >> number & 1:
+                        self.images[path].write(page * PAGE + at, durable[at : at + SECTOR])
         self._unflushed.clear()
 
     def write(self, path: str, offset: int, data: bytes, is_durable: bool) -> None:
         """Store data in the cache, or on the medium."""
         image = self.images[path]
         if (path, offset) == (META, SUPER_OFFSET):
-            old, new = (SuperBlock.parse(block[:PAGE]).raw.hdr.seq for block in (image.read(offset, PAGE), data))
+            old, new = (BlockHeader.parse(block).seq for block in (image.read(offset, PAGE), data))
             assert new >= old, f"split brain: superblock {new} overwrites superblock {old}"
         unflushed = self._unflushed.setdefault(path, {})
         for page in range(offset // PAGE, (offset + len(data)) // PAGE):

@@ -21,6 +21,7 @@ from scoutfs.server.trees.log_trees import is_finalized, is_open
 from scoutfs.server.trees.replay import replay
 from scoutfs.storage.device import Device
 from scoutfs.storage.overlay import Draft
+from scoutfs.storage.super_writes import read_whole
 from scoutfs.storage.volume import SUPER_OFFSET, Volume
 
 UNKNOWN_NODES = 0
@@ -92,7 +93,7 @@ def replay_in_memory(meta: Device) -> Replayed:
     block = meta.read(SUPER_OFFSET, SMALL_BLOCK_SIZE)
     replayed = Replayed(Draft(meta, SUPER_OFFSET, block))
     try:
-        super_block = SuperBlock.parse(block)
+        super_block = SuperBlock.parse(read_whole(meta))
     except BlockError:
         return replayed
     if not super_block.may_have_records:

@@ -20,6 +20,7 @@ from scoutfs.metadata.writer import BlockWriter
 from scoutfs.server.trees.allocator import ServerAllocator
 from scoutfs.server.trees.backup import BackupWriter
 from scoutfs.server.trees.watermarks import KERNEL_MODULE_TARGETS, AllocatorWatermarks
+from scoutfs.storage.super_writes import stage
 from scoutfs.storage.volume import SUPER_OFFSET
 
 _FIELDS = ("flags", "inode_count", "next_ino", "volopt", "qconf", "total_meta_blocks", "total_data_blocks")
@@ -106,7 +107,8 @@ class ServerVolume:
         self.sample_data: Callable[[], bytes | None] = lambda: None
         """Hook for `Volume.sample_data`.  A commit calls it after it has advanced the generation."""
         self._backup: BackupWriter | None = None
-        self._has_committed = False
+        self._stable_block = b""
+        """The bytes of `stable`, or none before the first commit."""
         self.owes_step = False
         """True if files have changed since the generation was last advanced, or the last attempt to advance failed."""
         self._is_step_due = False
@@ -153,7 +155,7 @@ class ServerVolume:
         device = self.writer.reader.device
         has_new_nodes = self.mounted_clients.root != Root.of(self.stable.raw.mounted_clients)
         # The nodes of an earlier server may have had blocks at the start, so look again whenever one leaves.
-        renews_backup = has_new_nodes or not self._has_committed
+        renews_backup = has_new_nodes or not self._stable_block
         if renews_backup and self.allocator.backup_place is None:
             self.allocator.reserve_backup()
         self._open_backup()
@@ -168,12 +170,13 @@ class ServerVolume:
                 super_block.raw.id = generation.id
                 sample = self.sample_data()
         data = super_block.build()
+        stage(device, self._stable_block or self.stable.build(), data)
         self.before_flush()
         if renews_backup and self._backup is not None:
             self._backup.copy_blocks(data)
         device.flush(since=self.failed_flushes)
         self.write_super(data, sample)
-        self._has_committed = True
+        self._stable_block = data
         if super_block.generation != self.stable.generation:
             self.owes_step = False
         self._is_step_due = False
@@ -189,7 +192,7 @@ class ServerVolume:
         if self._backup is None:
             device.write(SUPER_OFFSET, block, durable=True)
             return
-        # One flush for both is faster than two durable writes.  After a crash, either state is a valid one.
+        # One flush for both is faster than two durable writes.  If both are torn, the staging block completes them.
         failed_flushes = device.health.failed_flushes
         device.write(SUPER_OFFSET, block)
         self._backup.write(block, sample)
@@ -198,8 +201,9 @@ class ServerVolume:
     def rewrite_super(self) -> None:
         """Make the last server's commit durable, before this one acknowledges it or builds on it.  Raises DeviceError.
 
-        That server may have died before it wrote the backup or flushed.  If its flush has failed, a page cache below us
-        can return a superblock that it will never write, so another flush is not enough.
+        That server may have died before it wrote the backup or flushed, or in the middle of the superblock.  If its
+        flush has failed, a page cache below us can return a superblock that it will never write, so another flush is
+        not enough.
         """
         self.write_super(self.stable.build())
         self._open_backup()

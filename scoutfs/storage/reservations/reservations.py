@@ -91,7 +91,11 @@ class FenceRecords:
     def add(self, index: int, key: int) -> None:
         """Durably add `key` to a record block.  `index` is a quorum slot, `TOOLS_INDEX` or `DEAD_INDEX`."""
         with self._adding:
-            self._write(index, self._read(index).with_key(key))
+            block = self._read(index)
+            if not block.count:
+                # A torn first write would adopt what an earlier user of the device has left in the other sectors.
+                self._data.write((RECORDS_BLKNO + index) * SMALL_BLOCK_SIZE, bytes(SMALL_BLOCK_SIZE), durable=True)
+            self._write(index, block.with_key(key))
 
     def inherit_fences(self) -> None:
         """Record that nodes which were fenced before these records began may still have writes in flight."""

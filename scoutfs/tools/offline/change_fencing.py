@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.superblock import SuperFlag
 from scoutfs.storage import SystemIO
-from scoutfs.storage.backup import write_super_block
 from scoutfs.storage.reservations.reservations import distinct, fence_all_nodes
+from scoutfs.storage.super_writes import write_super_block
 from scoutfs.tools.fsck.devices import open_devices
 from scoutfs.tools.offline.fencing_method import (
     DAEMON,

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from scoutfs.errors import ScoutfsError, UsageError
 from scoutfs.format.superblock import FORMAT_VERSION_MAX, VERSION_BITS
 from scoutfs.storage import Device, DeviceError, SystemIO
-from scoutfs.storage.backup import write_super_block
+from scoutfs.storage.super_writes import write_super_block
 from scoutfs.tools.arguments import Option, Refusal, scan_names
 from scoutfs.tools.offline.contents import identify_for_writing
 from scoutfs.tools.offline.super_blocks import (

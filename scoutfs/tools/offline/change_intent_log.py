@@ -15,7 +15,7 @@ from scoutfs.metadata.btree import Btree, Root
 from scoutfs.metadata.log_trees import wrong_size
 from scoutfs.server.trees.log_trees import is_finalized, is_open
 from scoutfs.storage import Device, SystemIO, read_quorum_block
-from scoutfs.storage.backup import write_super_block
+from scoutfs.storage.super_writes import write_super_block
 from scoutfs.tools.offline.contents import identify_for_writing
 from scoutfs.tools.offline.super_blocks import changed_super, check_stopped, open_device, read_meta_super
 from scoutfs.tools.parser import CommandParser

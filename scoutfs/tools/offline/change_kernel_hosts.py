@@ -15,7 +15,7 @@ from scoutfs.format.quorum import SlotAddress
 from scoutfs.format.superblock import EXCLUDES_MODULE, INTENT_LOG, SuperBlock, SuperFlag
 from scoutfs.host.sizes import size_text
 from scoutfs.storage import Device, SystemIO, read_quorum_block
-from scoutfs.storage.backup import write_super_block
+from scoutfs.storage.super_writes import write_super_block
 from scoutfs.storage.volume import QUORUM_OFFSET
 from scoutfs.tools.offline.contents import identify_for_writing
 from scoutfs.tools.offline.super_blocks import (

@@ -12,8 +12,8 @@ from scoutfs.format.block import BlockError
 from scoutfs.format.quorum import QuorumConfig, SlotAddress, config_to_struct
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.storage import Device, SystemIO
-from scoutfs.storage.backup import write_super_block
 from scoutfs.storage.confirmations import confirmed
+from scoutfs.storage.super_writes import write_super_block
 from scoutfs.tools.arguments import Option, scan_names
 from scoutfs.tools.offline.change_kernel_hosts import module_obstacle
 from scoutfs.tools.offline.contents import identify_for_writing

@@ -12,6 +12,7 @@ from scoutfs.storage import Device, DeviceError, read_quorum_block
 from scoutfs.storage.device import ALIGNMENT
 from scoutfs.storage.identity import Identity, identify
 from scoutfs.storage.signatures import TIMEOUT, find_program, probe
+from scoutfs.storage.super_writes import read_whole
 from scoutfs.storage.volume import SUPER_OFFSET
 
 _HEADERS_MAX = 16
@@ -122,7 +123,7 @@ def running_node_warnings(device: Device) -> list[str]:
     Unreadable blocks are ignored.  The list is empty if this is not a metadata device.
     """
     try:
-        super_block = SuperBlock.parse(device.read(SUPER_OFFSET, SMALL_BLOCK_SIZE))
+        super_block = SuperBlock.parse(read_whole(device))
     except DeviceError, BlockError:
         return []
     if not super_block.is_meta:

@@ -15,6 +15,7 @@ from scoutfs.format.superblock import FORMAT_VERSION_MAX, FORMAT_VERSION_MIN, Su
 from scoutfs.quorum.leaders import greatest_fence, with_nodes_ended
 from scoutfs.storage import Device, DeviceError, Sharing, SystemIO, read_quorum_block
 from scoutfs.storage.confirmations import is_confirmed
+from scoutfs.storage.super_writes import read_whole
 from scoutfs.storage.volume import QUORUM_OFFSET, SUPER_OFFSET
 from scoutfs.tools.arguments import parse_number, run_command
 from scoutfs.tools.offline.contents import has_super_block
@@ -81,7 +82,7 @@ def read_super(device: Device, role: str, *, fsid: int | None = None) -> SuperBl
     fsid: the volume ID that the superblock must have, or None for any
     """
     try:
-        super_block = SuperBlock.parse(device.read(SUPER_OFFSET, SMALL_BLOCK_SIZE))
+        super_block = SuperBlock.parse(read_whole(device))
         if fsid is not None and super_block.fsid != fsid:
             raise BlockError("superblock", "fsid", super_block.fsid, fsid)
     except DeviceError as error:

@@ -88,7 +88,7 @@ class _Unmounted:
         if not self._is_marked:
             assert self._data is not None
             count_write(self._data, read_super_block(self._data))
-            block = count_write(self._meta, SuperBlock.parse(self._state[:SMALL_BLOCK_SIZE])).build()
+            block = count_write(self._meta, read_super_block(self._meta)).build()
             self._state = block + self._state[SMALL_BLOCK_SIZE:]
             self._is_marked = True
 
