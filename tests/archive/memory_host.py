@@ -73,7 +73,7 @@ class MemoryHost:
     def store(self, url: str) -> MemoryStore:
         return self.stores.setdefault(url, MemoryStore(self.clock.target_now, self.step))
 
-    def open_target(self, policy: Policy) -> MemoryTarget:
+    def open_target(self, policy: Policy, upload_log: object = None) -> MemoryTarget:
         return MemoryTarget(self.store(policy.target), policy.target, policy.archive)
 
     @contextmanager

@@ -16,7 +16,7 @@ from types import SimpleNamespace
 import pytest
 
 from scoutfs.archive.files.volume import open_target
-from scoutfs.archive.targets import s3, targets
+from scoutfs.archive.targets import retries, s3, s3_client, targets
 from scoutfs.archive.targets.targets import MARKER, DirectoryTarget, ObjectExists, TargetError
 from tests.mounted.archive.servers import credentials
 
@@ -129,6 +129,7 @@ def bucket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Bucket]:
     for name, value in credentials(tmp_path).items():
         monkeypatch.setenv(name, value)
     monkeypatch.setattr(s3, "PART_SIZE", 4)
+    monkeypatch.setattr(retries, "REQUEST_PATIENCE", 0)
     with Bucket() as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         yield server
@@ -177,7 +178,7 @@ def test_a_self_signed_certificate_is_trusted_once_it_is_configured(
     if place == "config":
         (tmp_path / "config").write_text(f"[default]\nca_bundle = {tmp_path}/cert\n")
     elif place == "host":
-        monkeypatch.setattr(s3, "HOST_CERTIFICATES", [str(tmp_path / "missing"), str(tmp_path / "cert")])
+        monkeypatch.setattr(s3_client, "HOST_CERTIFICATES", [str(tmp_path / "missing"), str(tmp_path / "cert")])
     else:
         monkeypatch.setenv("AWS_CA_BUNDLE", "")  # counts as unset
         monkeypatch.setenv(place, str(tmp_path / "cert"))
@@ -190,7 +191,7 @@ def test_the_authorities_of_the_host_are_trusted_for_a_role_too(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     target = use_tls(bucket, tmp_path, monkeypatch)
-    monkeypatch.setattr(s3, "HOST_CERTIFICATES", [str(tmp_path / "cert")])
+    monkeypatch.setattr(s3_client, "HOST_CERTIFICATES", [str(tmp_path / "cert")])
     monkeypatch.setenv("AWS_ENDPOINT_URL_STS", f"https://127.0.0.1:{bucket.server_port}")
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
         monkeypatch.delenv(name, raising=False)
@@ -237,7 +238,8 @@ def test_a_response_is_accepted_only_for_the_requested_range(bucket: Bucket):
 
 def test_the_advice_for_missing_boto3_names_our_python(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setitem(sys.modules, "boto3", None)
-    monkeypatch.delitem(sys.modules, "scoutfs.archive.targets.s3", raising=False)
+    for name in ("s3", "s3_client"):
+        monkeypatch.delitem(sys.modules, f"scoutfs.archive.targets.{name}")
     with pytest.raises(TargetError) as refusal:
         open_target(SimpleNamespace(target="s3://bucket"))
     assert f"{sys.executable} -m pip install boto3" in str(refusal.value)

@@ -134,11 +134,11 @@ def test_files_survive_a_failure_of_the_service_in_the_middle_of_its_work(world:
     files = write_files(other)
     last = other.run(SystemCalls.open, "file70000").inode.ino
 
-    def follows_pack(name: str, chunks: object) -> bool:
+    def follows_pack(name: str, *_: object) -> bool:
         return name.startswith("catalog/") and any(target.glob("packs/*"))
 
     steps = {
-        "upload": (DirectoryTarget, "put", lambda name, chunks: name.startswith("packs/")),
+        "upload": (DirectoryTarget, "put", lambda name, *_: name.startswith("packs/")),
         "catalog": (DirectoryTarget, "put", follows_pack),
         "release": (ArchivedVolume, "release", lambda ino, *_: ino == last),
     }

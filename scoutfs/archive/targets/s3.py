@@ -1,111 +1,99 @@
-"""Archive target in an S3 bucket.  It uses boto3, which also locates the credentials."""
+"""Archive target in an S3 bucket.
+
+boto3's transfer manager can send neither Content-MD5 nor If-None-Match, so uploads in parts are made here.
+"""
 
 import base64
 import errno
 import hashlib
 import io
-import os
+import logging
 import re
+import secrets
 import threading
-from collections.abc import Iterable, Iterator
+import time
+from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
+from functools import partial
+from itertools import chain
 from typing import Any
 
-import boto3
-import botocore.session
-from botocore import exceptions
-from botocore.config import Config
-from urllib3.exceptions import HTTPError
+from botocore.exceptions import ClientError
 
+from scoutfs.api import ScoutfsError
+from scoutfs.archive.targets import retries
+from scoutfs.archive.targets.s3_client import ClientSource
+from scoutfs.archive.targets.s3_errors import FAILURES, diagnose
 from scoutfs.archive.targets.targets import (
     CHUNK_SIZE,
-    ColdObject,
+    LostUpload,
     NoSuchObject,
     ObjectExists,
+    Outage,
     StoredObject,
     Target,
     TargetError,
+    UploadLog,
+    no_upload_log,
 )
 
 PART_SIZE = 8 << 20
+"""Size of each part of an upload but the last.  Cloudflare R2 demands that they are equal."""
 PARTS_AT_ONCE = 2
 THAWED_DAYS = 3
-TIMEOUT = 30
-"""Seconds without receiving any data after which a request fails."""
-HOST_CERTIFICATES = "/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"
-"""Files with the certificate authorities that the host trusts, in the Debian and the RHEL family."""
 
-_RENEW = "renew the credentials, see scoutfs-archive(8)"
-_ADD_CREDENTIALS = (
-    "root's ~/.aws/credentials needs the line [default], followed by aws_access_key_id and aws_secret_access_key;"
-    " see scoutfs-archive(8)"
-)
-_CREDENTIALS_ERRORS = exceptions.NoCredentialsError, exceptions.PartialCredentialsError, exceptions.ConfigParseError
-_ERRORS = (
-    ("NoSuchKey", NoSuchObject, errno.ENOENT, ""),
-    ("PreconditionFailed", ObjectExists, errno.EEXIST, ""),
-    ("InvalidObjectState", ColdObject, errno.EAGAIN, ""),
-    ("InvalidRange", TargetError, errno.ERANGE, ""),
-    ("RestoreAlreadyInProgress", TargetError, errno.EALREADY, ""),
-    ("BadDigest InvalidDigest", TargetError, errno.EIO, "it received different data than was sent: check the network"),
-    ("NoSuchBucket", TargetError, errno.ENODEV, "create the bucket, or check the endpoint"),
-    ("AccessDenied", TargetError, errno.EACCES, "check the permissions of the credentials"),
-    ("AuthorizationHeaderMalformed", TargetError, errno.EKEYEXPIRED, "check the key, and the region in ~/.aws/config"),
-    ("ExpiredToken InvalidToken InvalidAccessKeyId SignatureDoesNotMatch", TargetError, errno.EKEYEXPIRED, _RENEW),
-    ("QuotaExceeded InsufficientCapacity XMinioStorageFull 507", TargetError, errno.ENOSPC, "enlarge the target"),
-)
-"""Table of (S3 error codes, exception class, errno, advice for the user)."""
+_ABOUT_THE_OBJECT = errno.ENOENT, errno.ESRCH, errno.EEXIST, errno.EAGAIN, errno.ERANGE, errno.EALREADY
+"""Errno values of responses which show that the server has accepted the credentials."""
+_log = logging.getLogger(__name__)
 
 
 class S3Target(Target):
     """Target at `s3://BUCKET/PREFIX`.  `endpoint` is the server's URL; if empty, boto3's configuration decides."""
 
-    def __init__(self, url: str, archive: str, endpoint: str) -> None:
+    def __init__(self, url: str, archive: str, endpoint: str, upload_log: UploadLog = no_upload_log) -> None:
         super().__init__(url, archive)
         self._bucket, _, self._prefix = f"{url.removeprefix('s3://').rstrip('/')}/".partition("/")
-        self._endpoint = endpoint
-        self._connecting = threading.Lock()
-        self._client: Any = None
+        self._upload_log = upload_log
+        self._clients = ClientSource(endpoint)
+        self._has_answered = False
+        """True once the server has answered.  Until then, a wrong address is more likely than an outage."""
+        self._given_up: str | None = None
+        """Object that has last used up the patience of a request.  Each file in a pack must not wait for it again."""
 
-    def put(self, name: str, chunks: Iterable[bytes]) -> None:
-        chunks = iter(chunks)
-        part = _next_part(chunks)
+    def put(self, name: str, chunks: Iterable[bytes], patience: float = 0.0) -> None:
+        parts = _parts(chunks)
+        part = next(parts, b"")
         if len(part) < PART_SIZE:
-            self._call("put", "put_object", name, Body=part, ContentMD5=_md5(part))
+            self.persist(partial(self._send, "put_object", name, part, IfNoneMatch="*"), patience)
             return
-        upload = self._call("put", "create_multipart_upload", name)["UploadId"]
-        try:
-            sent: list[Future[Any]] = []
-            with ThreadPoolExecutor(PARTS_AT_ONCE) as pool:
-                while part:
-                    if len(sent) >= PARTS_AT_ONCE:
-                        sent[-PARTS_AT_ONCE].result()
-                    where = {"UploadId": upload, "PartNumber": len(sent) + 1}
-                    sent.append(pool.submit(self._put_part, name, part, where))
-                    part = _next_part(chunks)
-            parts = {"Parts": [{"PartNumber": nr, "ETag": each.result()} for nr, each in enumerate(sent, 1)]}
-            self._call("put", "complete_multipart_upload", name, UploadId=upload, MultipartUpload=parts)
-        except BaseException:
-            with suppress(TargetError):
-                self._call("delete", "abort_multipart_upload", name, UploadId=upload)
-            raise
+        parts = chain(iter([part]), parts)  # unlike the list, its iterator lets go of the part
+        del part
+        self._put_in_parts(name, parts, patience)
 
     def get(self, name: str, offset: int = 0, length: int | None = None) -> Iterator[bytes]:
-        last_byte = offset + length - 1 if length else ""
+        received = 0
+        response: Generator[bytes] | None = None
+
+        def next_chunk() -> bytes:
+            """Read on, with a new request for the rest if the last one has failed."""
+            nonlocal response
+            current = response or self._download(name, offset + received, length and length - received)
+            response = None
+            chunk = next(current, b"")
+            response = current
+            return chunk
+
         try:
-            body = self._call("get", "get_object", name, Range=f"bytes={offset}-{last_byte}")
-        except TargetError as error:
-            if error.errno == errno.ERANGE:
-                return
-            raise
-        with self._errors("get"), closing(body["Body"]) as stream:
-            missing = _promised(body, offset, length)
-            for chunk in stream.iter_chunks(CHUNK_SIZE):
-                missing -= len(chunk)
+            while received != length and (chunk := self._briefly(name, next_chunk)):
+                received += len(chunk)
                 yield chunk
-            if missing:
-                raise ConnectionError("the response is incomplete")
+        except TargetError as error:
+            if received or error.errno != errno.ERANGE:
+                raise
+        finally:
+            if response:
+                response.close()
 
     def thaw(self, name: str) -> None:
         head = self._call("thaw", "head_object", name)
@@ -133,85 +121,153 @@ class S3Target(Target):
                 return
             where = {"ContinuationToken": page["NextContinuationToken"]}
 
-    def _put_part(self, name: str, part: bytes, where: dict[str, Any]) -> str:
-        with io.BytesIO(part) as body:  # botocore keeps the body in a reference cycle
-            return self._call("put", "upload_part", name, Body=body, ContentMD5=_md5(part), **where)["ETag"]
+    def abort(self, name: str, upload: str) -> None:
+        for each in [upload] if upload else self._uploads_of(name):
+            with suppress(LostUpload, NoSuchObject):
+                self._call("delete", "abort_multipart_upload", name, UploadId=each)
+
+    def _test_own_requests(self, name: str) -> None:
+        with suppress(ObjectExists):
+            self._put_in_parts(name, iter([b"other data"]), 0.0)
+            raise self._ignores_conditions()
+        self.abort(name, self._call("put", "create_multipart_upload", name)["UploadId"])
+        large = f"{name}-large"
+        data = secrets.token_bytes(PART_SIZE + 1)
+        try:
+            with suppress(ObjectExists):
+                self.put(large, [data])
+            if b"".join(self.get(large, PART_SIZE - 2)) != data[-3:]:
+                raise TargetError(f"{self.url} returned different data than was written", errno.EIO)
+        finally:
+            self.delete(large)
+        try:
+            self.thaw(name)
+        except TargetError as error:
+            # The object is not cold, so a refusal is normal.  A bucket without cold storage needs no permission.
+            if error.errno == errno.EACCES:
+                _log.warning("%s: files in cold storage cannot be recalled: allow s3:RestoreObject", self.url)
+
+    def _put_in_parts(self, name: str, parts: Iterator[bytes], patience: float) -> None:
+        with self._upload_log(name) as log:
+            upload = ""
+            try:
+                upload = self._create(name, patience)
+                log(upload)
+                sent = self._send_parts(name, upload, parts, patience)
+                self.persist(partial(self._complete, name, upload, sent), patience)
+            except BaseException:
+                with suppress(TargetError):  # then it stays in the log, and the service aborts it later
+                    self.abort(name, upload)
+                    log(None)
+                raise
+            log(None)
+
+    def _create(self, name: str, patience: float) -> str:
+        """Start an upload, and return its ID."""
+        failures = self.requests["failed"]
+        response = self.persist(partial(self._call, "put", "create_multipart_upload", name), patience)
+        if response["ResponseMetadata"]["RetryAttempts"] or self.requests["failed"] != failures:
+            with suppress(TargetError):  # an attempt whose response was lost has left an upload without any parts
+                for other in self._uploads_of(name) - {response["UploadId"]}:
+                    self.abort(name, other)
+        return response["UploadId"]
+
+    def _send_parts(self, name: str, upload: str, parts: Iterator[bytes], patience: float) -> dict[str, Any]:
+        """Send the parts of an upload, and return the list that completes it."""
+        sent: list[Future[Any]] = []
+        stop = threading.Event()
+        with ThreadPoolExecutor(PARTS_AT_ONCE) as pool:
+            try:
+                for number, part in enumerate(parts, 1):
+                    if len(sent) >= PARTS_AT_ONCE:
+                        sent[-PARTS_AT_ONCE].result()
+                    send = partial(self._send, "upload_part", name, part, UploadId=upload, PartNumber=number)
+                    sent.append(pool.submit(self.persist, send, patience, stop))
+                return {"Parts": [{"PartNumber": nr, "ETag": it.result()["ETag"]} for nr, it in enumerate(sent, 1)]}
+            finally:
+                stop.set()
+
+    def _complete(self, name: str, upload: str, parts: dict[str, Any]) -> None:
+        try:
+            self._call(
+                "put", "complete_multipart_upload", name, UploadId=upload, MultipartUpload=parts, IfNoneMatch="*"
+            )
+        except TargetError as error:
+            if error.errno not in (errno.ESRCH, errno.EBUSY):
+                raise
+            # An attempt whose response was lost may have succeeded.  Otherwise, AWS demands a new upload.
+            with suppress(NoSuchObject):
+                list(self.get(name, 0, 1))
+                raise ObjectExists(f"{self.url} has {name} already", errno.EEXIST) from error
+            raise LostUpload(str(error), errno.ESRCH) from error
+
+    def _uploads_of(self, name: str) -> set[str]:
+        key = self._prefix + name
+        listed = self._call("list", "list_multipart_uploads", "", Prefix=key).get("Uploads", ())
+        return {each["UploadId"] for each in listed if each["Key"] == key}
+
+    def _send(self, operation: str, name: str, data: bytes, **arguments: Any) -> Any:
+        def attempt() -> Any:
+            with io.BytesIO(data) as body:  # botocore keeps the body in a reference cycle
+                return self._attempt("put", operation, name, Body=body, ContentMD5=_md5(data), **arguments)
+
+        return self._briefly(name, attempt)
+
+    def _download(self, name: str, offset: int, length: int | None) -> Generator[bytes]:
+        last_byte = offset + length - 1 if length else ""
+        response = self._attempt("get", "get_object", name, Range=f"bytes={offset}-{last_byte}")
+        with self._errors("get"), closing(response["Body"]) as stream:
+            missing = _promised(response, offset, length)
+            for chunk in stream.iter_chunks(CHUNK_SIZE):
+                missing -= len(chunk)
+                yield chunk
+            if missing:
+                raise ConnectionError("the response is incomplete")
 
     def _call(self, method: str, operation: str, name: str, **arguments: Any) -> Any:
+        return self._briefly(name, partial(self._attempt, method, operation, name, **arguments))
+
+    def _briefly[Result](self, name: str, attempt: Callable[[], Result]) -> Result:
+        """Repeat a request for an object during a short outage.  After a rejection, read the credentials again."""
+
+        def may_pass(error: ScoutfsError) -> bool:
+            return self._has_answered and (isinstance(error, Outage) or error.errno in (errno.EIO, errno.EBUSY))
+
+        is_client_new = not self._clients.has_client
+        try:
+            result = retries.repeated(attempt, 0.0 if name == self._given_up else retries.REQUEST_PATIENCE, may_pass)
+        except TargetError as error:
+            if may_pass(error):
+                self._given_up = name
+            is_answer = isinstance(error.__cause__, ClientError)
+            if error.errno in _ABOUT_THE_OBJECT or (is_answer and may_pass(error)):
+                raise
+            self._clients.discard()
+            if is_client_new or isinstance(error, Outage):
+                raise
+            return retries.repeated(attempt, retries.REQUEST_PATIENCE, may_pass)
+        if name == self._given_up:
+            self._given_up = None
+        return result
+
+    def _attempt(self, method: str, operation: str, name: str, **arguments: Any) -> Any:
         self.requests[method] += 1
         key = {"Key": self._prefix + name} if name else {}
         with self._errors(method):
-            return getattr(self._connect(), operation)(Bucket=self._bucket, **key, **arguments)
-
-    def _connect(self) -> Any:
-        with self._connecting:
-            client = self._client
-            if client is None:
-                client = _new_client(self._endpoint)
-                self._client = client
-            return client
+            response = getattr(self._clients.current(), operation)(Bucket=self._bucket, **key, **arguments)
+        self._has_answered = True
+        return response
 
     @contextmanager
     def _errors(self, method: str) -> Iterator[None]:
         try:
             yield
-        except (exceptions.ClientError, exceptions.BotoCoreError, HTTPError, OSError, ValueError) as error:
+        except FAILURES as error:
             self.requests["failed"] += 1
-            kind, number, text, remedy = _diagnose(error)
-            if number in (errno.EKEYEXPIRED, errno.EACCES) or isinstance(error, exceptions.ConnectionError):
-                self._client = None  # a new session reads the credentials and the settings again
+            self._has_answered |= isinstance(error, ClientError)
+            kind, number, text, remedy = diagnose(error, time.time())
             text = ": ".join(filter(None, (self.url, f"{method} failed", " ".join(text.split()), remedy)))
             raise kind(text, number) from error
-
-
-def _diagnose(error: Exception) -> tuple[type[TargetError], int, str, str]:
-    """Return (exception class, errno, description, advice for the user) for the failure of a request."""
-    if isinstance(error, exceptions.ClientError):
-        fields = error.response.get("Error", {})
-        code = fields.get("Code", "")
-        known = (row[1:] for row in _ERRORS if code in row[0].split())
-        kind, number, remedy = next(known, (TargetError, errno.EHOSTUNREACH, "see the server's log"))
-        return kind, number, f"{fields.get('Message', '')} ({code})", remedy
-    text = str(error)
-    if isinstance(error, _CREDENTIALS_ERRORS):
-        return TargetError, errno.EKEYEXPIRED, text, _ADD_CREDENTIALS
-    if "CERTIFICATE_VERIFY_FAILED" in text:
-        remedy = "check the server's name; for a certificate of your own, set ca_bundle as in scoutfs-archive(8)"
-    elif isinstance(error, exceptions.SSLError):
-        remedy = "if the server does not use TLS on this port, begin the endpoint with http://"
-    elif text.startswith("Invalid endpoint"):
-        remedy = "write it as https://SERVER or http://SERVER:PORT"
-    elif ".amazonaws.com" in text:
-        remedy = "check the network; if the bucket is not at AWS, name its server with --endpoint-url"
-    else:
-        remedy = "check the server and the network"
-    return TargetError, errno.EHOSTUNREACH, text, remedy
-
-
-def _new_client(endpoint: str) -> Any:
-    """Return a client whose uploads never replace an object."""
-    config = Config(
-        connect_timeout=TIMEOUT / 3,
-        read_timeout=TIMEOUT,
-        retries={"mode": "standard", "total_max_attempts": 3},
-        max_pool_connections=32,
-        s3={"payload_signing_enabled": False},
-        # Uploads are protected by Content-MD5, which every server supports, unlike boto3's default checksums.
-        request_checksum_calculation="when_required",
-        response_checksum_validation="when_required",
-    )
-    session = botocore.session.get_session()
-    # By default, boto3 trusts only a list of its own, without the authorities that the administrator has added.
-    configured = session.get_config_variable("ca_bundle") or os.environ.get("REQUESTS_CA_BUNDLE")
-    session.set_config_variable("ca_bundle", configured or next(filter(os.path.exists, HOST_CERTIFICATES), None))
-    client = boto3.Session(botocore_session=session).client("s3", endpoint_url=endpoint or None, config=config)
-    for operation in ("PutObject", "CompleteMultipartUpload"):
-        client.meta.events.register(f"before-sign.s3.{operation}", _forbid_replacing)
-    return client
-
-
-def _forbid_replacing(request: Any, **_: Any) -> None:
-    request.headers["If-None-Match"] = "*"
 
 
 def _md5(data: bytes) -> str:
@@ -238,8 +294,15 @@ def _promised(response: dict[str, Any], offset: int, length: int | None) -> int:
     return end - start
 
 
-def _next_part(chunks: Iterator[bytes]) -> bytes:
+def _parts(chunks: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield the same bytes in parts of `PART_SIZE`, and then the rest, if any."""
     part = io.BytesIO()
-    while part.tell() < PART_SIZE and (chunk := next(chunks, None)) is not None:
-        part.write(chunk)
-    return part.getvalue()
+    for chunk in chunks:
+        rest = memoryview(chunk)
+        while rest:
+            rest = rest[part.write(rest[: PART_SIZE - part.tell()]) :]
+            if part.tell() == PART_SIZE:
+                yield part.getvalue()
+                part = io.BytesIO()
+    if part.tell():
+        yield part.getvalue()

@@ -3,17 +3,19 @@
 import errno
 import hashlib
 import heapq
+import logging
 import os
 import secrets
 import threading
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from scoutfs.api import ScoutfsError
+from scoutfs.archive.targets import retries
 from scoutfs.host.paths import sync_directory
 
 MARKER = "scoutfs-archive"
@@ -23,6 +25,24 @@ READ_AHEAD_MAX = 12
 """Maximum number of prefetch requests per target and process.  This bounds memory use."""
 NAMES_MAX = 100_000
 """Maximum number of directory entries that a listing sorts in memory."""
+NEEDS_CONDITIONAL_WRITES = (
+    "the server must support If-None-Match on uploads, which prevents conflicting writes: upgrade it or choose another;"
+    " Backblaze B2 and Google Cloud Storage lack it"
+)
+
+UploadLog = Callable[[str], AbstractContextManager[Callable[[str | None], None]]]
+"""Record of uploads in parts, which outlasts the process so that another one can abort them.
+
+It is entered with the object's name for the duration of an upload.  The resulting function takes the upload's ID as
+soon as that is known, and None once the upload has been completed or aborted.
+"""
+
+_log = logging.getLogger(__name__)
+
+
+def no_upload_log(name: str) -> AbstractContextManager[Callable[[str | None], None]]:
+    """Record nothing.  This is the `UploadLog` of a target that is not attached to a volume."""
+    return nullcontext(lambda upload: None)
 
 
 class TargetError(ScoutfsError):
@@ -32,6 +52,19 @@ class TargetError(ScoutfsError):
     def refuses_writes(self) -> bool:
         """True if the target is reachable but rejects writes, for example because it is full."""
         return self.errno in (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EACCES, errno.EPERM)
+
+    @property
+    def may_pass(self) -> bool:
+        """True if the same request may succeed later: after an outage, or with renewed credentials."""
+        return isinstance(self, Outage) or self.errno == errno.EKEYEXPIRED
+
+
+class Outage(TargetError):
+    """Error of a server or a network that is down or overloaded."""
+
+
+class LostUpload(TargetError):
+    """Error for an upload in parts that the server has discarded.  A new one may succeed."""
 
 
 class NoSuchObject(TargetError):
@@ -70,10 +103,19 @@ class Target(ABC):
         self.requests = Counter[str]()
         """Request counts by method, plus the number of failures under the key `failed`."""
         self.read_ahead_slots = threading.Semaphore(READ_AHEAD_MAX)
+        self.is_replaced = False
+        """True once the archive has moved elsewhere, so that no upload needs to wait for this target."""
+        self._stalls: dict[object, str] = {}
+        """Latest error of each call of `persist` that is repeating its work."""
 
     @abstractmethod
-    def put(self, name: str, chunks: Iterable[bytes]) -> None:
-        """Store a new object atomically and durably, and verify that it was stored correctly."""
+    def put(self, name: str, chunks: Iterable[bytes], patience: float = 0.0) -> None:
+        """Store a new object atomically and durably, and verify that it was stored correctly.
+
+        patience: seconds for which each step waits for the end of an outage
+
+        ObjectExists may be caused by this call itself, if a response was lost and the request was repeated.
+        """
 
     @abstractmethod
     def get(self, name: str, offset: int = 0, length: int | None = None) -> Iterator[bytes]:
@@ -91,6 +133,34 @@ class Target(ABC):
     def list(self, folder: str, after: str = "") -> Iterator[StoredObject]:
         """Yield the objects in a folder in name order, starting after the name `after`."""
 
+    def abort(self, name: str, upload: str) -> None:
+        """Discard an upload from the `UploadLog`, if it still exists; with an empty ID, any upload of this object."""
+        return
+
+    def persist[Result](
+        self, work: Callable[[], Result], patience: float, stop: threading.Event | None = None
+    ) -> Result:
+        """Repeat a step of an upload while its errors may pass, for `patience` seconds or until `stop` is set."""
+        call = object()
+
+        def may_pass(error: ScoutfsError) -> bool:
+            if self.is_replaced or not (isinstance(error, TargetError) and error.may_pass):
+                return False
+            if not self._stalls:
+                _log.warning("%s; the upload is retried for %.0f s", error, patience)
+            self._stalls[call] = str(error)
+            return True
+
+        try:
+            return retries.repeated(work, patience, may_pass, stop)
+        finally:
+            self._stalls.pop(call, None)
+
+    @property
+    def stall(self) -> str:
+        """The error that an upload is waiting out, or "" if there is none."""
+        return min(self._stalls.copy().values(), default="")
+
     def marker(self) -> str:
         """Return the name of the archive stored here, or "" if there is none."""
         with suppress(NoSuchObject):
@@ -106,6 +176,30 @@ class Target(ABC):
         if found != self.archive:
             raise TargetError(f"{self.url} holds another archive, or returns corrupt data", errno.ENODEV)
 
+    def test(self) -> None:
+        """Try each kind of request that the archiver needs.  Raises TargetError."""
+        name = f"condemned/test-{secrets.token_hex(8)}"
+        data = secrets.token_bytes(100)
+        with suppress(ObjectExists):
+            self.put(name, [data])
+        try:
+            with suppress(ObjectExists):
+                self.put(name, [data])
+                raise self._ignores_conditions()
+            has_right_data = b"".join(self.get(name, 10, 20)) == data[10:30]
+            if not has_right_data or name not in (each.name for each in self.list("condemned", name[:-1])):
+                raise TargetError(f"{self.url} returned different data than was written", errno.EIO)
+            self._test_own_requests(name)
+        finally:
+            self.delete(name)
+
+    def _test_own_requests(self, name: str) -> None:
+        """Try the requests that only this kind of target makes.  `name` is an object of the test."""
+        return
+
+    def _ignores_conditions(self) -> TargetError:
+        return TargetError(f"{self.url} has replaced an object: {NEEDS_CONDITIONAL_WRITES}", errno.ENOSYS)
+
 
 class DirectoryTarget(Target):
     """Target in a directory, which must be available at the same path on all hosts."""
@@ -117,7 +211,7 @@ class DirectoryTarget(Target):
         super().check()
         self._was_checked = True
 
-    def put(self, name: str, chunks: Iterable[bytes]) -> None:
+    def put(self, name: str, chunks: Iterable[bytes], patience: float = 0.0) -> None:
         if name != MARKER:
             self.check()
         path = Path(self.url, name)

@@ -20,6 +20,8 @@ CONSTANTS = {
     "scoutfs.tools.status.gather._ARCHIVE_TIMEOUT": 60,
     "scoutfs.archive.service.TICK": 0.2,
     "scoutfs.archive.targets.packs.OBJECT_SIZE": 10 * MIB,
+    "scoutfs.archive.targets.retries.REQUEST_PATIENCE": 0.5,
+    "scoutfs.archive.targets.retries.UPLOAD_PATIENCE": 20,
     "scoutfs.archive.jobs.copier.PACK_SIZE": 16 * MIB,
     "scoutfs.archive.jobs.expiry.REPACK_GAIN": 0,
 }
