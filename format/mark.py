@@ -64,6 +64,8 @@ class MemberFeature(IntFlag):
     """The member supports live changes of the slots, and lets a designated successor campaign first."""
     KEYS = 4
     """The member has shared keys.  This bit exists only on disk; a decoded mark has `key_ids` instead."""
+    VOLUME_KEY = 8
+    """The member has no key file, and uses whichever key the volume has."""
 
 
 class LeaseTerms(NamedTuple):

@@ -61,7 +61,9 @@ EXCLUDES_MODULE = 1 << 63
 """Extension bit in the metadata device's `fmt_vers`.  The kernel module sees an unknown version, and will not mount."""
 INTENT_LOG = 1 << 62
 """Extension bit in the metadata device's `fmt_vers`: nodes write intent logs.  Older software refuses the volume."""
-VERSION_BITS = EXCLUDES_MODULE | INTENT_LOG
+HAS_KEY = 1 << 61
+"""Extension bit in the metadata device's `fmt_vers`: every node needs a key.  Older software refuses the volume."""
+VERSION_BITS = EXCLUDES_MODULE | INTENT_LOG | HAS_KEY
 """The bits of `fmt_vers` that are not part of the format version."""
 
 ROOT_INO = 1
@@ -115,6 +117,17 @@ class SuperBlock:
     def has_intent_log(self) -> bool:
         """True if a node's synced changes may be only in its intent log (spec 07 §13)."""
         return bool(self.raw.fmt_vers & INTENT_LOG)
+
+    @property
+    def has_key(self) -> bool:
+        """True if a node without a key file must use the key on the metadata device (spec 07 §7.7)."""
+        return bool(self.raw.fmt_vers & HAS_KEY)
+
+    def admits_module(self, *, is_single_device: bool = False) -> bool:
+        """Return True if the kernel module can take part in the volume as it is (spec 07 §7.8)."""
+        has_ipv6 = any(":" in slot.address for slot in self.quorum_config.slots.values())
+        is_unfit = self.raw.fmt_vers & VERSION_BITS or self.uses_reservations or has_ipv6 or is_single_device
+        return self.has_kernel_hosts or not is_unfit
 
     @property
     def may_have_records(self) -> bool:
