@@ -44,6 +44,8 @@ class Magic(IntEnum):
     """Extension: a 4 KiB page of an intent log (spec 07 §13.2)."""
     BACKUP = 0x5B2E91C7
     """Extension: a 4 KiB page with a second superblock (spec 07 §2.9)."""
+    KEY = 0x7A4B19E3
+    """Extension: a 4 KiB block with the volume's key (spec 07 §7.7)."""
 
 
 BlockHeader = FixedStruct(

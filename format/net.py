@@ -93,6 +93,7 @@ class GreetingFlag(IntFlag):
     QUORUM = 2
     COMMIT_LOGS = 1 << 40
     NOTICES = 1 << 46
+    VOLUME_KEY = 1 << 45
     NAMED_RECALLS = 1 << 47
     USES = 1 << 48
     SYNCED = 1 << 49
@@ -112,6 +113,7 @@ class GreetingFlag(IntFlag):
 
 EXTENSIONS = (
     GreetingFlag.PROOFS
+    | GreetingFlag.VOLUME_KEY
     | GreetingFlag.LEASES
     | GreetingFlag.PROGRESS
     | GreetingFlag.HAND_OVER

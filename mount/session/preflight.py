@@ -22,7 +22,6 @@ from scoutfs.host.mount_table import mount_of, mount_table, mounted_at
 from scoutfs.host.paths import mounts_directory
 from scoutfs.host.sizes import size_text
 from scoutfs.host.threads import start_thread
-from scoutfs.keys.files import has_usual_key, unused_key_text
 from scoutfs.keys.ring import KeyRing
 from scoutfs.metadata.blocks import DamagedBlock
 from scoutfs.metadata.damaged import Report
@@ -131,8 +130,6 @@ def prepare_volume(
             check_direct(volume)
         check_slot(volume, request.options, say)
         shared_keys = KeyRing() if request.options.norecovery else checked_keys(volume, request.options.key_file)
-        if not request.options.norecovery and not shared_keys.keys and has_usual_key():
-            say(f"warning: {unused_key_text(has_kernel_hosts=volume.super.has_kernel_hosts)}")
         if not request.options.is_member and not request.options.norecovery:
             _note_missing_members(volume, say)
         is_keyed = needs_key(volume, request.options)

@@ -12,6 +12,7 @@ The modules:
     reservations/              fencing through the devices
     questions, confirmations   on-disk queries whether a node is alive, and records that it is dead
     super_writes               superblocks that survive a power cut in the middle of their write
+    key_copies                 the blocks that hold the volume's key
     backup                     the second copy of the start of the metadata device
     damaged, overlay           views of damaged volumes, and of changes that a device does not have
 """

@@ -281,6 +281,7 @@ def test_constants_have_the_values_of_the_specification() -> None:
         "SRCH_PARENT": 0xB23A2A05,
         "ALLOC_LIST": 0x8A93AC83,
         "INTENT_LOG": 0x6C1D7E52,
+        "KEY": 0x7A4B19E3,
         "BACKUP": 0x5B2E91C7,
     }
     assert [command.name for command in sorted(net.Command) if command < 128] == COMMANDS.split()

@@ -23,7 +23,7 @@ from scoutfs.server.trees.watermarks import KERNEL_MODULE_TARGETS, AllocatorWate
 from scoutfs.storage.super_writes import stage
 from scoutfs.storage.volume import SUPER_OFFSET
 
-_FIELDS = ("flags", "inode_count", "next_ino", "volopt", "qconf", "total_meta_blocks", "total_data_blocks")
+_FIELDS = ("fmt_vers", "flags", "inode_count", "next_ino", "volopt", "qconf", "total_meta_blocks", "total_data_blocks")
 """Fields of the superblock that are attributes of a `ServerVolume`."""
 
 SEQ_MAX = 2**63 - 1
@@ -80,6 +80,7 @@ class ServerVolume:
         self.targets = targets
         self.seqs = SequenceNumbers() if seqs is None else seqs
         self.seqs.raise_to(raw.seq)
+        self.fmt_vers: int = raw.fmt_vers
         self.flags: int = raw.flags
         self.inode_count: int = raw.inode_count
         self.next_ino: int = raw.next_ino

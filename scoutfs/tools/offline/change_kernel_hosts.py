@@ -1,6 +1,7 @@
 """`scoutfs change-kernel-hosts`: record whether the kernel module shares an unmounted volume (spec 07 §9).
 
-The answer is stored in the superblock, as the flag KERNEL_HOSTS and the format version bit EXCLUDES_MODULE.
+The answer is stored in the superblock, as the flag KERNEL_HOSTS and the format version bit EXCLUDES_MODULE.  The
+module cannot use a key, so an answer that admits it removes the volume's key, and `never` creates one.
 """
 
 import errno
@@ -12,9 +13,11 @@ from types import MappingProxyType
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE
 from scoutfs.format.quorum import SlotAddress
-from scoutfs.format.superblock import EXCLUDES_MODULE, INTENT_LOG, SuperBlock, SuperFlag
+from scoutfs.format.superblock import EXCLUDES_MODULE, HAS_KEY, INTENT_LOG, SuperBlock, SuperFlag
 from scoutfs.host.sizes import size_text
+from scoutfs.keys.volume_keys import new_record
 from scoutfs.storage import Device, SystemIO, read_quorum_block
+from scoutfs.storage.key_copies import erase_key_copies, write_key_copies
 from scoutfs.storage.super_writes import write_super_block
 from scoutfs.storage.volume import QUORUM_OFFSET
 from scoutfs.tools.offline.contents import identify_for_writing
@@ -50,10 +53,12 @@ Record whether hosts running the kernel module share a volume, which must be unm
 
 answers:
   yes    They do.  The last member waits for all clients to leave, and mounts with key_file are refused.
+         The volume loses its key, so anybody who reaches the slots' ports can act as a node.
          The module needs two devices.  For a volume on one, the command shows how to map it as two with dmsetup.
   no     They do not.  A leader without a key changes this to `yes` when it sees a node that runs the module.
-  never  The module refuses to mount the volume.  Choose this with a shared key or persistent reservations.
-         Version 0.2.0 of this program refuses the volume too, so upgrade all hosts first.  `no` reverts it.
+         A key stays, and keeps the module out.
+  never  The module refuses to mount the volume, which gets a key that protects the traffic between its nodes.
+         Version 0.4.0 of this program refuses the volume too, so upgrade all hosts first.  `yes` reverts it.
 
 After a crash, first mount and unmount the volume.  If the crashed member still counts as running, and only if its
 host is powered off or has rebooted, run 'scoutfs confirm-dead -m META RID'."""
@@ -65,9 +70,9 @@ examples:
 
 _RESULTS = MappingProxyType(
     {
-        "yes": "hosts with the kernel module share the volume now",
+        "yes": "hosts with the kernel module share the volume now, so its traffic is open: use a firewall",
         "no": "no hosts with the kernel module share the volume now, but the module can mount it",
-        "never": "the kernel module refuses the volume now, and so does version 0.2.0 of this program",
+        "never": "the volume has a key now, so the kernel module refuses it, and so does version 0.4.0 of this program",
     }
 )
 _MORE_METADATA = (
@@ -77,6 +82,7 @@ _MORE_METADATA = (
 _NO_WITH_INTENT_LOG = (
     "no hosts with the kernel module share the volume now, and the module refuses it while the intent log is on"
 )
+_NO_WITH_KEY = "no hosts with the kernel module share the volume now, and the module refuses it while it has a key"
 
 
 def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None) -> int:
@@ -103,8 +109,18 @@ def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None) -> in
             _forget_members(meta, old)
         flags = old.raw.flags & ~int(SuperFlag.KERNEL_HOSTS) | SuperFlag.KERNEL_HOSTS * belong
         fmt_vers = old.fmt_vers | (old.raw.fmt_vers & INTENT_LOG) | (EXCLUDES_MODULE if args.answer == "never" else 0)
+        # An interruption may leave HAS_KEY without a key, which the next mount then makes, but never the reverse.
+        if belong:
+            erase_key_copies(meta)
+        elif old.has_key or args.answer == "never":
+            fmt_vers |= HAS_KEY
         write_super_block(meta, changed_super(old, {"flags": flags, "fmt_vers": fmt_vers}))
-    result = _NO_WITH_INTENT_LOG if args.answer == "no" and old.has_intent_log else _RESULTS[args.answer]
+        if fmt_vers & HAS_KEY and not old.has_key:
+            erase_key_copies(meta)  # an interrupted adoption may have left a record that admits plaintext
+            write_key_copies(meta, old.fsid, new_record(1))
+    result = _RESULTS[args.answer]
+    if args.answer == "no" and (old.has_intent_log or old.has_key):
+        result = _NO_WITH_INTENT_LOG if old.has_intent_log else _NO_WITH_KEY
     print(f"{meta.path}: {result}")
     return 0
 
