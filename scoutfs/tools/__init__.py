@@ -13,6 +13,7 @@ The modules:
     confirm_dead, counters, key, locks, member, quota, run
                                    one smaller command each
     fenced                         the fence daemon
+    fence_table, fence_agents      its table of hosts, and the agents that switch them off
 
     parser, arguments              the shared parser, and one that imitates the kernel module's tool
     contention                     the paths for whose cluster locks hosts compete

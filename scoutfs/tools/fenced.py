@@ -6,6 +6,7 @@ directory differs: user-space nodes publish their requests in `/run/scoutfs/*/fe
 
 import contextlib
 import errno
+import filecmp
 import ipaddress
 import math
 import os
@@ -14,10 +15,11 @@ import signal
 import socket
 import subprocess
 import sys
+import sysconfig
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -25,13 +27,19 @@ from typing import NoReturn
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.daemon import address_file, announce
+from scoutfs.format.block import FormatError
 from scoutfs.host.background_log import never_blocking
 from scoutfs.host.paths import run_directory, walked_once
 from scoutfs.host.standard_streams import open_missing_streams
 from scoutfs.host.threads import NoThread, start_thread
+from scoutfs.metadata.blocks import BlockReader
+from scoutfs.metadata.btree import Btree, Root
+from scoutfs.metadata.mounts import NO_ADDRESS, node_addresses
 from scoutfs.storage import Device
 from scoutfs.storage.confirmations import confirm
 from scoutfs.tools.arguments import BadValue
+from scoutfs.tools.fence_agents import FenceTable
+from scoutfs.tools.fence_table import canonical
 from scoutfs.tools.host_names import resolve
 from scoutfs.tools.offline.super_blocks import read_meta_super
 from scoutfs.tools.parser import CommandParser
@@ -47,14 +55,17 @@ _PREFIX = "SCOUTFS_FENCED_"
 _STDOUT = 1
 _STDERR = 2
 _CONFIG_TIME = 30.0
+_FAILOVER_TIME = 15.0
+_RUNS_TABLE = b"scoutfs-fenced --table"
+"""The words by which `fence-agent` is recognized.  Any other command cannot be checked without fencing a host."""
 _RID = re.compile(r"[0-9a-f]{16}")
 
 _EPILOG = f"""\
 The configuration file is {CONFIG_FILE}, or the file that the variable
 {_PREFIX}CONFIG_FILE names; see scoutfs-fenced(8).
 
-exit status: 0 if stopped by a signal, 1 if the configuration is missing or invalid or a node was not fenced,
-64 for a usage error
+exit status: 0 if stopped by a signal, 1 if the configuration is missing or invalid, a check fails or a node was
+not fenced, 64 for a usage error
 
 examples:
   scoutfs-fenced --check
@@ -62,9 +73,11 @@ examples:
   systemctl enable --now scoutfs-fenced
 """
 _SOURCE = r"""
+_fenced_unknown=
+trap 'case $? in 126|127) _fenced_unknown=${_fenced_unknown:-$LINENO};; esac' ERR
 source "$1" >&2
 {
-    printf '\0'
+    printf '%s\0' "$_fenced_unknown"
     for name in "${!SCOUTFS_FENCED_@}"; do printf '%s=%s\0' "$name" "${!name}"; done
     printf '\0'
     /usr/bin/env -0
@@ -81,6 +94,7 @@ class Config:
     command, arguments: the fence command and its arguments
     variables: all SCOUTFS_FENCED_* variables
     environment: the exported variables, which the command inherits
+    faults: mistakes in the file that do not keep the daemon from running
     """
 
     delay: float
@@ -88,6 +102,7 @@ class Config:
     arguments: str
     variables: Mapping[str, str]
     environment: Mapping[str, str]
+    faults: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,6 +120,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run the daemon and return its exit status: 1 if the configuration is missing or invalid."""
     open_missing_streams()
     arguments = _parser().parse(argv)
+    if arguments.table:
+        return _fence_by_table(arguments.table)
     path = os.environ.get(_PREFIX + "CONFIG_FILE") or CONFIG_FILE
     try:
         _log(f"reading config file {path}")
@@ -114,8 +131,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 1
     for name, value in config.variables.items():
         _log(f"    config var {name}={value}")
-    if arguments.check:
-        return 0
+    if arguments.check is not None:
+        return 1 if _log_errors(_problems(config, arguments.check)) else 0
+    _log_errors(_problems(config, None))
     if arguments.test:
         rid, address = arguments.test
         return _test(config, rid, address)
@@ -149,7 +167,7 @@ def load_config(path: str) -> Config:
     """Source the configuration file with bash; raises ScoutfsError if it is invalid."""
     if not os.path.isfile(path) or not os.access(path, os.R_OK):
         raise ScoutfsError(f"config file {path} is not a readable file, see scoutfs-fenced(8)")
-    variables, environment = _source(path)
+    variables, environment, unknown_line = _source(path)
     given = variables.get(_PREFIX + "DELAY") or f"{DELAY:g}"
     try:
         delay = float(given)
@@ -163,7 +181,14 @@ def load_config(path: str) -> Config:
     if not os.path.isfile(command) or not os.access(command, os.X_OK):
         raise ScoutfsError(f"{path}: SCOUTFS_FENCED_RUN={command} is not an executable file")
     shown = {_PREFIX + "CONFIG_FILE": path, _PREFIX + "DELAY": given, _PREFIX + "RUN_ARGS": "", **variables}
-    return Config(delay, command, shown[_PREFIX + "RUN_ARGS"], dict(sorted(shown.items())), environment)
+    faults = []
+    if unknown_line:
+        remedy = "write NAME=VALUE without spaces around =, and quote a value with spaces"
+        faults.append(f"{path}:{unknown_line}: bash cannot run this line: {remedy}")
+    if delay >= _FAILOVER_TIME:
+        text = f"a new leader waits only {_FAILOVER_TIME:.0f} seconds for a fence: use {DELAY:g}"
+        faults.append(f"{path}: SCOUTFS_FENCED_DELAY={given}, but {text}")
+    return Config(delay, command, shown[_PREFIX + "RUN_ARGS"], dict(sorted(shown.items())), environment, tuple(faults))
 
 
 class Daemon:
@@ -199,6 +224,11 @@ class Daemon:
         result = request.directory / ("fenced" if status == 0 else "error")
         self._with_timeout(request.server, partial(_write_result, result))
         return status == 0
+
+    def metadata_devices(self) -> set[str]:
+        """Return the paths of the metadata devices of the nodes on this host."""
+        files = {name: self._directory / name / "mount_options" / "metadev_path" for name in self._nodes()}
+        return {path for name, file in files.items() if (path := self._with_timeout(name, partial(_read, file)))}
 
     def _nodes(self) -> list[str]:
         try:
@@ -254,6 +284,8 @@ def read_request(directory: Path, server: str) -> PendingFence | None:
 def run_command(config: Config, rid: str, address: str) -> int:
     """Run the fence command and return its exit status, which is negative if a signal killed it."""
     environment = {**config.environment, _PREFIX + "REQ_RID": rid, _PREFIX + "REQ_IP": address}
+    # `fence-agent` runs this program again, even if it was started by its full path.
+    environment["PATH"] = os.pathsep.join([*os.get_exec_path(environment), sysconfig.get_path("scripts")])
     command = ["bash", "-c", _RUN, "scoutfs-fenced", config.command, config.arguments]
     try:
         return subprocess.run(command, env=environment, stdin=subprocess.DEVNULL, check=False).returncode
@@ -280,7 +312,13 @@ def _parser() -> CommandParser:
         epilog=_EPILOG,
     )
     group = parser.add_mutually_exclusive_group()
-    group.add_argument("--check", action="store_true", help="check the configuration and exit")
+    group.add_argument(
+        "--check",
+        nargs="*",
+        metavar="META-DEVICE",
+        help="report what would make a fence fail, for the mounted volumes and these, and exit; switches nothing off",
+    )
+    group.add_argument("--table", metavar="FILE", help="act as the fence command, with the agents in this table")
     group.add_argument(
         "--once", action="store_true", help="handle the pending requests and exit; status 1 if a node was not fenced"
     )
@@ -291,6 +329,74 @@ def _parser() -> CommandParser:
         help="run the fence command as for a request, print PASS or FAIL, and exit; this really fences the host",
     )
     return parser
+
+
+def _fence_by_table(path: str) -> int:
+    rid = os.environ.get(_PREFIX + "REQ_RID", "")
+    try:
+        address = canonical(os.environ.get(_PREFIX + "REQ_IP", ""))
+    except BadValue:
+        address = ""
+    try:
+        if not address or not _RID.fullmatch(rid):
+            raise ScoutfsError(f"{_PREFIX}REQ_RID and {_PREFIX}REQ_IP must name a node: use 'scoutfs-fenced --test'")
+        return 0 if FenceTable(path, os.environ).fence(rid, address) else 1
+    except ScoutfsError as error:
+        _log_error(str(error))
+        return 1
+
+
+def _problems(config: Config, devices: Sequence[str] | None) -> Iterator[str]:
+    """Yield what would make a fence fail.
+
+    devices: the metadata devices of volumes besides the mounted ones; None to ask neither devices nor agents
+    """
+    yield from config.faults
+    try:
+        with open(config.command, "rb") as command:
+            start = command.read(1 << 16)
+        if start.startswith(b"#!"):
+            yield from _interpreter_problems(config.command, start)
+        if _RUNS_TABLE not in start:
+            return
+        if len(config.arguments.split()) != 1:
+            raise ScoutfsError(f"{_PREFIX}RUN_ARGS must be the path of the table, without spaces")
+        table = FenceTable(config.arguments.strip(), config.environment)
+    except (OSError, ScoutfsError) as error:
+        yield str(error)
+        return
+    if devices is None:
+        yield from table.faults()
+        return
+    hosts: dict[str, str] = {}
+    for device in sorted({*devices, *Daemon(config, run_directory()).metadata_devices()}):
+        try:
+            hosts |= _hosts_of(device)
+        except (ScoutfsError, FormatError) as error:
+            yield f"cannot list the hosts of a volume: {error}"
+    if not hosts and not devices:
+        _log("no mounted volume needs the daemon: add META-DEVICE to find members without a line")
+    yield from table.check(hosts)
+
+
+def _interpreter_problems(command: str, start: bytes) -> Iterator[str]:
+    line = os.fsdecode(start[2:].partition(b"\n")[0])
+    if line.endswith("\r"):
+        yield f"{command} has the line ends of Windows, so it cannot run: convert it with dos2unix"
+    elif line.split() and not os.access(line.split()[0], os.X_OK):
+        yield f"{command} needs {line.split()[0]}, which is not an executable file"
+
+
+def _hosts_of(path: str) -> dict[str, str]:
+    """Return {address: description} for the members and nodes of a volume that relies on the daemon."""
+    with Device.open(path) as device:
+        super_block = read_meta_super(device)
+        if super_block.uses_reservations:
+            return {}
+        clients = Btree(BlockReader(device, super_block.fsid), Root.of(super_block.raw.mounted_clients))
+        hosts = dict.fromkeys(node_addresses(clients).values(), f"which has mounted {path}")
+    hosts.pop(NO_ADDRESS, None)
+    return hosts | {slot.address: f"a member of {path}" for slot in super_block.quorum_config.slots.values()}
 
 
 def _test(config: Config, rid: str, host: str) -> int:
@@ -307,17 +413,30 @@ def _test(config: Config, rid: str, host: str) -> int:
     return 0 if status == 0 else 1
 
 
-def _source(path: str) -> tuple[dict[str, str], dict[str, str]]:
-    """Source the configuration file with bash; return (SCOUTFS_FENCED_* variables, exported variables)."""
+def _source(path: str) -> tuple[dict[str, str], dict[str, str], str]:
+    """Source the configuration file with bash.
+
+    Return the SCOUTFS_FENCED_* variables, the exported ones, and the number of a line with an unknown command or "".
+    """
     try:
-        checked = subprocess.run(
-            ["bash", "-n", path], capture_output=True, text=True, timeout=_CONFIG_TIME, check=False
-        )
-        if checked.returncode:
-            raise ScoutfsError(f"{path} is not valid bash: {' '.join(checked.stderr.split())}")
+        # bash would take a byte order mark and carriage returns for parts of names and values.
+        text = Path(path).read_text(encoding="utf-8-sig", errors="surrogateescape")
+        if "\0" in text:
+            raise ScoutfsError(f"{path} is not plain text: save it in UTF-8")
         # Use a file rather than a pipe, which a background process started by the configuration would keep open.
-        with tempfile.TemporaryFile() as output:
-            command = ["bash", "-c", _SOURCE, "scoutfs-fenced", os.path.abspath(path), str(output.fileno())]
+        with tempfile.TemporaryFile() as output, tempfile.NamedTemporaryFile() as copy:
+            copy.write(text.encode(errors="surrogateescape"))
+            copy.flush()
+            # A script can find its neighbors only under its own name.
+            script = os.path.abspath(path) if filecmp.cmp(path, copy.name, shallow=False) else copy.name
+            checked = subprocess.run(
+                ["bash", "-n", script], capture_output=True, errors="replace", timeout=_CONFIG_TIME, check=False
+            )
+            if checked.returncode:
+                raise ScoutfsError(
+                    f"{path} is not valid bash: {' '.join(checked.stderr.replace(script, path).split())}"
+                )
+            command = ["bash", "-c", _SOURCE, "scoutfs-fenced", script, str(output.fileno())]
             subprocess.run(
                 command, stdin=subprocess.DEVNULL, pass_fds=[output.fileno()], timeout=_CONFIG_TIME, check=False
             )
@@ -329,7 +448,7 @@ def _source(path: str) -> tuple[dict[str, str], dict[str, str]]:
         raise ScoutfsError(f"cannot run bash to read {path}: {error.strerror}") from error
     if not separator:
         raise ScoutfsError(f"{path}: the file must not exit the shell that reads it")
-    return _assignments(variables), _assignments(exported)
+    return _assignments(variables), _assignments(exported), variables.partition("\0")[0]
 
 
 def _assignments(text: str) -> dict[str, str]:
@@ -394,6 +513,15 @@ def _log(text: str) -> None:
 def _log_error(text: str) -> None:
     with contextlib.suppress(OSError):
         print(f"[{_now()}] {text}", file=sys.stderr, flush=True)
+
+
+def _log_errors(texts: Iterator[str]) -> int:
+    """Log each text as soon as it is known, and return their number."""
+    count = 0
+    for text in texts:
+        _log_error(text)
+        count += 1
+    return count
 
 
 def _now() -> str:

@@ -2,22 +2,25 @@
 
 import os
 import subprocess
+import sysconfig
 from pathlib import Path
 
 import pytest
 
 SCRIPT = Path(__file__).parents[2] / "scripts" / "systemd" / "fence-agent"
+pytestmark = pytest.mark.long
+
 RID = "c9e76d255f984b63"
 TABLE = """\
 # hosts
 10.0.0.1 fence_power ip=10.1.0.1 username=admin
 10.0.0.2 fence_power ip=broken
 10.0.0.2 fence_scsi key=a2 devices=/dev/meta,/dev/data
-10.0.0.3 fence_power ip=broken
+10.0.0.3 fence_power ip=broken3
 10.0.0.5 ssh User=fence
 10.0.0.5 fence_power ip=10.1.0.5
 10.0.0.6 ssh
-10.0.0.6 fence_power ip=broken
+10.0.0.6 fence_power ip=broken6
 """
 
 
@@ -25,7 +28,7 @@ TABLE = """\
 def host(tmp_path: Path) -> Path:
     (tmp_path / "table").write_text(TABLE)
     for name in ("fence_power", "fence_scsi"):
-        command(tmp_path, name, f'cat >>"{tmp_path}/input"; ! tail -n 1 "{tmp_path}/input" | grep -q broken')
+        command(tmp_path, name, f'! tee -a "{tmp_path}/input" | grep broken')
     command(tmp_path, "sg_persist", 'echo "  scope: LU_SCOPE,  type: Write Exclusive, registrants only"')
     return tmp_path
 
@@ -52,7 +55,10 @@ def command(directory: Path, name: str, body: str) -> None:
 
 
 def fence(host: Path, address: str) -> subprocess.CompletedProcess[str]:
-    environment = {"PATH": f"{host}:{os.environ['PATH']}", "SCOUTFS_FENCED_REQ_RID": RID}
+    environment = {
+        "PATH": f"{host}:{sysconfig.get_path('scripts')}:{os.environ['PATH']}",
+        "SCOUTFS_FENCED_REQ_RID": RID,
+    }
     return subprocess.run(
         [SCRIPT, host / "table"],
         env={**environment, "SCOUTFS_FENCED_REQ_IP": address},
@@ -67,7 +73,9 @@ def test_an_agent_gets_its_options(host: Path) -> None:
     done = fence(host, "10.0.0.1")
     assert done.returncode == 0
     assert done.stderr == f"fence-agent: rid {RID} at 10.0.0.1: fenced by fence_power\n"
-    assert (host / "input").read_text() == "action=off\nip=10.1.0.1\nusername=admin\n"
+    assert (host / "input").read_text() == "".join(
+        f"action={action}\nip=10.1.0.1\nusername=admin\n" for action in ("off", "status")
+    )
 
 
 def test_the_next_agent_of_a_host_is_tried(host: Path) -> None:
@@ -104,7 +112,6 @@ def test_a_module_host_that_has_rebooted_stays_on(host: Path, remote: Path, rids
     assert "-o StrictHostKeyChecking=yes -o User=fence 10.0.0.5" in arguments
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "doubt", ["same rid", "unreadable rid", "node of ours", "no sysfs", "unreachable", "other command", "silent"]
 )
