@@ -25,6 +25,12 @@ class Traits:
     is_nvme: bool = False
     """A key belongs to a host, and so to all of its paths.  Registering the same key again is no conflict."""
 
+    all_target_ports: tuple[str, ...] = ()
+    """Ports of an array that applies a change of a key to all of them.  The path "a1-x" leads from "a1" to port "x"."""
+
+    standby_port: str | None = None
+    """The paths that end like this run only reservation commands."""
+
     lists_each_controller: bool = False
     """An NVMe report has each key once for each of two controllers."""
 
@@ -161,7 +167,13 @@ class ModelUnit(LogicalUnit):
     def initiators(self) -> frozenset[str]:
         return frozenset(_initiator(path) for path in self._host.paths if "/" in path)
 
-    def takes_write(self, path: str) -> bool:
+    def _pause(self, seconds: float) -> None:
+        pass
+
+    def takes_write(self, path: str) -> bool | None:
+        standby = self._host.target.traits.standby_port
+        if standby and path.endswith(standby):
+            return None
         return self._disk().admits(self._host.target.nexus(path))
 
     @contextlib.contextmanager
@@ -203,17 +215,17 @@ class _Port:
                 _require(replace or (self._traits.is_nvme and self._has(key)))
             elif len(self._disk.keys) == self._traits.max_keys:
                 raise CommandFailed(Failure.OTHER, "insufficient registration resources")
-            self._disk.keys[self._nexus] = key
+            self._disk.keys |= dict.fromkeys(self._affected(), key)
 
     def change(self, key: int, new: int, *, persistent: bool) -> None:
         with self._changing_keys(persistent):
             _require(self._has(key))
-            self._disk.keys[self._nexus] = new
+            self._disk.keys |= dict.fromkeys(self._affected(), new)
 
     def unregister(self, key: int, *, persistent: bool) -> None:
         with self._changing_keys(persistent):
             _require(self._has(key))
-            _remove(self._disk, [self._nexus])
+            _remove(self._disk, self._affected())
 
     def reserve(self, key: int) -> None:
         _require(self._has(key) and self._disk.reserved is not Reserved.OTHERWISE)
@@ -227,6 +239,11 @@ class _Port:
         victims = [nexus for nexus, found in self._disk.keys.items() if found == victim]
         _require(bool(victims) or self._traits.preempts_nobody)
         _remove(self._disk, victims)
+
+    def _affected(self) -> list[str]:
+        start, _, port = self._nexus.rpartition("-")
+        ports = self._traits.all_target_ports
+        return [f"{start}-{each}" for each in ports] if port in ports else [self._nexus]
 
     def _has(self, key: int) -> bool:
         return self._disk.keys.get(self._nexus) == key

@@ -6,7 +6,7 @@ import fcntl
 import os
 import stat
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -80,6 +80,13 @@ class SystemIO:
     def suits_aio(self, status: os.stat_result) -> bool:
         """Return True for a block device, and False for a regular file, whose filesystem may block io_submit(2)."""
         return stat.S_ISBLK(status.st_mode)
+
+    def admit_write(self) -> Callable[[], None] | None:
+        """Return the function to call when an asynchronous write has ended, or None if it must use `pwrite` instead.
+
+        Never blocks.  A node with a reservation key replaces this method; see `NodeKey`.
+        """
+        return lambda: None
 
     def pread(self, fd: int, buffer: memoryview, offset: int) -> int:
         """Read into `buffer`; return the number of bytes read, which is 0 at EOF."""

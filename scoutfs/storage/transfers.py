@@ -48,12 +48,14 @@ class Transfer:
     failed_flushes: value of `Health.failed_flushes` at the start of a durable write
     report_end: callback of `Transfers.start_durable_write`; None for all other transfers
     cancelled: non-empty once the transfer is cancelled; a list, so that the worker thread can share it
+    release: the result of `SystemIO.admit_write` during the AIO attempt of a write, otherwise None
     queue: the `Transfers` whose `collect` will complete this transfer; None except during the AIO attempt
     """
 
     durable = False
     failed_flushes = 0
     report_end: Callable[[bool], None] | None = None
+    release: Callable[[], None] | None = None
 
     def __init__(self, spans: Sequence[tuple[int, Buffer]], blocking: Callable[[], None], *, writes: bool) -> None:
         self.spans = spans
@@ -241,6 +243,7 @@ class Transfers:
         assert self._context is not None
         for transfer, error in self._context.completed():
             del self._pending[id(transfer)]
+            _release(transfer)
             if transfer.durable:
                 error = self._check_durable(transfer, error)
             # If the lease expired during a read, the blocks may have been reused for another file.  Read them again.
@@ -264,7 +267,7 @@ class Transfers:
         return error
 
     def _start(self, transfer: Transfer) -> None:
-        if not self._can_submit(transfer):
+        if not self._can_submit(transfer) or (transfer.writes and not self._admit(transfer)):
             self._retry(transfer, errno.EAGAIN)
             return
         transfer.queue = self
@@ -272,6 +275,10 @@ class Transfers:
             self._submit([transfer])
         else:
             self._batch.append(transfer)
+
+    def _admit(self, transfer: Transfer) -> bool:
+        transfer.release = self._device.io.admit_write()
+        return transfer.release is not None
 
     def _can_submit(self, transfer: Transfer) -> bool:
         try:
@@ -318,6 +325,7 @@ class Transfers:
 
     def _retry(self, transfer: Transfer, error: int) -> None:
         transfer.queue = None
+        _release(transfer)
         if error == errno.EOPNOTSUPP:
             self._fd = None  # The driver does not support non-blocking I/O, so stop trying AIO.
         if transfer.cancelled:
@@ -355,3 +363,9 @@ class Transfers:
                 self._start(self._queued.pop(0))
             else:
                 self._reads -= 1
+
+
+def _release(transfer: Transfer) -> None:
+    if transfer.release is not None:
+        transfer.release()
+        transfer.release = None

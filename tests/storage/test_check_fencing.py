@@ -102,6 +102,18 @@ def test_good_devices_pass_in_any_order_of_commands(
     assert (result["verdict"], len(result["passed"]), start_of(storage)) == ("works", 5, before)
 
 
+@pytest.mark.parametrize("traits", [Traits(all_target_ports=("x", "y")), Traits(standby_port="y")])
+def test_arrays_with_two_ports_pass(storage: Storage, traits: Traits) -> None:
+    storage.target.traits = traits
+    for seed in range(3):
+        assert on_two_hosts(storage, ("b1-x", "b1-y", "b2-x", "b2-y"), seed=seed) == [0, 0]
+
+
+def test_a_standby_path_alone_proves_nothing(storage: Storage) -> None:
+    storage.target.traits = Traits(standby_port="y")
+    assert 0 not in on_two_hosts(storage, ("b1-y",))
+
+
 @pytest.mark.parametrize(
     ("product", "cache", "cause"),
     [

@@ -4,6 +4,7 @@ import contextlib
 import ctypes
 import fcntl
 import struct
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -29,6 +30,8 @@ GOOD: ScsiAnswer = (0, 0, "")
 CONFLICT: ScsiAnswer = (0x18, 0, "")
 ATTENTION: ScsiAnswer = (2, 0, "700006000000000a000000002a05")
 INVALID_FIELD: ScsiAnswer = (2, 0, "700005000000000a000000002400")
+TRANSITION: ScsiAnswer = (2, 0, "700002000000000a00000000040a")
+STANDBY: ScsiAnswer = (2, 0, "700002000000000a00000000040b")
 CANNOT_SAVE: ScsiAnswer = (2, 0, "700002000000000a000000000800")
 
 
@@ -41,6 +44,10 @@ class Kernel:
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self._directory, self._monkeypatch = directory, monkeypatch
         self.sent: list[str] = []
+        self.pauses: list[float] = []
+        self.returned = b""
+        """The data with which a SCSI device answers."""
+        monkeypatch.setattr(time, "sleep", self.pauses.append)
 
     def scsi(self, *answers: ScsiAnswer) -> LogicalUnit:
         def ioctl(fd: int, request: int, header: bytearray) -> int:
@@ -48,6 +55,7 @@ class Kernel:
             cdb_size, size, data, cdb, sense = struct.unpack_from("=8xB3xIQQQ", header)
             status, host_status, sense_data = answers[min(len(self.sent), len(answers) - 1)]
             self.sent.append(f"{ctypes.string_at(cdb, cdb_size).hex()} {ctypes.string_at(data, size).hex()}")
+            ctypes.memmove(data, self.returned, min(size, len(self.returned)))
             ctypes.memmove(sense, bytes.fromhex(sense_data), len(sense_data) // 2)
             struct.pack_into("=B3xH", header, 64, status, host_status)
             return 0
@@ -172,7 +180,64 @@ def test_nvme_errors_are_described_in_words(kernel: Kernel, status: int, kind: t
 
 def test_a_command_is_repeated_after_unit_attentions(kernel: Kernel) -> None:
     kernel.scsi(ATTENTION, ATTENTION, GOOD).preempt(1, 2)
-    assert len(kernel.sent) == 3
+    assert (len(kernel.sent), kernel.pauses) == (3, [])
+
+
+@pytest.mark.parametrize("answer", [TRANSITION, (0x08, 0, ""), (0x28, 0, "")])
+def test_a_busy_device_gets_some_seconds(kernel: Kernel, answer: ScsiAnswer) -> None:
+    with pytest.raises(ReservationError, match="the device reports"):
+        kernel.scsi(answer).preempt(1, 2)
+    assert 6 < sum(kernel.pauses) < 10
+
+
+def test_a_fence_outlasts_a_takeover(kernel: Kernel) -> None:
+    kernel.scsi(*[TRANSITION] * 20, ATTENTION, GOOD).preempt(1, 2)
+    assert sum(kernel.pauses) > 1
+
+
+def test_one_busy_path_does_not_hold_up_the_writes_for_long(kernel: Kernel) -> None:
+    with pytest.raises(ReservationError):
+        kernel.scsi(TRANSITION).register("disk", 1, replace=True)
+    assert 0 < sum(kernel.pauses) < 0.5
+
+
+def test_a_busy_answer_does_not_hide_a_conflict(kernel: Kernel) -> None:
+    with pytest.raises(ReservationConflict):
+        kernel.scsi(TRANSITION, CONFLICT).register("disk", 1, replace=False)
+
+
+def test_only_a_standby_path_may_fail_a_write(kernel: Kernel) -> None:
+    unit = kernel.scsi(STANDBY, GOOD)
+    assert unit.takes_write("no such path") is None
+    assert kernel.sent == ["000000000000 "]
+    with pytest.raises(ReservationError, match="writing through"):
+        unit.takes_write("no such path")
+
+
+@pytest.mark.parametrize(
+    ("has_cache", "assumed", "is_refused"),
+    [(True, "write through", True), (True, "write back", False), (False, "write through", False)],
+)
+def test_a_cache_that_linux_would_not_flush_is_refused(
+    kernel: Kernel, tmp_path: Path, has_cache: bool, assumed: str, is_refused: bool
+) -> None:
+    """SPC-4 §7.5.4, with one block descriptor."""
+    unit = kernel.scsi(GOOD)
+    kernel.returned = bytes.fromhex("0022000000000008") + bytes(8) + bytes([0x88, 0x12, 4 * has_cache])
+    (tmp_path / "disk/queue").mkdir()
+    (tmp_path / "disk/queue/write_cache").write_text(f"{assumed}\n")
+    with pytest.raises(ReservationError, match="never flush") if is_refused else contextlib.nullcontext():
+        unit.check_cache()
+    assert (tmp_path / "disk/device/rescan").exists() == is_refused
+
+
+@pytest.mark.parametrize(("uuid", "is_whole"), [("mpath-3600", True), ("part1-mpath-3600", False), ("LVM-x", False)])
+def test_multipath_without_request_queues(tmp_path: Path, uuid: str, is_whole: bool) -> None:
+    for name in ("dm", "slaves/nvme0n1"):
+        (tmp_path / name).mkdir(parents=True)
+    (tmp_path / "dm/uuid").write_text(f"{uuid}\n")
+    with contextlib.nullcontext() if is_whole else pytest.raises(NoReservations):
+        unit_in(tmp_path, -1, "disk")
 
 
 def test_a_target_that_cannot_save_keys_is_recognized(kernel: Kernel) -> None:

@@ -47,19 +47,28 @@ def test_mkfs_decides_whether_to_use_reservations(
 
 
 @pytest.mark.parametrize("product", ["IBLOCK", "FILEIO"])
-def test_the_tools_that_choose_the_fencing_warn_of_a_backstore_at_risk(
+def test_the_tools_that_choose_the_fencing_refuse_a_backstore_at_risk(
     blank: Storage, tmp_path: Path, capsys: pytest.CaptureFixture[str], product: str
 ) -> None:
     blank.target.traits = Traits(sysfs=describe_linux_target(tmp_path / "disk", product))
     is_at_risk = product == "IBLOCK"
-    assert blank.mkfs() == 0
+    assert blank.mkfs() == is_at_risk
+    if is_at_risk:
+        assert "AT RISK" in capsys.readouterr().err
+        with pytest.raises(ScoutfsError, match="not a ScoutFS volume"):
+            blank.open()
+        assert blank.mkfs("-f") == 0
     output, warnings = capsys.readouterr()
     assert output.splitlines()[-1].startswith("Fencing is built in")
     assert ("AT RISK" in output, "write_back=false" in warnings) == (is_at_risk, is_at_risk)
 
     assert blank.mkfs("-f", "--quiet", "--fencing=daemon") == 0
     assert ("write_back=false" in capsys.readouterr().err) == is_at_risk
-    assert change_fencing.main(["reservations", *blank.paths], io=Initiator(blank.target, "tool")) == 0
+    tool = Initiator(blank.target, "tool")
+    if is_at_risk:
+        with pytest.raises(ScoutfsError, match="AT RISK"):
+            change_fencing.main(["reservations", *blank.paths], io=tool)
+    assert change_fencing.main(["reservations", *["-f"] * is_at_risk, *blank.paths], io=tool) == 0
     assert ("write_back=false" in capsys.readouterr().err) == is_at_risk
 
 

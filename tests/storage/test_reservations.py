@@ -20,8 +20,9 @@ from scoutfs.mount.options import parse_options
 from scoutfs.storage import Device, DeviceError, Sharing, SystemIO, Volume
 from scoutfs.storage.reservations.reservation_rules import PLACEHOLDER, SWEEPING, KeyRemoved, Reserved, Visitor
 from scoutfs.storage.reservations.reservations import FenceRecords, NodeKey
+from scoutfs.storage.transfers import Transfers
 from scoutfs.tools.offline import mkfs
-from tests.reservation_model import Initiator, Target
+from tests.reservation_model import Initiator, ModelUnit, Target
 
 SLOTS = ["-Q", "0,192.0.2.1,6000", "-Q", "1,192.0.2.2,6000"]
 FREE_BLOCK = 1 << 20
@@ -261,6 +262,32 @@ def test_a_registration_recovers_from_a_fault_at_any_point(storage: Storage, cau
         assert mount.writes() == other.writes() == [True, True]
 
 
+async def test_no_path_is_registered_during_an_asynchronous_write(
+    storage: Storage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Initiator, "suits_aio", lambda self, status: True)
+    mount = Mount(storage, 1, "a")
+    queue = Transfers(mount.volume.data)
+    queue.plug()
+    first = queue.start_durable_write([(FREE_BLOCK, [bytes(4096)])], lambda is_written: None)
+    assert first.queue is queue
+    mount.host.paths.append("new")
+    keeper = threading.Thread(target=mount.key.keep)
+    keeper.start()
+    while keeper.is_alive() and f" -> FLOCK  ADVISORY  WRITE {os.getpid()} " not in Path("/proc/locks").read_text():
+        keeper.join(0.01)
+    is_early = any("new" in disk.keys for disk in storage.target.disks.values())
+    # Further writes must not keep the registration waiting.
+    second = queue.start_durable_write([(FREE_BLOCK + 4096, [bytes(4096)])], lambda is_written: None)
+    is_held_back = second.queue is None
+    queue.unplug()
+    await first.wait()
+    await second.wait()
+    keeper.join()
+    assert (is_early, is_held_back) == (False, True)
+    assert all("new" in disk.keys for disk in storage.target.disks.values())
+
+
 def test_no_path_is_registered_while_another_process_writes(storage: Storage) -> None:
     mount = Mount(storage, 1, "a")
     (began, tell), (released, release) = os.pipe(), os.pipe()
@@ -478,6 +505,17 @@ def test_a_fence_persists_when_nodes_leave_concurrently(storage: Storage, fences
         assert storage.target.registered() == {PLACEHOLDER}
         Mount(storage, 2000, "c", dead=victim.rid)
     assert number > 10
+
+
+def test_a_node_whose_flushes_would_be_dropped_does_not_join(storage: Storage, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(unit: ModelUnit) -> None:
+        assert 1 in unit.read().keys  # without a key, the device would not tell
+        raise ScoutfsError("no flushes")
+
+    monkeypatch.setattr(ModelUnit, "check_cache", refuse)
+    with pytest.raises(ScoutfsError, match="no flushes"):
+        Mount(storage, 1, "a")
+    assert storage.target.registered() == set()
 
 
 def test_a_host_has_only_one_writing_node(storage: Storage, monkeypatch: pytest.MonkeyPatch) -> None:

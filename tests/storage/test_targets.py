@@ -16,6 +16,7 @@ from scoutfs.storage.reservations.reservation_rules import (
     ReservationError,
     Reserved,
     Visitor,
+    register_paths,
     reserve,
     try_fence,
 )
@@ -148,6 +149,14 @@ def test_a_tool_takes_over_the_reservation_of_a_crashed_host(
     assert storage.target.registered() <= {PLACEHOLDER}
     with pytest.raises(KeyRemoved):
         crashed.key.keep()
+
+
+def test_a_lone_host_keeps_the_reservation_of_an_array_that_registers_all_ports(storage: Storage) -> None:
+    storage.target.traits = Traits(all_target_ports=("x", "y"))
+    mount = Mount(storage, 1, "a-x", "a-y")
+    for unit in (mount.volume.meta.logical_unit(), mount.volume.data.logical_unit()):
+        register_paths(unit, 1, from_scratch=True)
+        assert unit.read().admits(1)
 
 
 def test_two_nodes_reserve_at_the_same_time(storage: Storage) -> None:

@@ -7,9 +7,12 @@ separately: if one path is down, the device mapper would fail the registration a
 
 import contextlib
 import errno
+import fcntl
 import mmap
 import os
 import stat
+import struct
+import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -32,6 +35,15 @@ _UNUSED_OFFSET = (SUPER_BLKNO - 1) * SMALL_BLOCK_SIZE
 _ATTEMPTS = 5
 """Number of attempts per command.  A device fails one command for each pending unit attention."""
 
+_PAUSE = 0.02
+"""Seconds by which the pause grows from attempt to attempt.  It is short, because writes wait for a registration."""
+
+_TAKEOVER_PAUSES = (0.25, 0.25, 0.5, 0.5, 1.0, 1.0, 1.0, 1.0, 1.0)
+"""Seconds between rounds while no path works and one is busy.  They leave a fence half of its 15 seconds."""
+
+_NOT_RUN = {Failure.BUSY: 1, Failure.ATTENTION: 2}
+"""The failures after which nothing has changed, ranked by how little they tell."""
+
 _FINAL_ERRORS = {Failure.CONFLICT: ReservationConflict, Failure.UNSUPPORTED: NotSupported}
 """The exception class for each kind of failure that a retry cannot fix."""
 
@@ -46,6 +58,14 @@ _NO_NAMES = frozenset({"", "(null)", "00000000-0000-0000-0000-000000000000"})
 
 _LINUX_TARGET = (("device/vendor", "LIO-ORG"), ("device/wwid", "naa.6001405"))
 """Files in sysfs, and how they begin for a disk of Linux's SCSI target.  An appliance may have changed either."""
+
+_DM_CONTROL = "/dev/mapper/control"
+_DM_TABLE_STATUS = 0xC138FD0C
+_DM_NOFLUSH = 1 << 11
+_DM_HEADER = struct.Struct("=3I2I4x4xI8x8x128s136x")
+"""struct dm_ioctl: version, size of the buffer, start of the data, flags, and name."""
+_DM_ANSWER = struct.Struct("=16x2I")
+"""The start of the data and the number of targets in the same structure."""
 
 _SAFE_BACKSTORE = (
     "unmount and log out on all hosts, delete the backstore after noting its wwn, run"
@@ -75,8 +95,7 @@ def unit_in(directory: Path, fd: int, path: str) -> LogicalUnit:
     whole = "and a reservation covers the whole device"
     if (directory / "partition").exists():
         raise NoReservations(path, f"is a partition, {whole}")
-    # Multipath is the only device-mapper target that has request queues.
-    is_multipath = (directory / "dm").exists() and (directory / "mq").exists()
+    is_multipath = _is_multipath(directory)
     if not is_multipath and any((directory / "slaves").glob("*")):
         raise NoReservations(path, f"is a logical volume or another mapping, {whole}")
     if not is_multipath and not _is_nvme(directory) and not (directory / "device/scsi_disk").exists():
@@ -143,8 +162,8 @@ class LogicalUnit:
         """Remove the key `victim` from all paths of all hosts, and abort its in-flight commands if the target can."""
         self._on_any_path("preempting a key", lambda port: port.preempt(key, victim))
 
-    def takes_write(self, path: str) -> bool:
-        """Test whether a path accepts writes by rewriting an unused block; return False on a reservation conflict."""
+    def takes_write(self, path: str) -> bool | None:
+        """Rewrite an unused block through a path.  Return False on a conflict, and None for a standby path."""
         try:
             fd = os.open(f"/dev/{path}", os.O_RDWR | os.O_DIRECT | os.O_CLOEXEC)
             try:
@@ -154,10 +173,35 @@ class LogicalUnit:
             finally:
                 os.close(fd)
         except OSError as error:
-            if error.errno != errno.EBADE:
-                raise ReservationError(f"{self.name}: writing through {path}: {error.strerror}") from error
-            return False
+            if error.errno == errno.EBADE:
+                return False
+            with contextlib.suppress(ReservationError):
+                if self._on_path(path, "testing it", lambda port: port.is_standby()):
+                    return None
+            raise ReservationError(f"{self.name}: writing through {path}: {error.strerror}") from error
         return True
+
+    def check_cache(self) -> None:
+        """Make Linux flush the write cache of the device, or raise ReservationError.  Call this with a registered key.
+
+        SPC-3 refuses MODE SENSE to a host without a key.  If Linux finds the device then, it assumes that there is no
+        cache, and drops all flushes.
+        """
+        unflushed = [disk for disk in (*self._disks(), self._directory) if _drops_flushes(disk)]
+        try:
+            if not unflushed or not self._on_any_path("reading its cache mode", lambda port: port.caches_writes()):
+                return
+        except ReservationError:
+            return  # The device has no such mode page, or fails anyway.
+        for disk in unflushed:
+            if disk.resolve().name in self.paths():
+                with contextlib.suppress(OSError):
+                    (disk / "device/rescan").write_text("1")
+        # A multipath device takes over the mode of its paths only when its table is loaded.
+        if _drops_flushes(self._directory):
+            remedy = "run 'multipath -r'" if self._is_multipath else "remove any rule that sets its cache mode in sysfs"
+            text = "it has a write cache, but Linux takes it for write-through and would never flush it"
+            raise ReservationError(f"{self.name}: {text}: {remedy}, and try again")
 
     def promises_to_keep_keys(self) -> bool:
         """Return True if the device reports that its current keys will survive a power loss."""
@@ -189,20 +233,28 @@ class LogicalUnit:
             self._on_path(path, doing, lambda port: command(port, False))
 
     def _on_any_path[Result](self, doing: str, command: Callable[[Port], Result]) -> Result:
-        errors = []
-        for path in sorted(self.paths()):
-            try:
-                return self._on_path(path, doing, command)
-            except ReservationError as error:
-                errors.append(error)
-        if not errors:
-            raise ReservationError(f"{self.name}: {doing}: no path works")
-        # Prefer any other error to a conflict, which a path also reports when it simply has no key.
-        raise min(errors, key=lambda error: isinstance(error, ReservationConflict))
+        """Try each path, and again for as long as one is busy.  A path that works is never kept waiting for that."""
+        pauses = iter(_TAKEOVER_PAUSES)
+        while True:
+            errors = []
+            for path in sorted(self.paths()):
+                try:
+                    return self._on_path(path, doing, command)
+                except ReservationError as error:
+                    errors.append(error)
+            if not errors:
+                raise ReservationError(f"{self.name}: {doing}: no path works")
+            is_busy = any(_failure_of(error.__cause__) is Failure.BUSY for error in errors)
+            if not is_busy or (pause := next(pauses, None)) is None:
+                # Prefer any other error to a conflict, which a path also reports when it simply has no key.
+                raise min(errors, key=lambda error: isinstance(error, ReservationConflict))
+            self._pause(pause)
 
     def _on_path[Result](self, path: str, doing: str, command: Callable[[Port], Result]) -> Result:
         errors: list[OSError] = []
-        for _ in range(_ATTEMPTS):
+        for attempt in range(_ATTEMPTS):
+            if errors and _failure_of(errors[-1]) is not Failure.ATTENTION:
+                self._pause(attempt * _PAUSE)
             try:
                 with self._port(path) as port:
                     return command(port)
@@ -210,12 +262,15 @@ class LogicalUnit:
                 errors.append(error)
                 if _failure_of(error) in _FINAL_ERRORS or path not in self.paths():
                     break
-        # Report the first error that is not a unit attention.  If that attempt took effect despite the error, the retry
+        # Report the first attempt that the device may have run.  If that took effect despite the error, the retry
         # failed with a misleading conflict.
-        cause = min(errors, key=lambda error: _failure_of(error) is Failure.ATTENTION)
+        cause = min(errors, key=lambda error: _NOT_RUN.get(_failure_of(error), 0))
         where = f" through {path}" if self._is_multipath else ""
         kind = _FINAL_ERRORS.get(_failure_of(cause), ReservationError)
-        raise kind(f"{self.name}: {doing}{where}: {cause.strerror or cause}")
+        raise kind(f"{self.name}: {doing}{where}: {cause.strerror or cause}") from cause
+
+    def _pause(self, seconds: float) -> None:
+        time.sleep(seconds)
 
     @contextlib.contextmanager
     def _port(self, path: str) -> Iterator[Port]:
@@ -233,8 +288,31 @@ class LogicalUnit:
             os.close(fd)
 
 
-def _failure_of(error: OSError) -> Failure:
+def _failure_of(error: BaseException | None) -> Failure:
     return error.failure if isinstance(error, CommandFailed) else Failure.OTHER
+
+
+def _is_multipath(directory: Path) -> bool:
+    """Multipath is the only device-mapper target that has request queues, but it has none with `queue_mode bio`."""
+    if not (directory / "dm").exists() or any(directory.glob("slaves/*/partition")):
+        return False
+    # multipathd marks its maps.  Only root can ask for the table of another one.
+    if (directory / "mq").exists() or _attribute(directory, "dm/uuid").startswith("mpath-"):
+        return True
+    request = bytearray(1 << 14)
+    name = os.fsencode(_attribute(directory, "dm/name"))
+    _DM_HEADER.pack_into(request, 0, 4, 0, 0, len(request), _DM_HEADER.size, _DM_NOFLUSH, name)
+    try:
+        with open(_DM_CONTROL, "rb", buffering=0) as control:
+            fcntl.ioctl(control, _DM_TABLE_STATUS, request)
+    except OSError:
+        return False
+    start, targets = _DM_ANSWER.unpack_from(request)
+    return bool(targets == 1 and request.startswith(b"multipath\0", start + 24))  # the type in struct dm_target_spec
+
+
+def _drops_flushes(directory: Path) -> bool:
+    return _attribute(directory, "queue/write_cache") == "write through"
 
 
 def _is_linux_target(directory: Path) -> bool:

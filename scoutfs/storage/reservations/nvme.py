@@ -38,6 +38,7 @@ _STATUS_MASK = 0x7FF
 
 _HOST_ID_INCONSISTENT = 0x18
 _RESERVATION_CONFLICT = 0x83
+_BUSY_STATUSES = (0x82, 0x303)
 _UNSUPPORTED_STATUSES = {0x01: "invalid command opcode", 0x02: "invalid field in command"}
 _STATUSES = _UNSUPPORTED_STATUSES | {
     0x04: "data transfer error",
@@ -77,6 +78,14 @@ class NvmePort:
         """Return True if the keys persist through power loss, according to the PTPLS field (NVMe 2.0 §7.5)."""
         report, _ = self._report()
         return report[9] == 1
+
+    def is_standby(self) -> bool:
+        """Return False, because an NVMe path that refuses reads refuses reservation commands too."""
+        return False
+
+    def caches_writes(self) -> bool:
+        """Return False, because Linux learns of the cache by a command that no reservation refuses."""
+        return False
 
     def register(self, key: int, *, replace: bool, persistent: bool) -> None:
         """Register `key`.  With `replace`, fall back to the Replace action if the host already has another key.
@@ -158,4 +167,6 @@ def _check(status: int) -> None:
     text = f"the device reports {_STATUSES.get(code, 'an error')} (NVMe status {code:#x})"
     if code == _RESERVATION_CONFLICT:
         raise CommandFailed(Failure.CONFLICT, text)
+    if code in _BUSY_STATUSES:
+        raise CommandFailed(Failure.BUSY, text)
     raise CommandFailed(Failure.UNSUPPORTED if code in _UNSUPPORTED_STATUSES else Failure.OTHER, text)

@@ -27,6 +27,12 @@ class Failure(Enum):
     ATTENTION = auto()
     """The device reported an earlier event (a unit attention) instead of running the command."""
 
+    BUSY = auto()
+    """The device cannot run the command yet, as while a controller takes over.  Nothing was changed."""
+
+    STANDBY = auto()
+    """The path runs reservation commands, but neither reads nor writes."""
+
     OTHER = auto()
     """Any other reason.  The command may have taken effect."""
 
@@ -50,6 +56,12 @@ class Port(Protocol):
 
     def is_persistent(self) -> bool:
         """Return True if the device reports that its current keys will survive a power loss."""
+
+    def is_standby(self) -> bool:
+        """Return True if the path runs reservation commands, but neither reads nor writes."""
+
+    def caches_writes(self) -> bool:
+        """Return True if the device reports a write cache that Linux may have missed; see `LogicalUnit.check_cache`."""
 
     def register(self, key: int, *, replace: bool, persistent: bool) -> None:
         """Register `key`.  Unless `replace` is set, this fails with a conflict if the path already has another key."""

@@ -123,6 +123,9 @@ class Unit(Protocol):
     def backstore_risk(self) -> str:
         """Return how the backstore of the target may lose synced data, with the remedy, or "" if none is known."""
 
+    def check_cache(self) -> None:
+        """Make sure that flushes reach the device's write cache, which a reservation can hide from a host."""
+
     def read(self) -> UnitState:
         """Read the device's current reservation and keys."""
 
@@ -387,6 +390,8 @@ class Visitor:
             reserve(self.unit, self.key)  # the reservation has ended if the last node left while we had no key
         if not self.unit.read().admits(self.key):
             raise ReservationError(f"{self.unit.name}: the device accepts a reservation, but does not keep it")
+        if self.stays_reserved:
+            self.unit.check_cache()
 
     def leave(self) -> None:
         """Remove the tool's key, on a best-effort basis."""
@@ -412,8 +417,9 @@ def register_paths(unit: Unit, key: int, *, from_scratch: bool) -> set[str]:
     for path in sorted(unit.paths()):
         try:
             unit.register(path, key, replace=True)
-            # Never unregister the last key, because that would end the reservation.
-            if from_scratch and len(unit.read().keys) > 1:
+            # Never unregister the last key, because that would end the reservation.  Some arrays apply the command to
+            # all their ports, so our key on other paths does not count.
+            if from_scratch and set(unit.read().keys) - {key}:
                 unit.unregister(path, key)
                 unit.register(path, key, replace=True)
             registered.add(path)
@@ -499,6 +505,15 @@ def withdraw_key(
                 unit.unregister(path, placeholder)
 
 
+def has_key(unit: Unit, path: str, key: int) -> bool:
+    """Return True if `key` is registered on `path`.  Devices do not report that, but a path can change only its key."""
+    try:
+        unit.change(path, key, key)
+    except ReservationError:
+        return False
+    return True
+
+
 def reserved_otherwise(unit: Unit) -> str:
     """Return the error message for a device that another program has reserved."""
     words = unit.vocabulary()
@@ -532,15 +547,8 @@ def _replace_key(unit: Unit, path: str, key: int, new: int) -> bool:
 
 
 def _key_of(unit: Unit, path: str) -> list[int]:
-    """Return a list containing the key registered on `path`, or [] if the path has no key.
-
-    Devices do not report which path has which key.  A path can change only its own key, though, so we try each in turn.
-    """
-    for key in set(unit.read().keys):
-        with contextlib.suppress(ReservationError):
-            unit.change(path, key, key)
-            return [key]
-    return []
+    """Return a list containing the key registered on `path`, or [] if the path has no key."""
+    return next(([key] for key in set(unit.read().keys) if has_key(unit, path, key)), [])
 
 
 class _Standing(IntEnum):

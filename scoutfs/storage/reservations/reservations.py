@@ -148,6 +148,7 @@ class NodeKey:
         self, meta: Device, data: Device, units: Sequence[Unit], *, fsid: int, rid: int, address: str = ""
     ) -> None:
         self._devices = distinct(meta, data)
+        self._units = units
         self._rid = rid
         self._address = address
         self.initiators = {name: unit.vocabulary() for unit in units for name in sorted(unit.initiators())}
@@ -155,7 +156,11 @@ class NodeKey:
         with contextlib.ExitStack() as stack:
             self._own_data = stack.enter_context(Device.open(data.path, writable=True, start=data.start, io=data.io))
             self._own_meta = stack.enter_context(Device.open(meta.path, start=meta.start, io=meta.io))
-            self._writes = _ProcessesLock()
+            self._writes = stack.enter_context(contextlib.closing(_ProcessesLock()))
+            # Asynchronous writes have a lock of their own, which only a running event loop releases.  They could follow
+            # each other without a gap, so a registration first closes a gate to them.
+            self._submitted = stack.enter_context(contextlib.closing(_ProcessesLock()))
+            self._gate = _ProcessesLock()
             stack.pop_all()
         self._own_data.health.share_failed_flushes(data.health)
         self._records = FenceRecords(self._own_data, fsid)
@@ -182,7 +187,8 @@ class NodeKey:
     @property
     def descriptors(self) -> tuple[int, ...]:
         """Open file descriptors, which a forked child must keep open when it closes all others."""
-        return (*self._own_meta.descriptors, *self._own_data.descriptors, self._writes.fd)
+        locks = (self._writes.fd, self._submitted.fd, self._gate.fd)
+        return (*self._own_meta.descriptors, *self._own_data.descriptors, *locks)
 
     def initiator_uses(self) -> dict[str, InitiatorUse]:
         """Return the last node that registered under each of this host's initiator names."""
@@ -208,12 +214,14 @@ class NodeKey:
         try:
             check(self._registrant.take_free_paths())
             self._registrant.join(dead)
+            for unit in self._units:
+                unit.check_cache()
             self._record_initiators()
         except ScoutfsError:
             self._registrant.leave()
             raise
         for device in self._devices:
-            device.io = cast("SystemIO", _KeyedIO(device.io, self._system_call))
+            device.io = cast("SystemIO", _KeyedIO(device.io, self._system_call, self._admit_write))
 
     def keep(self) -> bool:
         """Verify the key and the reservation, and restore them if necessary.  Return True if they were restored."""
@@ -245,7 +253,8 @@ class NodeKey:
         """Close the descriptors, leaving the key registered."""
         self._own_meta.close()
         self._own_data.close()
-        self._writes.close()
+        for lock in (self._writes, self._submitted, self._gate):
+            lock.close()
 
     def _check_volume(self, fsid: int) -> None:
         for device in (self._own_meta, self._own_data):
@@ -261,8 +270,18 @@ class NodeKey:
                 self._write(partial(self._records.set_initiator_use, name, InitiatorUse(self._rid, self._address)))
 
     def _mend(self, *, from_scratch: bool) -> None:
-        with self._writes.held(fcntl.LOCK_EX):
+        with self._gate.held(fcntl.LOCK_EX), self._submitted.held(fcntl.LOCK_EX), self._writes.held(fcntl.LOCK_EX):
             self._registrant.mend(from_scratch=from_scratch)
+
+    def _admit_write(self) -> Callable[[], None] | None:
+        """Keep registrations away from an asynchronous write; see `SystemIO.admit_write`."""
+        at_once = fcntl.LOCK_SH | fcntl.LOCK_NB
+        with contextlib.suppress(OSError, ScoutfsError), self._gate.held(at_once):
+            release = self._submitted.acquire(at_once)
+            if self._registrant.may_write:
+                return release
+            release()
+        return None
 
     def _write[Result](self, write: Callable[[], Result]) -> Result:
         """Run `write`, restoring the registration and retrying if it hits a reservation conflict.
@@ -293,7 +312,10 @@ class NodeKey:
 class _KeyedIO:
     """Proxy for `SystemIO` that routes every write, discard and flush through a wrapper function."""
 
-    def __init__(self, io: SystemIO, through: Callable[[Callable[[], Any]], Any]) -> None:
+    def __init__(
+        self, io: SystemIO, through: Callable[[Callable[[], Any]], Any], admit_write: Callable[[], Any]
+    ) -> None:
+        self.admit_write = admit_write
         self._io = io
         self._through = through
 
@@ -318,7 +340,15 @@ class _ProcessesLock:
 
     @contextlib.contextmanager
     def held(self, kind: int) -> Iterator[None]:
-        """Hold the lock as LOCK_SH or LOCK_EX; raises ScoutfsError if no file can be opened."""
+        """Hold the lock; see `acquire`."""
+        release = self.acquire(kind)
+        try:
+            yield
+        finally:
+            release()
+
+    def acquire(self, kind: int) -> Callable[[], None]:
+        """Lock as flock(2) does, and return the function that unlocks.  Raises ScoutfsError if no file is opened."""
         idle = self._idle[os.getpid()]
         try:
             fd = idle.pop()
@@ -327,12 +357,17 @@ class _ProcessesLock:
                 fd = os.open(f"/proc/self/fd/{self.fd}", os.O_RDONLY | os.O_CLOEXEC)
             except OSError as error:
                 raise _no_lock(error) from error
-        try:
-            fcntl.flock(fd, kind)
-            yield
-        finally:
+
+        def release() -> None:
             fcntl.flock(fd, fcntl.LOCK_UN)
             idle.append(fd)
+
+        try:
+            fcntl.flock(fd, kind)
+        except OSError:
+            idle.append(fd)
+            raise
+        return release
 
     def close(self) -> None:
         for fd in (*self._idle.pop(os.getpid(), ()), self.fd):

@@ -10,8 +10,14 @@ from scoutfs.storage.reservations.reservation_rules import Reserved, UnitState
 
 _SG_IO = 0x2285
 _SG_HEADER = struct.Struct("@iiBBHIPPPIIiPBBBBHHiII0P")
+_NO_DATA = -1
 _TO_DEVICE = -2
 _FROM_DEVICE = -3
+
+_TEST_UNIT_READY = 0x00
+_MODE_SENSE_10 = 0x5A
+_CACHING_PAGE = 0x08
+_WRITE_CACHE_ENABLED = 0x04
 
 # Opcodes, each followed by its service actions.
 _PERSISTENT_RESERVE_IN = 0x5E
@@ -31,7 +37,8 @@ _ALL_REGISTRANTS = 7
 
 _CHECK_CONDITION = 0x02
 _RESERVATION_CONFLICT = 0x18
-_STATUSES = {0x08: "busy", 0x28: "task set full", 0x30: "ACA active", 0x40: "task aborted"}
+_BUSY_STATUSES = {0x08: "busy", 0x28: "task set full"}
+_STATUSES = _BUSY_STATUSES | {0x30: "ACA active", 0x40: "task aborted"}
 _HOST_STATUSES = {
     0x01: "there is no connection to the device",
     0x03: "the command has timed out",
@@ -57,12 +64,14 @@ _UNSUPPORTED_CODES = {
     0x2400: "invalid field in CDB",
     0x2600: "invalid field in parameter list",
 }
+_BUSY_CODES = (0x0401, 0x040A)
+_STANDBY = 0x040B
 _COMMUNICATION_FAILURE = 0x0800
 _SENSE_CODES = _UNSUPPORTED_CODES | {
     0x0400: "logical unit not ready",
     0x0401: "logical unit is becoming ready",
     0x040A: "asymmetric access state transition",
-    0x040B: "target port in standby state",
+    _STANDBY: "target port in standby state",
     0x040C: "target port in unavailable state",
     _COMMUNICATION_FAILURE: "logical unit communication failure",
     0x1A00: "parameter list length error",
@@ -107,6 +116,24 @@ class ScsiPort:
     def is_persistent(self) -> bool:
         """Return True if the keys persist through power loss, according to the PTPL_A bit (SPC-4 §6.15.4)."""
         return bool(self._reserve_in(_REPORT_CAPABILITIES)[3] & 1)
+
+    def is_standby(self) -> bool:
+        """Return True if TEST UNIT READY finds the port in the ALUA state "standby" (SPC-4 §5.15.2.4)."""
+        try:
+            self._send(struct.pack("B5x", _TEST_UNIT_READY), b"", _NO_DATA, READ_TIMEOUT_MS)
+        except CommandFailed as error:
+            if error.failure is not Failure.STANDBY:
+                raise
+            return True
+        return False
+
+    def caches_writes(self) -> bool:
+        """Return the WCE bit of the caching mode page (SBC-3 §6.5.5)."""
+        size = 252
+        command = struct.pack(">BxB4xHx", _MODE_SENSE_10, _CACHING_PAGE, size)
+        data = self._send(command, bytes(size), _FROM_DEVICE, READ_TIMEOUT_MS)
+        page = data[8 + int.from_bytes(data[6:8]) :]  # after the header and the block descriptors
+        return len(page) > 2 and page[0] & 0x3F == _CACHING_PAGE and bool(page[2] & _WRITE_CACHE_ENABLED)
 
     def register(self, key: int, *, replace: bool, persistent: bool) -> None:
         """Register `key` with the REGISTER command or, if `replace` is set, REGISTER AND IGNORE EXISTING KEY."""
@@ -177,7 +204,8 @@ def _failure(command: bytes, status: int, host_status: int, sense: bytes) -> Com
         return _sense_failure(command, sense)
     if status:
         name = _STATUSES.get(status, "an error")
-        return CommandFailed(Failure.OTHER, f"the device reports {name} (SCSI status {status:#x})")
+        failure = Failure.BUSY if status in _BUSY_STATUSES else Failure.OTHER
+        return CommandFailed(failure, f"the device reports {name} (SCSI status {status:#x})")
     text = _HOST_STATUSES.get(host_status, "the host adapter reports an error")
     return CommandFailed(Failure.OTHER, f"{text} (host status {host_status:#x})")
 
@@ -197,6 +225,10 @@ def _sense_failure(command: bytes, sense: bytes) -> CommandFailed:
         return CommandFailed(Failure.ATTENTION, text)
     if key == _ILLEGAL_REQUEST and code in _UNSUPPORTED_CODES:
         return CommandFailed(Failure.UNSUPPORTED, text)
+    if code in _BUSY_CODES:
+        return CommandFailed(Failure.BUSY, text)
+    if code == _STANDBY:
+        return CommandFailed(Failure.STANDBY, text)
     is_registration = command[0] == _PERSISTENT_RESERVE_OUT and command[1] in (_REGISTER, _REGISTER_AND_IGNORE)
     if is_registration and code == _COMMUNICATION_FAILURE:
         text = f"{text}; {_CANNOT_SAVE_KEYS}"

@@ -18,6 +18,7 @@ from scoutfs.storage.reservations.reservation_rules import (
     Reserved,
     Unit,
     UnitState,
+    has_key,
     remove_key,
     reserve,
     try_fence,
@@ -31,8 +32,8 @@ _MAGIC = int.from_bytes(b"SCT")
 class TrialUnit(Unit, Protocol):
     """A `Unit` with the extra commands that the trial needs."""
 
-    def takes_write(self, path: str) -> bool:
-        """Rewrite an unused block, unchanged, through `path`.  Return False on a reservation conflict."""
+    def takes_write(self, path: str) -> bool | None:
+        """Rewrite an unused block through `path`.  Return False on a conflict, and None for a standby path."""
 
     def promises_to_keep_keys(self) -> bool:
         """Return True if the device reports that its current keys survive a power loss."""
@@ -84,7 +85,7 @@ class Trial:
             reserve(unit, self._key)
         self._meet(_Step.RESERVED)
         self._check_writes(True, "although it has a key")
-        self._passed("both hosts have reserved the devices, and each path accepts a write")
+        self._passed("both hosts have reserved the devices, and each active path accepts a write")
         if self._number < other:
             self._fence(_Step.FIRST_FENCE, other)
             self._be_fenced(_Step.SECOND_FENCE, other)
@@ -141,10 +142,10 @@ class Trial:
 
     def _be_fenced(self, step: _Step, other: int) -> None:
         self._advance(step)
-        self._wait(_STOPPED, lambda: not any(self._key in state.keys for state in self._read()), has_key=False)
+        self._wait(_STOPPED, lambda: not any(self._key in state.keys for state in self._read()), is_registered=False)
         duplicates = _duplicate_hosts_text(self._units[0])
         self._check_writes(False, f"although its key was removed: {duplicates}, or the device is faulty")
-        self._passed("the other host fences this one, and each path refuses a write")
+        self._passed("the other host fences this one, and each active path refuses a write")
         self._step = _Step(step + 1)
         self._register()
         self._check_writes(True, "although it has a key again")
@@ -155,13 +156,20 @@ class Trial:
             try:
                 unit.register(path, self._key, replace=False)
             except ReservationConflict as error:
+                # Some arrays register a key on all their ports at once.
+                if has_key(unit, path, self._key):
+                    continue
                 cause = f"this host has a key already: {_duplicate_hosts_text(unit)}, or a check was killed"
                 raise ReservationConflict(f"{error}, so {cause}") from error
 
     def _check_writes(self, expected: bool, although: str) -> None:
-        for unit, path in self._paths:
-            if unit.takes_write(path) != expected:
-                raise ReservationError(f"{unit.name}: {path} {'refuses' if expected else 'takes'} a write {although}")
+        for unit in self._units:
+            answers = {path: unit.takes_write(path) for other, path in self._paths if other is unit}
+            if all(answer is None for answer in answers.values()):
+                raise Undecided(f"{unit.name}: all paths are on standby: give the multipath device")
+            for path, answer in answers.items():
+                if answer not in (expected, None):
+                    raise ReservationError(f"{unit.name}: {path} {'takes' if answer else 'refuses'} a write {although}")
 
     @property
     def _key(self) -> int:
@@ -174,15 +182,15 @@ class Trial:
             try:
                 unit.change(path, old, self._key)
             except ReservationConflict:
-                # On NVMe, changing the key through the first path changes it for all paths.
-                if old in unit.read().keys:
+                # On NVMe and some arrays, changing the key through one path changes it for others.
+                if old in unit.read().keys and not has_key(unit, path, self._key):
                     raise
 
     def _meet(self, step: _Step) -> None:
         self._advance(step)
         self._wait(_STOPPED, lambda: self._has_reached(step))
 
-    def _wait(self, timeout_text: str, condition: Callable[[], bool], *, has_key: bool = True) -> None:
+    def _wait(self, timeout_text: str, condition: Callable[[], bool], *, is_registered: bool = True) -> None:
         while True:
             for unit, state in zip(self._units, self._read()):
                 others = self._others(state)
@@ -191,7 +199,7 @@ class Trial:
                 foreign = [key for key in state.keys if not is_trial_key(key)]
                 if foreign or len({key & 0xFFFFFFFF for key in others}) > 1:
                     raise Undecided(f"{unit.name}: a third host has a key: run the check on two hosts at a time")
-                if has_key and self._key not in state.keys:
+                if is_registered and self._key not in state.keys:
                     raise ReservationError(
                         f"{unit.name}: the key of this host is gone: perhaps {_duplicate_hosts_text(unit)}"
                     )

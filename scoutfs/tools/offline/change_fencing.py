@@ -15,6 +15,7 @@ from scoutfs.tools.offline.fencing_method import (
     RESERVATIONS,
     backstore_warnings,
     no_reservations,
+    refuse_backstores_at_risk,
     try_reservations,
 )
 from scoutfs.tools.offline.super_blocks import changed_super, check_unused, is_dead_here, read_super
@@ -50,6 +51,8 @@ def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None) -> in
             )
         if not args.force:
             check_unused(meta, meta_super, "change its fencing (on a copy of the volume, use --force)", is_dead_here)
+            if args.method == RESERVATIONS:
+                refuse_backstores_at_risk(distinct(meta, data))
         fence_all_nodes(meta, data, meta_super.fsid, release=args.method == DAEMON)
         if args.method == RESERVATIONS:
             obstacle = try_reservations(distinct(meta, data))
@@ -72,5 +75,5 @@ def _parser() -> CommandParser:
     parser.add_argument("method", choices=(RESERVATIONS, DAEMON), help="fencing method")
     parser.add_argument("device", metavar="DEVICE", help="device of the volume")
     parser.add_argument("other", metavar="DEVICE", nargs="?", help="its second device, if it has two")
-    parser.add_argument("-f", "--force", action="store_true", help="ignore the records of crashed nodes")
+    parser.add_argument("-f", "--force", action="store_true", help="ignore crashed nodes, and a target at risk")
     return parser

@@ -36,6 +36,8 @@ def choose_method(
     required, and those nodes lose their keys.  Their writes may still be in flight, so the devices then stay reserved,
     unless `wanted` is the daemon.  Raises ScoutfsError.
     """
+    if not force:
+        refuse_backstores_at_risk(devices)
     reserved = [device.visitor for device in devices if device.visitor and device.visitor.is_reserved()]
     if reserved and not force:
         text = "hosts have reserved the device: if none of them needs its contents, -f removes their keys"
@@ -118,13 +120,23 @@ def try_reservations(devices: Sequence[Device]) -> str:
     return ""
 
 
+def refuse_backstores_at_risk(devices: Sequence[Device]) -> None:
+    """Raise ScoutfsError if the target of a device may lose synced data.  The fence daemon does not prevent that."""
+    for risk in _backstore_risks(devices):
+        raise ScoutfsError(f"your data would be AT RISK: {risk}; or accept the risk with -f", errno.EPERM)
+
+
 def backstore_warnings(devices: Sequence[Device]) -> list[str]:
-    """Return a warning for each device whose target may lose synced data.  The fence daemon does not prevent that."""
+    """Return a warning for each device whose target may lose synced data."""
+    return [f"warning: {risk}" for risk in _backstore_risks(devices)]
+
+
+def _backstore_risks(devices: Sequence[Device]) -> list[str]:
     risks = []
     for device in devices:
         with contextlib.suppress(NoReservations):
             risks.append(device.logical_unit().backstore_risk())
-    return [f"warning: {risk}" for risk in risks if risk]
+    return [risk for risk in risks if risk]
 
 
 def no_reservations(obstacle: str) -> ScoutfsError:
