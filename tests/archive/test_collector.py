@@ -225,6 +225,8 @@ def test_the_other_copy_of_a_file_in_conflict_does_not_expire(model: ArchiveMode
     model.rot(ino)
     model.verify([ino])
     model.damage_pack(ino, "data")
+    model.verify([ino])
+    administration.change(model.volume, ["scrub=0%"])
     model.store.errors[old] = ColdObject
     assert old in collect_for_months(model, model.volume).problems[0]
     model.store.errors.clear()
