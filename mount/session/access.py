@@ -115,6 +115,9 @@ class VolumeAccess(Protocol):
     def record_losses(self, lost: LostChanges, /) -> int:
         """Record the uncommitted changes as lost after a fence; return the number of inodes that have any."""
 
+    def end_waits(self) -> None:
+        """Make the requests that wait for offline data notice that the node has ended."""
+
     def count_file_locks(self) -> int:
         """Return the number of cluster-wide file locks that programs on this node hold."""
 

@@ -164,6 +164,8 @@ class Frontend:
             file_locks=self._access.count_file_locks(),
         )
         carried.record_fence(reason, loss)
+        # No revocation will wake them any more, and one may hold a lost file lock, for which the rejoin waits.
+        self._access.end_waits()
         until = "has rejoined the cluster" if self._mount.options.given.rejoins else "is unmounted and mounted again"
         self.fence_text = f"{reason}: all requests fail until it {until}; {loss}"
         return self.fence_text

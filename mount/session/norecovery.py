@@ -101,6 +101,9 @@ class NoRecoveryAccess:
     def record_losses(self, lost: LostChanges) -> int:
         return 0
 
+    def end_waits(self) -> None:
+        pass
+
     def count_file_locks(self) -> int:
         return 0
 

@@ -216,6 +216,10 @@ class ReadWriteAccess:
             lost.add(VOLUME)
         return len(inos)
 
+    def end_waits(self) -> None:
+        for waiter in self.waiters:
+            self.cache.pages.wake_waiters(waiter.ino)
+
     def count_file_locks(self) -> int:
         return 0 if self._file_locks is None else len(self._file_locks.state.granted())
 

@@ -17,6 +17,7 @@ from scoutfs.mount.host.daemonize import ExitCode
 from scoutfs.storage.confirmations import confirm
 from scoutfs.storage.creation import NewVolume
 from tests.mount.requests import Failed
+from tests.world.commands import init_archive, run_command
 from tests.world.machine import Machine, Shell
 from tests.world.storage import DATA, LATENCY, META
 from tests.world.system_calls import SystemCalls
@@ -164,6 +165,28 @@ def test_locks_are_checked_again_before_the_successor_gets_a_request(world: Worl
     leader.heal()
     world.wait_until(lambda: "lost file locks" in client.control("waiting"), "the second check", LONG)
     del handles[-1]
+    world.await_rejoin(client, rid)
+
+
+@pytest.mark.parametrize("options", ["rw", "ro"])
+@simulated
+def test_a_fence_ends_the_wait_of_a_lock_holder_for_offline_data(world: World, options: str) -> None:
+    leader, client = world.create(1, 1)
+    leader.mount("quorum_slot_nr=0")
+    init_archive(leader)
+    leader.run(SystemCalls.write_file, "file", b"contents", syncs=True)
+    run_command(leader, "archive", "release", leader.mount_point / "file")
+    client.mount(options)
+    holder = client.shell()
+    file = holder.call("open", "file")
+    holder.call("lock", file, fcntl.F_RDLCK, is_flock=True)
+    read = holder.start("read", file)
+    world.sleep(1.0)
+    rid = fence(world, client)
+    with pytest.raises(Failed) as failure:
+        read()
+    assert failure.value.errno == errno.EIO
+    holder.call("close", file)
     world.await_rejoin(client, rid)
 
 
