@@ -43,6 +43,8 @@ TICK = 1.0
 """Polling interval in seconds."""
 RETRY_MAX = 30.0
 """Maximum backoff in seconds after a job fails."""
+ABORT_INTERVAL = 10.0
+"""Seconds between searches for abandoned uploads.  Unless there is one, a search makes no request to the target."""
 REVIEW_INTERVAL = 3600.0
 """Maximum time in seconds between reviews of failed, pinned and skipped files."""
 
@@ -193,14 +195,23 @@ class _Background:
             "cataloging": (self._catalog, lambda: min(volume.policy.copy_after, 60)),
             "reviewing": (self._review, lambda: min(6 * max(volume.policy.copy_after, 1), REVIEW_INTERVAL)),
             "collecting": (self._collect, lambda: REVIEW_INTERVAL),
+            "aborting uploads": (volume.abort_abandoned_uploads, lambda: ABORT_INTERVAL),
         }
         for name, (job, interval) in jobs.items():
             _start(volume, partial(self._repeat, name, job, interval))
         while True:
-            heartbeat.publish(Beat(time.time(), self._scanned_at, self._cataloged_at), dict(self._errors))
+            heartbeat.publish(Beat(time.time(), self._scanned_at, self._cataloged_at), self._stall() | self._errors)
             if self._probe.should_hand_over():
                 raise ScoutfsError("another host can reach the target, and takes over the background jobs")
             time.sleep(TICK)
+
+    def _stall(self) -> dict[str, str]:
+        """Report an upload that is waiting out an outage, since its job fails only after minutes."""
+        with suppress(ScoutfsError):  # there may be no target
+            if stall := self._volume.target.stall:
+                self._probe.doubt()
+                return {"uploading": stall[:400]}
+        return {}
 
     def _repeat(
         self, name: str, job: Callable[[], None], interval: Callable[[], float], *, needs_archive: bool = True

@@ -48,7 +48,7 @@ class MemoryTarget(Target):
         super().__init__(url, archive)
         self._store = store
 
-    def put(self, name: str, chunks: Iterable[bytes]) -> None:
+    def put(self, name: str, chunks: Iterable[bytes], patience: float = 0.0) -> None:
         data = b"".join(chunks)
         self._request("put", name)
         if name in self._store.data:

@@ -13,6 +13,7 @@ from typing import IO, Protocol
 from scoutfs.api import Inode, MountedVolume, ScoutfsError
 from scoutfs.archive.files.volume import GONE, ArchivedVolume
 from scoutfs.archive.targets import packs
+from scoutfs.archive.targets.cold import ColdObjects
 from scoutfs.archive.targets.packs import BLOCK_SIZE, LINE_SIZE, PIECE_SIZE, Checksum, CopyRecord, Outline, Segment
 from scoutfs.archive.targets.read_ahead import ReadAhead
 from scoutfs.archive.targets.targets import ColdObject, NoSuchObject, Target, TargetError, UnreadableObject
@@ -94,6 +95,7 @@ class PackReader:
         self._volume = volume
         self._windows = windows or PackWindows()
         self._lists = ListWindows()
+        self._cold = ColdObjects()
 
     @property
     def target(self) -> Target:
@@ -147,12 +149,19 @@ class PackReader:
                 if number * packs.OBJECT_SIZE < record.offset + record.stored:
                     raise
 
+    def thaw(self, record: CopyRecord) -> None:
+        """Start thawing the cold objects of a copy.  Raises BadCopy if data is missing, and TargetError."""
+        for name in self.cold_objects(record):
+            self._cold.thaw(self.target, name)
+
     def _get(self, name: str, start: int, end: int) -> bytes:
+        self._cold.check(name)
         failures: list[TargetError] = []
         for _ in range(2):
             try:
                 return b"".join(self.target.get(name, start, end - start))
-            except ColdObject:
+            except ColdObject as error:
+                self._cold.add(name, error)
                 raise
             except TargetError as error:
                 self.target.check()

@@ -11,7 +11,9 @@ import errno
 import fcntl
 import importlib
 import json
+import logging
 import os
+import secrets
 import struct
 import sys
 import threading
@@ -27,13 +29,14 @@ from scoutfs.archive.files.lock_files import FOLDER, PACKS, RECORDS, ROOT_INO, S
 from scoutfs.archive.files.marks import PREFIX
 from scoutfs.archive.files.policy import XATTR, Policy
 from scoutfs.archive.files.quotas import QuotaLimits, current_limits
-from scoutfs.archive.targets.targets import DirectoryTarget, Target, TargetError
+from scoutfs.archive.targets.targets import DirectoryTarget, Target, TargetError, UploadLog, no_upload_log
 
 GONE = errno.ENOENT, errno.ESTALE
 """Errno values which mean that a file was deleted or changed concurrently."""
 
 _HOLDER = "holder"
 """Field in every note that identifies the volume and inode it was written to, so that copied notes are ignored."""
+_UPLOAD_NOTE = "upload."
 _UPLOAD_NUMBERS = 1 << 62
 _FLOCK = struct.Struct("hhqqi4x")
 """`struct flock` of Linux: type, whence, start, length and PID."""
@@ -43,6 +46,8 @@ MODULE_LEADS = (
     " then takes over; if it does not, unmount the volume on the leader's host"
 )
 """Reason why the background jobs cannot run, and the remedy."""
+
+_log = logging.getLogger(__name__)
 
 
 class ArchivedVolume(MountedVolume):
@@ -106,7 +111,9 @@ class ArchivedVolume(MountedVolume):
         with self._opening:
             policy = self.policy
             if self._target is None or self._target[0] != policy.location:
-                self._target = policy.location, open_target(policy)
+                if self._target:
+                    self._target[1].is_replaced = True
+                self._target = policy.location, open_target(policy, self.logged_upload)
             return self._target[1]
 
     @contextmanager
@@ -145,6 +152,38 @@ class ArchivedVolume(MountedVolume):
                 found.add(start)
                 unsearched += filter(None, [range(part.start, start), range(start + 1, part.stop)])
         return found
+
+    @contextmanager
+    def logged_upload(self, name: str) -> Iterator[Callable[[str | None], None]]:
+        """Keep a note of an upload in parts, and a lock that shows that it is running.  This is an `UploadLog`."""
+        token = secrets.token_hex(16)
+
+        def log(upload: str | None) -> None:
+            if upload is None:
+                self.remove_note(_UPLOAD_NOTE + token)
+            else:
+                self.set_note(_UPLOAD_NOTE + token, object=name, upload=upload)
+
+        with self.uploading(token):
+            log("")
+            yield log
+
+    def abort_abandoned_uploads(self) -> None:
+        """Abort the uploads whose process has died, or could not reach the target.  Raises TargetError."""
+        # An upload takes its lock before it writes its note, so read the notes first.
+        notes = self.notes(_UPLOAD_NOTE)
+        running = self.uploads() if notes else set()
+        for name, note in notes.items():
+            if upload_number(name.removeprefix(_UPLOAD_NOTE)) in running:
+                continue
+            try:
+                if note:
+                    self.target.abort(note["object"], note["upload"])
+            except TargetError as error:
+                if error.may_pass:
+                    raise
+                _log.warning("%s: the upload of %s is left to a lifecycle rule: %s", self.name, note["object"], error)
+            self.remove_note(name)
 
     @contextmanager
     def offering(self) -> Iterator[None]:
@@ -252,7 +291,7 @@ def read_notes(records: Description | None, fsid: str, start: str) -> dict[str, 
     return {name: read_note(records, fsid, name) for name in names}
 
 
-def open_target(policy: Policy) -> Target:
+def open_target(policy: Policy, upload_log: UploadLog = no_upload_log) -> Target:
     """Create the `Target` object for a policy, without contacting the target.  Raises ScoutfsError."""
     if policy.target.startswith("/"):
         return DirectoryTarget(policy.target, policy.archive)
@@ -264,4 +303,4 @@ def open_target(policy: Policy) -> Target:
         importlib.invalidate_caches()  # so that a running service finds it later
         text = f"S3 needs boto3, which this installation lacks: run {sys.executable} -m pip install boto3"
         raise TargetError(text, errno.ENOPKG) from error
-    return S3Target(policy.target, policy.archive, policy.endpoint_url)
+    return S3Target(policy.target, policy.archive, policy.endpoint_url, upload_log)

@@ -9,6 +9,7 @@ import json
 import secrets
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import AbstractContextManager, closing, nullcontext, suppress
+from functools import partial
 from itertools import count
 from tempfile import SpooledTemporaryFile
 from typing import IO
@@ -26,9 +27,9 @@ from scoutfs.archive.files.lock_files import RECORDS
 from scoutfs.archive.files.marks import ArchiveState
 from scoutfs.archive.files.scanner import FileMarker, skipping_damage
 from scoutfs.archive.files.volume import GONE, ArchivedVolume
-from scoutfs.archive.targets import packs
+from scoutfs.archive.targets import packs, retries
 from scoutfs.archive.targets.packs import BLOCK_SIZE, LINE_SIZE, PIECE_SIZE, CopyRecord
-from scoutfs.archive.targets.targets import ObjectExists, Target, TargetError
+from scoutfs.archive.targets.targets import LostUpload, ObjectExists, Target, TargetError
 
 PACK_SIZE = 256 << 20
 """Size in bytes at which a pack is closed.  A larger file gets a pack of its own."""
@@ -53,23 +54,38 @@ def copy(
     progress: Progress = no_progress,
     *,
     purpose: CopyPurpose = CopyPurpose.MISSING,
+    is_urgent: bool = False,
 ) -> Iterator[list[Outcome]]:
-    """Copy the files that need a copy, and yield a list of outcomes after each pack.  Raises TargetError."""
+    """Copy the files that need a copy, and yield a list of outcomes after each pack.  Raises TargetError.
+
+    is_urgent: the caller holds a lock that programs are waiting for, so do not wait for the end of a long outage
+    """
+    patience = 0.0 if is_urgent else retries.UPLOAD_PATIENCE
+
+    def write_pack(inos: list[int]) -> list[Outcome]:
+        with volume.locked(RECORDS):
+            tenure = catalog.tenure(volume)
+            target = volume.target
+        with SpooledTemporaryFile(PIECE_SIZE) as lists:
+            pack = _Pack(volume, lists, progress, purpose)
+            with volume.uploading(pack.name), suppress(_Abandoned), closing(pack.stream(inos)) as stream:
+                _upload(target, pack.name, stream, patience)
+                if purpose is CopyPurpose.REPACK:
+                    pack.read_back()
+                target.persist(partial(pack.record, tenure), patience)
+        volume.sync()
+        return list(pack.outcomes.items())
+
     for batch in catalog.batches(inos, FILES_MAX):
         rest = list(dict.fromkeys(batch))[::-1]
         while rest:
-            with volume.locked(RECORDS):
-                tenure = catalog.tenure(volume)
-                target = volume.target
-            with SpooledTemporaryFile(PIECE_SIZE) as lists:
-                pack = _Pack(volume, lists, progress, purpose)
-                with volume.uploading(pack.name), suppress(_Abandoned), closing(pack.stream(rest)) as stream:
-                    _upload(target, pack.name, stream)
-                    if purpose is CopyPurpose.REPACK:
-                        pack.read_back()
-                    pack.record(tenure)
-            volume.sync()
-            yield list(pack.outcomes.items())
+            before = rest.copy()
+            try:
+                outcomes = write_pack(rest)
+            except LostUpload:
+                rest = before
+                outcomes = write_pack(rest)
+            yield outcomes
 
 
 class _Abandoned(Exception):
@@ -143,6 +159,7 @@ class _Pack:
         if not self._records:
             return
         volume = self._volume
+        self._directories = InodeSet()  # an earlier attempt may have failed before it wrote their rows
         # Users control the number and size of the directory rows.  Write most of them now, to keep the lock below
         # short.
         catalog.append_in_turns(volume, self._uncataloged(self._parents))
@@ -289,7 +306,7 @@ class _Pack:
         yield packs.padding(size) + packs.END
 
 
-def _upload(target: Target, pack: str, stream: Iterator[bytes]) -> None:
+def _upload(target: Target, pack: str, stream: Iterator[bytes], patience: float) -> None:
     """Upload a pack, split into objects of `OBJECT_SIZE`.  The target verifies each write.  Raises TargetError."""
     chunks = filter(None, stream)
     chunk = next(chunks, b"")
@@ -309,4 +326,4 @@ def _upload(target: Target, pack: str, stream: Iterator[bytes]) -> None:
         if not chunk:
             return
         with suppress(ObjectExists):  # a retried request finds the object from its first attempt
-            target.put(packs.object_name(pack, number), one_object())
+            target.put(packs.object_name(pack, number), one_object(), patience)
