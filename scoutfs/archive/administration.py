@@ -50,7 +50,7 @@ def init(volume: ArchivedVolume, url: str, settings: Sequence[str], *, force: bo
         with suppress(ObjectExists):
             target.put(MARKER, [f"{name}\n".encode()])
         target.check()
-        _test_target(target)
+        target.test()
         for note in ("init", "catalog", "collect", "scrub", "restore"):
             volume.set_note(note)
         volume.set_note("head", **CatalogHead(0, 1, secrets.token_hex(8))._asdict())
@@ -218,22 +218,4 @@ def _checked_target(volume: ArchivedVolume, policy: Policy) -> Target:
         is_same_mount = place.stat().st_dev == volume.root.stat().st_dev
         if is_same_mount or any(file_type(path) and path.read_text() == fsid for path in fsid_files):
             raise ScoutfsError(f"{policy.target} is on the volume itself: choose other storage")
-    return open_target(policy)
-
-
-def _test_target(target: Target) -> None:
-    """Raise TargetError unless the target supports create-only writes, range reads, listing and deletion."""
-    name = f"condemned/test-{secrets.token_hex(8)}"
-    data = secrets.token_bytes(100)
-    target.put(name, [data])
-    try:
-        with suppress(ObjectExists):
-            target.put(name, [data])
-            raise TargetError(
-                f"{target.url} ignores If-None-Match, which prevents conflicting writes: upgrade the server"
-            )
-        has_right_data = b"".join(target.get(name, 10, 20)) == data[10:30]
-        if not has_right_data or name not in (each.name for each in target.list("condemned")):
-            raise TargetError(f"{target.url} returned different data than was written", errno.EIO)
-    finally:
-        target.delete(name)
+    return open_target(policy, volume.logged_upload)

@@ -147,8 +147,7 @@ def _opened_copy(volume: ArchivedVolume, reader: PackReader, file: Description) 
             with reader.open(record, file.xattrs.get(marks.OUTLINE, b"")) as copy:
                 yield copy
         except ColdObject as error:
-            for name in reader.cold_objects(record):
-                reader.target.thaw(name)
+            reader.thaw(record)
             raise ColdObject("its copy is being thawed from cold storage, which can take hours", error.errno) from error
     except ScoutfsError as error:
         now = volume.describe(file.inode.ino)

@@ -131,14 +131,22 @@ def make_room(volume: ArchivedVolume, kept: Collection[int], *, spares_recalls: 
 
 
 def copy_and_release(
-    volume: ArchivedVolume, inos: list[int], progress: Progress = no_progress, spared: Spared = none_spared
+    volume: ArchivedVolume,
+    inos: list[int],
+    progress: Progress = no_progress,
+    spared: Spared = none_spared,
+    *,
+    is_urgent: bool = False,
 ) -> list[Outcome]:
-    """Release files, first making a new copy of any file whose copy is missing, bad or currently unreadable."""
+    """Release files, first making a new copy of any file whose copy is missing, bad or currently unreadable.
+
+    is_urgent: see `copier.copy`
+    """
     outcomes = dict(releaser.release(volume, inos, progress, spared))
     missing = [ino for ino, error in outcomes.items() if isinstance(error, BadCopy | FileChanged)]
     unreadable = [ino for ino, error in outcomes.items() if isinstance(error, UnreadableObject)]
     for again, purpose in (missing, CopyPurpose.MISSING), (unreadable, CopyPurpose.SPARE):
-        for copied in copier.copy(volume, again, purpose=purpose):
+        for copied in copier.copy(volume, again, purpose=purpose, is_urgent=is_urgent):
             outcomes.update(copied)
             outcomes.update(releaser.release(volume, (ino for ino, error in copied if not error), progress, spared))
     return list(outcomes.items())
@@ -158,7 +166,7 @@ def _release_down_to(
     copies: first archive any file that has no usable copy
     even_if_used: also release files that have been opened since they were ranked
     """
-    release = copy_and_release if copies else releaser.release
+    release = partial(copy_and_release, is_urgent=True) if copies else releaser.release
     freed = 0
 
     def count_freed(size: int) -> None:

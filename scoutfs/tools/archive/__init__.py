@@ -155,6 +155,8 @@ def _collect(args: argparse.Namespace) -> int:
     with opened(args.mount) as volume:
         if args.end_hold:
             administration.end_hold(volume)
+        if not args.dry_run:
+            volume.abort_abandoned_uploads()
         collected = collector.collect(volume, dry_run=args.dry_run)
         policy = volume.policy
     if args.json:

@@ -123,6 +123,28 @@ def test_lost_responses_and_corrupt_bytes_are_retried(site: Site, proxy: Proxy):
         assert read(path) == data
 
 
+def test_a_stalled_upload_is_a_problem_and_is_aborted_after_a_kill(cluster: Cluster, server: SeaweedFS, proxy: Proxy):
+    def refuse_parts(exchange: Exchange) -> None:
+        if "partNumber" in exchange.path:
+            exchange.refuse(503, "SlowDown")
+
+    def uploads() -> list[object]:
+        return server.client.list_multipart_uploads(Bucket="bucket", Prefix="killed/").get("Uploads", [])
+
+    site = Site(cluster)
+    cluster.constants["scoutfs.archive.targets.retries.UPLOAD_PATIENCE"] = 600
+    site.archive("init", site.root, "s3://bucket/killed", "copy-after=1s", "--endpoint-url", proxy.url)
+    path, _ = site.file("large", 9 * MIB)
+    with proxy.failing(refuse_parts):
+        service = site.serve()
+        site.await_problem("uploading is failing")
+        assert len(uploads()) == 1
+        service.kill()
+        service.wait(60)
+    site.serve()
+    wait_until(lambda: site.state(path) == "copied" and not uploads(), "the copy and the abort", 60)
+
+
 def test_slow_recalls_of_one_user_leave_room_for_others(site: Site, proxy: Proxy):
     slow, go = [site.file(f"slow/{number}")[0] for number in range(8)], threading.Event()
     site.archive("release", site.root / "slow")
