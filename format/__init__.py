@@ -12,6 +12,7 @@ Invalid input from a disk or a socket raises only `block.FormatError` and its su
 The modules:
 
     superblock, quorum              the superblock, its quorum slots, and the block of each slot
+    tears                           superblocks that a power cut has torn
     generation, mark                our extensions of the superblock and of a quorum block
     backup                          the second copy of the start of the metadata device
     confirmations, fence_records    records of dead and fenced nodes

@@ -17,7 +17,7 @@ from pathlib import Path
 from scoutfs.errors import ScoutfsError
 from scoutfs.host import linux
 from scoutfs.host.addresses import is_local
-from scoutfs.tools.fence_table import SSH, Row, canonical, parse_table
+from scoutfs.tools.fence_table import SSH, TableRow, canonical, parse_table
 
 FENCE_TIME = 12.0
 """Seconds for all lines of one host.  All fence requests of a failover share a limit of 15 seconds."""
@@ -111,13 +111,13 @@ class FenceTable:
             except ScoutfsError as error:
                 yield self._at(row, f"{row.agent} failed: {error}")
 
-    def _rows_of(self, address: str) -> list[Row]:
+    def _rows_of(self, address: str) -> list[TableRow]:
         return [row for row in self._rows if canonical(address) in row.addresses]
 
-    def _at(self, row: Row, text: str) -> str:
+    def _at(self, row: TableRow, text: str) -> str:
         return f"{self._path}:{row.number}: {text}"
 
-    def _switch_off(self, row: Row, deadline: float) -> None:
+    def _switch_off(self, row: TableRow, deadline: float) -> None:
         self._ask(row, "off", deadline - time.monotonic())
         self._check_reserved(row)
         # The agent has vouched for the result, so only a plain contradiction counts.  Some agents have no status.
@@ -127,7 +127,7 @@ class FenceTable:
         if "Status: ON" in status:
             raise ScoutfsError("it has reported success, but the host is on")
 
-    def _try(self, row: Row) -> None:
+    def _try(self, row: TableRow) -> None:
         if row.agent == SSH:
             self._rids(row, row.addresses[0])
             return
@@ -138,13 +138,13 @@ class FenceTable:
             raise ScoutfsError("it reports this host as off, so the line names another machine: correct it")
         self._check_reserved(row)
 
-    def _ask(self, row: Row, action: str, seconds: float, also: int = 0) -> subprocess.CompletedProcess[str]:
+    def _ask(self, row: TableRow, action: str, seconds: float, also: int = 0) -> subprocess.CompletedProcess[str]:
         options = [("action", action), *(each for each in row.options if each[0].lower() not in ("action", "option"))]
         # An agent strips spaces, and then one pair of double quotes.
         lines = [f'{name}="{value}"' if value != value.strip(' "') else f"{name}={value}" for name, value in options]
         return self._run([row.agent], "".join(f"{line}\n" for line in lines), seconds, also)
 
-    def _check_reserved(self, row: Row) -> None:
+    def _check_reserved(self, row: TableRow) -> None:
         """fence_scsi removes a key.  That stops a host only while a reservation excludes hosts without a key."""
         if row.agent.endswith("fence_scsi"):
             for device in row.settings["devices"].split(","):
@@ -152,7 +152,7 @@ class FenceTable:
                 if "registrants only" not in self._run(command, "", QUESTION_TIME).stdout:
                     raise ScoutfsError(f"{device} has no reservation: every host can write to it")
 
-    def _rids(self, row: Row, address: str) -> str:
+    def _rids(self, row: TableRow, address: str) -> str:
         """Return the rids of all mounts of the kernel module on a host, whose key ssh must know."""
         options = [("BatchMode", "yes"), ("StrictHostKeyChecking", "yes"), *row.options]
         words = [word for name, value in options for word in ("-o", f"{name}={value}")]

@@ -28,7 +28,7 @@ _UNSAFE_FLAGS = ("help", "version", "missing_as_off")
 
 
 @dataclass
-class Row:
+class TableRow:
     """A line of the table.
 
     number: the number of the line, from 1
@@ -49,16 +49,16 @@ class Row:
         return {_usual_name(name): value for name, value in self.options}
 
 
-def parse_table(text: str) -> list[Row]:
+def parse_table(text: str) -> list[TableRow]:
     """Return the lines that are neither empty nor comments."""
-    rows: list[Row] = []
+    rows: list[TableRow] = []
     for number, line in enumerate(text.split("\n"), 1):
         if not line.strip() or line.lstrip().startswith("#"):
             continue
         if rows and _OPTION.match(line.lstrip()):
             rows[-1].fault = f"its options continue in line {number}: write them in one line"
             continue
-        rows.append(Row(number))
+        rows.append(TableRow(number))
         try:
             _fill(rows[-1], line)
         except BadValue as error:
@@ -76,7 +76,7 @@ def canonical(text: str) -> str:
     return str(getattr(ipaddress.ip_address(address), "ipv4_mapped", None) or address)
 
 
-def _fill(row: Row, line: str) -> None:
+def _fill(row: TableRow, line: str) -> None:
     words = _words(line)
     row.addresses = [canonical(address) for address in next(words, "").split(",")]
     row.agent = next(words, "")
@@ -122,7 +122,7 @@ def _words(line: str) -> Iterator[str]:
         yield word
 
 
-def _conflict(row: Row, other: Row) -> str:
+def _conflict(row: TableRow, other: TableRow) -> str:
     """Return why one of two lines must be wrong, as after a line was copied and only half changed, or ""."""
     if row.agent != other.agent:
         return ""

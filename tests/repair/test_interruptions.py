@@ -11,6 +11,7 @@ from scoutfs.repair.inodes import InodeMender
 from scoutfs.repair.new_blocks import NewBlocks
 from scoutfs.repair.repair import repair_volume
 from scoutfs.storage.device import Device
+from scoutfs.storage.super_writes import STAGING_OFFSET
 from tests.fsck.corruption import LARGE, SUPER, Corruption
 from tests.fsck.damage import DAMAGE
 from tests.memory import Image, MemoryIO
@@ -64,6 +65,7 @@ def test_new_blocks_overwrite_nothing(name):
     first, *before, (path, offset, _) = io.writes
     assert first == ("meta", SUPER, counted_super)
     assert (path, offset) == ("meta", SUPER)
+    assert before.pop()[:2] == ("meta", STAGING_OFFSET)
     # The last writes also record in the quorum blocks that crashed mounts have ended.
     while before[-1][0] == "meta" and SUPER < before[-1][1] < SMALL_BLOCKS_END:
         before.pop()
@@ -83,7 +85,7 @@ def test_a_power_cut_between_the_last_writes():
     errors = [3]
     for path, offset, written in io.writes:
         {"meta": meta, "data": data}[path].write(offset, written)
-        if path == "data" or offset < SMALL_BLOCKS_END:
+        if offset != STAGING_OFFSET and (path == "data" or offset < SMALL_BLOCKS_END):
             c.meta, c.data = meta, data
             errors.append(c.check().report.errors)
     assert errors == [3, 3, 2, 1, 0]

@@ -519,7 +519,7 @@ def test_each_call_fails_in_turn(kind, capsys):
         assert err.endswith(f"scoutfs: change-quorum-config failed: {os.strerror(code)} ({code})\n")
     assert images["m"] == new
     searched = 1 + len(list(places(old.size >> 16)))  # for a backup: the size, and a read of each place
-    assert n - searched == 15, "open, stat, lock, lock_bytes, 2 size, drop_cache, 6 pread, pwrite: 14 calls can fail"
+    assert n - searched == 17, "open, stat, lock, lock_bytes, 2 size, drop_cache, 8 pread, pwrite: 16 calls can fail"
 
 
 def test_the_change_is_one_durable_write():

@@ -156,8 +156,8 @@ def test_a_version_change_is_finished_by_repeating_it(kind, capsys):
         io = Faults(n, kind)
         status = change_format_version.main(["-F", "m", "d"], io=io)
         if io.happened is None:
-            # A short write is continued.
-            assert (status, halves) == (0, kind != "short")
+            # The second superblock is read twice and written once.  A short transfer is continued.
+            assert (status, halves) == (0, 0 if kind == "short" else 3)
             return
         err = capsys.readouterr().err
         if Image.of_file(Path("m")) == whole[0] and Image.of_file(Path("d")) != whole[1]:
