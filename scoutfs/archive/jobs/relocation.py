@@ -32,7 +32,7 @@ _RECORDS_PER_COMMIT = 1000
 _CONDITIONS_KEPT = 10_000
 
 
-class Condition(IntEnum):
+class CopyCondition(IntEnum):
     """Result of an attempt to verify a copy, the best first.  A COLD copy has objects of the right sizes."""
 
     INTACT = auto()
@@ -50,8 +50,8 @@ class OtherPlace(NamedTuple):
 
     ino: int
     record: CopyRecord
-    condition: Condition
-    own_condition: Condition
+    condition: CopyCondition
+    own_condition: CopyCondition
 
 
 class PlaceSearch:
@@ -106,15 +106,15 @@ class PlaceSearch:
             return None
         others = (other for other in self._places(row, own) if (other.pack, other.offset) != (own.pack, own.offset))
         first = next(others, None)
-        if first is None or (own_condition := self._condition(own)) is Condition.INTACT:
+        if first is None or (own_condition := self._condition(own)) is CopyCondition.INTACT:
             return None
-        best = OtherPlace(row.ino, own, Condition.BAD, own_condition)
+        best = OtherPlace(row.ino, own, CopyCondition.BAD, own_condition)
         for other in chain([first], others):
             if (condition := self._condition(other)) < best.condition:
                 best = best._replace(record=other, condition=condition)
-            if condition is Condition.INTACT:
+            if condition is CopyCondition.INTACT:
                 return best
-        if best.condition is Condition.BAD:
+        if best.condition is CopyCondition.BAD:
             return None
         self._thaw(own)
         self._thaw(best.record)
@@ -143,20 +143,20 @@ class PlaceSearch:
                 self._target.check()
                 self.unreadable = UnreadableObject(f"{object_name(number)} cannot be read: {error}", errno.EIO)
 
-    def _verify(self, record: CopyRecord) -> Condition:
+    def _verify(self, record: CopyRecord) -> CopyCondition:
         try:
             with self._reader.open(record) as copy:
                 copy.verify()
         except BadCopy:
-            return Condition.BAD
+            return CopyCondition.BAD
         except UnreadableObject:
-            return Condition.UNREADABLE
+            return CopyCondition.UNREADABLE
         except ColdObject:
-            return Condition.COLD if record.is_complete_in(self._stored) else Condition.BAD
-        return Condition.INTACT
+            return CopyCondition.COLD if record.is_complete_in(self._stored) else CopyCondition.BAD
+        return CopyCondition.INTACT
 
     def _thaw(self, record: CopyRecord) -> None:
-        if self._condition(record) is not Condition.COLD or self._thawed.issuperset(record.objects()):
+        if self._condition(record) is not CopyCondition.COLD or self._thawed.issuperset(record.objects()):
             return
         self._thawed.update(record.objects())
         # The doubt stays if this fails, and is reported, so it must not end the search for the other files.
@@ -189,10 +189,10 @@ def relocate(volume: ArchivedVolume, inos: InodeSet, stored: Mapping[str, int]) 
         search = PlaceSearch(volume, database, stored)
         search.load(_wanted(volume, inos), catalog.objects(volume.target))
         for found in catalog.batches(filter(None, map(search.find, _wanted(volume, inos))), _RECORDS_PER_COMMIT):
-            intact = {place.ino: place.record for place in found if place.condition is Condition.INTACT}
+            intact = {place.ino: place.record for place in found if place.condition is CopyCondition.INTACT}
             moved.update(_store(volume, intact) if intact else ())
             for place in found:
-                if place.ino not in intact and place.own_condition is Condition.BAD:
+                if place.ino not in intact and place.own_condition is CopyCondition.BAD:
                     doubt = place
     return moved, doubt
 

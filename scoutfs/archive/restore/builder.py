@@ -23,7 +23,7 @@ from scoutfs.archive.files.descriptors import closing_fd
 from scoutfs.archive.files.lock_files import RECORDS
 from scoutfs.archive.files.volume import ArchivedVolume
 from scoutfs.archive.jobs.audit import stored_packs
-from scoutfs.archive.jobs.relocation import Condition, PlaceSearch
+from scoutfs.archive.jobs.relocation import CopyCondition, PlaceSearch
 from scoutfs.archive.restore import conflicts, new_inodes
 from scoutfs.archive.restore.conflicts import OTHER_CONTENTS
 from scoutfs.archive.restore.imported_trees import ImportedTrees
@@ -421,7 +421,7 @@ class TreeRestorer:
         place = self._other_places.find(row) if missing else None
         if place is None:
             return row, missing
-        if place.condition is Condition.INTACT:
+        if place.condition is CopyCondition.INTACT:
             return row.with_copy(place.record), ""
         remedy = "if that is cold, wait for its thaw; then run this command again"
         return row, f"{missing}, and {place.record.objects()[0]} may have another one, but cannot be read: {remedy}"
