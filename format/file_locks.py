@@ -16,6 +16,9 @@ OFFSET_MAX = (1 << 63) - 1
 SHARED, EXCLUSIVE, UNLOCKED = range(3)
 """Lock modes, with the same values as F_RDLCK, F_WRLCK and F_UNLCK."""
 
+TOKEN_OWNER, TURNSTILE_OWNER = 2**64 - 1, 2**64 - 2
+"""`Owner.id` of the locks that a node itself takes on a directory (spec 07 §8.4)."""
+
 
 class Op(IntEnum):
     """The operation that a file lock message requests or reports."""
@@ -59,6 +62,11 @@ class Owner(NamedTuple):
     rid: int
     id: int = 0
     is_flock: bool = False
+
+    @property
+    def is_program(self) -> bool:
+        """False for the node itself."""
+        return not (self.is_flock and self.id in (TOKEN_OWNER, TURNSTILE_OWNER))
 
 
 class Lock(NamedTuple):

@@ -26,6 +26,7 @@ from scoutfs.host.event_loop import next_turn
 from scoutfs.mount.callers.threads import has_ended
 from scoutfs.mount.control.tree import FIRST_INO
 from scoutfs.mount.file_locks.arguments import fcntl_of, moved_to, offset_from_eof
+from scoutfs.mount.file_locks.directories import DirectoryLocks
 from scoutfs.mount.file_locks.releases import Releases
 from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.ioctl.caller import Callers
@@ -43,7 +44,8 @@ class LockHandlers:
         self._releases = releases
         self._files = files
         self._callers = callers
-        locks.wait_for_releases = releases.wait
+        self.directories = DirectoryLocks(locks, files.directory_guards)
+        locks.wait_for_releases = self._pinged
         self._handles: dict[int, dict[Owner, int]] = {}
         """{inode number: {owner: handle}} for the owners that have requested a lock, with the handle last used."""
         self._owners: dict[int, set[Owner]] = {}
@@ -91,6 +93,10 @@ class LockHandlers:
         """Release the locks that belong to an open file description, after its last close."""
         for owner in self._owners.pop(fh, ()):
             self._release(ino, owner)
+
+    async def _pinged(self, ino: int) -> None:
+        await self._releases.wait(ino)
+        await self.directories.asked(ino)
 
     async def _as_called(self, op: Op, lock: Lock, request: Request) -> Lock:
         """Complete an fcntl(2) lock with the arguments that FUSE omits, if they could affect the result."""

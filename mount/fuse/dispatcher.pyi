@@ -10,6 +10,7 @@ class Dispatcher:
     handles: dict[int, Any]
     mapped: object
     root_guard: object
+    caches_listings: bool
     last_handle: int
     last_retired: int
     turn: float

@@ -51,8 +51,7 @@ cdef extern from "Python.h":
     object PyObject_Vectorcall(object function, PyObject** arguments, size_t count, PyObject* keywords)
 
 cdef extern from "<fcntl.h>":
-    int O_WRONLY
-    int O_DIRECT
+    int O_DIRECT, O_DIRECTORY, O_NOATIME, O_NONBLOCK, O_WRONLY
 
 cdef extern from "<linux/stat.h>":
     enum:
@@ -87,6 +86,7 @@ cdef enum:
     INIT_EXT = 1 << 30  # FUSE_INIT_EXT: 32 more flags follow
     BY_HANDLE = 1 << 6  # FATTR_FH
     FSYNC_FDATASYNC = 1
+    CACHED_LISTING = 1 << 1 | 1 << 3  # FOPEN_KEEP_CACHE and FOPEN_CACHE_DIR
     PAGE = 4096
     ALIGNED_WRITE = 65536  # writes of at least this size have their data aligned for direct I/O
     ERRNO_END = 512  # the kernel rejects replies with an errno this high, which would leave the caller blocked forever
@@ -253,6 +253,7 @@ cdef class Dispatcher:
     spool: `Spool`, or None to keep the data of all writes in memory
     mapped: true while programs may have writable mappings of files; see `_is_direct`
     root_guard: `RootGuard`, or None
+    caches_listings: Linux may cache listings, and the dispatcher answers opendir(3) itself, with the handle 0
     handles: open files and directories by file handle.  Handles are never 0, and count up from `last_handle`.
     last_retired: the last handle that was issued before the node most recently rejoined
     turn: see `TURN`
@@ -262,6 +263,7 @@ cdef class Dispatcher:
     cdef readonly _Memory buffer
     cdef readonly dict handles
     cdef public object mapped, root_guard
+    cdef public bint caches_listings
     cdef int _fd
     cdef size_t _max_write
     cdef public uint64_t last_handle, last_retired
@@ -336,6 +338,9 @@ cdef class Dispatcher:
         if row is None:
             self._send(request, errno.ENOSYS)
             return True
+        if self.caches_listings and self._answers_listing(opcode, request):
+            _count(row, begun)
+            return True
         request.name, request.arguments, request.is_control = row.name, (), request.ino >= self._control_ino
         try:
             request.arguments = self._decode(opcode, request)
@@ -351,6 +356,25 @@ cdef class Dispatcher:
             self._fail(row, request, error)
         self._answered(row, request, begun)
         return True
+
+    cdef bint _answers_listing(self, uint32_t opcode, Request request) except -1:
+        """Answer the OPENDIR or RELEASEDIR of opendir(3), fts(3) or a control directory; return False for any other.
+
+        Other opens may be followed by flock(2), as when systemd-tmpfiles adds O_NOATIME (spec 07 §8.4).
+        """
+        cdef fuse_open_out opened
+        cdef int flags
+        if opcode == FUSE_OPENDIR and self._left >= sizeof(fuse_open_in):
+            flags = (<fuse_open_in*>self._at).flags & (O_DIRECTORY | O_NONBLOCK | O_NOATIME)
+            if flags == O_DIRECTORY | O_NONBLOCK or request.ino >= self._control_ino:
+                memset(&opened, 0, sizeof(opened))
+                opened.open_flags = CACHED_LISTING
+                self._send(request, 0, &opened, sizeof(opened))
+                return True
+        elif opcode == FUSE_RELEASEDIR and self._left >= sizeof(uint64_t) and not (<uint64_t*>self._at)[0]:
+            self._send(request, 0)
+            return True
+        return False
 
     cdef _handle(self, _Row row, Request request):
         """Call the handler of a request; return its result, or an awaitable."""
@@ -703,6 +727,7 @@ cdef class Dispatcher:
 
     cdef int _reply(self, Result kind, Request request, result) except -1:
         cdef fuse_entry_out* entry
+        cdef fuse_open_out* opened
         cdef fuse_attr_out attributes
         cdef StatxOut extended
         cdef fuse_write_out count  # struct fuse_getxattr_out is the same
@@ -721,7 +746,10 @@ cdef class Dispatcher:
             attributes = fuse_attr_out(entry.attr_valid, entry.attr_valid_nsec, 0, entry.attr)
             self._send(request, 0, &attributes, sizeof(attributes))
         elif kind == OPENED:
-            self._send(request, 0, self._opened(result), sizeof(fuse_open_out))
+            opened = self._opened(result)
+            if self.caches_listings and request.name == "opendir":
+                opened.open_flags |= CACHED_LISTING
+            self._send(request, 0, opened, sizeof(fuse_open_out))
         elif kind == CREATED:
             entry = (<Entry?>(<tuple?>result)[2]).encoded()
             self._send(request, 0, entry, sizeof(fuse_entry_out), self._opened(result), sizeof(fuse_open_out))

@@ -15,6 +15,7 @@ lazy import subprocess
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.host.linux import clone_mount, make_clone_writable, mount
+from scoutfs.mount.fuse.protocol import node_of
 from scoutfs.mount.options import MountFlag, MountOptions
 
 SUBTYPE = "scoutfs"
@@ -49,6 +50,8 @@ _STATX_WANTED = 0x21E
 """The statx(2) mask that requests the mode, link count, owner, group and size."""
 _STATX_LENGTH = 256
 """Size of struct statx in bytes."""
+_FOR_LISTING = os.O_RDONLY | os.O_DIRECTORY | os.O_NONBLOCK | os.O_CLOEXEC
+"""Flags of opendir(3).  The node answers such an open at once, without the directory's token."""
 
 Probed = tuple[int, int, int, int, int]
 """Size, mode, owner, group and link count that the kernel has cached for a file."""
@@ -179,16 +182,38 @@ def look_up_in(directory: str, node: int, path: list[bytes], name: bytes, opened
     """
     try:
         with contextlib.ExitStack() as stack:
-            try:
-                _, parent = _open_node(_open_path(directory, []), node, stack)
-            except OSError:
-                parent = _open_path(directory, path)
-                stack.callback(os.close, parent)
+            parent = _find_directory(directory, node, path, stack)
             opened()
             os.close(os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent))
     except OSError as error:
         return error.errno or errno.EIO
     return 0
+
+
+def open_directory(directory: str, node: int, path: list[bytes], device: str) -> int:
+    """Open a cached directory of the mount at `directory` for flock(2).  Blocks; raises OSError.
+
+    node, path: see `look_up_in`
+    device: MAJOR:MINOR of the mount
+
+    With root privileges, the descriptor does not keep the mount busy.
+    """
+    with contextlib.ExitStack() as stack:
+        found = _find_directory(directory, node, path, stack)
+        status = os.fstat(found)
+        if (node_of(status.st_ino), f"{os.major(status.st_dev)}:{os.minor(status.st_dev)}") != (node, device):
+            raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
+        return os.open(".", _FOR_LISTING, dir_fd=found)
+
+
+def _find_directory(directory: str, node: int, path: list[bytes], stack: contextlib.ExitStack) -> int:
+    """Return an O_PATH descriptor, which `stack` closes.  For the arguments, see `look_up_in`.  Raises OSError."""
+    try:
+        _, found = _open_node(_open_path(directory, []), node, stack)
+    except OSError:
+        found = _open_path(directory, path)
+        stack.callback(os.close, found)
+    return found
 
 
 def refresh_attributes(directory: str, node: int) -> Refreshed:
@@ -219,7 +244,7 @@ def _open_node(start: int, node: int, stack: contextlib.ExitStack) -> tuple[int,
         return fd
 
     tree = closed_later(start)
-    root = closed_later(os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=tree))
+    root = closed_later(os.open(".", _FOR_LISTING, dir_fd=tree))
     handle = _FileHandle(node)
     return root, closed_later(_libc().open_by_handle_at(root, ctypes.byref(handle), os.O_PATH | os.O_CLOEXEC))
 

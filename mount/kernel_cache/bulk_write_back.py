@@ -124,16 +124,11 @@ class BulkWriteBack:
         """Return the inode that a write-back thread should open, or None if it is no longer needed."""
         return file.ino if file in self._files.of(file.ino) else None
 
-    @property  # SHIM
-    def threads(self):  # SHIM
-        return {t for t, c in list(self._own_calls._threads.items()) if c.purpose.name == "WRITE_BACK"}  # SHIM
-
     def opened(self, file: _File) -> AbstractContextManager[None]:
         """Record that a write-back thread has opened its file, and return a `writing` context for its pages.
 
         The caller must keep the context entered until the file is closed.
         """
-        file = self._own_calls._threads[file].state if isinstance(file, int) else file  # SHIM
         file.was_opened = True
         start = min(at for at, _ in file.ranges)
         end = max(at + length for at, length in file.ranges)

@@ -379,9 +379,6 @@ class FileSizes:
 
     # -- requests of probes --------------------------------------------------------------------------------------------
 
-    def is_probe(self, pid):  # SHIM
-        return pid in self._own_calls._threads and self._own_calls._threads[pid].is_probe  # SHIM
-
     async def probed(self, prober: _Prober) -> tuple[InodeItem, int]:
         """Handle the LOOKUP of a probe: return the inode and size for the reply."""
         prober.arrived.set()
@@ -407,8 +404,6 @@ class FileSizes:
 
         prober: state of the caller if it is a probe
         """
-        if isinstance(prober, int):  # SHIM
-            prober = getattr(self._own_calls._threads.get(prober), "state", None)  # SHIM
         found = self._known(ino) if prober is None else prober.found
         size = found.size_state()
         size.inode_locked()

@@ -125,8 +125,6 @@ class KernelInodeCache:
         end_loans: EndLoans,
         device: str = "",
     ) -> None:
-        if callable(own_calls):  # SHIM
-            own_calls, end_loans, device = notifications.own_calls, own_calls, end_loans  # SHIM
         self.own_calls = own_calls
         self._client = client
         self._notifications = notifications

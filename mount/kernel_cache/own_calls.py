@@ -23,6 +23,10 @@ DIRECTORY_MODE (`directory_modes`), BIRTH_TIME (`birth_times`), NEW_OWNER (`owne
     Call: statx(2) with AT_STATX_FORCE_SYNC of an inode that is opened by its file handle.
     Requests: GETATTR or STATX.  Locks: none.
     Without a path: the waiting request gets ESTALE, the attributes stay uncached, or the old owner stays until a stat.
+DIRECTORY_GUARD (`directory_guard`)
+    Call: flock(2) of a directory that is opened by its file handle.
+    Requests: GETATTR, GETXATTR, OPENDIR and RELEASEDIR.  Locks: the directory's flock(2) lock, also between calls.
+    Without a path: the node keeps the directory's token until the last close, and fails an open that gets none.
 RETIREMENT (`session.retirement`)
     Call: statx(2) of a private name in `.scoutfs`.
     Requests: GETATTR of the root, LOOKUP.  Locks: none.
@@ -62,6 +66,9 @@ class OwnMount(Protocol):
     def can_force_lookups(self) -> bool: ...
     def walk(self, names: list[bytes]) -> int: ...
     def refresh_attributes(self, node: int) -> Refreshed | None: ...
+    def open_directory(self, caller: int, node: int, path: list[bytes]) -> int | None: ...
+    def flock(self, fd: int, operation: int) -> int: ...
+    def close_directory(self, fd: int) -> None: ...
     def revalidate(self, ino: int) -> None: ...
     def drop_unused(self) -> None: ...
 
@@ -78,6 +85,7 @@ class Purpose(enum.Enum):
     DIRECTORY_MODE = enum.auto()
     BIRTH_TIME = enum.auto()
     NEW_OWNER = enum.auto()
+    DIRECTORY_GUARD = enum.auto()
     RETIREMENT = enum.auto()
     EVICTION = enum.auto()
 
@@ -94,8 +102,8 @@ class OwnCall:
 
     @property
     def is_probe(self) -> bool:
-        """True for a size probe or a bulk write-back.  Their requests must not wait for a cluster lock."""
-        return self.purpose in (Purpose.SIZE_PROBE, Purpose.WRITE_BACK)
+        """True for a size probe, a bulk write-back or a guard.  Their requests must not wait for a cluster lock."""
+        return self.purpose in (Purpose.SIZE_PROBE, Purpose.WRITE_BACK, Purpose.DIRECTORY_GUARD)
 
 
 _PROGRAM = OwnCall(Purpose.NONE)

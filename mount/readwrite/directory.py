@@ -150,7 +150,7 @@ class OpenDirectory:
 
     Its cookies are readdir positions (spec 06 §3.3), so concurrent changes never make it repeat or skip other entries.
 
-    pid: the reading thread; a kernel that caches dentries sends no OPENDIR, so each READDIRPLUS has its own instance
+    pid: the reading thread; most handles keep no state, so each READDIRPLUS has its own instance
     """
 
     def __init__(self, lister: Lister, ino: int, pid: int) -> None:

@@ -10,7 +10,7 @@ from scoutfs.mount.kernel_cache.inodes cimport KernelInodeCache
 
 cdef class FileLookup:
     cdef readonly KernelInodeCache _cache
-    cdef readonly object _client, _report, _acl, _staging, root, _lister
+    cdef readonly object _client, _report, _acl, _staging, root, _lister, directory_guards
 
     @cython.locals(ino=object, timeout=double)
     cdef Entry _entry(self, InodeItem inode, dir_ino, double name_timeout)

@@ -35,6 +35,7 @@ from scoutfs.mount.control.root_guard import RootGuard
 from scoutfs.mount.fuse.handlers import Report
 from scoutfs.mount.fuse.protocol import Entry, Request, attributes_of
 from scoutfs.mount.fuse.root import RootDirectory
+from scoutfs.mount.kernel_cache.directory_guard import DirectoryGuards
 from scoutfs.mount.kernel_cache.file_size import existing
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.kernel_cache.own_calls import OwnCall, Purpose
@@ -84,6 +85,7 @@ class FileLookup:
         )
         cache.is_root_in_doubt = self.root.is_in_doubt
         self._lister = Lister(client, cache, report)
+        self.directory_guards = DirectoryGuards(cache.own_calls, lambda ino: cache.directory_names.path(ino))
 
     async def lookup(self, parent_ino: int, name: bytes, request: Request) -> Entry:
         client = self._client
@@ -194,6 +196,9 @@ class FileLookup:
             return await self._root_attributes(request, own)
         if own.purpose is Purpose.WRITE_BACK:
             return self._written_back(own)
+        if own.purpose is Purpose.DIRECTORY_GUARD and self._cache.uncached(ino):
+            # A fenced node needs its guards too.  Linux ignores this reply, and goes by the permissions that it has.
+            return Entry(0, ino, S_IFDIR)
         unverified = self._cache.directory_names.take_unverified(request.pid, ino)
         if unverified is not None:
             # Repeat the lookup to get its error.  If the node has recovered since, the path walk must start over.
@@ -358,7 +363,6 @@ class FileLookup:
 
         Takes no cluster lock.  Raises OSError (ENOENT) if the write-back is no longer needed.
         """
-        own = own if isinstance(own, OwnCall) else self._cache.own_calls.of(own)  # SHIM
         ino = self._cache.pages.bulk.wanted(own.state)
         if ino is None or not self._cache.pages.is_mappable(ino) or (inode := self._cache.known(ino).latest) is None:
             raise OSError(errno.ENOENT, os.strerror(errno.ENOENT))

@@ -7,7 +7,6 @@ of `.scoutfs`, which show the successor, and fails all other requests with EIO.
 
 import logging
 import math
-from functools import partial
 
 import trio
 
@@ -16,7 +15,7 @@ from scoutfs.files.inode import SIZE_MAX
 from scoutfs.host.workers import offload
 from scoutfs.log import RepeatFilter
 from scoutfs.mount.callers.threads import all_threads
-from scoutfs.mount.file_locks.lost import LostLocks, holders_text
+from scoutfs.mount.file_locks.lost import LockedFiles, LostLocks, holders_text
 from scoutfs.mount.fuse.notify import BlockingNotifications
 from scoutfs.mount.session.access import VolumeAccess
 from scoutfs.mount.session.carried_state import Loss
@@ -122,6 +121,8 @@ class Frontends:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(make_way)
                 nursery.start_soon(evict_retired, operations, self._kernel.own_calls)
+                if getattr(operations, "directory_locks", None) is not None:
+                    nursery.start_soon(operations.directory_locks.run)
                 await self._kernel.serve()
                 nursery.cancel_scope.cancel()
             with trio.move_on_after(DRAIN_TIMEOUT):
@@ -147,7 +148,7 @@ class Frontend:
         self._log = mount.log
         self._access = access
         self._retirement = retirement
-        self._lost_locks = LostLocks(mount.kernel.device, partial(access.locked_files, operations.open_files))
+        self._lost_locks = LostLocks(mount.kernel.device, self._locked_files)
         self._io_ended = trio.Event()
         self._vacated = trio.Event()
 
@@ -201,6 +202,11 @@ class Frontend:
         self.replaced.set()
         if not successor.fence_text:
             self._log(logging.INFO, "file access has returned")
+
+    async def _locked_files(self) -> LockedFiles:
+        directory_locks = getattr(self.operations, "directory_locks", None)
+        directories = {} if directory_locks is None else await directory_locks.locked()
+        return {**directories, **await self._access.locked_files(self.operations.open_files)}
 
     async def _await_lock_holders(self) -> None:
         """Wait until no program believes that it holds a file lock, and meanwhile name the programs that do.

@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+import fcntl
 import os
 import select
 from collections.abc import Callable, Iterable, Iterator
@@ -58,7 +59,6 @@ class KernelConnection:
         self.sync_page = sync_page
         self.notifications = Notifications(fuse)
         self.own_calls = OwnCalls(self)
-        self.notifications.own_calls = self.own_calls  # SHIM
         self.was_found_lost = False
         """True once `is_lost` has returned True."""
         self._hangups = select.poll()
@@ -155,6 +155,25 @@ class KernelConnection:
         """
         directory = self._shown_at() or find_directory(caller, self.device)
         return syscalls.look_up_in(directory, node, path, name, opened) if directory else errno.ENODEV
+
+    def open_directory(self, caller: int, node: int, path: list[bytes]) -> int | None:
+        """Return the result of `syscalls.open_directory`, or None on an error.  For `caller`, see `look_up_in`."""
+        with contextlib.suppress(OSError):
+            if directory := self._shown_at() or find_directory(caller, self.device):
+                return syscalls.open_directory(directory, node, path, self.device)
+        return None
+
+    def flock(self, fd: int, operation: int) -> int:
+        """Call flock(2) for a result of `open_directory`; return 0 or the error number."""
+        try:
+            fcntl.flock(fd, operation)
+        except OSError as error:
+            return error.errno or errno.EIO
+        return 0
+
+    def close_directory(self, fd: int) -> None:
+        """Close a result of `open_directory`."""
+        os.close(fd)
 
     def can_force_lookups(self) -> bool:
         """Return True if the node can open any directory by its file handle, and can watch its own threads."""

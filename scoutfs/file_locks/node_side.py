@@ -97,7 +97,8 @@ class NodeFileLocks:
 
     def granted(self) -> list[Lock]:
         """Return the locks that programs were granted and have not released, even if the node has lost them."""
-        return [lock for ino in self._acknowledged.held for lock in self._acknowledged.of_file(ino)]
+        locks = self._acknowledged
+        return [lock for ino in locks.held for lock in locks.of_file(ino) if lock.owner.is_program]
 
     def uses(self, ino: int) -> bool:
         """Return True if this node has a lock or a pending request on a file."""
@@ -160,6 +161,7 @@ class NodeFileLocks:
         elif message.op is Op.LIST:
             listed = [(Op.LISTED_HELD, lock) for ino in self.table.held for lock in self.table.of_file(ino)]
             listed += [(Op.LISTED_WAITING, each.lock) for each in self._requests() if each.op is Op.WAIT]
+            listed = [(op, lock) for op, lock in listed if lock.owner.is_program]
             listed.append((Op.LISTED, Lock(0, self._node)))
             self.outgoing += [FileLockMessage(op, lock, message.id) for op, lock in listed]
         else:

@@ -99,7 +99,8 @@ def test_the_node_waits_for_the_last_lock(hosts: Hosts, options: tuple[str, ...]
         # a duplicate keeps the file open, so only the close of the descriptor shows that the lock has ended
         closing("os.dup(fd)")
         rid = fence(hosts, 1)
-        await_holders(mount, closing.process.pid, killed.process.pid, shell.pid)
+        await_holders(mount, closing.process.pid, killed.process.pid, shell.pid, on_directory.process.pid)
+        on_directory("__import__('fcntl').flock(fd, 8)")
         closing("os.close(fd)")
         await_holders(mount, killed.process.pid, shell.pid)
         killed.process.kill()

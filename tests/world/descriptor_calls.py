@@ -13,6 +13,7 @@ from tests.mount import requests
 from tests.mount.file_inode import PAGE
 from tests.mount.requests import Failed
 from tests.world.linux import SETLK, Inode, Mount, failure, run
+from tests.world.scheduler import WaitQueue
 from tests.world.system_calls import File, SystemCalls, _repeated_after_estale
 
 ST_DEV = os.makedev(0, 0xFFFFF)
@@ -22,6 +23,14 @@ _GETLK = 31
 _REQUEST_MAX = 32 * PAGE
 """Maximum size of one READ.  Replies have to fit into the pipe of `Connection`."""
 _FLOCK = struct.Struct("hhqqi4x")
+
+
+class _DirectoryLocks:
+    """The flock(2) locks on one directory, which Linux grants without a request."""
+
+    def __init__(self, mount: Mount) -> None:
+        self.modes: dict[File, int] = {}
+        self.released = WaitQueue(mount.scheduler)
 
 
 class DescriptorCalls(SystemCalls):
@@ -114,6 +123,23 @@ class DescriptorCalls(SystemCalls):
         start, last, mode, pid = struct.unpack("=QQII", reply)
         return _FLOCK.pack(mode, os.SEEK_SET, start, (last + 1 - start) % (1 << 63), pid)
 
+    def flock_directory(self, file: File, operation: int) -> None:
+        """Call flock(2) for an open directory."""
+        locks = vars(file.inode).setdefault("flocks", _DirectoryLocks(self.mount))
+        mode = operation & ~fcntl.LOCK_NB
+
+        def is_free() -> bool:
+            return all(other is file or held == mode == fcntl.LOCK_SH for other, held in locks.modes.items())
+
+        if locks.modes.get(file, mode) != mode:
+            del locks.modes[file]
+            locks.released.wake_all()
+        if mode != fcntl.LOCK_UN:
+            if operation & fcntl.LOCK_NB and not is_free():
+                raise failure(errno.EAGAIN)
+            locks.released.wait_for(is_free)
+            locks.modes[file] = mode
+
     def _walk(self, place: str | Inode) -> contextlib.AbstractContextManager[Inode]:
         if self.is_clone and isinstance(place, str):
             return self.mount.walk([name.encode() for name in place.split("/") if name], is_forced=self._is_forced)
@@ -124,7 +150,7 @@ class DescriptorCalls(SystemCalls):
             return super()._open(inode, flags)
         self.mount.refresh(inode)
         try:
-            handle = run(self._thread.request("opendir", inode.ino))
+            handle = run(self._thread.request("opendir", inode.ino, **self._flags(flags)))
         except Failed as failed:
             if failed.errno != errno.ENOSYS:
                 raise
@@ -150,6 +176,7 @@ class DescriptorCalls(SystemCalls):
                 mount.put(file.inode)
                 mount.end_if_unused()
 
+        self.flock_directory(file, fcntl.LOCK_UN)
         self.files.remove(file)
         mount.open_files -= 1
         mount.in_background(release)

@@ -18,9 +18,11 @@ from scoutfs.mount.session.host import Host
 from scoutfs.mount.session.kernel_connection import KernelConnection
 from scoutfs.storage.device import AlignedBuffers
 from tests.mount.requests import Failed
+from tests.world.descriptor_calls import DescriptorCalls
 from tests.world.descriptors import Condition
 from tests.world.linux import KernelThread, Mount, run
 from tests.world.scheduler import Process, WaitQueue
+from tests.world.system_calls import FOR_LISTING
 
 DEVICE = "0:99"
 """MAJOR:MINOR of every simulated mount."""
@@ -163,6 +165,7 @@ class _Kernel(KernelConnection):
         self._mount = mount
         self._node_started = node_started
         self._dispatcher: Any = None
+        self._guards = DescriptorCalls(mount, [], is_clone=True)
         self.is_serving = False
 
     @contextlib.contextmanager
@@ -246,6 +249,26 @@ class _Kernel(KernelConnection):
                     return 0
         except Failed as failed:
             return failed.errno
+
+    def open_directory(self, caller: int, node: int, path: list[bytes]) -> Any:
+        mount = self._mount
+        if mount.is_reachable:
+            with (
+                contextlib.suppress(Failed),
+                mount.open_handle(node) if mount.opens_handles else mount.walk(path) as inode,
+            ):
+                return self._guards.open(inode, FOR_LISTING)
+        return None
+
+    def flock(self, fd: Any, operation: int) -> int:
+        try:
+            self._guards.flock_directory(fd, operation)
+        except Failed as failed:
+            return failed.errno
+        return 0
+
+    def close_directory(self, fd: Any) -> None:
+        self._guards.close(fd)
 
     def refresh_attributes(self, node: int) -> Any:
         if self.can_force_lookups():

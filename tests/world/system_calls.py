@@ -19,6 +19,8 @@ from tests.mount.requests import Failed
 from tests.world.linux import SETLK, SETLKW, SYNCFS, Dentry, Inode, KernelThread, Mount, failure, run
 
 RENAME_EXCHANGE = 2
+FOR_LISTING = os.O_RDONLY | os.O_DIRECTORY | os.O_NONBLOCK
+"""Flags of opendir(3)."""
 
 _OFFSET_MAX = 2**63 - 1
 _LK_FLOCK = 1
@@ -212,14 +214,16 @@ class SystemCalls:
         with self._walk(path) as directory:
             self.mount.refresh(directory)
             try:
-                handle = run(self._thread.request("opendir", directory.ino))
+                handle = run(self._thread.request("opendir", directory.ino, **self._flags(FOR_LISTING)))
             except Failed as failed:
                 if failed.errno != errno.ENOSYS:
                     raise
-                names = self._read_listing(directory, 0) if directory.listing is None else directory.listing
-            else:
+                handle = 0
+            if handle:
                 names = self._read_listing(directory, handle)
                 run(self._connection.releasedir(handle))
+            else:
+                names = self._read_listing(directory, 0) if directory.listing is None else directory.listing
         return sorted(name.decode() for name in names)
 
     @_repeated_after_estale
@@ -233,6 +237,9 @@ class SystemCalls:
         """Return the reply to statfs(2) for the mount point."""
         with self._walk(""):
             return run(self._thread.request("statfs"))
+
+    def _flags(self, flags):  # SHIM
+        return {"flags": flags} if self._connection.opendir.__defaults__ else {}  # SHIM
 
     def _read_listing(self, directory: Inode, handle: int) -> list[bytes]:
         """Read a directory; without a handle, Linux caches the result."""

@@ -85,6 +85,15 @@ class FileLocks:
         self._has_complained = False
         """True once this node has logged that the current server does not support file locks."""
 
+    @property
+    def has_lease(self) -> bool:
+        """True if the locks of this node are valid."""
+        return self._renewals.is_valid
+
+    async def wait_for_lease(self) -> None:
+        """Wait until `has_lease` is true.  Raises NodeEnded."""
+        await self._renewals.wait_valid()
+
     async def request(self, op: Op, lock: Lock, interruptible: trio.CancelScope | None = None) -> Lock:
         """Execute a TRY, WAIT or TEST request, and return the lock in the answer.  Raises OSError or NodeEnded.
 

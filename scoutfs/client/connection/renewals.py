@@ -39,6 +39,11 @@ class Renewals:
         """True if the node's lease has expired.  False before the first lease is granted."""
         return self._lease.until > -math.inf and not self._lease.is_valid()
 
+    @property
+    def is_valid(self) -> bool:
+        """True if `wait_valid` would return at once."""
+        return self._lease.is_valid()
+
     async def wait_valid(self) -> None:
         """Wait until the lease is valid, without yielding if it already is.  Raises NodeEnded."""
         while not self._lease.is_valid():
