@@ -22,6 +22,8 @@ class NoticeKind(IntEnum):
 
     OWNER = 1
     """The inode has another owner, group, set-ID bit or sticky bit.  The body is its item value, or empty."""
+    MOVED = 2
+    """The directory has another name or parent.  The body is empty."""
 
 
 class Notice(NamedTuple):

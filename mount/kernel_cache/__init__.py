@@ -66,7 +66,7 @@ Request handlers report events to this package, and never assign its fields.  Th
     birth_times          replacement of birth times that have changed
     follow_ups           repeated and deferred notifications
     pruning              eviction of unused inodes, which would keep other nodes from deleting files
-    moved_directories    dentries of directories that another node has moved
+    moved_directories    dentries of directories that another node has moved or renamed
     directory_guard      the node's own flock(2) lock on a directory
     directory_names      names that keep submounts attached during a fence
 """

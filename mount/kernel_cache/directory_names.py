@@ -47,13 +47,14 @@ class DirectoryNames:
             ino = parent_ino
         return list(reversed(names.values()))
 
-    def renamed(self, old: _Name, new: _Name, *, is_exchange: bool) -> None:
-        """Record that the kernel moves a dentry for a rename, or swaps two dentries for an exchange."""
-        moved, other = self.find(*old), self.find(*new)
+    def renamed(self, old: _Name, new: _Name, *, is_exchange: bool) -> list[int]:
+        """Record that the kernel moves a dentry for a rename, or swaps two.  Return the directories among them."""
+        moved, other = self.find(*old), self.find(*new) if is_exchange else None
         if moved is not None:
             self.add(*new, moved)
-        if other is not None and is_exchange:
+        if other is not None:
             self.add(*old, other)
+        return [ino for ino in (moved, other) if ino is not None]
 
     def returned_unverified(self, pid: int, ino: int) -> None:
         """Record that a LOOKUP by the thread `pid` was answered with the directory `ino` from this map."""

@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from itertools import islice
+from stat import S_ISDIR
 from typing import NamedTuple
 
 import trio
@@ -162,7 +163,15 @@ class KernelInodeCache:
         self.directory_names = DirectoryNames()
         self._spared: set[int] = set()
         """Closed files whose kernel inodes can stay valid after a fence; see `spare_closed_files`."""
-        self.moved_directories = MovedDirectories(client, notifications, own_calls)
+        self.moved_directories = MovedDirectories(
+            client,
+            self._inodes,
+            notifications,
+            self.notifier,
+            own_calls,
+            lambda ino: self.directory_names.path(ino),
+            self.pages.defer,
+        )
         self.forced_lookups = ForcedLookups(own_calls)
         self.name_checks = NameChecks(
             client,
@@ -407,7 +416,7 @@ class KernelInodeCache:
         return timeout
 
     def renamed(self, moves: Sequence[Names], pid: int) -> None:
-        """Record a rename, or the two halves of an exchange.  Reply without a checkpoint."""
+        """Record a rename, or the two halves of an exchange.  Pass no checkpoint after making it."""
         self.dentries.move(moves)
         for move in moves:
             self._replied(move.new_dir, move.new_name, pid)
@@ -544,6 +553,8 @@ class KernelInodeCache:
         """Pass the change that another node reports to the kernel."""
         if notice.kind == NoticeKind.OWNER:
             await self.owners.received(notice)
+        elif notice.kind == NoticeKind.MOVED:
+            await self.moved_directories.received(notice.ino)
 
     async def prune_unlinked(self) -> None:
         """Evict the unused inodes that are known to have no links, so that they can be deleted."""
@@ -629,6 +640,9 @@ class KernelInodeCache:
         for record in inodes.dentries.values():
             record.suspect_all()
         self._room_for_names -= self.dentries.count()
+        self.moved_directories.follow_all(
+            [ino for ino, found in inodes.others.items() if S_ISDIR(found.permissions()[0])]
+        )
 
     async def run(self) -> None:
         """Send deferred notifications until cancelled."""

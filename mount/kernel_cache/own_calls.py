@@ -49,7 +49,7 @@ from typing import Any, Protocol
 import outcome
 import trio
 
-from scoutfs.host.workers import Tier, offload, start_in_thread
+from scoutfs.host.workers import THREADS_MAX, Tier, offload, start_in_thread
 from scoutfs.mount.fuse.notify import offload_watched
 from scoutfs.mount.fuse.protocol import Request, node_of
 from scoutfs.mount.host.syscalls import Probed, Refreshed
@@ -115,6 +115,7 @@ class OwnCalls:
     def __init__(self, mount: OwnMount) -> None:
         self.mount = mount
         self._threads: dict[int, OwnCall] = {}
+        self._walkers = trio.CapacityLimiter(THREADS_MAX)
         self._unlimited = trio.CapacityLimiter(math.inf)
         """Limiter without a thread limit, for calls that may block on a later call or on a user's program."""
 
@@ -159,6 +160,11 @@ class OwnCalls:
                 return self.mount.probe_size(b"size-%d" % thread, locks_inode, end)
 
         return await offload_watched(probe, blocked, self._unlimited, Tier.REQUEST_CALL)
+
+    async def walk(self, names: list[bytes], blocked: Callable[[], None]) -> int:
+        """Look up a path of directories; return 0 or the error number.  For `blocked`, see `probe`."""
+        walk = self._recording(OwnCall(Purpose.MOVED_DIRECTORY), partial(self.mount.walk, names))
+        return await offload_watched(lambda _: walk(), blocked, self._walkers, Tier.REQUEST_CALL)
 
     async def start_write_back(self, state: object, ranges: _Ranges) -> None:
         """Start the write-back of (start, length) ranges of a file."""

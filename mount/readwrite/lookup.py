@@ -92,7 +92,7 @@ class FileLookup:
         moved = self._cache.moved_directories
         gone = 0
         if request.pid in moved.callers:
-            await moved.move_dentry(request.pid)
+            await moved.before_request(request.pid, parent_ino)
         while True:
             removals = self._cache.dentries.removals
             try:
@@ -176,7 +176,7 @@ class FileLookup:
             self._cache.forced_lookups.before_getattr(own.state, ino)
             return self._attributes(await self.inode(ino))
         if request.pid in self._cache.moved_directories.callers:
-            await self._cache.moved_directories.move_dentry(request.pid)
+            await self._cache.moved_directories.before_request(request.pid)
         found = self._cache.known(ino)
         if found.kept or found.opens:
             return await self._current_attributes(ino, request, own)

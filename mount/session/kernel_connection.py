@@ -132,7 +132,8 @@ class KernelConnection:
 
     def walk(self, names: list[bytes]) -> int:
         """Look up a path of directories, see `syscalls.walk`."""
-        return syscalls.walk(self.directory, names) if self.is_mounted() else errno.ENOENT
+        directory = self._shown_at()
+        return errno.ENODEV if directory is None else syscalls.walk(directory, names)
 
     def open_control(self) -> int | None:
         """Return a descriptor of `.scoutfs`, see `syscalls.open_dentry`; None if the mount is not visible."""

@@ -21,6 +21,7 @@ from scoutfs.files.data.truncate import finish_truncate, set_size
 from scoutfs.files.data.writing import write
 from scoutfs.files.namespace.create import create
 from scoutfs.files.namespace.linking import unlink
+from scoutfs.files.namespace.rename import Kinship, Names, rename
 from scoutfs.format.payloads import LockMode
 from scoutfs.host.mount_table import mounted_at
 from scoutfs.locks.ranges import LOCK_GROUP
@@ -156,6 +157,9 @@ async def do(client: MemoryClient, cache: KernelInodeCache, name: str, *argument
         world.run(set_attributes, arguments[0], NewAttributes(mtime=arguments[1]), ROOT)
     elif name == "unlink":
         world.run(unlink, arguments[0], arguments[1].encode())
+    elif name == "rename":
+        old_dir, old_name, new_dir, new_name = arguments
+        world.run(rename, Names(old_dir, old_name.encode(), new_dir, new_name.encode()), 0, Kinship(None, None))
     elif name == "archive":
         ino, length = arguments
         world.run(release, ino, 0, length, world.inode(ino).data_version)
