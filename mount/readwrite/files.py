@@ -337,7 +337,11 @@ class ReadWriteFiles(FileLookup):
         finally:
             self._cache.dentries.moving.difference_update(moving)
         self._cache.renamed(moves, request.pid)
-        self._cache.directory_names.renamed(names[:2], names[2:], is_exchange=is_exchange)
+        if directories := self._cache.directory_names.renamed(names[:2], names[2:], is_exchange=is_exchange):
+            # The kernel moves the dentries only after the reply.
+            self._cache.dentries.moving.update(moving)
+            await self._cache.moved_directories.report(directories)
+            self._cache.dentries.moving.difference_update(moving)
 
     async def setxattr(self, ino: int, name: bytes, value: bytes, flags: int, request: Request) -> None:
         self._check_attribute(name)

@@ -19,6 +19,7 @@ from scoutfs.log import Log
 from scoutfs.mount.callers.credentials import known_caller
 from scoutfs.mount.control import tree as control
 from scoutfs.mount.control.handlers import ControlFile, ControlHandlers
+from scoutfs.mount.file_locks.directories import Claim
 from scoutfs.mount.file_locks.handlers import LockHandlers
 from scoutfs.mount.fuse.backlog import Backlog
 from scoutfs.mount.fuse.dispatcher import Dispatcher
@@ -194,6 +195,7 @@ class Operations:
         self._before_unmount = before_unmount
         self._retiring = retiring
         self._locks = file_locks
+        self.directory_locks = None if file_locks is None else file_locks.directories
         self._init_reply = partial(init_reply, acl=acl, keeps_pages=keeps_pages, locks=file_locks is not None)
         self._notifications = notifications or Notifications(fuse)
         self._notifications.backlog = backlog
@@ -217,6 +219,11 @@ class Operations:
         self.retired = earlier.retired + Counter(retired)
         self.raw_handler.last_handle = earlier.raw_handler.last_handle
         self.raw_handler.last_retired = earlier.raw_handler.last_handle
+        self.raw_handler.caches_listings = earlier.raw_handler.caches_listings
+        if self.directory_locks is not None and earlier.directory_locks is not None:
+            # Open directories stay usable.
+            self.directory_locks.inherit(earlier.directory_locks)
+            self._open |= {fh: claim for fh, claim in earlier._open.items() if isinstance(claim, Claim)}
         self.files.root.inherit_doubt()
         self.initialized.set()
 
@@ -237,6 +244,7 @@ class Operations:
         self._notifications.maps_direct_io = bool(flags & DIRECT_IO_ALLOW_MMAP)
         self._notifications.supports_expiry = bool(flags & HAS_EXPIRE_ONLY)
         self._notifications.is_before_6_16 = minor < MINOR_OF_6_16
+        self.raw_handler.caches_listings = self.files.keeps_listings and self.directory_locks is not None
         return self._init_reply(major, readahead, flags)
 
     async def destroy(self, request: Request) -> None:
@@ -333,22 +341,25 @@ class Operations:
         else:
             self.retired_closed.set()
 
-    async def opendir(self, ino: int, request: Request) -> tuple[OpenedDirectory, OpenReply]:
-        if self.files.keeps_listings:
+    async def opendir(self, ino: int, request: Request) -> tuple[OpenedDirectory | Claim, OpenReply]:
+        if self.directory_locks is not None and ino < control.FIRST_INO:
+            return await self.directory_locks.opened(ino, request), OpenReply()
+        if self.directory_locks is None and self.files.keeps_listings:
             # After one ENOSYS, the kernel opens directories without a request, and caches their listings.
             _refuse(errno.ENOSYS)
         return await self._directory(ino, request), OpenReply()
 
     async def readdir(self, ino: int, fh: int, start: int, size: int, request: Request) -> Buffer:
         directory = self._open.get(fh)
-        if directory is None:
+        if directory is None or isinstance(directory, Claim):
             directory = await self._directory(ino, request)
         reply = DirectoryReply(size)
         await directory.readdir(start, reply)
         return reply.contents()
 
     def releasedir(self, fh: int, request: Request) -> None:
-        self._open.pop(fh, None)
+        if isinstance(claim := self._open.pop(fh, None), Claim):
+            claim.close()
 
     async def listxattr(self, ino: int, request: Request) -> bytes:
         names = [] if ino >= control.FIRST_INO else await self.files.listxattr(ino, request)

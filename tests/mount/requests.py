@@ -214,8 +214,8 @@ class Requests(Connection):
     async def release(self, fh):
         await self.send(RELEASE, self._handles[fh].ino, struct.pack("=Q16x", fh))
 
-    async def opendir(self, ino, who):
-        return self._opened(await self.send(OPENDIR, ino, bytes(8), who), ino, 0, who).fh
+    async def opendir(self, ino, who, flags=0):
+        return self._opened(await self.send(OPENDIR, ino, struct.pack("=I4x", flags), who), ino, flags, who).fh
 
     async def readdir(self, ino, start, size=4096, fh=0):
         """Return the entries of one reply; those without attributes have the node id 0."""
