@@ -1,15 +1,19 @@
 """`scoutfs prepare-empty-data-device`: replace the data device of an unmounted volume (spec 01 §8.4)."""
 
 import errno
+import secrets
 import uuid
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from scoutfs.errors import ScoutfsError, UsageError
 from scoutfs.format.block import DATA_START_BLKNO, LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE, build, seal
+from scoutfs.format.generation import GENERATION_TAG_BITS
 from scoutfs.format.superblock import SuperBlock, SuperBlockStruct, SuperFlag
 from scoutfs.host.sizes import size_text
+from scoutfs.repair.transaction import counted
 from scoutfs.storage import Device, SystemIO
+from scoutfs.storage.backup import write_super_block
 from scoutfs.storage.identity import intact_super_block, metadata_fsid
 from scoutfs.storage.reservations.reservation_rules import Reserved
 from scoutfs.storage.reservations.reservations import FenceRecords, is_image, require_reservations
@@ -49,7 +53,7 @@ device must be at least as large as the old one.
   -h, --help   print this help
 
 A device of another volume, another filesystem or a partition table is never overwritten.
-The old device does not change.  Do not mount the volume with it any more.
+The old device does not change, but nodes refuse it from then on.
 
 examples:
   scoutfs {_COMMAND} --check /dev/meta
@@ -122,9 +126,23 @@ def _prepare(request: _Request, io: SystemIO, is_dead: IsDead) -> None:
                     _prepare_fencing(meta, data, super_block.fsid)
                 if not request.check:
                     data.write(SUPER_OFFSET, _data_super(super_block), durable=True)
+                    _outdate_old_device(meta, data, super_block)
                     print(_summary(meta, data, super_block))
     if request.check:
         print("All checks passed.")
+
+
+def _outdate_old_device(meta: Device, data: Device, super_block: SuperBlock) -> None:
+    """Advance the generation of the volume and its new device, so that nodes refuse the old one.
+
+    That takes two steps, because a crash can have left the old device one step ahead (spec 07 §2.1).
+    """
+    tag = secrets.randbits(GENERATION_TAG_BITS)
+    for _ in range(2):
+        super_block = counted(super_block)
+        super_block.raw.id = super_block.generation.next(tag).id
+        data.write(SUPER_OFFSET, _data_super(super_block), durable=True)
+        write_super_block(meta, super_block.build())
 
 
 def _prepare_fencing(meta: Device, data: Device, fsid: int) -> None:

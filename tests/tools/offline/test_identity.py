@@ -110,7 +110,7 @@ def _may_write(command: str, paths: tuple[str, ...]) -> set[str]:
         case "change-quorum-config" | "change-intent-log":
             return metas if len(paths) == 1 else set()
         case _:
-            return {paths[1]} if is_pair and command.endswith("-f") else set()
+            return set(paths) if is_pair and command.endswith("-f") else set()
 
 
 @pytest.mark.parametrize("command", COMMANDS)
