@@ -299,6 +299,26 @@ def test_an_interruption_after_the_commit_does_not_lose_the_report(aged, capsys,
         assert signal.signal(number, earlier) is signal.default_int_handler
 
 
+def test_a_crash_after_the_commit_leaves_the_report_in_a_file(aged, capsys, monkeypatch, tmp_path: Path) -> None:
+    def crash(*arguments) -> None:
+        transaction.commit(*arguments)
+        raise SystemExit
+
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    devices = _store(aged("unmount"))
+    _, early = _files(devices)
+    _overwrite("data", bytes(MIB))
+    with monkeypatch.context() as patches:
+        patches.setattr("scoutfs.repair.repair.commit", crash)
+        with pytest.raises(SystemExit):
+            _repair(capsys, *devices)
+    [saved] = tmp_path.glob("fsck.scoutfs-*")
+    assert saved.read_text().count("\ninode ") + 1 == len(early)
+    capsys.readouterr()
+    fsck.main(["-n", *devices])
+    assert f"{saved} lists the damaged files" in capsys.readouterr().err
+
+
 @pytest.mark.parametrize("stream", ["stdout", "stderr"])
 def test_the_report_survives_the_loss_of_one_stream(aged, capsys, monkeypatch, stream: str) -> None:
     """Ctrl-C also ends a `tee`, and a hangup takes the terminal with the progress bar."""

@@ -10,7 +10,6 @@ import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 from typing import TextIO
 
@@ -26,6 +25,7 @@ from scoutfs.storage.reservations.reservations import fence_all_nodes
 from scoutfs.tools.arguments import Option, expand_devices, output_lost, scan
 from scoutfs.tools.fsck.devices import open_devices, reason_not_to_accept, reason_not_to_repair
 from scoutfs.tools.fsck.output import ProgressBar, json_text, repair_lines, text
+from scoutfs.tools.fsck.saved_reports import SavedReport
 from scoutfs.tools.wrong_paths import mount_points
 
 # The exit statuses of fsck(8).  CORRECTED and UNCORRECTED can be combined.
@@ -193,6 +193,10 @@ def _check(request: _Request, program: str, io: SystemIO | None) -> int:
         for point in points:
             warning = f"the volume is mounted on {point}: only committed changes are checked"
             print(f"{program}: warning: {warning}", file=sys.stderr)
+        saved = SavedReport(found.fsid, meta.path)
+        for path in saved.earlier():
+            advice = "lists the damaged files of an interrupted repair: read it, then remove it"
+            print(f"{program}: {path} {advice}", file=sys.stderr)
         outcome = check_replayed(meta, data, progress=progress)
     ends_mounts = request.offline and not MOUNTS.isdisjoint(outcome.report.counts)
     repairs = (bool(outcome.report.errors) or ends_mounts) and mode != "no-change"
@@ -209,9 +213,13 @@ def _check(request: _Request, program: str, io: SystemIO | None) -> int:
             stream.writelines(f"{line}\n" for line in repair_lines(meta.path, result))
         stream.flush()
 
+    def before_commit(expected: Repaired | None = None) -> None:
+        if expected and (expected.lost_logs or next(expected.files(), None)):
+            saved.save(repair_lines(meta.path, expected))
+        _decline_signals(until_reported, program)
+
     with ExitStack() as until_reported:
         if repairs and (mode != "ask" or _is_wanted()):
-            before_commit = partial(_decline_signals, until_reported, program)
             result = _repair(request, outcome, mode == "automatic", io, before_commit)
         try:
             report(sys.stdout)
@@ -220,6 +228,9 @@ def _check(request: _Request, program: str, io: SystemIO | None) -> int:
             if result is not None and result.changed:
                 report(sys.stderr)
             raise
+        with suppress(OSError, ValueError):  # only a regular file can be synced
+            os.fsync(sys.stdout)
+        saved.discard()
     return _status(outcome, result)
 
 
@@ -244,7 +255,7 @@ def _is_wanted() -> bool:
 
 
 def _repair(
-    request: _Request, outcome: Outcome, automatic: bool, io: SystemIO | None, before_commit: Callable[[], None]
+    request: _Request, outcome: Outcome, automatic: bool, io: SystemIO | None, before_commit: Callable[[Repaired], None]
 ) -> Repaired:
     """Repair the volume and return the result.
 
