@@ -126,8 +126,11 @@ def open_location(
             raise ScoutfsError(f"{args.device}: no ScoutFS volume is mounted here: give the devices of the volume")
         paths = list(getattr(args, "paths", None) or [])
         return Location(_open(args.device, args.metadev, report), paths or [default])
-    commit(mounted, all_logs=all_logs)
+    delay = commit(mounted, all_logs=all_logs)
     files = _open(mounted.data, args.metadev or mounted.metadata, report)
+    if delay:
+        report(delay, True)
+        files.volume.log_losses += (delay,)
     return Location(files, [named.path for named in mounted.operands])
 
 
@@ -162,7 +165,7 @@ def open_volume(args: argparse.Namespace) -> Iterator[Filesystem]:
 
 
 def check_logs(files: Filesystem) -> None:
-    """Raise ScoutfsError if an intent log could not be replayed, for a command that does not count problems."""
+    """Raise ScoutfsError if synced changes may be missing, for a command that does not count problems."""
     if files.volume.log_losses:
         raise ScoutfsError("the result may lack changes that were synced", errno.EIO)
 

@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import sys
 import threading
 from collections.abc import Sequence
 from pathlib import Path
@@ -81,10 +80,11 @@ def on_mount(first: str, others: Sequence[bytes] = ()) -> Mounted | None:
     return Mounted(point, entry.source, None if metadata == entry.source else metadata, operands, has_changes)
 
 
-def commit(mounted: Mounted, *, all_logs: bool = False) -> None:
+def commit(mounted: Mounted, *, all_logs: bool = False) -> str:
     """Commit this node's changes, and other nodes' changes to the named files, so that they are on the devices.
 
-    If that takes too long, print a warning and return.  A mount that cannot commit is silently skipped.
+    Returns a message if that takes too long, and otherwise an empty string.
+     A mount that cannot commit is silently skipped.
 
     all_logs: also commit all changes that other nodes have synced, and raise the stable seq above them
     """
@@ -95,8 +95,8 @@ def commit(mounted: Mounted, *, all_logs: bool = False) -> None:
         reason = "it is not responding"
         with contextlib.suppress(OSError):
             reason = Path(mounted.point, ".scoutfs", "waiting").read_text().strip() or reason
-        text = f"the most recent changes on {mounted.point} may be missing"
-        print(f"scoutfs: {text}: {reason}", file=sys.stderr)
+        return f"the most recent changes on {mounted.point} may be missing: {reason}"
+    return ""
 
 
 def _commit(mounted: Mounted, all_logs: bool) -> None:

@@ -131,13 +131,13 @@ def test_a_mount_that_does_not_commit(
     mounted_at(tmp_path)
     (tmp_path / ".scoutfs/waiting").write_text("waiting for a server\n")
     end = threading.Event()
-    monkeypatch.setattr(mounts, "_commit", lambda mounted: end.wait(60))
+    monkeypatch.setattr(mounts, "_commit", lambda *arguments: end.wait(60))
     monkeypatch.setattr(mounts, "COMMIT_TIMEOUT", 0.01)
     done = rich.run("ls", str(tmp_path / "dirs"))
     end.set()
     assert done.out == rich.on_paths("ls", "dirs").out
     text = f"the most recent changes on {tmp_path} may be missing: waiting for a server"
-    assert done.err == f"scoutfs: {text}\n"
+    assert (done.status, done.err) == (1, f"scoutfs: ls: {text}\n")
 
 
 @pytest.mark.parametrize("command", ["ls", "df"])
