@@ -2,6 +2,7 @@
 
 import errno
 import json
+import os
 import signal
 import socket
 import urllib.request
@@ -17,6 +18,7 @@ import pytest
 from scoutfs import cli
 from scoutfs.errors import ScoutfsError
 from scoutfs.host.isolated import NoAnswer
+from scoutfs.storage.volume import SUPER_OFFSET
 from scoutfs.tools.cluster.storage import StorageFault, can_hang
 from tests.budget import only_soak
 from tests.mounted.archive.site import Site
@@ -256,3 +258,19 @@ def test_hanging_storage_and_the_last_fences(make_hosts: Callable[..., Hosts]) -
         hosts.clusters[leader].run("ls", str(hosts.mounts[leader].directory), timeout=120)
         wait_until(partial(shows, leader, ": degraded", f"Fenced     {nodes[nr]}", problem), "the fence")
     assert shows(other, nodes[client], nodes[follower])
+
+
+def test_an_erased_superblock_of_the_data_device_is_a_problem(cluster: Cluster):
+    volume = cluster.volume(1, loop=False, devices=2)
+    mount = cluster.mount(volume, 0, "wait=20")
+    wait_until(lambda: look(cluster, mount.directory)[0] == 0, "a healthy volume", 60)
+    with open(volume.device, "r+b") as data:
+
+        def is_noticed() -> bool:
+            # A step of the generation that is in flight writes the block again.
+            os.pwrite(data.fileno(), bytes(4096), SUPER_OFFSET)
+            os.fsync(data.fileno())
+            status, view = look(cluster, mount.directory)
+            return status == 1 and "cannot mount the volume again" in json.dumps(view["problems"])
+
+        wait_until(is_noticed, "the problem", 60)

@@ -13,6 +13,7 @@ from scoutfs.host.paths import absolute, mounts_directory
 from scoutfs.tools.status.collector import CollectedVolume, NotMounted, StateCollector
 from scoutfs.tools.status.mounts import at_place
 from scoutfs.tools.status.report import Problem, ProblemSeverity, StatusReport, Thresholds, judge, unreachable
+from scoutfs.tools.status.volume import mount_obstacle
 
 _ARCHIVE_TIMEOUT = 3.0
 """Timeout in seconds for reading the archive's state if the volume has other problems, which may block that read."""
@@ -48,6 +49,7 @@ def read_reports(
             return [unreachable(str(error), ProblemSeverity.DOWN)]
         raise
     reports = [_report(collected, thresholds) for collected in volumes]
+    reports = [_with_superblocks(report, it, deadline) for report, it in zip(reports, volumes, strict=True)]
     if not with_archive:
         return reports
     reports = [_with_archive(report, it, deadline) for report, it in zip(reports, volumes, strict=True)]
@@ -69,6 +71,28 @@ def _report(collected: CollectedVolume, thresholds: Thresholds) -> StatusReport:
     notes += tuple(f"the node at {mount.error}" for mount in collected.mounts if mount.is_out_of_reach)
     mounts = tuple(mount for mount in collected.mounts if not mount.is_out_of_reach)
     return judge(collected.fsid, collected.volume, mounts, thresholds, failure=failure, notes=notes)
+
+
+def _with_superblocks(report: StatusReport, collected: CollectedVolume, deadline: float) -> StatusReport:
+    """Add a problem if the devices of a working node could not be mounted again."""
+    pairs = zip(collected.places, collected.mounts, strict=True)
+    place = next(
+        (it for it, mount in pairs if it.source and it.metadata and mount.is_usable and not mount.is_offline), None
+    )
+    if place is None or collected.volume is None:
+        return report
+    try:
+        reason = Isolated(place.source, mount_obstacle, place.source, place.metadata).result(
+            min(deadline, time.monotonic() + _ARCHIVE_TIMEOUT)
+        )
+    except ScoutfsError as error:
+        if error.errno != errno.EIO or isinstance(error, NoAnswer):
+            return report  # a container may lack the device, and the node itself reports one that hangs
+        reason = str(error)
+    if not reason:
+        return report
+    problem = Problem(ProblemSeverity.DEGRADED, f"this host cannot mount the volume again: {reason}")
+    return replace(report, problems=(*report.problems, problem))
 
 
 def _with_detached(

@@ -12,13 +12,15 @@ from scoutfs.metadata.log_trees import read_log_trees, read_merge_seq
 from scoutfs.metadata.mounts import node_addresses
 from scoutfs.quorum.overview import Overview
 from scoutfs.storage.device import Device
-from scoutfs.storage.volume import read_super_block
+from scoutfs.storage.volume import Volume, VolumeError, read_super_block
 from scoutfs.tools.offline.super_blocks import data_part
 from scoutfs.tools.quorum.volume import read_overview
 
 _NO_RID = 0
 _ATTEMPTS = 20
 """Maximum attempts to read the trees.  On a mounted volume, their blocks can be reused while they are being read."""
+_SUPER_ATTEMPTS = 2
+"""Attempts to read both superblocks, which the leader can change in between."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +68,22 @@ def identify(path: str) -> tuple[int, bool]:
     with Device.open(path) as device:
         super_block = read_super_block(device)
     return super_block.fsid, super_block.is_meta
+
+
+def mount_obstacle(data_path: str, metadata_path: str) -> str:
+    """Return the reason why a mount would refuse the superblocks of a volume's devices, or an empty string.
+
+    Running nodes do not notice such damage.  May block.  Raises DeviceError.
+    """
+    reason = ""
+    for _ in range(_SUPER_ATTEMPTS):
+        try:
+            Volume.open(data_path, None if data_path == metadata_path else metadata_path, writable=False).close()
+        except VolumeError as error:
+            reason = str(error)
+        else:
+            return ""
+    return reason
 
 
 def read_quorum(path: str) -> VolumeState:
