@@ -5,6 +5,7 @@ import os
 from bisect import bisect_left
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from itertools import islice
 from stat import S_IFDIR
 
@@ -44,6 +45,7 @@ class NoRecoveryFiles(RefusingChanges):
     root: the root directory as it was when the volume was mounted
     report: callback for corruption that a request skips instead of failing
     acl: True if access control lists are enabled
+    device: MAJOR:MINOR of the mount
     """
 
     def __init__(
@@ -55,12 +57,13 @@ class NoRecoveryFiles(RefusingChanges):
         notifications: Notifications,
         *,
         acl: bool,
+        device: str = "",
     ) -> None:
         super().__init__(log)
         self._reader = reader
         self._report = report
         self._acl = acl
-        self.directory_names = DirectoryNames()
+        self.directory_names = DirectoryNames(device)
         self.long_cache = LongCache(reader, notifications)
         self.root = RootGuard(
             root,
@@ -68,7 +71,7 @@ class NoRecoveryFiles(RefusingChanges):
             lambda: True,  # there is no server to wait for
             report,
             acl=acl,
-            may_lead_to_mounts=lambda name: self.directory_names.find(ROOT_INO, name) is not None,
+            may_lead_to_mounts=partial(self.directory_names.may_lead_to_mounts, ROOT_INO),
         )
         self._notifications = notifications
         self.buffers = ReplyBuffers()
@@ -91,6 +94,7 @@ class NoRecoveryFiles(RefusingChanges):
             return Entry(timeout if self.long_cache.add_missing(parent, name) else min(timeout, LOOK_INTERVAL))
         except DeviceError:
             # Failing the lookup of a cached directory would detach the mounts below it.
+            self.directory_names.spare_covered_file(parent, name)
             ino = self.directory_names.find(parent, name)
             if ino is None:
                 raise

@@ -1,6 +1,6 @@
 """File access of a `norecovery` mount.  It takes no cluster locks, and reads the committed trees."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 import trio
@@ -36,7 +36,7 @@ class UntrackedCaches:
     async def invalidate_all(self) -> None:
         pass
 
-    async def spare_closed_files(self) -> None:
+    async def spare_closed_files(self, also: Collection[int] = ()) -> None:
         pass
 
     def left_behind(self) -> CachedInodes:

@@ -17,7 +17,8 @@ from tests.mounted.test_rejoining import FLOCK, QUICK, UNLOCK, await_holders, aw
 
 @contextlib.contextmanager
 def mounted(directory: Path, *what: str | Path) -> Iterator[None]:
-    directory.mkdir(parents=True, exist_ok=True)
+    if not directory.exists():
+        directory.mkdir(parents=True)
     subprocess.run(["mount", *what, directory], check=True, timeout=30)
     try:
         yield
@@ -64,3 +65,32 @@ def test_a_mount_in_a_container_survives_a_fence(make_hosts: Callable[..., Hosts
         assert os.listdir(data / "config") == ["secret"]
         with pytest.raises(FileNotFoundError):
             (top / "moved").stat()
+
+
+@pytest.mark.parametrize("flags", [os.O_RDONLY, os.O_RDWR], ids=["reader", "writer"])
+def test_a_mount_on_an_open_file_survives_a_fence(make_hosts: Callable[..., Hosts], tmp_path: Path, flags: int) -> None:
+    hosts = make_hosts("hosts", 1, 1)
+    hosts.set_constants(QUICK)
+    _, nr = hosts.start()
+    mount, data, secret = hosts.mounts[nr], tmp_path / "data", tmp_path / "secret"
+    file = mount.directory / "claim/config"
+    file.parent.mkdir()
+    file.write_text("covered")
+    secret.write_text("secret")
+    hosts.clusters[nr].run("sync", str(file))
+    with (
+        programs_on(hosts) as start,
+        mounted(data, "--bind", "--make-private", file.parent),
+        mounted(data / "config", "--bind", secret),
+    ):
+        program = start(file, flags)
+        rid = fence(hosts, nr)
+        if flags == os.O_RDWR:
+            wait_until(lambda: "close /claim/config of the volume" in mount.read("waiting"), "the reason", 60)
+            assert program("os.close(fd)") == "None"
+        await_rejoin(mount, rid)
+        wait_until(lambda: not fails(file), "file access")
+        if flags == os.O_RDONLY:
+            assert program("os.pread(fd, 1, 0)") == "EIO"
+        assert file.read_text() == "covered"
+        assert (data / "config").read_text() == "secret"

@@ -141,6 +141,9 @@ class _Libc:
         at = self._resolve(directory)._replace(is_clone=True)
         return self._call(at, lambda calls: self._add(calls, calls.clone()))
 
+    def make_clone_writable(self, clone: int) -> None:
+        """Do nothing, since there are no read-only bind mounts."""
+
     # -- descriptors ---------------------------------------------------------------------------------------------------
 
     def open_by_handle(self, fd: int, kind: int, handle: bytes, flags: int) -> int:
@@ -317,6 +320,8 @@ class _Worker(workers.Worker):
         self.is_ready = True
 
     async def run(self, *job: Any) -> None:
+        if job[0] == "describe":
+            return  # there are no bind mounts
         name, _, address, size, to_thread, _ = job
         assert name == "copy", f"the job {job} is not simulated"
         assert address
@@ -371,6 +376,7 @@ def _install(scheduler: Scheduler) -> None:
         linux.ioctl: _Libc.ioctl,
         linux.open_by_handle: _Libc.open_by_handle,
         linux.clone_mount: _Libc.clone_mount,
+        linux.make_clone_writable: _Libc.make_clone_writable,
         linux.prctl: lambda libc, option, value: None,
         linux.use_one_heap: lambda libc: None,
     }

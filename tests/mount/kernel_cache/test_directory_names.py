@@ -8,6 +8,8 @@ import pytest
 from scoutfs.client.connection.renewals import NodeEnded
 from scoutfs.files.namespace.rename import RenameFlag
 from scoutfs.format.superblock import ROOT_INO
+from scoutfs.host.mount_table import mount_table
+from scoutfs.mount.host import submounts
 from scoutfs.mount.kernel_cache.directory_names import DirectoryNames
 from scoutfs.mount.readwrite.lookup import entry_ino
 from scoutfs.storage.device import DeviceError
@@ -74,3 +76,24 @@ def test_a_rename_moves_or_swaps_the_names(is_exchange: bool, expected: list[int
     for ino in (10, 11):
         names.remove(ino)
     assert [names.find(1, b"a"), names.find(2, b"b")] == [None, None]
+
+
+TABLE = """\
+1 1 8:1 / / rw - ext4 /dev/root rw
+2 1 0:50 /claim /data rw - fuse.scoutfs /dev/lun rw
+3 2 8:1 /secret /data/my\\040config rw - ext4 /dev/root rw
+4 2 0:60 / /data/tmp rw - tmpfs none rw
+5 1 8:1 /secret /claim/other rw - ext4 /dev/root rw
+"""
+
+
+async def test_a_failing_lookup_of_a_covered_file_gets_the_error_that_keeps_its_mount(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(submounts, "_tables", lambda: [mount_table(TABLE)])
+    names = DirectoryNames("0:50")
+    names.add(ROOT_INO, b"claim", 10)
+    names.add(10, b"tmp", 11)
+    assert names.covered_files() == {(10, b"my config"): "/claim/my config"}
+    with pytest.raises(OSError, match="memory"):
+        names.spare_covered_file(10, b"my config")
+    for name in (b"tmp", b"other"):
+        names.spare_covered_file(10, name)
