@@ -43,7 +43,8 @@ def replace_super(device: Device, block: bytes) -> None:
     if old != device.read(SUPER_OFFSET, SMALL_BLOCK_SIZE):
         # Until this write is durable, the staging block is needed as it is.
         device.write(SUPER_OFFSET, old, durable=True)
-    if old[SECTOR_SIZE:] != block[SECTOR_SIZE:]:
+    # On a data device, a staging block would look like foreign data.  Only a repair changes more than one sector there.
+    if old[SECTOR_SIZE:] != block[SECTOR_SIZE:] and SuperBlock(SuperBlockStruct.parse(block)).is_meta:
         stage(device, old, block, durable=True)
     device.write(SUPER_OFFSET, block, durable=True)
 
