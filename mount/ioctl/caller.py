@@ -8,8 +8,9 @@ import errno
 import logging
 import os
 import select
+from collections import deque
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import cached_property
 from weakref import WeakValueDictionary
 
@@ -54,6 +55,8 @@ class Callers:
         self._all = trio.Semaphore(CALLS_MAX)
         self._shares = WeakValueDictionary[int, trio.Semaphore]()
         self._is_logged = False
+        self.on_writable_mounts = deque[object](maxlen=USER_REQUESTS_MAX)
+        """The handles that `refuse_read_only_mount` has passed last.  The archiver uses one for all its calls."""
         self.workers = Workers()
         self.has_proc = has_own_proc()
 
@@ -158,6 +161,18 @@ class CallingThread:
         """Raise EROFS if the ioctl's descriptor is on a read-only bind mount.  The FUSE request does not show this."""
         if await self._writable_inode(None) != self._request.ino:
             raise ScoutfsError("the descriptor was replaced during the call", errno.EBADF)
+
+    async def refuse_read_only_mount(self, file: object) -> None:
+        """Do the same as `need_writable_mount` for an administrator, who could make a bind mount writable anyway.
+
+        So a descriptor that cannot be inspected passes, and one that has passed is as good as one open for writing.
+
+        file: the node's handle for the descriptor, if it has one
+        """
+        if file is None or file not in self._host.on_writable_mounts:
+            with suppress(NotPermitted):
+                await self._writable_inode(None)
+            self._host.on_writable_mounts.append(file)
 
     async def inode_of(self, fd: int) -> int:
         """Return the inode number for the thread's descriptor `fd`, whose file is about to be modified.

@@ -4,7 +4,21 @@ If the LOOKUP that revalidates a cached name fails, most versions of Linux drop 
 it, in every container.  But a fenced node fails all requests until it has rejoined.  So it makes an exception: it
 answers the LOOKUP of a cached directory with the inode that Linux already has, without valid attributes.  The system
 call then fails at its next step, the GETATTR of that directory.  The same applies while a device returns errors.
+
+The names of files are not recorded.  The few that are mount points are found in the mount tables when they matter.
 """
+
+import errno
+import math
+import os
+
+import trio
+
+from scoutfs.format.superblock import ROOT_INO
+from scoutfs.mount.host.submounts import mount_points_in
+
+TABLES_AGE = 1.0
+"""Seconds for which failing lookups share one reading of the mount tables."""
 
 CALLERS_MAX = 1000
 """Maximum number of threads with an unverified name.  One that crosses into a submount may never send its GETATTR."""
@@ -14,9 +28,15 @@ _Name = tuple[int, bytes]
 
 
 class DirectoryNames:
-    """Map between the kernel's cached directories and their latest names.  It survives a fence and the rejoin."""
+    """Map between the kernel's cached directories and their latest names.  It survives a fence and the rejoin.
 
-    def __init__(self) -> None:
+    device: MAJOR:MINOR of the mount
+    """
+
+    def __init__(self, device: str = "") -> None:
+        self._device = device
+        self._covered: dict[_Name, str] = {}
+        self._covered_at = -math.inf
         self._inos: dict[_Name, int] = {}
         self._names: dict[int, _Name] = {}
         self._unverified: dict[int, tuple[int, _Name]] = {}
@@ -38,6 +58,35 @@ class DirectoryNames:
     def find(self, parent_ino: int, name: bytes) -> int | None:
         """Return the inode number of the directory that the kernel has cached under a name, or None."""
         return self._inos.get((parent_ino, name))
+
+    def covered_files(self) -> dict[_Name, str]:
+        """Return the names of the mount points that are not directories, each with its path.  Reads /proc."""
+        self._covered = {}
+        self._covered_at = trio.current_time()
+        for path in mount_points_in(self._device) if self._device else ():
+            *directories, name = os.fsencode(path).split(b"/")[1:]
+            parent_ino: int | None = ROOT_INO
+            for directory in directories:
+                parent_ino = parent_ino and self.find(parent_ino, directory)
+            if name and parent_ino and self.find(parent_ino, name) is None:
+                self._covered[parent_ino, name] = path
+        return self._covered
+
+    def may_lead_to_mounts(self, parent_ino: int, name: bytes) -> bool:
+        """Return True for a cached directory or a covered file.  Call this only for a lookup that is about to fail."""
+        if self.find(parent_ino, name) is not None:
+            return True
+        if trio.current_time() > self._covered_at + TABLES_AGE:
+            self.covered_files()
+        return (parent_ino, name) in self._covered
+
+    def spare_covered_file(self, parent_ino: int, name: bytes) -> None:
+        """Raise OSError (ENOMEM) in place of the error of a lookup, if that would detach a mount on a file.
+
+        Linux keeps the dentry only after ENOMEM and EINTR, and programs would repeat the call after EINTR.
+        """
+        if self.find(parent_ino, name) is None and self.may_lead_to_mounts(parent_ino, name):
+            raise OSError(errno.ENOMEM, os.strerror(errno.ENOMEM))
 
     def path(self, ino: int) -> list[bytes]:
         """Return the names that lead from the root to a directory.  They may be stale or incomplete."""

@@ -160,7 +160,7 @@ class KernelInodeCache:
         self._changed_root: bytes | None = None
         self.is_root_in_doubt: Callable[[], bool] = lambda: False
         """Callback that is true while the root's attributes may be stale; see `RootGuard.is_in_doubt`."""
-        self.directory_names = DirectoryNames()
+        self.directory_names = DirectoryNames(device)
         self._spared: set[int] = set()
         """Closed files whose kernel inodes can stay valid after a fence; see `spare_closed_files`."""
         self.moved_directories = MovedDirectories(
@@ -612,13 +612,15 @@ class KernelInodeCache:
         with trio.move_on_after(EVICT_TIMEOUT):
             await self._unused.evict_all()
 
-    async def spare_closed_files(self) -> None:
+    async def spare_closed_files(self, also: Collection[int] = ()) -> None:
         """Drop the pages of closed files after a fence, so that their kernel inodes can stay valid.
 
         Otherwise the inodes would be retired (marked bad), and a bind mount would pin such an inode forever.  If the
         call is cancelled, no further file is spared.
+
+        also: open files to treat in the same way
         """
-        closed = [ino for ino, found in self._inodes.items() if found.is_file and not found.opens]
+        closed = [ino for ino, found in self._inodes.items() if found.is_file and (ino in also or not found.opens)]
         await self._blocking_notifications.invalidate_pages([(ino, 0, SIZE_MAX) for ino in closed])
         self._spared = set(closed)
 

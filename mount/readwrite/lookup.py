@@ -79,7 +79,7 @@ class FileLookup:
             lambda: client.has_leader,
             report,
             acl=acl,
-            may_lead_to_mounts=lambda name: cache.directory_names.find(ROOT_INO, name) is not None,
+            may_lead_to_mounts=lambda name: cache.directory_names.may_lead_to_mounts(ROOT_INO, name),
             take_own_change=self._take_changed_root,
             try_read=partial(client.try_ask, read_lock(ROOT_INO), _root_directory, client.fmt_vers),
         )
@@ -135,6 +135,7 @@ class FileLookup:
     def _unverified_entry(self, parent_ino: int, name: bytes, pid: int) -> Entry | None:
         """Return a fenced node's reply for a cached directory, or None for any other name; see `directory_names`."""
         names = self._cache.directory_names
+        names.spare_covered_file(parent_ino, name)
         ino = names.find(parent_ino, name)
         if ino is None or not self._cache.uncached(ino):
             return None

@@ -7,16 +7,22 @@ of `.scoutfs`, which show the successor, and fails all other requests with EIO.
 
 import logging
 import math
+import os
+from collections.abc import Awaitable, Callable
 
 import trio
 
 from scoutfs.client.node_lifecycle import RETRY_INTERVAL
+from scoutfs.errors import ScoutfsError
 from scoutfs.files.inode import SIZE_MAX
+from scoutfs.host.quoting import shown
 from scoutfs.host.workers import offload
 from scoutfs.log import RepeatFilter
 from scoutfs.mount.callers.threads import all_threads
 from scoutfs.mount.file_locks.lost import LockedFiles, LostLocks, holders_text
 from scoutfs.mount.fuse.notify import BlockingNotifications
+from scoutfs.mount.readwrite.lookup import entry_ino, read_lock
+from scoutfs.mount.readwrite.open_file import ReadWriteOpenFile
 from scoutfs.mount.session.access import VolumeAccess
 from scoutfs.mount.session.carried_state import Loss
 from scoutfs.mount.session.context import MountContext
@@ -92,6 +98,11 @@ class Frontends:
             # The node may take long to leave, and the next mount of the volume wants the same device number.
             await offload(page.close)
 
+    async def _successor(self) -> Frontend:
+        await self._has_next.wait()
+        assert self._next is not None
+        return self._next
+
     def _advance(self) -> Frontend:
         assert self._next is not None
         if self.serving is not None:
@@ -108,7 +119,7 @@ class Frontends:
 
         async def make_way() -> None:
             nonlocal has_made_way
-            await frontend.vacate(self._has_next)
+            await frontend.vacate(self._successor)
             if operations.is_unmounted:
                 return
             has_made_way = True
@@ -182,15 +193,18 @@ class Frontend:
         self._io_ended.set()
         await self._vacated.wait()
 
-    async def vacate(self, successor_started: trio.Event) -> None:
-        """Wait for a fence, remove what must not reach the successor, and return when that node can take over."""
+    async def vacate(self, successor: Callable[[], Awaitable[Frontend]]) -> None:
+        """Wait for a fence, remove what must not reach the successor, and return when that node can take over.
+
+        successor: waits for the next node to start, and returns its frontend
+        """
         await self._io_ended.wait()
         # First, because Linux does not report the close of a retired file, so its lock would never be released.
         await self._await_lock_holders()
-        await self._drop_caches()
+        await self._drop_caches(successor)
         self.obstacle_text = ""
         self._vacated.set()
-        await successor_started.wait()
+        await successor()
         # Again, because Linux grants local file locks even while the node is fenced.
         await self._await_lock_holders()
 
@@ -229,7 +243,7 @@ class Frontend:
             await trio.sleep(POLL_INTERVAL)
         carried.lock_holders = []
 
-    async def _drop_caches(self) -> None:
+    async def _drop_caches(self, successor: Callable[[], Awaitable[Frontend]]) -> None:
         """Leave nothing in the kernel's caches that the successor would mistake for its own."""
         self._waits("for the kernel to drop its caches")
         cache = self._access.cache
@@ -240,16 +254,43 @@ class Frontend:
         messages = RepeatFilter(self._log)
         while True:
             await cache.invalidate_all()
+            # Linux detaches a mount on a retired file.  Its readers can do no harm, but a writer shares its pages with
+            # later opens, and so has to go first.
+            covered = await self._covered_files(successor)
+            only_read = covered.keys() - self._files_open_for_writing()
             # Repeated for files that have been closed meanwhile, since the kernel cannot always evict their inodes.
             with trio.move_on_after(PAGES_TIMEOUT):
-                await cache.spare_closed_files()
-            inos = {*open_files(), *cache.left_behind().files}
-            if await self._retirement.retire(inos):
+                await cache.spare_closed_files(only_read)
+            inos = {*open_files()} - only_read | cache.left_behind().files.keys()
+            if paths := sorted(covered[ino] for ino in inos & covered.keys()):
+                text = f"for programs to close {shown(os.fsencode(paths[0]))} of the volume, which is a mount point"
+            elif await self._retirement.retire(inos):
                 return
-            text = "for its open files to be closed, because its directory is covered or unmounted"
+            else:
+                text = "for its open files to be closed, because its directory is covered or unmounted"
             self._waits(text)
             messages.changed("files", logging.WARNING, f"no file access yet: waiting {text}")
             await trio.sleep(RETRY_INTERVAL)
+
+    async def _covered_files(self, successor: Callable[[], Awaitable[Frontend]]) -> dict[int, str]:
+        """Return the paths of the files that are mount points, by inode number."""
+        cached = self._access.cache.left_behind()
+        while cached.files and (names := cached.directory_names.covered_files()):
+            # The mount tables have only names, and this node can no longer look them up.
+            self._vacated.set()
+            runner = (await successor())._access.runner
+            assert runner is not None
+            try:
+                inos = [await runner.client.ask(read_lock(name[0]), entry_ino, *name) for name in names]
+            except ScoutfsError:
+                await trio.sleep(RETRY_INTERVAL)
+            else:
+                return {ino: path for ino, path in zip(inos, names.values()) if ino is not None}
+        return {}
+
+    def _files_open_for_writing(self) -> set[int]:
+        handles = self.operations.raw_handler.handles.values()
+        return {file.ino for file in handles if isinstance(file, ReadWriteOpenFile) and file.flags & os.O_ACCMODE}
 
     def _waits(self, text: str) -> None:
         self.obstacle_text = f"; it is waiting {text}"

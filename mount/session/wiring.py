@@ -92,7 +92,9 @@ def build_node(
             prepared, participation.client, kernel, mount.options, errors.damaged, carried.lost_changes, log
         )
     else:
-        files = NoRecoveryFiles(reader, prepared.root, log, errors.damaged, kernel.notifications, acl=options.acl)
+        files = NoRecoveryFiles(
+            reader, prepared.root, log, errors.damaged, kernel.notifications, acl=options.acl, device=kernel.device
+        )
         access = NoRecoveryAccess(files, reader.files.blocks.cache)
         access.option_changed("metadata_cache_mb", mount.options["metadata_cache_mb"])
 

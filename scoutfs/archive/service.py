@@ -103,7 +103,10 @@ def _serve_mount(directory: str) -> NoReturn:
 
 def _open_when_needed(directory: str) -> ArchivedVolume:
     """Wait until the volume has an archive policy or a quota limit, then open it."""
-    root = f"/proc/self/fd/{linux.clone_mount(directory)}"
+    clone = linux.clone_mount(directory)
+    with suppress(OSError):  # this mount point may be a read-only view, while programs write through another
+        linux.make_clone_writable(clone)
+    root = f"/proc/self/fd/{clone}"
     reported = ""
     while True:
         try:

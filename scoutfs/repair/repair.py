@@ -117,7 +117,7 @@ def repair_volume(
     may_mix: bool = False,
     undo: Path | None = None,
     progress: Callable[[Progress], None] = lambda progress: None,
-    before_commit: Callable[[], None] = lambda: None,
+    before_commit: Callable[[Repaired], None] = lambda expected: None,
 ) -> Repaired:
     """Repair the errors that a check has found.  The volume must not be mounted on any host.
 
@@ -128,13 +128,20 @@ def repair_volume(
     automatic: fix only errors that affect no user data and have a single correct result
     may_mix: merge all leaves that the device holds if nothing tells which are current; see `MIXING`
     undo: path of a file to create, in which the old contents of blocks that are overwritten in place are saved
-    before_commit: called before each commit, after which only the result tells which files were damaged
+    before_commit: called with the expected result before each commit, after which no check finds the damaged files
 
     Raises ScoutfsError, in which case the volume still has the same files as before.
     """
     is_doubtful = doubtful_blocks(identity) if identity is not None else None
     is_unproven = identity is not None and identity.is_unproven
-    repair = _Repair(meta, data, identity, now, automatic, may_mix, undo, progress, before_commit)
+
+    def announce(expected: Repaired, repaired_meta: Device) -> None:
+        after = expected.after
+        if is_doubtful is not None and after.super_block is not None and _is_whole(after):
+            expected.overwritten = files_in(repaired_meta, after.super_block, is_doubtful, is_unproven=is_unproven)
+        before_commit(expected)
+
+    repair = _Repair(meta, data, identity, now, automatic, may_mix, undo, progress, announce)
     result = Repaired(outcome, outcome)
     if outcome.is_replayed:
         result.after = repair.check_again(outcome)
@@ -143,7 +150,7 @@ def repair_volume(
         if not repair.step(result):
             break
     if is_doubtful is not None and result.changed:
-        if result.after.super_block is not None and not errors_of(result.after.report.findings()) - NOT_REPAIRED:
+        if result.after.super_block is not None and _is_whole(result.after):
             result.overwritten = files_in(meta, result.after.super_block, is_doubtful, is_unproven=is_unproven)
         else:
             result.advice.append("files that had data at the start of the data device have lost it")
@@ -163,6 +170,10 @@ def repair_volume(
     return result
 
 
+def _is_whole(outcome: Outcome) -> bool:
+    return not errors_of(outcome.report.findings()) - NOT_REPAIRED
+
+
 class _Repair:
     def __init__(
         self,
@@ -174,7 +185,7 @@ class _Repair:
         may_mix: bool,
         undo: Path | None,
         progress: Callable[[Progress], None],
-        before_commit: Callable[[], None],
+        before_commit: Callable[[Repaired, Device], None],
     ) -> None:
         self._device = meta
         self._meta = meta
@@ -262,7 +273,9 @@ class _Repair:
             return False
         if is_readable:
             self._check_unused(known)
-        self._before_commit()
+        expected = replace(result, after=after, changed=True, rebuilt=[*result.rebuilt, *filter(None, [rebuilt])])
+        expected.lost_logs = result.lost_logs | lost_logs
+        self._before_commit(expected, self._view("meta", writes))
         commit({"meta": self._device, "data": self._data}, writes, self._undo)
         result.after = after
         result.changed = True

@@ -64,6 +64,9 @@ class Thread(CallingThread):
     async def read(self, address: int, size: int, refused_flags: int = 0) -> bytes:
         return self._data[address - DATA_AT :][:size]
 
+    async def refuse_read_only_mount(self, file: object) -> None:
+        pass
+
     async def inode_of(self, fd: int) -> int:
         return fd
 

@@ -7,10 +7,12 @@ from pathlib import Path
 
 import pytest
 
+from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import SMALL_BLOCK_SIZE, seal
 from scoutfs.format.quorum import Event, QuorumBlock
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.storage import Volume, VolumeError
+from scoutfs.storage.volume import SUPER_OFFSET
 from scoutfs.tools.offline import change_format_version, mkfs, prepare_empty_data_device
 from tests.faults import NthFails
 from tests.images import load, manifest, unpack_volume
@@ -126,7 +128,14 @@ def test_the_prepared_device_matches_the_upstream_tools():
     entry = manifest()["v2-prepared-data"]
     images = {"m": load("v2-1slot", "meta"), "n": Image(entry["data"]["device_bytes"])}
     assert prepare_empty_data_device.main(["-f", "m", "n"], io=MemoryIO(images)) == 0
-    assert images == {"m": load("v2-1slot", "meta"), "n": load("v2-prepared-data", "data")}
+    # The upstream tools leave the generation alone, and so write nothing to the metadata device.
+    for name, expected in {"m": load("v2-1slot", "meta"), "n": load("v2-prepared-data", "data")}.items():
+        ours, theirs = (SuperBlock.parse(it.read(SUPER_OFFSET, 4096)) for it in (images[name], expected))
+        assert ours.generation.lead(theirs.generation) == 2
+        ours.raw.id = theirs.raw.id
+        ours.raw.hdr.seq -= 2 if name == "m" else 0
+        images[name].write(SUPER_OFFSET, ours.build())
+        assert images[name] == expected
 
 
 def test_a_prepared_device_belongs_to_the_volume():
@@ -134,6 +143,8 @@ def test_a_prepared_device_belongs_to_the_volume():
     sparse("n", 70 * MIB)
     assert prepare_empty_data_device.main(["m", "n"]) == 0
     Volume.open("n", "m").close()
+    with pytest.raises(ScoutfsError, match="earlier copy"):
+        Volume.open("d", "m")
 
 
 # Interruptions
