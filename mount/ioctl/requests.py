@@ -110,6 +110,14 @@ _TABLE = (
     _Row(abi.GET_QUOTA_VERSION, _administrator, volume.quota_version),
     _Row(abi.FITRIM, _administrator, volume.trim),
 )
+_CHANGING_OTHERS = frozenset(
+    ioctl.number
+    for ioctl in (
+        *(abi.RESIZE_DEVICES, abi.GROW, abi.ADD_QUOTA_RULE, abi.DEL_QUOTA_RULE, abi.INJECT_TOTL_DELTA),
+        *(abi.SET_HIDDEN, abi.RELEASE_INODE, abi.STAGE_INODE, abi.PUNCH_INODE, abi.SET_INODE_ATTR_X),
+    )
+)
+"""The ioctls that change something other than the open file, so that their handlers do not look at its mount."""
 _ROWS = MappingProxyType({row.ioctl.number: row for row in _TABLE})
 
 
@@ -166,6 +174,8 @@ async def _refuse(call: Call, number: int, reason: str) -> int:
 
 async def _serve(row: _Row, call: Call, argument: bytes) -> int:
     row.admit(call)
+    if row.ioctl.number in _CHANGING_OTHERS and not call.may_write:
+        await call.thread.refuse_read_only_mount(call.file)
     if row.ioctl in (abi.GET_QUOTA_RULES, abi.READ_XATTR_INDEX):
         # The direction bits of these ioctls wrongly declare no input, so the kernel has not copied their argument.
         argument = bytes(await call.read(call.address, row.ioctl.argument.sizeof()))

@@ -281,6 +281,9 @@ def test_descriptors_of_other_mounts_and_read_only_bind_mounts(reader: Mount, to
             subprocess.run(["umount", "-i", "-l", tmp_path], check=True, timeout=30)
         assert call(bound, MOVE, source, 0, 4096, 0) == call(bound, SET_ATTR_X, 512) == -EROFS
         assert call(bound_source, RELEASE, 0, 4096, 2) == as_user(NOBODY, call, bound, SET_ATTR_X, 512) == -EROFS
+        for request in (abi.GROW, abi.ADD_QUOTA_RULE, abi.RELEASE_INODE, abi.SET_HIDDEN):
+            with pytest.raises(OSError, match=os.strerror(EROFS)):
+                fcntl.ioctl(bound, request.number, request.build({}))
         assert call(target, MOVE, 7 << 32 | source, 0, 4096, 0) == 0
         assert call(target, MOVE, bound_source, 4096, 4096, 4096) == -EROFS
     assert (top / "target").read_bytes() == b"a" * 4096

@@ -213,8 +213,8 @@ def _check(request: _Request, program: str, io: SystemIO | None) -> int:
             stream.writelines(f"{line}\n" for line in repair_lines(meta.path, result))
         stream.flush()
 
-    def before_commit(expected: Repaired | None = None) -> None:
-        if expected and (expected.lost_logs or next(expected.files(), None)):
+    def before_commit(expected: Repaired) -> None:
+        if expected.lost_logs or next(expected.files(), None):
             saved.save(repair_lines(meta.path, expected))
         _decline_signals(until_reported, program)
 
