@@ -323,13 +323,13 @@ class MountFlag(IntFlag):
     DIRSYNC = 128
     NOSYMFOLLOW = 256
     NOATIME = 1024
-    NODIRATIME = 2048
     SILENT = 1 << 15
+    RELATIME = 1 << 21
     LAZYTIME = 1 << 25
 
 
-_ALWAYS = MountFlag.NODIRATIME
-"""Flags set on every mount.  Cached listings never reach the node, so it cannot keep the atime of directories."""
+_ALWAYS = MountFlag.RELATIME
+"""Flags set on every mount.  NOATIME overrides this one, and a remount with neither would keep `noatime`."""
 
 # option -> (flags it sets, flags it clears)
 _FLAGS: Mapping[str, tuple[MountFlag, MountFlag]] = MappingProxyType(
@@ -359,7 +359,7 @@ _FLAGS: Mapping[str, tuple[MountFlag, MountFlag]] = MappingProxyType(
         # the kernel has no mandatory locks any more, and FUSE refuses the flag
         "nomand": (MountFlag.NONE, MountFlag.NONE),
         "noiversion": (MountFlag.NONE, MountFlag.NONE),
-        # These have no effect (see `_ALWAYS`), but are accepted because an fstab entry may contain any of them.
+        # These have no effect, but are accepted because an fstab entry may contain any of them.
         **dict.fromkeys(
             ("diratime", "nodiratime", "norelatime", "nostrictatime"),
             (MountFlag.NONE, MountFlag.NONE),

@@ -19,7 +19,7 @@ even to root.  Without an answer, the node prefers a delay or an error to a loss
                                               kernel_cache.pages
   * Is this truncate only Linux's cleanup     readwrite.files           yes, if its size is the cached one: it fails
     after a failed direct write?                                        with EAGAIN rather than change the size
-  * May a reader store to a mapping?          readwrite.backed_pages    yes: on a full volume, reading a hole can fail
+  * Has a reader a writable mapping?          readwrite.backed_pages    yes: on a full volume, reading a hole can fail
   * Is it prefaulting a refused page?         readwrite.backed_pages    no: it is not killed, and keeps retrying
 
     Offline files

@@ -5,7 +5,6 @@ ARE_KNOWN: bool
 
 Its callers may be 64-bit programs with other numbers, and its own calls split a file size over two arguments.
 """
-SENDFILE: int
 UTIMENSAT: int
 MSYNC: int
 OPEN: int

@@ -69,7 +69,6 @@ cdef extern from "<sys/syscall.h>":
     const int writev "NUMBER(writev)"
 
 ARE_KNOWN = are_known
-SENDFILE = sendfile
 UTIMENSAT = utimensat
 MSYNC = msync
 OPEN = open

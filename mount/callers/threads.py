@@ -192,34 +192,12 @@ def maps_writably(tid: int, device: str, ino: int) -> bool | None:
 
     Returns None if the thread is hidden from this process.
     """
+    numbers = ":".join(f"{int(number):02x}" for number in device.split(":") if number)
     try:
-        return bool(_writable_mappings(tid, device, ino))
+        with open(f"/proc/{tid}/maps", "rb") as file:
+            return re.search(rf"(?m)^\w+-\w+ .w.s \w+ {numbers} {ino} ".encode(), file.read()) is not None
     except OSError:
         return False if tid and has_ended(tid) else None
-
-
-def _writable_mappings(tid: int, device: str, ino: int) -> list[range]:
-    """Return the address ranges at which a thread has writable shared mappings of a file.  Raises OSError."""
-    numbers = ":".join(f"{int(number):02x}" for number in device.split(":") if number)
-    with open(f"/proc/{tid}/maps", "rb") as file:
-        found = re.findall(rf"(?m)^(\w+)-(\w+) .w.s \w+ {numbers} {ino} ".encode(), file.read())
-    return [range(int(start, 16), int(end, 16)) for start, end in found]
-
-
-def reads_from(tid: int, call: bytes, device: str, ino: int) -> bool:
-    """Return True if a thread's system call, such as read(2) or splice(2), reads from inode `ino` on `device`.  Blocks.
-
-    `call` is the result of `system_call`.  A read into a mapping of the same file does not count, since it also writes.
-    """
-    if not call[:1].isdigit():
-        return False
-    number, first, second, *_ = call.split()
-    source = second if int(number) == call_numbers.SENDFILE else first
-    with suppress(OSError):
-        file = _file(tid, int(source, 16))
-        is_into_itself = any(int(second, 16) in addresses for addresses in _writable_mappings(tid, device, ino))
-        return (f"{file.major}:{file.minor}", file.ino) == (device, ino) and not is_into_itself
-    return False
 
 
 def truncated_size(call: bytes) -> int | None:

@@ -38,7 +38,7 @@ cdef extern from "<linux/fuse.h>":
         uint32_t flags, mode, umask, open_flags
     struct fuse_read_in:
         uint64_t fh, offset
-        uint32_t size, read_flags
+        uint32_t size, read_flags, flags
     struct fuse_write_in:
         uint64_t fh, offset
         uint32_t size, write_flags, flags

@@ -72,6 +72,8 @@ class Entry:
         self, timeout: float, ino: int = 0, mode: int = 0, nlink: int = 1, uid: int = 0, gid: int = 0, rdev: int = 0,
         size: int = 0, blocks: int = 0, atime: int = 0, mtime: int = 0, ctime: int = 0,
     ) -> None: ...  # fmt: skip
+    def show_atime(self, atime: int | None) -> None:
+        """Replace the access time, unless `atime` is None."""
 
 def attributes_of(inode: AnyInode, timeout: float) -> Entry:
     """Return the attributes of an inode, which the kernel may cache for `timeout` seconds.

@@ -76,6 +76,10 @@ cdef class Entry:
     def st_size(self, int64_t size):
         self.out.attr.size = size
 
+    def show_atime(self, atime):
+        if atime is not None:
+            self.out.attr.atime, self.out.attr.atimensec = <int64_t>(atime // NANOSECONDS), atime % NANOSECONDS
+
     @property
     def birth_time(self):
         return self.birth_seconds * NANOSECONDS + self.birth_nanoseconds

@@ -17,7 +17,7 @@ cdef class Pages:
     cdef int _invalidations
     cdef bint _may_miss_write
     cdef unsigned long long _bypasses
-    cdef tuple _pending, _refills
+    cdef tuple _pending, _refills, _unfilled
     cdef dict _readers
 
     cpdef add_reader(self, pid, uid)
@@ -32,6 +32,7 @@ cdef class CachedInode:
     cdef long long _first_size
     cdef unsigned int _mode, _uid, _gid, _nlink
     cdef public object latest, birth_time
+    cdef object _read_at, _read_ctime
     cdef KernelSize _size
     cdef Pages _pages
 
@@ -40,4 +41,6 @@ cdef class CachedInode:
     @cython.locals(size=KernelSize, present=cython.longlong)
     cpdef bint replied(self, InodeItem inode, bint is_current) except -1
     cpdef size_shown(self, InodeItem inode)
+    cpdef atime_shown(self, InodeItem inode)
+    cpdef bint is_unread(self, InodeItem inode) except -1
     cpdef count_handle(self, int change, int use, bint flushes)

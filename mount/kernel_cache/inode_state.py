@@ -9,6 +9,7 @@ from __future__ import annotations
 import stat
 from collections.abc import Iterable
 from enum import IntFlag, auto
+from mmap import PAGESIZE
 
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.mount.kernel_cache.kernel_size import KernelSize
@@ -20,6 +21,8 @@ READERS_MAX = 64
 """Maximum number of threads that are remembered as readers of one file."""
 REFILLS_MAX = 256
 """Number of recent READs that a cached write can check for pages that it has left wrong."""
+UNFILLED_MAX = 64
+"""Number of failed READs of one file whose pages may stay in the cache."""
 _NO_GAP = 2**63 - 1
 """Offset that is past the end of every file."""
 
@@ -66,6 +69,9 @@ class CachedInode:
         self.moves = 0
         self.birth_time: int | None = None
         self.has_old_birth_time = False
+        # Time of the first read after the change of the file at `_read_ctime`.
+        self._read_at = 0
+        self._read_ctime: int | None = None
         # Attributes in the last reply.  `_size` takes over once the file is opened or its size changes.
         self._first_size = -1
         self._mode = 0
@@ -143,6 +149,25 @@ class CachedInode:
         """Return the size to put in a reply.  Call `replied` with the same inode first."""
         return inode.posix_size if self._size is None or not self.opens else self._size.shown()
 
+    def is_unread(self, inode: InodeItem) -> bool:
+        """Return True if a file counts as new mail: no read of its latest contents is stored, or known to this node."""
+        return inode.atime <= inode.mtime and inode.size > 0 and self._read_ctime != inode.ctime
+
+    def was_read(self, inode: InodeItem, now: int) -> None:
+        """Record that a program has read a file for which `is_unread` holds.  `now` is in nanoseconds since 1970."""
+        self._read_at = now
+        self._read_ctime = inode.ctime
+
+    def forget_read(self) -> None:
+        """Undo `was_read`, because a program has set the access time."""
+        self._read_ctime = None
+
+    def atime_shown(self, inode: InodeItem) -> int | None:
+        """Return the time from `was_read` if a reply must show it because it is not stored yet, otherwise None."""
+        if self._read_ctime is None or self._read_ctime != inode.ctime or self._read_at <= inode.atime:
+            return None
+        return self._read_at
+
     def count_handle(self, change: int, use: int, flushes: bool) -> None:
         """Record that a handle was opened (1) or closed (-1).  `use` combines `CHANGES`, `CACHES` and `MAPS`."""
         self.opens += change
@@ -195,6 +220,8 @@ class Locked(IntFlag):
     """A request that is waiting for offline data, for free space, or for the kernel's size to change."""
     UNREAD = auto()
     """Any READ that has not been answered."""
+    WHOLE_FOLIO = auto()
+    """Addition to another reason for a WRITE, which may cover only a part of the folio that it keeps locked."""
 
 
 class Pages:
@@ -222,6 +249,8 @@ class Pages:
         """User ID of each recent reader, by thread ID, oldest first."""
         self._refills: tuple[tuple[int, int, int, int], ...] = ()
         """(start, end, thread ID, `additions`) of the READs that `filled` has recorded, oldest first."""
+        self._unfilled: tuple[tuple[int, int, int], ...] = ()
+        """(start, end, `additions`) of the ranges that `read_failed` has recorded, oldest first."""
         self._gap_from = _NO_GAP
         """Smallest size passed to `suspect` since the last cached write; the next may clear pages from there on."""
         self._invalidations = 0
@@ -286,7 +315,11 @@ class Pages:
 
     def ranges(self, reasons: int) -> list[tuple[int, int]]:
         """Return the (start, end) of each request that keeps pages locked for one of the `Locked` reasons."""
-        return [(start, end) for reason, start, end in self._pending if reason & reasons]
+        return [
+            self.folios_of(start, end) if self._unfilled and reason & Locked.WHOLE_FOLIO else (start, end)
+            for reason, start, end in self._pending
+            if reason & reasons
+        ]
 
     def is_pending(self, reasons: int, start: int, end: int) -> bool:
         """Return True if a request keeps any part of a byte range locked for one of the `Locked` reasons."""
@@ -295,6 +328,44 @@ class Pages:
     def is_read_at(self, size: int) -> bool:
         """Return True if a READ or a stalled request has locked the partial last page of a file of this size."""
         return self.is_pending(Locked.UNREAD | Locked.STALLED, size, size)
+
+    # Spec 05 §10.12.  The pages of a failed READ stay in the cache, *unfilled*.  They may form large folios, each of
+    # which Linux locks and requests as a whole.
+
+    def read_failed(self, start: int, end: int) -> list[tuple[int, int]]:
+        """Record the failure of a READ; return the (start, end) of earlier ones whose pages must now be dropped."""
+        if end - start <= PAGESIZE:
+            return []
+        self.forget_unfilled(start, end, self.additions)
+        self.add(start, end)
+        self._unfilled += ((start, end, self.additions),)
+        return [(at, stop) for at, stop, _ in self._unfilled[:-UNFILLED_MAX]]
+
+    def forget_unfilled(self, start: int, end: int, additions: int) -> None:
+        """Record that a byte range has been read or dropped.  For `additions`, see `forget_refills`."""
+        if self._unfilled:
+            self._unfilled = tuple(
+                [
+                    (at, at + length, failed)
+                    for first, stop, failed in self._unfilled
+                    for at, length in outside(first, stop, [(start, end)] if failed <= additions else [])
+                ]
+            )
+
+    def unfilled_in(self, start: int, end: int) -> list[tuple[int, int]]:
+        """Return the (start, end) of the parts of a byte range that may be unfilled."""
+        return [(max(at, start), min(stop, end)) for at, stop, _ in self._unfilled if max(at, start) < min(stop, end)]
+
+    def is_readahead(self, start: int, end: int) -> bool:
+        """Return True if a READ may fail without harm, because Linux repeats it for the folios that a program needs."""
+        return end - start > PAGESIZE and not (self._unfilled and self.unfilled_in(start, end))
+
+    def folios_of(self, start: int, end: int) -> tuple[int, int]:
+        """Return the range that a cached write may keep locked.  What exceeds the write holds no data."""
+        for at, stop, _ in self._unfilled:
+            if at < end and start < stop:
+                start, end = min(start, at), max(end, stop)
+        return start, end
 
     # Spec 05 §10.6, rule 15.  A cached write changes pages before it sends its WRITE, so a READ that is answered in
     # between can leave a wrong page in the cache.  Such *refills* are recorded while either of two things is possible:

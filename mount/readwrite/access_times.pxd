@@ -3,16 +3,19 @@
 cimport cython
 
 from scoutfs.files.inode_item cimport InodeItem
+from scoutfs.mount.kernel_cache.inodes cimport KernelInodeCache
 from scoutfs.mount.readwrite.pending_reads cimport PendingRead, PendingReads
 from scoutfs.mount.readwrite.recent_uses cimport RecentUses
 
 
 @cython.final
 cdef class AccessTimes:
-    cdef readonly object _client, _cache, _mode, _mode_checked_at, _crowded
+    cdef KernelInodeCache _cache
+    cdef readonly object _client, _mode, _mode_checked_at, _crowded, _links
     cdef bint _is_noatime
     cdef readonly RecentUses _uses
     cdef readonly PendingReads _pending
 
     cpdef bint opened(self, InodeItem inode, int flags, bint is_new) except -1
+    cdef bint _counts(self, now) except -1
     cdef _note(self, InodeItem inode, now)

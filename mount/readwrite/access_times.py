@@ -1,7 +1,8 @@
 # cython: annotation_typing=False, auto_pickle=False
 """Tracking of the files that programs read, and the task that stores their atimes (docs/design.md#access-times).
 
-Cached reads never reach the node, so it goes by opens, and by files that stay open.
+Cached reads never reach the node, so it also goes by opens, and by files that stay open.  But the first read after a
+change has to be a real one, because it ends the state that mail programs show as new.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import os
 import random
 import time
 from contextlib import suppress
+from functools import partial
 
 import trio
 
@@ -40,6 +42,8 @@ FLUSH_TIMEOUT = 10.0
 """Maximum seconds by which access times delay a sync or an unmount."""
 FLUSH_STALL = 2.0
 """Seconds for which those wait for one group."""
+LINKS_MAX = 10_000
+"""Number of symbolic links above which their targets are dropped from the kernel's cache before an hour is over."""
 AT_ONCE = 32
 """Number of inodes that are handled in one turn of the event loop."""
 
@@ -59,21 +63,56 @@ class AccessTimes:
         self._uses = RecentUses()
         self._pending = PendingReads()
         self._crowded = trio.Event()
+        self._links: dict[int, int] = {}
+        """Time at which the kernel has cached the target of each symbolic link, oldest first."""
+
+    async def watch_reads(self, inode: InodeItem, flags: int) -> None:
+        """Before the open of an unread file with cached pages, drop enough of them that a read reaches the node.
+
+        Programs read a file from its start, or what has been added to its end.  Any other read counts after a day.
+        """
+        now = time.clock_gettime_ns(KERNEL_CLOCK)
+        if flags & _MODE_BITS not in _READING or not self._counts(now):
+            return
+        pages = self._cache.pages
+        if pages.is_mappable(inode.ino):
+            self.read(inode)  # the pages may be pinned, so the open has to count
+        elif now - inode.ctime >= DAY:
+            await pages.drop(inode.ino)
+        else:
+            await pages.drop(inode.ino, 0, 1)
+            await pages.drop(inode.ino, inode.size - 1, inode.size)
 
     def opened(self, inode: InodeItem, flags: int, is_new: bool) -> bool:
         """Record an open(2) with these flags.  Return True if it counts as a reader, for which `closed` must follow."""
         if flags & _MODE_BITS not in _READING:
             return False
         now = time.clock_gettime_ns(KERNEL_CLOCK)
-        if now != self._mode_checked_at:  # this takes a system call, so once for each tick of the clock is enough
-            self._mode_checked_at = now
-            self._is_noatime = self._mode.is_noatime()
-        if self._is_noatime:
+        if not self._counts(now):
             return False
         self._uses.opened(inode, now / 1e9, is_new)
-        if not is_new:
+        if not is_new and not self._cache.known(inode.ino).is_unread(inode):
             self._note(inode, now)
         return True
+
+    def read(self, inode: InodeItem) -> None:
+        """Record a read through a handle that counts as a reader.  Its open has covered all but a change since."""
+        found = self._cache.known(inode.ino)
+        if found.is_unread(inode):
+            now = time.clock_gettime_ns(KERNEL_CLOCK)
+            found.was_read(inode, now)
+            self._note(inode, now)
+
+    def used(self, inode: InodeItem) -> None:
+        """Record that a directory was listed or a symbolic link read.  Their times are renewed only once a day."""
+        now = time.clock_gettime_ns(KERNEL_CLOCK)
+        if now - inode.atime >= DAY and self._counts(now):
+            self._note(inode, now)
+
+    def followed(self, inode: InodeItem) -> None:
+        """Record that the kernel has requested the target of a symbolic link, which it will cache."""
+        self.used(inode)
+        self._links.setdefault(inode.ino, time.clock_gettime_ns(KERNEL_CLOCK))
 
     def closed(self, ino: int) -> None:
         """Record that a reader has closed its handle."""
@@ -82,6 +121,7 @@ class AccessTimes:
     def forget(self, ino: int, atime: int | None = None) -> None:
         """Forget the reads of a file, because a program has set its atime or discarded its contents."""
         self._pending.forget(ino)
+        self._cache.known(ino).forget_read()
         self._uses.forget(ino, time.clock_gettime_ns(KERNEL_CLOCK) / 1e9, atime)
 
     def use_of(self, ino: int) -> FileUse:
@@ -96,6 +136,7 @@ class AccessTimes:
                 await self._crowded.wait()
             self._crowded = trio.Event()
             await self._renew()
+            self._expire_links()
             is_crowded = self._pending.is_crowded
             for group, since in list(self._pending.due_since.items()):
                 delay = delay or random.uniform(*DELAYS)
@@ -114,6 +155,20 @@ class AccessTimes:
                 if stalled.cancelled_caught:
                     return
 
+    def _counts(self, now: int) -> bool:
+        """Return False while the mount has `noatime`."""
+        if now != self._mode_checked_at:  # this takes a system call, so once for each tick of the clock is enough
+            self._mode_checked_at = now
+            self._is_noatime = self._mode.is_noatime()
+        return not self._is_noatime
+
+    def _expire_links(self) -> None:
+        """Drop the cached targets of symbolic links once an hour, so that their next use reaches the node."""
+        now = time.clock_gettime_ns(KERNEL_CLOCK)
+        if len(self._links) > LINKS_MAX or abs(now - next(iter(self._links.values()), now)) >= HOUR:
+            self._cache.pages.defer(partial(self._cache.drop_link_targets, list(self._links)))
+            self._links.clear()
+
     def _note(self, inode: InodeItem, now: int) -> None:
         if not is_newer(now, inode, inode.atime, HOUR):
             return
@@ -129,7 +184,9 @@ class AccessTimes:
                 lock = inode_request(ino // LOCK_GROUP, LockMode.READ)
                 inode = await self._client.ask(lock, read_inode_item, ino, self._client.fmt_vers)
                 if inode is not None and self._cache.is_open(ino):
-                    self._note(inode, time.clock_gettime_ns(KERNEL_CLOCK))
+                    found = self._cache.known(ino)
+                    if found.has_pages or not found.is_unread(inode):
+                        self._note(inode, time.clock_gettime_ns(KERNEL_CLOCK))
             await next_turn()
 
     async def _store(self, group: int) -> None:

@@ -41,7 +41,7 @@ from scoutfs.files.store import inode_request
 from scoutfs.format.payloads import LockMode
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.log import Log
-from scoutfs.mount.callers.threads import PATIENCE, in_own_thread, is_populating, maps_writably, reads_from, system_call
+from scoutfs.mount.callers.threads import PATIENCE, in_own_thread, is_populating, maps_writably, system_call
 from scoutfs.mount.kernel_cache.inode_state import Locked, outside
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 
@@ -156,16 +156,6 @@ class BackedPages:
         """
         self.returns = 0
 
-    async def may_store(self, pid: int, ino: int) -> bool:
-        """Return True if the thread `pid`, which is waiting for a page of a file, may be about to store to it."""
-        with trio.move_on_after(PATIENCE):
-            maps = await in_own_thread(partial(maps_writably, pid, self._device, ino))
-            if not maps:
-                return maps is None  # None: /proc hides the thread, so assume the worst
-            call = await system_call(pid)
-            return not await in_own_thread(partial(reads_from, pid, call, self._device, ino))
-        return True  # /proc blocks while a page fault holds the lock of the address space
-
     async def refused(self, tid: int, ino: int, offset: int, error: Exception) -> None:
         """Record that a READ failed for lack of space, quota or online data; kill the caller if it spins on the page.
 
@@ -199,7 +189,7 @@ class BackedPages:
         found = (maps_writably(tid, self._device, ino) is not False for tid in reversed(tids))
         with trio.move_on_after(PATIENCE):
             return await in_own_thread(partial(any, found))
-        return True
+        return True  # /proc blocks while a page fault holds the lock of the address space
 
     async def end_under(self, lock: RevokedLock, first: int) -> None:
         """End all loans under a revoked lock, after its pages are dropped.  `first` is its first inode number."""

@@ -4,7 +4,6 @@
 from __future__ import annotations
 
 import errno
-import mmap
 import os
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -112,6 +111,8 @@ class ReadWriteOpenFile:
 
         The cached values are discarded when either part changes.
         """
+        self._noted: Inode | None = None
+        """The `_inode` of the last read that was reported for the access time."""
         # The first read sets these two.
         self._inode: Inode
         self._extents: KnownExtents
@@ -137,15 +138,41 @@ class ReadWriteOpenFile:
         """
         # A read makes the kernel invalidate the atime.
         self._cache.directories.outdate(self.ino)
+        data = None
         if pages:
-            self._cache.known(self.ino).read_arrived(pid, uid)
-        if pages and size > mmap.PAGESIZE:
-            # Readahead need not wait.  If it fails, the kernel requests the pages that a program needs one by one.
-            return await self._read_pages(offset, size, pid, uid)
-        if not pages and size < SMALLEST * BLOCK_SIZE:  # larger reads may have been prefetched
+            data = await self._fill_cache(offset, size, pid, uid)
+        elif size < SMALLEST * BLOCK_SIZE:  # larger reads may have been prefetched
             data = await self._read_unlocked(offset, size)
-            if data is not None:
-                return data
+        if data is None:
+            data = await self._read_once_staged(offset, size, False, pid, uid)
+        if self._is_reader and self._noted is not self._inode:
+            self._noted = self._inode
+            self._runner.access_times.read(InodeItem(self._inode))
+        return data
+
+    def write(self, offset: int, data: Buffer | Spooled, request: Request) -> Awaitable[int]:
+        """Write `data` at `offset`, and return the number of bytes written; see `Write.run`."""
+        return Write(self._runner, self.ino, offset, data, request, self.direct_io, self._keeps_waiting).run()
+
+    async def _fill_cache(self, offset: int, size: int, pid: int, uid: int) -> Buffer:
+        """Read for the page cache.  Readahead fails instead of waiting for offline data or space."""
+        found = self._cache.known(self.ino)
+        found.read_arrived(pid, uid)
+        pages = found.pages()
+        start, end = whole_blocks(offset, size)
+        try:
+            if pages.is_readahead(start, end):
+                data = await self._read_pages(offset, size, pid, uid)
+            else:
+                data = await self._read_once_staged(offset, size, True, pid, uid)
+        except BaseException:
+            for earlier in pages.read_failed(start, end):
+                self._cache.pages.invalidate_after_reply(self.ino, *earlier)
+            raise
+        pages.forget_unfilled(start, end, pages.additions)
+        return data
+
+    async def _read_once_staged(self, offset: int, size: int, pages: bool, pid: int, uid: int) -> Buffer:
         # Pages are shared, so a mapping of another handle could store to them.
         is_read_only = not (self._use or self.wants_recall) and not (pages and self._cache.known(self.ino).writers)
         locks = KernelLocks(pid, whole_blocks(offset, size) if pages else None, False, uid, is_read_only)
@@ -161,10 +188,6 @@ class ReadWriteOpenFile:
             if error.errno in (errno.ENOSPC, errno.EDQUOT) or (pages and error.errno == errno.ENODATA):
                 await self._runner.backed.refused(pid, self.ino, offset, error)
             raise
-
-    def write(self, offset: int, data: Buffer | Spooled, request: Request) -> Awaitable[int]:
-        """Write `data` at `offset`, and return the number of bytes written; see `Write.run`."""
-        return Write(self._runner, self.ino, offset, data, request, self.direct_io, self._keeps_waiting).run()
 
     async def _read_unlocked(self, offset: int, size: int) -> Buffer | None:
         """Try a direct read without holding the cluster lock; return None if it has to be repeated under the lock.
@@ -220,19 +243,19 @@ class ReadWriteOpenFile:
                 if is_offline:
                     self._has_archive = await runner.staging.has_archiver()
                 else:
-                    needs_blocks = await self._borrow(start, end, pid, uid)
+                    needs_blocks = await self._borrow(start, end, uid)
 
-    async def _borrow(self, start: int, end: int, pid: int, uid: int) -> bool:
+    async def _borrow(self, start: int, end: int, uid: int) -> bool:
         """Try to borrow blocks for the holes in a byte range; return False if the READ should proceed without them.
 
-        If no blocks are available, a caller that only reads gets its pages anyway, without waiting for space.  For a
-        caller that may store to them, this raises NoSpace or QuotaExceeded.
+        If no blocks are available, a file without a writable mapping gets its pages anyway, without waiting for space.
+        With one, this raises NoSpace or QuotaExceeded even for a caller that only reads, since all share the pages.
         """
         backed = self._runner.backed
         ino = self.ino
-        is_readahead = end - start > mmap.PAGESIZE  # any mapping could store to its pages
-        may_store = partial(backed.is_mapped, ino) if is_readahead else partial(backed.may_store, pid, ino)
-        # `lend` commits before it gives up.  After one refusal, only a page fault is worth that cost.
+        is_readahead = self._cache.known(ino).pages().is_readahead(start, end)
+        may_store = partial(backed.is_mapped, ino)
+        # `lend` commits before it gives up.  After one refusal, only a page that a mapping may need is worth that cost.
         if self._is_full and not backed.has_loans() and (is_readahead or not await may_store()):
             if backed.lend_at_once(ino, start, end, uid):
                 self._is_full = False

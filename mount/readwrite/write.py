@@ -118,7 +118,7 @@ class Write:
                     if not self.direct and (self._done < length or self._is_misplaced):
                         await self._drop_unwritten()
                 await self.cache.sizes.wait_for_readers(self.found, self.offset + done)
-            suspects = None if self.direct else self.cached.take_suspects(self.offset, self.offset + done, request.pid)
+            suspects = None if self.direct else self._suspects(done)
             if suspects:  # rule 15
                 await self.cache.pages.drop_suspects(self.ino, suspects, self.offset, self.offset + done)
                 await self.cache.sizes.wait_for_readers(self.found, self.offset + done)
@@ -140,6 +140,13 @@ class Write:
                 self.cached.writes_received()
             if self._answered is not None:
                 self._answered.set()
+
+    def _suspects(self, done: int) -> list[tuple[int, int]]:
+        """Return the ranges that must be invalidated before the reply to a cached write of `done` bytes."""
+        suspects = self.cached.take_suspects(self.offset, self.offset + done, self.request.pid)
+        # Invalidations may skip unfilled pages, so this write must not leave data in them.
+        start, end = self._filled_pages()
+        return suspects + self.cached.unfilled_in(start, min(end, self.offset + done))
 
     async def _drop_unwritten(self) -> None:
         """Invalidate the pages in which the kernel has put data that a cached write did not write at that offset.

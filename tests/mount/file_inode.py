@@ -22,7 +22,7 @@ KernelThread = Any
 
 
 class Page:
-    """Page of the cache.  It keeps its contents when it is removed."""
+    """Page of the cache.  It keeps its contents when it is removed.  The pages of a large folio share their lock."""
 
     def __init__(self, lock: Any = None) -> None:
         self.data, self.lock = bytearray(PAGE), lock or trio.Semaphore(1)
@@ -37,6 +37,8 @@ class FileInode:
     """
 
     requests: Any
+    folio_pages = 1
+    """Largest number of pages in a folio.  From Linux 7.4 on, readahead makes large ones, and nothing else does."""
 
     def __init__(self) -> None:
         self.pages: dict[int, Page] = {}
@@ -57,6 +59,12 @@ class FileInode:
         raise NotImplementedError
 
     # -- functions of the kernel ---------------------------------------------------------------------------------------
+
+    def folio_of(self, index: int) -> dict[int, Page]:
+        """Return the cached pages of the folio that contains a cached page, by index."""
+        first, lock = index - index % self.folio_pages, self.pages[index].lock
+        nearby = ((at, self.pages.get(at)) for at in range(first, first + self.folio_pages))
+        return {at: page for at, page in nearby if page is not None and page.lock is lock}
 
     async def change_attributes(self, thread: KernelThread, entry: Any, version: int) -> None:
         if version == self.version and not self.is_unstable:
@@ -91,8 +99,9 @@ class FileInode:
             if start < (index + 1) * PAGE and index * PAGE < end:
                 async with thread.holding(page.lock):
                     if self.pages.get(index) is page:
-                        await self.launder(thread, index, page)
-                        del self.pages[index]
+                        for at, part in self.folio_of(index).items():
+                            await self.launder(thread, at, part)
+                            del self.pages[at]
 
     async def launder(self, thread: KernelThread, index: int, page: Page) -> None:
         if page.is_dirty:
@@ -113,8 +122,8 @@ class FileInode:
             for at, page in enumerate(pages):
                 page.data[:], page.is_uptodate = data[at * PAGE : (at + 1) * PAGE].ljust(PAGE, b"\0"), True
         finally:
-            for page in pages:
-                page.lock.release()
+            for lock in dict.fromkeys(page.lock for page in pages):
+                lock.release()
 
     async def readahead(self, thread: KernelThread, handle: int, index: int) -> None:
         async def fill(background: KernelThread) -> None:
@@ -124,8 +133,12 @@ class FileInode:
         end, pages = -(-self.size // PAGE), []
         await thread.preempt("readahead")
         for at in itertools.takewhile(lambda at: at not in self.pages, range(index, end)):
-            pages.append(self.pages.setdefault(at, self.new_page()))
-            pages[-1].lock.acquire_nowait()
+            page = self.pages[at] = self.new_page()
+            if pages and at % self.folio_pages:
+                page.lock = pages[-1].lock
+            else:
+                page.lock.acquire_nowait()
+            pages.append(page)
         if pages:
             self.in_background(thread, fill)
 
@@ -143,7 +156,8 @@ class FileInode:
             if page is not None and page.lock.value:
                 page.lock.acquire_nowait()
                 try:
-                    await self.fill(thread, handle, at, [page])
+                    folio = self.folio_of(at)
+                    await self.fill(thread, handle, min(folio), list(folio.values()))
                     batch.append(page)
                 except Failed:
                     if not batch:
@@ -190,7 +204,8 @@ class FileInode:
             async with thread.holding(page.lock):
                 if self.pages.get(index) is page and index * PAGE < self.size:
                     if stores:
-                        page.is_dirty, page.handle = True, handle
+                        for part in self.folio_of(index).values():
+                            part.is_dirty, part.handle = True, handle
                         page.data[offset % PAGE] = byte or page.data[offset % PAGE]
                     return bytes(page.data[offset % PAGE :][:1])
         return b""
@@ -249,7 +264,7 @@ class FileInode:
                     break
                 page.lock.release()
             page.data[part] = data
-            if len(data) == PAGE:
+            if len(data) == PAGE * len(self.folio_of(offset // PAGE)):
                 page.is_uptodate = True
             if is_unlocked := page.is_uptodate:
                 page.lock.release()

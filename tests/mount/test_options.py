@@ -180,7 +180,7 @@ def test_flags_take_no_value(item):
         ("noatime,relatime", 0),
         ("noatime,strictatime,diratime", 0),
         ("atime,relatime,norelatime", 0),
-        ("nodiratime", 2048),
+        ("nodiratime", 0),
         ("nostrictatime,strictatime", 0),
         ("lazytime", 1 << 25),
         ("remount,ro", 32 | 1),
@@ -189,8 +189,8 @@ def test_flags_take_no_value(item):
     ],
 )
 def test_generic_options(text, flags):
-    nodiratime = 2048  # no option clears it
-    assert parse_options(text).flags == flags | nodiratime
+    relatime = 1 << 21  # no option clears it
+    assert parse_options(text).flags == flags | relatime
 
 
 def test_options_recorded_in_utab():
@@ -202,7 +202,7 @@ def test_options_recorded_in_utab():
 def test_security_contexts():
     options = parse_options('context="system_u:object_r:tmp_t:s0:c127,c456",noatime')
     assert options.security == ('context="system_u:object_r:tmp_t:s0:c127,c456"',)
-    assert options.flags == MountFlag.NOATIME | MountFlag.NODIRATIME
+    assert options.flags == MountFlag.NOATIME | MountFlag.RELATIME
     assert parse_options("context=a_t").security == ("context=a_t",)
     assert "needs a context" in refusal("context=")
 
@@ -242,7 +242,7 @@ def test_control_characters_stay_out_of_messages():
 
 def test_a_remount_accepts_the_options_that_the_kernel_shows():
     options = parse_options("rw,user_id=0,group_id=0,default_permissions,allow_other,max_read=131072,remount")
-    assert options.flags == MountFlag.REMOUNT | MountFlag.NODIRATIME
+    assert options.flags == MountFlag.REMOUNT | MountFlag.RELATIME
     refusal("rw,user_id=0")
 
 

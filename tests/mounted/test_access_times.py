@@ -90,3 +90,48 @@ def test_an_unmount_stores_access_times(cluster: Cluster):
     mount.umount()
     directory = cluster.mount(volume, 0).directory
     assert (directory / "read").stat().st_atime > (directory / "preserved").stat().st_atime == 2000
+
+
+@pytest.mark.parametrize("is_cached", [False, True])
+def test_mail_is_new_until_it_has_been_read(cluster: Cluster, is_cached: bool):
+    mount = cluster.mount(cluster.volume(1), 0)
+    path = mount.directory / "mbox"
+    path.touch()
+
+    def is_new(*, is_stored: bool = False) -> bool:
+        if is_stored:
+            cluster.run("scoutfs", "sync", str(mount.directory))
+        return path.stat().st_atime_ns <= path.stat().st_mtime_ns
+
+    for offset in 0, -1:
+        with open(path, "r+b" if is_cached else "ab") as file:
+            file.seek(0, os.SEEK_END)
+            file.write(bytes(3 * mmap.PAGESIZE))
+        later = path.stat().st_mtime + 0.05
+        wait_until(lambda later=later: time.time() > later, "a later tick")
+        for flags in os.O_RDONLY, os.O_RDWR:
+            os.close(os.open(path, flags))
+        assert is_new(is_stored=True)
+        with open(os.open(path, os.O_NOATIME), "rb") as file:
+            assert is_cached is False or file.read()
+        assert is_new(is_stored=True)
+        with open(path, "rb", buffering=0) as file:
+            os.pread(file.fileno(), 1, offset % path.stat().st_size)
+        assert not is_new()
+        assert not is_new(is_stored=True)
+
+
+def test_directories_and_symbolic_links_get_access_times(cluster: Cluster):
+    top = cluster.mount(cluster.volume(1), 0).directory
+    for name in "listed", "scanned":
+        (top / name).mkdir()
+    for name in "followed", "unused":
+        (top / name).symlink_to("listed")
+    names = "listed", "scanned", "followed", "unused"
+    for name in names:
+        os.utime(top / name, (2000, 1000), follow_symlinks=False)
+    os.listdir(top / "followed")
+    os.listdir(scanned := os.open(top / "scanned", os.O_NOATIME))
+    os.close(scanned)
+    cluster.run("scoutfs", "sync", str(top))
+    assert [name for name in names if (top / name).lstat().st_atime > 2000] == ["listed", "followed"]

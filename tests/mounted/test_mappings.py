@@ -101,14 +101,16 @@ def test_a_bulk_write_back_failure_is_reported_to_the_program(mounts: list[Mount
 
 
 @pytest.mark.real_kernel
-def test_stores_to_holes_of_a_full_volume_fail_and_reads_do_not(cluster: Cluster):
+def test_stores_to_holes_of_a_full_volume_fail_and_reads_only_beside_them(cluster: Cluster):
     mount = cluster.mount(volume := small_volume(cluster, "32M"), 0, "wait=60")
     with sparse(mount.directory / "early", MIB) as early, sparse(mount.directory / "late", SIZE + 1) as late:
         # the loans for these pages give way to the filler
         assert os.pread(early, MIB, 0) == bytes(MIB)
         fill(mount.directory)
         assert store(early) == store(late) == -signal.SIGBUS
-        with mmap.mmap(late, 0):
+        with mmap.mmap(late, 0), pytest.raises(OSError, match=r"No space|Input/output"):
+            os.pread(late, PAGE, MIB)  # the mapping could store to that page
+        with mmap.mmap(late, 0, prot=mmap.PROT_READ):
             assert os.pread(late, 16 * PAGE, MIB) == bytes(16 * PAGE)
             with open(os.devnull, "wb") as sink:
                 assert os.sendfile(sink.fileno(), late, 2 * MIB, 16 * PAGE) == 16 * PAGE

@@ -133,7 +133,6 @@ def test_the_atime_flags_show_what_the_node_does(cluster: Cluster):
         cluster.run("mount.scoutfs", volume.device, str(mount.directory), "-o", remount)
         flags.append(os.statvfs(mount.directory).f_flag)
         assert [each & (os.ST_NOATIME | os.ST_RELATIME) for each in flags] == expected
-        assert all(each & os.ST_NODIRATIME for each in flags)
 
 
 def test_shown_mount_options(cluster: Cluster):

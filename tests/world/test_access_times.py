@@ -39,7 +39,7 @@ def skip(world: World, seconds: float) -> None:
 def old_file(host: Machine, name: str = "file") -> int:
     operations = Operations(host)
     ino = operations.make(name.encode(), b"data")
-    operations.run(set_attributes, ino, NewAttributes(atime=OLD, mtime=OLD), ROOT)
+    operations.run(set_attributes, ino, NewAttributes(atime=OLD, mtime=OLD - 1), ROOT)
     return ino
 
 

@@ -1,21 +1,19 @@
-"""Writable mappings and the sources of calls, as /proc shows them for this thread."""
+"""Writable mappings, as /proc shows them for this thread."""
 
-import ctypes
 import mmap
 import os
 import threading
 from pathlib import Path
 
-from scoutfs.mount.callers.threads import maps_writably, reads_from
+from scoutfs.mount.callers.threads import maps_writably
 
 
-def test_a_read_into_a_mapping_of_its_own_file_counts_as_a_store(tmp_path: Path) -> None:
+def test_only_a_writable_mapping_counts(tmp_path: Path) -> None:
     (path := tmp_path / "file").write_bytes(bytes(mmap.PAGESIZE))
     tid, status = threading.get_native_id(), path.stat()
     file_id = f"{os.major(status.st_dev)}:{os.minor(status.st_dev)}", status.st_ino
-    with path.open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
-        inside = ctypes.addressof(ctypes.c_char.from_buffer(mapped))
-        assert maps_writably(tid, *file_id)
-        calls = [b"0 %#x %#x 0x10" % (file.fileno(), buffer) for buffer in (mmap.PAGESIZE, inside)]
-        assert [reads_from(tid, call, *file_id) for call in calls] == [True, False]
-    assert maps_writably(tid, *file_id) is False
+    with path.open("r+b") as file:
+        with mmap.mmap(file.fileno(), 0):
+            assert maps_writably(tid, *file_id)
+        with mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ):
+            assert maps_writably(tid, *file_id) is False

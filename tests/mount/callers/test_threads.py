@@ -38,7 +38,7 @@ on_x86_64 = pytest.mark.skipif(os.uname().machine != "x86_64", reason="uses the 
 @on_x86_64
 def test_the_compiled_numbers_are_those_of_the_abi():
     assert call_numbers.ARE_KNOWN
-    assert (call_numbers.SENDFILE, call_numbers.UTIMENSAT, call_numbers.MSYNC) == (40, 280, 26)
+    assert (call_numbers.OPENAT, call_numbers.UTIMENSAT, call_numbers.MSYNC) == (257, 280, 26)
     assert set(call_numbers.TRUNCATES) == {76, 77}
     assert set(call_numbers.WRITES) == {1, 18, 20, 40, 209, 275, 296, 326, 328}
     assert set(call_numbers.SILENT_SYNCS) == {162, 165, 166, 431}

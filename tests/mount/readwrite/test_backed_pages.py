@@ -296,3 +296,10 @@ async def test_holes_of_a_full_volume_are_read_but_do_not_stay_cached(file: File
 async def test_pages_are_invalidated_before_their_write_back_fails(file: File):
     await refused(errno.ENOSPC, file.operations.write_pages(file.handle, 0, b"x" * 30 * BLOCK))
     assert file.was_dropped(29)
+
+
+async def test_a_reader_gets_no_page_without_a_block_beside_a_mapping(file: File, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(backed_pages, "maps_writably", lambda tid, *arguments: tid == 7)
+    await file.operations.write(file.handle, 0, bytes(20 * BLOCK))
+    await file.operations.open(file.ino, os.O_RDWR, caller(pid=7))
+    await refused(errno.ENOSPC, file.read(50))
