@@ -15,7 +15,8 @@ from scoutfs.host.workers import offload
 from scoutfs.log import Log
 from scoutfs.mount.cluster.duplicate_hosts import check_initiators, check_replaced_keys
 from scoutfs.mount.options import MountOptions
-from scoutfs.storage.reservations.reservation_rules import KeyRemoved, ReservationError, Unit
+from scoutfs.storage.reservations.logical_units import NoReservations
+from scoutfs.storage.reservations.reservation_rules import KeyRemoved, ReservationError, Reserved, Unit
 from scoutfs.storage.reservations.reservations import NodeKey, distinct, is_image, require_reservations
 from scoutfs.storage.volume import Volume
 
@@ -77,6 +78,18 @@ def check_key(volume: Volume, ending_timeout: float) -> None:
             remedy = "use 'mount --bind', or 'mount --bind -o ro' for a read-only view"
             raise ScoutfsError(f"{volume.data_path}: {text}: {remedy}", errno.EBUSY)
         time.sleep(_POLL)
+
+
+def check_caches(volume: Volume) -> None:
+    """Call `Unit.check_cache` for the devices that another program, such as fence_scsi, has reserved."""
+    for device in distinct(volume.meta, volume.data):
+        try:
+            unit = device.logical_unit()
+            is_reserved = unit.read().reserved is not Reserved.NOT
+        except NoReservations, ReservationError:
+            continue
+        if is_reserved:
+            unit.check_cache()
 
 
 def register_key(volume: Volume, rid: int, address: str) -> None:

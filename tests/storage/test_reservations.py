@@ -15,7 +15,7 @@ import pytest
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.fence_records import KEYS_PER_BLOCK, RecordBlock
 from scoutfs.metadata.mounts import of_other_hosts
-from scoutfs.mount.cluster.device_key import check_key, needs_key
+from scoutfs.mount.cluster.device_key import check_caches, check_key, needs_key
 from scoutfs.mount.options import parse_options
 from scoutfs.storage import Device, DeviceError, Sharing, SystemIO, Volume
 from scoutfs.storage.reservations.reservation_rules import PLACEHOLDER, SWEEPING, KeyRemoved, Reserved, Visitor
@@ -516,6 +516,21 @@ def test_a_node_whose_flushes_would_be_dropped_does_not_join(storage: Storage, m
     with pytest.raises(ScoutfsError, match="no flushes"):
         Mount(storage, 1, "a")
     assert storage.target.registered() == set()
+
+
+def test_the_cache_is_checked_under_the_reservation_of_another_program(
+    storage: Storage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    checked = []
+    monkeypatch.setattr(ModelUnit, "check_cache", lambda unit: checked.append(unit.name))
+    volume = storage.open(Initiator(storage.target, "a"))
+    check_caches(storage.open())
+    check_caches(volume)
+    assert checked == []
+    for disk in storage.target.disks.values():
+        disk.reserved = Reserved.OTHERWISE
+    check_caches(volume)
+    assert checked == storage.paths
 
 
 def test_a_host_has_only_one_writing_node(storage: Storage, monkeypatch: pytest.MonkeyPatch) -> None:
