@@ -625,6 +625,7 @@ cdef class Dispatcher:
             return read.fh, read.offset, read.size
         elif opcode == FUSE_READDIRPLUS:
             read = <fuse_read_in*>self._take(sizeof(fuse_read_in))
+            request.flags = read.flags
             return ino, read.fh, <int64_t>read.offset, read.size
         elif opcode == FUSE_WRITE:
             fh, offset, data = self._decode_write(<fuse_write_in*>self._take(sizeof(fuse_write_in)), request)

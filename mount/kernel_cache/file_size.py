@@ -8,7 +8,6 @@ import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from mmap import PAGESIZE
 from typing import NamedTuple
 
 import trio
@@ -40,7 +39,7 @@ LONGEST_PAUSE = 0.064
 PATIENCE = 4.0
 """Seconds after which a request stops waiting for blocked size updates, which may be blocked on the request itself."""
 READ_PATIENCE = 0.5
-"""`PATIENCE` for the READ of a single page.  Failing the READ unlocks the page, which unblocks the size update."""
+"""`PATIENCE` for a READ that a program needs.  Failing it unlocks its pages, which unblocks the size update."""
 READAHEAD_PATIENCE = 0.05
 """`PATIENCE` for readahead.  It is short because the kernel requests the pages again if a program needs them."""
 LATE = 0.02
@@ -232,7 +231,7 @@ class FileSizes:
         found = self._known(ino)
         wait = _Wait(ino, found)
         size = found.size_state()
-        patience = READ_PATIENCE if end - start <= PAGESIZE else READAHEAD_PATIENCE
+        patience = READAHEAD_PATIENCE if found.pages().is_readahead(start, end) else READ_PATIENCE
         action = Action.WAIT
 
         def accepts(file_size: int) -> bool:

@@ -582,6 +582,10 @@ class KernelInodeCache:
             self._unused.forget([ino for ino, found in inodes if not found.opens and ino != ROOT_INO])
         self.pages.wake_waiters(first)
 
+    async def drop_link_targets(self, inos: Iterable[int]) -> None:
+        """Make the kernel request the targets of symbolic links again.  Blocks on pending requests for them."""
+        await self._blocking_notifications.invalidate_pages([(ino, 0, SIZE_MAX) for ino in inos if ino in self._inodes])
+
     async def expire_dentries(self, names: Iterable[tuple[int, bytes]]) -> None:
         """Expire the dentries with these (directory, name) pairs.  Blocks on the inode locks of the directories."""
         await self._blocking_notifications.expire_dentries(names)

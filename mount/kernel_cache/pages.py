@@ -203,8 +203,9 @@ class PageCacheInvalidator:
         revocations = group.revocations
         try:
             with self._pending(Locked.UNWRITTEN, ino, start, end):
-                with self._pending(Locked.WRITE, ino, start, end):
-                    done = await self._unless_revoked(ino, normally, start, end, of_program=of_program)
+                with self._pending(Locked.WRITE | Locked.WHOLE_FOLIO, ino, start, end):
+                    locked = self._known(ino).pages().folios_of(start, end)
+                    done = await self._unless_revoked(ino, normally, *locked, of_program=of_program)
                 return await self._under_revoked_lock(ino, done, write)
         finally:
             if group.revoked is not None and not of_program:
@@ -468,11 +469,13 @@ class PageCacheInvalidator:
     def will_clear(self, ino: int, start: int, end: int, pid: int) -> None:
         """Record that the thread `pid` will clear a cached byte range after the reply that is about to be sent.
 
-        The kernel removes whole pages, but only zeroes the partial pages at the edges, which stay valid.  By then they
-        may hold newer data from another node.  So they are invalidated once the system call has returned.
+        The kernel removes whole folios, but may only zero the partly covered ones at the edges, which stay valid.  By
+        then they may hold newer data from another node.  So they are invalidated once the system call has returned.
         """
-        edges = {at - at % PAGESIZE for at in (start, end) if at % PAGESIZE}
         found = self._known(ino)
+        edges = {at - at % PAGESIZE for at in (start, end) if at % PAGESIZE}
+        if found.has_pages:
+            edges |= {at - at % PAGESIZE for at in (start, end - 1)}
         pages = found.pages()
         found.size_state().punched()
 
@@ -504,13 +507,13 @@ class PageCacheInvalidator:
         if pages.bypassed() == BYPASSES and ino not in self.mapped:
             self.defer(drop_all)
 
-    def staging(self, ino: int, start: int, end: int) -> AbstractContextManager[None]:
+    def staging(self, ino: int, start: int, end: int, *, is_write: bool = False) -> AbstractContextManager[None]:
         """Return a context in which invalidations skip a byte range, because a stalled request keeps it locked.
 
         The request is waiting for something that may itself need an invalidation: the staging of offline data by
         another node, free space, or a change of the kernel's size.
         """
-        return self._pending(Locked.STALLED, ino, start, end)
+        return self._pending(Locked.STALLED | Locked.WHOLE_FOLIO if is_write else Locked.STALLED, ino, start, end)
 
     def invalidate_after_reply(self, ino: int, start: int, end: int) -> None:
         """Invalidate a byte range in the background, as soon as the pending reply has unlocked its pages."""
@@ -665,6 +668,7 @@ class PageCacheInvalidator:
             await self.bulk.invalidate([piece[1:] for piece in pages], mappable)
             for (found, _, start, length), before in zip(pages, additions):
                 found.pages().forget_refills(start, start + length, before)
+                found.pages().forget_unfilled(start, start + length, before)
         finally:
             for found, *_ in pages:
                 found.count_invalidation(-1)

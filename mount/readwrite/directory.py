@@ -104,6 +104,7 @@ class Lister:
         timeout = cache.keep_name(dir_ino, name, ino, pid)
         entry.entry_timeout = timeout
         entry.st_size, attr_timeout = cache.remember_entry(seen.inode, seen.generation)
+        entry.show_atime(cache.known(ino).atime_shown(seen.inode))
         entry.attr_timeout = attr_timeout
         fits = reply.add(name, entry, next_pos)
         if fits:

@@ -63,6 +63,7 @@ from scoutfs.mount.kernel_cache.bulk_write_back import WriteBackHandle
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.kernel_cache.kernel_size import Need
 from scoutfs.mount.kernel_cache.own_calls import Purpose
+from scoutfs.mount.readwrite.directory import OpenDirectory
 from scoutfs.mount.readwrite.lookup import FileLookup, entry_ino, read_lock
 from scoutfs.mount.readwrite.loss_reports import before_link, before_rename
 from scoutfs.mount.readwrite.lost_changes import LostChanges
@@ -461,6 +462,8 @@ class ReadWriteFiles(FileLookup):
                 await self._cache.sizes.give(inode)
             finally:
                 self._cache.closed(ino)
+        if found.has_pages and found.is_unread(inode):
+            await self.runner.access_times.watch_reads(inode, flags)
         becomes_mappable = flags & os.O_ACCMODE == os.O_RDWR and not found.writers and found.has_pages
         file, info = self._opened(inode, flags, request, False)
         if not becomes_mappable:
@@ -475,6 +478,15 @@ class ReadWriteFiles(FileLookup):
             file.close()
             raise
         return file, info
+
+    async def opendir(self, ino: int, request: Request) -> OpenDirectory:
+        if not request.flags & os.O_NOATIME:
+            self.runner.access_times.used(await self.inode(ino))
+        return await FileLookup.opendir(self, ino, request)
+
+    async def readlink(self, ino: int, request: Request) -> bytes:
+        self.runner.access_times.followed(await self.inode(ino))
+        return await FileLookup.readlink(self, ino, request)
 
     async def _online(self, ino: int) -> InodeItem:
         """Return an inode, or raise OfflineError if a write to it would have to wait for staging."""

@@ -222,6 +222,7 @@ class FileLookup:
                     raise _stale()  # otherwise the kernel would check permissions against the old mode
                 entry = attributes_of(inode, 0)
                 entry.st_size = size
+                entry.show_atime(found.atime_shown(inode))
                 return entry
         return self._attributes(inode)
 
@@ -345,6 +346,7 @@ class FileLookup:
             raise DamagedItem(f"inode number {ino} is out of range: it is reserved for control files of the mount")
         entry = attributes_of(inode, 0)
         entry.st_size, timeout = self._cache.remember_entry(inode)
+        entry.show_atime(self._cache.known(ino).atime_shown(inode))
         entry.attr_timeout = timeout
         entry.entry_timeout = name_timeout
         self._cache.introduced(dir_ino, ino, timeout > 0 and name_timeout > 0, inode.is_directory)
@@ -374,6 +376,7 @@ class FileLookup:
         entry = attributes_of(inode, 0)
         if not self._cache.known(inode.ino).replied(inode, True):
             self._cache.uncached(inode.ino)
+        entry.show_atime(self._cache.known(inode.ino).atime_shown(inode))
         entry.attr_timeout = self._cache.attribute_timeout(inode.ino, None, named=True)
         return entry
 
