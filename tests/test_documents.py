@@ -8,7 +8,6 @@ from pathlib import Path
 
 from scoutfs.cli import COMMANDS
 from scoutfs.counters import COUNTER_NAMES
-from scoutfs.keys.files import KEY_FILE
 from tests.hosts.cluster import GuideSteps, UpgradeSteps, install_blocks
 
 ROOT = Path(__file__).parents[1]
@@ -36,12 +35,12 @@ def test_the_readme_sets_up_hosts_with_the_commands_that_test_hosts_runs() -> No
 
 def test_the_upgrade_has_the_steps_that_test_hosts_runs() -> None:
     steps = UpgradeSteps.read()
-    assert (steps.package, steps.key_option) == (GuideSteps.read().package, f"key_file={KEY_FILE}")
+    assert (steps.package, steps.key_option) == (GuideSteps.read().package, "key_file=/etc/scoutfs/key")
 
 
 def test_the_fstab_lines_use_the_key_that_the_readme_creates() -> None:
     [(_, path)] = _found(r"^    scoutfs key new (\S+)", [ROOT / "README.md"])
-    assert path == KEY_FILE
+    assert path == "/etc/scoutfs/key"
     lines = _found(r"^    /dev/\S+ +\S+ +scoutfs +(\S+) +0 0$", DOCUMENTS)
     assert len(lines) > 2
     assert [name for name, options in lines if f"key_file={path}" not in options.split(",")] == []

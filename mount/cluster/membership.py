@@ -21,6 +21,7 @@ from scoutfs.log import Log
 from scoutfs.member.handle import MemberHandle
 from scoutfs.member.orders import Order, Verb
 from scoutfs.mount.cluster.duplicate_hosts import check_slot_is_free
+from scoutfs.mount.cluster.shared_keys import NodeSharedKeys
 from scoutfs.mount.cluster.slots import check_no_other_member, check_writable, find_slot, move_only_slot
 from scoutfs.mount.control.running_options import RunningOptions
 from scoutfs.mount.options import NOT_A_MEMBER
@@ -64,7 +65,6 @@ class WantedRole:
 class Membership:
     """Handler of the orders, such as role changes, that administrative commands send to a node.
 
-    check_keys: raises ScoutfsError if the node has no shared key in common with a member
     change_keys: switches the node to the shared keys in a file; raises ScoutfsError
     role: the role that the node has or should take; updated in place
     """
@@ -75,7 +75,7 @@ class Membership:
         client: Client,
         member: MemberHandle,
         options: RunningOptions,
-        check_keys: Callable[[], Awaitable[None]],
+        keys: NodeSharedKeys,
         change_keys: Callable[[str], Awaitable[None]],
         log: Log,
         role: WantedRole,
@@ -84,7 +84,7 @@ class Membership:
         self._client = client
         self._member = member
         self._options = options
-        self._check_keys = check_keys
+        self._keys = keys
         self._change_keys = change_keys
         self._log = log
         self._role = role
@@ -152,6 +152,8 @@ class Membership:
             elif order.verb is Verb.KEYS:
                 async with self._role_change:
                     await self._change_keys(order.path)
+            elif order.verb is Verb.ROTATE_KEY:
+                await self._keys.rotate(self._client.leased(self._volume), wait)
             elif order.verb in (Verb.RECALL, Verb.NO_RECALL):
                 self._options.given = replace(self._options.given, recall=order.verb is Verb.RECALL)
             elif order.verb is Verb.DISCARD_LOG:
@@ -301,7 +303,7 @@ class Membership:
         check_writable(self._volume)
         address = verify_slots(config, slot)
         bind_socket(slot, address).close()
-        await self._check_keys()
+        await self._keys.check()
         await offload(check_slot_is_free, self._volume, slot, self._client.rid)
         return address
 

@@ -14,7 +14,7 @@ The kernel module does not have these:
     connection, waiting         the connection to the server, and what the node is waiting for
     options                     the mount options, with their current values
     pids, control               the node's processes, and its socket for commands
-    key_ids                     the IDs of the shared keys; only with `key_file`
+    key_ids                     the IDs of the shared keys
     metrics                     the node's statistics, as JSON
     log, errors, requests       recent messages, failed requests, and blocked requests
     locks                       the file locks of all nodes, as JSON
@@ -175,7 +175,7 @@ class ShownNode(Protocol):
 def control_directory(node: ShownNode) -> Directory:
     """Return the root of the control tree for a node."""
     files = _identity_files(node) | _own_files(node)
-    if node.options.given.key_file is not None:
+    if not node.options.given.norecovery:
         files["key_ids"] = _text_file(node.keys_text)
     directories: dict[str, TreeEntry] = {
         "counters": _counters(node),

@@ -206,7 +206,7 @@ class ClusterParticipation:
         )
         self.client.is_confirmed_dead = self._is_confirmed_dead
         self._membership = Membership(
-            volume, self.client, handle, options, self._shared_keys.check, self._change_keys, log, role
+            volume, self.client, handle, options, self._shared_keys, self._change_keys, log, role
         )
         self.obey = self._membership.obey
         self.volume_options = LiveVolumeOptions(volume, self.client.ask)
@@ -353,6 +353,9 @@ class ClusterParticipation:
         client = self.client
         # On a copy, one member of two elects itself immediately.  Its server would fence the hosts of the real cluster.
         await client.tried.wait()
+        if not client.connected and await self._shared_keys.is_device_outdated(client.keepalive_ms):
+            text = "the running cluster has a later key than this device, so it is an earlier copy, such as a snapshot"
+            client.refuse(f"{self._volume.metadata_path}: {text}: mount the current device")
         if not client.refusal:
             self._handle.let_serve()
         await client.refused.wait()
@@ -370,6 +373,7 @@ class ClusterParticipation:
     async def _keep_membership(self) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._membership.take_wanted_slot)
+            nursery.start_soon(self._shared_keys.follow_volume, self.client.ended)
             nursery.start_soon(answer_questions, self._volume, self._resources.rid, self.client.ended)
             await cancel_on(self._steps.ending, nursery.cancel_scope)
 

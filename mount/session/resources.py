@@ -10,7 +10,6 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import Registration
 from scoutfs.format.block import FormatError
 from scoutfs.host.addresses import source_for
-from scoutfs.keys.current import CurrentKeys
 from scoutfs.log import Log
 from scoutfs.mount.cluster.device_key import register_key
 from scoutfs.mount.cluster.duplicate_hosts import check_slot_is_free
@@ -27,7 +26,7 @@ class NodeResources:
     def __init__(self, prepared: Prepared, rid: int) -> None:
         self.prepared = prepared
         self.rid = rid
-        self.shared_keys = CurrentKeys(prepared.shared_keys)
+        self.shared_keys = prepared.shared_keys
         self.registration: Registration | None = None
         """Record of the node on this host; None without a cluster, or if it could not be created."""
 

@@ -1,1 +1,1 @@
-"""A cluster's shared keys: key files, TLS for connections, and authentication tags for datagrams."""
+"""A cluster's shared keys: the volume's key, key files, TLS for connections, and authentication tags for datagrams."""

@@ -4,33 +4,15 @@ import datetime
 import errno
 import os
 import stat
-import sys
 import tempfile
+
+lazy from cryptography import x509
+lazy from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+lazy from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.host.paths import sync_directory
 from scoutfs.keys.ring import TEXT_MAX, KeyRefused, KeyRing, SharedKey
-
-KEY_FILE = "/etc/scoutfs/key"
-"""The usual place of a host's key.  No mount uses it unasked, because the other hosts may not have it yet."""
-
-
-def has_usual_key() -> bool:
-    """Return True if this host has a `KEY_FILE`, even one that cannot be used as it is."""
-    return os.path.lexists(KEY_FILE)
-
-
-def unused_key_text(*, has_kernel_hosts: bool) -> str:
-    """Return why a node without keys does not use this host's `KEY_FILE`, and what to do about it."""
-    text = f"{KEY_FILE} is not used, so cluster traffic is unauthenticated"
-    if has_kernel_hosts:
-        reason = "the volume is shared with the kernel module, which cannot use a key"
-        return f"{text}: {reason}: use a firewall, and rename the file"
-    remedy = (
-        f"copy it to all hosts, add key_file={KEY_FILE} there, run systemctl daemon-reload,"
-        " unmount on all of them, and only then mount again"
-    )
-    return f"{text}: the option key_file is missing: {remedy}; if the key is for another volume, rename the file"
 
 
 def read_key_file(path: str) -> KeyRing:
@@ -74,20 +56,12 @@ def write_key_file(path: str, ring: KeyRing, *, replace: bool) -> None:
 
 
 def new_key() -> SharedKey:
-    """Return a random key.  Raises ScoutfsError if the package `cryptography` is missing."""
-    try:
-        from cryptography import x509
-        from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-        from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
-    except ImportError as error:
-        text = f"creating keys requires the cryptography package: run `{sys.executable} -m pip install cryptography`"
-        raise ScoutfsError(text, errno.ENOPKG) from error
-    key = Ed25519PrivateKey.generate()
-    serial = x509.random_serial_number()
+    """Return a random key."""
+    key = Ed25519PrivateKey.from_private_bytes(os.urandom(32))
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "scoutfs")])
     # Make the certificate valid at all times, so that the hosts' clocks do not matter.
     times = datetime.datetime(1950, 1, 1), datetime.datetime(9999, 12, 31)
-    certificate = x509.CertificateBuilder(name, name, key.public_key(), serial, *times).sign(key, None)
+    certificate = x509.CertificateBuilder(name, name, key.public_key(), 1, *times).sign(key, None)
     private = key.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption())
     return SharedKey(private, certificate.public_bytes(Encoding.DER))
 

@@ -84,7 +84,7 @@ class SharedKey:
 
 @dataclass(frozen=True)
 class KeyRing:
-    """A node's shared keys, newest first.  The ring is empty if the `key_file` mount option is not set."""
+    """A node's shared keys, newest first.  The ring is empty if there is neither a key file nor a volume key."""
 
     keys: tuple[SharedKey, ...] = ()
 

@@ -12,6 +12,8 @@ from scoutfs.keys.ring import SharedKey, ids_text
 
 _OPENING = struct.Struct(f"<8s{KEYS_MAX}Q")
 _MAGIC = b"scoutkey"
+QUESTION = _OPENING.pack(_MAGIC, *[0] * KEYS_MAX)
+"""An opening without a key, which asks the server for `CurrentKeys.notice`."""
 _CHUNK = 65536
 _RECORD_MAX = 16384
 
@@ -37,35 +39,47 @@ class KeyedStream(trio.abc.HalfCloseableStream):
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._is_ready = trio.Event()
-        self._key_id = 0
+        self.key_id: int | None = None
+        """ID of the key in use, once the handshake has completed."""
+        self._has_rest = False
+        """True if the last read may have left a part of its record."""
         self._tls: ssl.SSLObject
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
         """Return the next decrypted bytes from the peer, or b"" at the end of the stream."""
         try:
-            if not self._is_ready.is_set():
+            if self.key_id is None:
                 await self._shake_hands()
+            tls = self._tls
+            incoming = self._incoming
+            # Every lock message passes here, so this loop calls no helpers.
             while True:
-                if self._key_id not in self._keys.ring.ids:
-                    raise Unauthenticated(f"its {ids_text([self._key_id])} was removed")
-                if self._incoming.pending or self._tls.pending():
-                    with contextlib.suppress(ssl.SSLWantReadError):
-                        return self._tls.read(min(max_bytes or _RECORD_MAX, _RECORD_MAX))
+                if self.key_id not in self._keys.ring.ids:
+                    raise Unauthenticated(f"its {ids_text([self.key_id or 0])} was removed")
+                if incoming.pending or self._has_rest:
+                    size = min(max_bytes or _RECORD_MAX, _RECORD_MAX)
+                    try:
+                        data = tls.read(size)
+                    except ssl.SSLWantReadError:
+                        self._has_rest = False
+                    else:
+                        self._has_rest = len(data) == size
+                        return data
                 # Truncation is harmless, because the receiver ignores an incomplete message.
-                if not await self._fill():
+                if not incoming.write(await self._transport.receive_some(_CHUNK)):
                     return b""
         except ssl.SSLError as error:
             raise _failure(error) from error
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         """Encrypt and send all of `data`, once the handshake has completed."""
-        if not self._is_ready.is_set():
+        if self.key_id is None:
             await self._is_ready.wait()
         try:
             self._tls.write(data)
         except ssl.SSLError as error:
             raise _failure(error) from error
-        await self._flush()
+        await self._transport.send_all(self._outgoing.read())
 
     async def wait_send_all_might_not_block(self) -> None:
         """Wait until the socket's send buffer has room."""
@@ -98,8 +112,8 @@ class KeyedStream(trio.abc.HalfCloseableStream):
                 await self._flush()
                 await self._fill_or_fail()
         await self._flush()
-        self._key_id = key.id
-        if self._chosen is None:
+        self.key_id = key.id
+        if self._chosen is None and not self._keys.follows_volume:
             with contextlib.suppress(OSError):
                 self._keys.clients[self] = self.socket.getpeername()[0], ids
         self._is_ready.set()
@@ -111,16 +125,15 @@ class KeyedStream(trio.abc.HalfCloseableStream):
         magic, *ids = _OPENING.unpack(self._incoming.read(_OPENING.size))
         if magic != _MAGIC:
             raise Unauthenticated("it uses no key")
+        if not any(ids):
+            await self._transport.send_all(self._keys.notice())
         key = self._keys.ring.first_of(ids[:1])
         if key is None:
             raise Unauthenticated(f"it uses the unknown {ids_text(ids[:1])}")
         return key, tuple(filter(None, ids))
 
-    async def _fill(self) -> int:
-        return self._incoming.write(await self._transport.receive_some(_CHUNK))
-
     async def _fill_or_fail(self) -> None:
-        if not await self._fill():
+        if not self._incoming.write(await self._transport.receive_some(_CHUNK)):
             raise Unauthenticated("closed by the peer during the TLS handshake")
 
     async def _flush(self) -> None:

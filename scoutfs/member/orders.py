@@ -38,6 +38,8 @@ class Verb(StrEnum):
     """Take the slot whose address belongs to this host, as with `quorum_slot_nr=auto`."""
     KEYS = "keys"
     """Switch to the shared keys in a file."""
+    ROTATE_KEY = "rotate-key"
+    """Replace the key on the volume."""
     DISCARD_LOG = "discard-log"
     """Let this node's server give up an intent log that it cannot replay."""
     RECALL = "recall"

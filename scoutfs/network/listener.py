@@ -79,6 +79,7 @@ class Listener:
         self._keys = keys or CurrentKeys()
         self._known_hosts = known_hosts
         self._ungreeted: dict[Connection, None] = {}
+        self._streams: dict[Connection, KeyedStream | None] = {}  # all connections; None stands for plaintext
         self._logged_levels: set[int] = set()
 
     async def serve(self, handle: Handle) -> None:
@@ -103,6 +104,18 @@ class Listener:
         """Record that a connection's greeting was accepted, which exempts it from `UNGREETED_MAX`."""
         self._ungreeted.pop(connection, None)
 
+    def key_ids(self) -> set[int]:
+        """Return the IDs of the keys with which nodes are connected, and 0 if one of them uses plaintext."""
+        greeted = (stream for connection, stream in self._streams.items() if connection not in self._ungreeted)
+        return {(stream and stream.key_id) or 0 for stream in greeted}
+
+    def drop_outdated(self) -> None:
+        """Close the connections whose key, or lack of one, is no longer admitted."""
+        for connection, stream in self._streams.items():
+            key_id = 0 if stream is None else stream.key_id
+            if key_id is not None and not self._keys.admits(key_id):
+                connection.close("it does not use the volume's current key")
+
     async def _accept_all(self, nursery: trio.Nursery, handle: Handle) -> OSError | None:
         while True:
             try:
@@ -120,12 +133,13 @@ class Listener:
         try:
             # Skip the owner check if we have keys.  A key is stronger proof, and the check would let an unauthenticated
             # peer tie up a worker thread.
-            if not self._keys.ring.keys:
+            if self._streams[connection] is None:
                 refusal = await self._peers.refusal_of_client(connection.peer, connection.local)
                 if refusal:
                     connection.close(refusal)
             await handle(connection)
         finally:
+            del self._streams[connection]
             if connection in self._ungreeted:
                 self._ungreeted.pop(connection)
                 self._log_once(logging.INFO, f"dropped a connection from {connection.peer}: {connection.reason}")
@@ -144,11 +158,13 @@ class Listener:
         try:
             configure(sock, self._keepalive_ms())
             plain = trio.SocketStream(sock)
-            stream = KeyedStream(plain, self._keys) if self._keys.ring.keys else plain
-            return Connection(stream, Side.SERVER, self._counters, *endpoints(sock))
+            keyed = KeyedStream(plain, self._keys) if self._keys.ring.keys else None
+            connection = Connection(keyed or plain, Side.SERVER, self._counters, *endpoints(sock))
         except OSError:
             sock.close()
             return None
+        self._streams[connection] = keyed
+        return connection
 
     def _limit_ungreeted(self) -> None:
         """Drop one connection if too many have not yet sent a greeting.

@@ -4,6 +4,7 @@ One task owns the state machine and the socket.  Quorum blocks are read and writ
 never wait for the disk.  I/O results and requests from other threads are queued as inputs for that task.
 """
 
+import contextlib
 import errno
 import logging
 import random as _random
@@ -24,6 +25,7 @@ from scoutfs.host.addresses import socket_for
 from scoutfs.host.workers import offload
 from scoutfs.keys.current import CurrentKeys
 from scoutfs.keys.datagrams import DATAGRAM_MAX
+from scoutfs.keys.volume_keys import READ_INTERVAL
 from scoutfs.log import Log, RepeatFilter
 from scoutfs.network.socket_owners import PeerCheck
 from scoutfs.quorum.actions import (
@@ -173,7 +175,8 @@ class Agent:
         self._random = random or _random.Random()
         self._run_sync = run_sync
         self._dead = dead
-        self._keys = KeyGuard(keys or CurrentKeys(), slot, log, counters)
+        self._current_keys = keys or CurrentKeys()
+        self._keys = KeyGuard(self._current_keys, slot, log, counters)
         self._key_refusal: str | None = None  # the reason for leaving, if we share no key with the leader
         self.watch = MemberWatch()
         """The leader's view of the other members, with times from trio's clock.  Any thread may read it."""
@@ -265,6 +268,8 @@ class Agent:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
                 self._perform(self._election.start(now, self._unreadable.get(self._slot, "")))
+                if self._current_keys.follows_volume:
+                    nursery.start_soon(self._follow_keys)
                 while self._left is None:
                     if self._has_begun and not announced:
                         announced = True
@@ -554,12 +559,21 @@ class Agent:
         This check runs before the blocks are passed to the election.
         """
         self._keys.learn(blocks)
-        if self._key_refusal is None and has_foreign_leader(blocks, self._keys.ids):
-            text = await self._run_sync(lambda: leader_refusal(self._volume, blocks, self._keys.ids))
+        if self._key_refusal is None and has_foreign_leader(blocks, self._current_keys):
+            text = await self._run_sync(lambda: leader_refusal(self._volume, blocks, self._current_keys))
             if text and self._key_refusal is None:
                 self._key_refusal = str(text)
                 self._log(logging.ERROR, f"{text}. This node no longer takes part in quorum; unmount it.")
                 self._feed(lambda now: self._election.leave(now))
+
+    async def _follow_keys(self) -> None:
+        """Keep rereading the volume's keys for this process, and show their IDs in our mark."""
+        while True:
+            await trio.sleep(READ_INTERVAL)
+            with contextlib.suppress(ScoutfsError):
+                await self._run_sync(self._current_keys.refresh)
+            if self._has_begun and self._keys.is_mark_outdated:
+                self.keys_changed()
 
     def _reconfigured(self, config: QuorumConfig, now: float) -> list[Action]:
         old = self._config

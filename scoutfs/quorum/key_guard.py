@@ -4,12 +4,11 @@ import logging
 from dataclasses import replace
 
 from scoutfs.counters import Counters
-from scoutfs.format.mark import Mark
+from scoutfs.format.mark import Mark, MemberFeature
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import QuorumBlock
 from scoutfs.keys.current import CurrentKeys
 from scoutfs.keys.datagrams import DatagramVerdict, MemberRun, Sealer
-from scoutfs.keys.ring import can_talk
 from scoutfs.log import Log
 from scoutfs.quorum.leaders import Blocks
 from scoutfs.quorum.preference import module_members
@@ -25,6 +24,7 @@ class KeyGuard:
         self._counters = counters
         self._sealer = Sealer()
         self._blocks: Blocks = {}
+        self._marked_ids = self.ids
         self._logged: set[int] = set()  # slots for which an authentication failure has been logged
         self._strays: frozenset[int] = frozenset()  # slots that run the kernel module, which cannot use our key
 
@@ -33,9 +33,16 @@ class KeyGuard:
         """IDs of the current keys."""
         return self._keys.ring.ids
 
+    @property
+    def is_mark_outdated(self) -> bool:
+        """True if the keys have changed since the last call of `marked`."""
+        return self._marked_ids != self.ids
+
     def marked(self, mark: Mark) -> Mark:
-        """Return the election's mark with our key IDs added."""
-        return replace(mark, key_ids=self.ids) if self.ids else mark
+        """Return the election's mark with our key IDs, and their source, added."""
+        self._marked_ids = self.ids
+        features = mark.features | MemberFeature.VOLUME_KEY if self._keys.follows_volume else mark.features
+        return replace(mark, features=features, key_ids=self._marked_ids)
 
     def learn(self, blocks: Blocks) -> None:
         """Update the `MemberRun` of each member from freshly read blocks.
@@ -60,7 +67,7 @@ class KeyGuard:
         return {
             slot: Message(0, MessageType.VOTE, self._slot)
             for slot, block in self._blocks.items()
-            if slot != self._slot and block and block.may_be_running and self.ids and can_talk(self.ids, block.key_ids)
+            if slot != self._slot and block and block.may_be_running and self.ids and self._keys.can_talk_to(block)
         }
 
     def sealed(self, to: int, message: bytes) -> bytes:
@@ -76,7 +83,7 @@ class KeyGuard:
         if not self.ids:
             return True
         verdict = self._sealer.check(self._keys.ring, message.sender, datagram)
-        if verdict is DatagramVerdict.FRESH:
+        if verdict is DatagramVerdict.FRESH or self._keys.admits_plaintext:
             return message.term > 0  # announcements from `begun` have term 0
         self._counters.add("quorum_recv_invalid")
         if verdict is DatagramVerdict.FORGED and message.sender not in self._logged:

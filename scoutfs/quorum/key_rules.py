@@ -4,12 +4,12 @@ Such nodes cannot communicate, so each would consider the other dead and have it
 the quorum block marks, and may block on device I/O.
 """
 
-from collections.abc import Collection
-
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import LocalFencer
 from scoutfs.format.block import FormatError
+from scoutfs.format.mark import MemberFeature
 from scoutfs.format.quorum import Event, QuorumBlock
+from scoutfs.keys.current import CurrentKeys
 from scoutfs.keys.ring import can_talk, ids_text
 from scoutfs.metadata.btree import tree_of
 from scoutfs.metadata.mounts import node_addresses
@@ -19,27 +19,28 @@ from scoutfs.storage.confirmations import is_confirmed
 from scoutfs.storage.volume import Volume
 
 
-def has_foreign_leader(blocks: Blocks, ids: Collection[int]) -> bool:
-    """Return True if the blocks show a leader that a node with key IDs `ids` cannot talk to.  Does not block."""
+def has_foreign_leader(blocks: Blocks, keys: CurrentKeys) -> bool:
+    """Return True if the blocks show a leader that a node with `keys` cannot talk to.  Does not block."""
     block = _block_of_leader(blocks)
-    return block is not None and not can_talk(ids, block.key_ids)
+    return block is not None and not keys.can_talk_to(block)
 
 
-def leader_refusal(volume: Volume, blocks: Blocks, ids: Collection[int]) -> str:
+def leader_refusal(volume: Volume, blocks: Blocks, keys: CurrentKeys) -> str:
     """Return the error message about a leader with no key in common, or "" if that leader is known to be dead."""
     block = _block_of_leader(blocks)
     if block is None or _is_dead(volume, _rid(block)):
         return ""
     if block.is_of_module:
         return _module_leads(block)
-    return mismatch_text(f"the leader in slot {block.slot} has", block.key_ids, ids)
+    return mismatch_text(f"the leader in slot {block.slot} has", block, keys)
 
 
-def refusal(volume: Volume, blocks: Blocks, ids: Collection[int]) -> str:
-    """Return the reason why a node with key IDs `ids` cannot join the other nodes, or "" if it can.
+def refusal(volume: Volume, blocks: Blocks, keys: CurrentKeys) -> str:
+    """Return the reason why a node with `keys` cannot join the other nodes, or "" if it can.
 
     Raises ScoutfsError or FormatError if the volume cannot be read.
     """
+    ids = keys.ring.ids
     if ids and volume.read_super().has_kernel_hosts:
         text = "the volume is shared with the kernel module, which cannot use a key"
         remedy = (
@@ -48,7 +49,7 @@ def refusal(volume: Volume, blocks: Blocks, ids: Collection[int]) -> str:
         )
         return f"{text}: {remedy}; otherwise mount without key_file"
     readable = [block for block in blocks.values() if block is not None]
-    if all(can_talk(ids, block.key_ids) for block in readable):
+    if all(keys.can_talk_to(block) for block in readable):
         return ""
     running = Roster.of(blocks).rids - fenced_rids(blocks)
     members = [block for block in readable if _rid(block) in running and not _is_dead(volume, _rid(block))]
@@ -57,37 +58,47 @@ def refusal(volume: Volume, blocks: Blocks, ids: Collection[int]) -> str:
         if ids and leader.is_of_module:
             return _module_leads(leader)
         # A member that cannot talk to the leader, such as one running the kernel module, is not part of the cluster.
-        members = [block for block in members if can_talk(leader.key_ids, block.key_ids)]
+        members = [block for block in members if _are_peers(leader, block)]
     elif ids:
         # Ignore members that run the kernel module.  They may only have been waiting for a server that has a key; if
         # they ever had a server, the volume has a record of them.
         members = [block for block in members if not block.is_of_module]
-    others = [block for block in members if not can_talk(ids, block.key_ids)]
+    others = [block for block in members if not keys.can_talk_to(block)]
     if others:
-        text = mismatch_text(f"the member in slot {others[0].slot} has", others[0].key_ids, ids)
+        text = mismatch_text(f"the member in slot {others[0].slot} has", others[0], keys)
         return f"{text}; {_if_crashed([_rid(block) for block in others])}"
     # Even with no member running, clients of the last leader may still be waiting for a server.
     last = max(readable, key=lambda block: block.event(Event.FENCE).term)
-    if members or not last.event(Event.FENCE).term or can_talk(ids, last.key_ids):
+    if members or not last.event(Event.FENCE).term or keys.can_talk_to(last):
         return ""
     recorded = node_addresses(tree_of(volume, volume.read_super().raw.mounted_clients))
     clients = [rid for rid in recorded if not _is_dead(volume, rid)]
     if clients:
-        return f"{mismatch_text('the volume is still mounted with', last.key_ids, ids)}; {_if_crashed(clients)}"
+        return f"{mismatch_text('the volume is still mounted with', last, keys)}; {_if_crashed(clients)}"
     return ""
 
 
-def mismatch_text(start: str, theirs: Collection[int], ours: Collection[int]) -> str:
-    """Return the error message for nodes that have no key in common, including advice on how to fix it.
+def mismatch_text(start: str, block: QuorumBlock, keys: CurrentKeys) -> str:
+    """Return the error message for a member with no key in common, including advice on how to fix it.
 
-    start: the phrase that precedes the other side's key IDs in the message
-    theirs, ours: the key IDs of the other side and of this node
+    start: the phrase that precedes the member's key IDs in the message
     """
-    if not theirs:
+    theirs = block.key_ids
+    ours = keys.ring.ids
+    if not theirs and keys.follows_volume:
+        remedy = "that node ignores the volume's key: unmount it, and upgrade its host"
+    elif not theirs:
         remedy = "unmount the volume on all hosts before the first mount with a key, or mount without key_file"
+    elif block.has(MemberFeature.VOLUME_KEY):
+        remedy = "the cluster uses the volume's key: mount without key_file, or first unmount the volume on all hosts"
     else:
-        remedy = f"set key_file to a copy of the key file of {'that node' if ours else 'the cluster'}"
+        remedy = f"set key_file to a copy of the key file of {'the cluster' if keys.follows_volume else 'that node'}"
     return f"no common key: {start} {ids_text(theirs)}, and this node has {ids_text(ours)}: {remedy}"
+
+
+def _are_peers(one: QuorumBlock, other: QuorumBlock) -> bool:
+    follow_volume = one.has(MemberFeature.VOLUME_KEY) and other.has(MemberFeature.VOLUME_KEY)
+    return follow_volume or can_talk(one.key_ids, other.key_ids)
 
 
 def _module_leads(block: QuorumBlock) -> str:

@@ -165,6 +165,7 @@ class Clients:
             return None
         flags = greeting.flags
         node = RecordedNode(greeting.rid, GreetingFlag.QUORUM in flags, peer, GreetingFlag.PROGRESS in flags)
+        node = node._replace(ignores_volume_key=GreetingFlag.VOLUME_KEY not in flags)
         return Newcomer(node, greeting.server_term == 0)
 
     def greet(self, header: Header, payload: bytes, peer: SlotAddress, *, recorded: bool = True) -> Welcome:

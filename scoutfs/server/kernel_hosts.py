@@ -11,7 +11,7 @@ from scoutfs.server.trees.volume import ServerVolume
 def record_kernel_host(volume: GroupCommit, address: str, log: Log) -> None:
     """Queue a commit that sets KERNEL_HOSTS, unless it is already set or the kernel module cannot use this volume."""
     stable = volume.stable
-    if not (stable.has_kernel_hosts or stable.uses_reservations or stable.excludes_module or stable.has_intent_log):
+    if not stable.has_kernel_hosts and stable.admits_module():
         text = f"the host at {address} has mounted the volume with the kernel module"
         effect = "from now on the last member waits for all clients, and key_file is refused"
         log(logging.INFO, f"{text}: {effect}; 'scoutfs change-kernel-hosts no META-DEVICE' reverts this")

@@ -25,7 +25,7 @@ from scoutfs.format.quorum import Event, QuorumConfig, SlotAddress
 from scoutfs.host.threads import NoThread, start_thread
 from scoutfs.host.workers import offload, run_in_thread
 from scoutfs.keys.current import CurrentKeys
-from scoutfs.keys.ring import can_talk
+from scoutfs.keys.volume_keys import VolumeKeys
 from scoutfs.log import DamageLog, Log
 from scoutfs.metadata.btree import Root
 from scoutfs.metadata.free_space import Statfs, count_free
@@ -56,6 +56,7 @@ from scoutfs.server.fencing.earlier_leaders import Blocks, LeaderIdentity, fence
 from scoutfs.server.fencing.eviction import Limits
 from scoutfs.server.generations import step_now
 from scoutfs.server.kernel_hosts import record_kernel_host
+from scoutfs.server.key_keeper import KeyKeeper
 from scoutfs.server.membership import MembersHandler, Slots
 from scoutfs.server.requests import MERGE_WAIT_DEFAULT_MS
 from scoutfs.server.service import Service
@@ -266,6 +267,7 @@ class ServerRun:
         self._address = server.config.slots[own.slot]
         self._slots = Slots(server.config)
         self._service: Service | None = None
+        self._keeper: KeyKeeper | None = None
         self._status = ServerStatus.STARTING
         self._stop_wanted = False
         self._stopped: trio.Event | None = None
@@ -366,6 +368,8 @@ class ServerRun:
             self._server.failure = ""
             self._log_step(f"server ready at {self._address}")
             self._enter(ServerStatus.UP)
+            if self._keeper is not None:
+                nursery.start_soon(self._keeper.run, stopped)
             await self._service.run(stopped)
         finally:
             for sock in listening:
@@ -452,6 +456,8 @@ class ServerRun:
         listener = Listener(
             listening[0], server.counters, server.log, lambda: server.keepalive_ms, peers, server.keys, known_hosts
         )
+        if isinstance(server.keys, VolumeKeys):
+            self._keeper = KeyKeeper(server.keys, leased, self._volume, clients, listener, server.members, server.log)
         membership = MembersHandler(
             own=own,
             slots=self._slots,
@@ -571,7 +577,7 @@ class ServerRun:
     def _stop_timeout(self, blocks: Blocks, leader: Leader) -> float:
         """Return the seconds to wait for a previous leader to record STOP before fencing it."""
         server = self._server
-        if not can_talk(server.keys.ring.ids, blocks[leader.slot].key_ids):
+        if not server.keys.can_talk_to(blocks[leader.slot]):
             return math.inf  # we share no key with it, so its silence proves nothing
         if time_to_stop(blocks, leader) and has_stepped_down(leader, server.last_received):
             return self._outage + server.limits.evict_timeout  # it is alive; only its storage is failing

@@ -29,11 +29,13 @@ from scoutfs.format.btree import (
 from scoutfs.format.extent import Extent, free_extent_keys
 from scoutfs.format.hashes import LEAF_BUCKETS, leaf_bucket
 from scoutfs.format.inode import FIRST_READDIR_POS, build_inode
+from scoutfs.format.key_record import KeyRecord
 from scoutfs.format.keys import FsType, InodeIndexType, Key, Zone
 from scoutfs.format.quorum import QuorumBlock, QuorumConfig, SlotAddress, config_to_struct
-from scoutfs.format.superblock import INTENT_LOG, ROOT_INO, SuperBlockStruct, SuperFlag
+from scoutfs.format.superblock import HAS_KEY, INTENT_LOG, ROOT_INO, SuperBlockStruct, SuperFlag
 from scoutfs.storage.backup import erase_backups
 from scoutfs.storage.device import Device
+from scoutfs.storage.key_copies import erase_key_copies, write_key_copies
 from scoutfs.storage.reservations.reservations import FenceRecords, fence_all_nodes
 from scoutfs.storage.volume import QUORUM_OFFSET, SUPER_OFFSET
 
@@ -84,6 +86,7 @@ class NewVolume:
     root_owner: user and group ID of the root directory
     uses_reservations, has_kernel_hosts, has_intent_log: see `SuperBlock`
     inherits_fences: True if fenced nodes of an earlier volume on the devices may still have writes in flight
+    key: the volume's key; None for a volume that the kernel module can mount
     """
 
     fsid: int
@@ -99,6 +102,7 @@ class NewVolume:
     has_kernel_hosts: bool = False
     has_intent_log: bool = False
     inherits_fences: bool = False
+    key: KeyRecord | None = None
 
     @property
     def quorum_config(self) -> QuorumConfig:
@@ -117,12 +121,14 @@ class NewVolume:
             "flags": 0,
         }
         flags = SuperFlag.RESERVATIONS * self.uses_reservations
+        fmt_vers = self.fmt_vers
         if is_meta:
             flags |= SuperFlag.IS_META_BDEV | SuperFlag.KERNEL_HOSTS * self.has_kernel_hosts
+            fmt_vers |= INTENT_LOG * self.has_intent_log | HAS_KEY * (self.key is not None)
         fields = {
             "hdr": header,
             "id": 0,
-            "fmt_vers": self.fmt_vers | (INTENT_LOG if is_meta and self.has_intent_log else 0),
+            "fmt_vers": fmt_vers,
             "flags": flags,
             "uuid": self.uuid,
             "seq": 1,
@@ -248,12 +254,16 @@ def write_volume(meta: Device, data: Device, new: NewVolume) -> None:
     invalidate(meta)
     invalidate(data)
     erase_backups(meta)
+    erase_key_copies(meta)
+    erase_key_copies(data)  # it may have been a metadata device
     if new.inherits_fences:
         FenceRecords(data, new.fsid).inherit_fences()
         # A node of the earlier volume could register again until its superblocks were erased.
         fence_all_nodes(meta, data, new.fsid)
     for offset, block in new.metadata_blocks():
         meta.write(offset, block)
+    if new.key is not None:
+        write_key_copies(meta, new.fsid, new.key)
     meta.flush()
     data.write(SUPER_OFFSET, new.super_block(is_meta=False))
     data.flush()

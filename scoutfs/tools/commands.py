@@ -36,7 +36,7 @@ GROUPS: Mapping[str, tuple[Subcommand, ...]] = MappingProxyType(
     {
         "Create and change volumes": (
             Subcommand("offline.mkfs", "create a volume on one or two devices"),
-            Subcommand("key", "create or rotate the shared key that authenticates nodes"),
+            Subcommand("key", "rotate the key that authenticates nodes, or manage a key file"),
             Subcommand("mounted.resize_devices", "grow a mounted volume", may_block=True),
             Subcommand(
                 "offline.trim",

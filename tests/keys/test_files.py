@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import subprocess
 import sys
 from pathlib import Path
 
@@ -46,13 +47,16 @@ def test_the_command_makes_and_changes_a_file(tmp_path: Path, capsys: pytest.Cap
     assert run("drop-old") == run("list") == [new]
 
 
-def test_only_new_keys_need_cryptography(
-    file: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-):
-    monkeypatch.setitem(sys.modules, "cryptography", None)
-    assert cli.main(["key", "list", str(file)]) == 0
-    assert cli.main(["key", "add", str(file)]) == 1
-    assert "pip install cryptography" in capsys.readouterr().err
+@pytest.mark.long
+def test_only_new_keys_import_cryptography(file: Path):
+    """The import would delay every mount and every command."""
+    program = (
+        "import sys, scoutfs.cli, scoutfs.mount.session.preflight, scoutfs.server.lifecycle;"
+        "scoutfs.cli.main(sys.argv[1:]); print('cryptography' in sys.modules)"
+    )
+    for action, is_imported in (("list", False), ("add", True)):
+        output = subprocess.check_output([sys.executable, "-c", program, "key", action, file], text=True, timeout=120)
+        assert output.split()[-1] == str(is_imported)
 
 
 @pytest.mark.parametrize("mode", [0o640, 0o604, 0o620, 0o602])

@@ -220,17 +220,19 @@ def test_a_node_must_share_a_key_with_every_member(cluster: Cluster):
 
     with contextlib.closing(cluster.disk.open()) as volume:
         blocks = {0: begun(0, NEW, OLD, leads=True), 1: begun(1, NEW), 2: begun(2)}
-        assert refusal(volume, blocks, [NEW.id]) == ""
-        assert f"slot 1 has key {NEW.id:016x}, and this node has key {OLD.id:016x}" in refusal(volume, blocks, [OLD.id])
-        assert refusal(volume, blocks, []).endswith("confirm-dead -m DEVICE 0000000000000001 0000000000000002")
+        assert refusal(volume, blocks, holding(NEW)) == ""
+        assert f"slot 1 has key {NEW.id:016x}, and this node has key {OLD.id:016x}" in refusal(
+            volume, blocks, holding(OLD)
+        )
+        assert refusal(volume, blocks, holding()).endswith("confirm-dead -m DEVICE 0000000000000001 0000000000000002")
         confirm(volume.meta, volume.fsid, volume.super.quorum_config, [1, 2])
-        assert refusal(volume, blocks, []) == ""
-        assert "slot 2 has no key" in refusal(volume, blocks, [NEW.id])
+        assert refusal(volume, blocks, holding()) == ""
+        assert "slot 2 has no key" in refusal(volume, blocks, holding(NEW))
 
 
 def test_a_key_is_refused_only_if_the_kernel_module_leads_or_the_volume_has_kernel_hosts(cluster: Cluster):
     def text(*keys: SharedKey) -> str:
-        return refusal(volume, {slot: cluster.disk.block(slot) for slot in range(3)}, KeyRing(keys).ids)
+        return refusal(volume, {slot: cluster.disk.block(slot) for slot in range(3)}, holding(*keys))
 
     with contextlib.closing(cluster.disk.open()) as volume:
         cluster.disk.change(1, (Event.BEGIN, 0xB, 0), (Event.TERM, 0xB, 7))

@@ -5,6 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from tests.mounted.hosts import Hosts
+from tests.mounted.test_kernel_hosts import admit_module
 from tests.mounted.test_rejoining import await_rejoin
 
 pytestmark = pytest.mark.slow
@@ -12,6 +13,7 @@ pytestmark = pytest.mark.slow
 
 def test_a_leader_fenced_by_the_kernel_module_does_not_resume(make_hosts: Callable[..., Hosts]) -> None:
     hosts = make_hosts("hosts", 2, has_intent_log=False)
+    admit_module(hosts)
     ours = hosts.mount(0, "wait=60")
     hosts.clusters[1].mount_command = "module_mount"
     module = hosts.mount(1, "wait=60")

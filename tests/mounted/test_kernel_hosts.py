@@ -21,10 +21,17 @@ def has_kernel_hosts(hosts: Hosts) -> bool:
         return volume.super.has_kernel_hosts
 
 
+def admit_module(hosts: Hosts) -> None:
+    """Remove the volume's key, and record no kernel hosts yet."""
+    for answer in ("yes", "no"):
+        hosts.clusters[0].run("scoutfs", "change-kernel-hosts", answer, hosts.volumes[0].metadev)
+
+
 def test_after_the_kernel_module_has_joined_clients_send_farewells_and_a_key_is_refused(
     make_hosts: Callable[..., Hosts],
 ):
     hosts = make_hosts("hosts", 1, 1, fence_daemons=False, has_intent_log=False)
+    admit_module(hosts)
     names = (f"scoutfs.server.clients.{name}" for name in ("LAST_MEMBER_TIMEOUT", "CLOSING_TIME"))
     hosts.set_constants(dict.fromkeys(names, 0.1))
     hosts.mount(0, "wait=30")
@@ -61,11 +68,12 @@ def test_a_cluster_with_a_key_keeps_the_kernel_module_excluded(make_hosts: Calla
     client.umount()
     leader.umount()
     with Volume.open(str(data), str(meta), writable=False) as volume:
-        assert (volume.super.raw.fmt_vers, read_super_block(volume.data).raw.fmt_vers) == (2 | 1 << 63, 2)
+        assert (volume.super.raw.fmt_vers, read_super_block(volume.data).raw.fmt_vers) == (2 | 1 << 63 | 1 << 61, 2)
 
 
 def test_our_member_replaces_a_kernel_module_leader_and_file_locks_work(make_hosts: Callable[..., Hosts]):
     hosts = make_hosts("hosts", 2, 1, options=(), fence_daemons=False, has_intent_log=False)
+    admit_module(hosts)
     hosts.clusters[0].mount_command = "module_mount"
     hosts.mount(0, "wait=30")
     with open(hosts.mount(2, "wait=30").directory / "file", "w") as file:

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import re
 import select
 import signal
 import socket
@@ -163,11 +164,11 @@ def test_a_stranger_with_recorded_traffic_changes_nothing(make_hosts: Callable[.
     stranger = Stranger(datagrams, [greeting, replay, b"", replay[:10], replay[:100]], list(slots.values()))
 
     with contextlib.closing(stranger), repeating(stranger.step, hosts[3]):
-        for options, has in (((), "no key"), ((key_option(tmp_path, OTHER),), f"key {OTHER.id:016x}")):
+        for options, has in (((), "key [0-9a-f]{16}"), ((key_option(tmp_path, OTHER),), f"key {OTHER.id:016x}")):
             done = hosts.clusters[3].try_mount(hosts.volumes[3].device, hosts.volumes[3].options(None, *options))
             (line,) = done.stderr.splitlines()
             assert done.returncode == 32
-            assert f"has key {OLD.id:016x}, and this node has {has}: set key_file" in line
+            assert re.search(f"has key {OLD.id:016x}, and this node has {has}: set key_file", line)
         wait_until(lambda: stranger.connections > 4 * UNGREETED_MAX, "many connections")
         for nr in followers:
             wait_until(lambda nr=nr: int(mounts[nr].read("counters/quorum_recv_invalid")) > 10, "refused datagrams")
@@ -241,7 +242,7 @@ def test_the_key_changes_under_a_writer(cluster: Cluster):
     cluster.umount_all([client, reader, *members])
 
 
-def test_nodes_with_and_without_a_key_stay_apart(cluster: Cluster):
+def test_nodes_with_and_without_a_key_file_stay_apart(cluster: Cluster):
     volume, key = cluster.volume(2), key_option(cluster.directory, OLD)
 
     def refusal(slot: int, *options: str) -> str:
@@ -256,18 +257,18 @@ def test_nodes_with_and_without_a_key_stay_apart(cluster: Cluster):
     path.chmod(0o600)
     assert "No such file" in refusal(0, f"{key}.missing", "nofail")
 
-    # no member runs, so nothing tells this client that its cluster will have no key
+    # no member runs, so nothing tells this client that its cluster will use the volume's key
     early = cluster.mount(volume, None, key)
     plain = cluster.mount(volume, 0, "wait=20")
-    wait_until(lambda: "no common key: it has no key" in early.read("waiting"), "the refusal")
+    wait_until(lambda: "the cluster uses the volume's key" in early.read("waiting"), "the refusal")
     assert plain.log().count("server accepted") == 1
-    assert "slot 0 has no key" in refusal(1, key)
+    assert "the cluster uses the volume's key: mount without key_file" in refusal(1, key)
     assert "cannot be added by a remount" in cluster.try_mount(volume.device, f"remount,{key}", "m0").stderr
     plain.umount()
 
     keyed = cluster.mount(volume, 1, key, "wait=20")
     cluster.await_usable([early])
-    assert f"slot 1 has key {OLD.id:016x}, and this node has no key" in refusal(0)
+    assert f"slot 1 has key {OLD.id:016x}, and this node has key " in refusal(0)
 
     # the next leader would fence the client, which waits for it
     keyed.kill()
@@ -278,34 +279,40 @@ def test_nodes_with_and_without_a_key_stay_apart(cluster: Cluster):
     cluster.mount(volume, 0, "wait=20", *FAST).umount()
 
 
-def test_a_key_that_is_not_used_is_reported(cluster: Cluster) -> None:
-    path = cluster.directory / "key"
-    cluster.constants["scoutfs.keys.files.KEY_FILE"] = str(path)
+def test_a_volume_gets_a_key_by_the_command_that_status_names_and_rotates_it(cluster: Cluster) -> None:
     volume = cluster.volume(1, devices=2, has_intent_log=False)
+    cluster.run("scoutfs", "change-kernel-hosts", "yes", volume.metadev)
+
+    def status(mount: Mount) -> str:
+        return cluster.run("scoutfs", "status", *STATUS_TIMEOUT, str(mount.directory), check=False).stdout
+
+    member = cluster.mount(volume, 0, "wait=60")
+    [command] = re.findall(r"(?m)^Traffic +open to anybody .* run: (.*)$", status(member))
+    assert "has no key" in cluster.run("scoutfs", "key", "rotate", str(member.directory), check=False).stderr
+    member.umount()
+    cluster.run(*command.split())
+
+    member = cluster.mount(volume, 0, "wait=60")
+    reader = cluster.mount(volume, None, "ro", "wait=60")
+    old = member.read("key_ids")
+    new = cluster.run("scoutfs", "key", "rotate", str(reader.directory)).stdout
+    assert (len(old.split()), len(new.split())) == (1, 1)
+    assert old != new
+    assert re.findall(r"(?m)^(?:Keys|Traffic) +(\w+)", status(member)) == new.split()
+    (member.directory / "file").write_text("x")
+    assert (reader.directory / "file").read_text() == "x"
+    cluster.umount_all([reader, member])
+
+
+def test_a_key_file_that_has_changed_is_reported(cluster: Cluster) -> None:
+    path = cluster.directory / "key"
+    volume = cluster.volume(1)
 
     def problems(mount: Mount) -> str:
         done = cluster.run("scoutfs", "status", "--check", *STATUS_TIMEOUT, str(mount.directory), check=False)
         return done.stdout if done.returncode else ""
 
-    member = cluster.mount(volume, 0, "wait=60")
-    assert (member.started.stderr, problems(member)) == ("", "")
-    # A host that has the key still joins a cluster without one, as after an upgrade.
     cluster.run("scoutfs", "key", "new", str(path))
-    path.chmod(0o644)
-    unused = f"{path} is not used, so cluster traffic is unauthenticated: the "
-    reader = cluster.mount(volume, None, "ro", "wait=60")
-    assert f"warning: {unused}option key_file is missing" in reader.started.stderr
-    assert problems(member).startswith(f"SCOUTFS WARNING - {unused}option key_file is missing")
-    cluster.umount_all([reader, member])
-
-    cluster.run("scoutfs", "change-kernel-hosts", "yes", volume.metadev)
-    member = cluster.mount(volume, 0, "wait=60")
-    for shown in (member.started.stderr, problems(member)):
-        assert f"{unused}volume is shared with the kernel module" in shown
-    member.umount()
-    cluster.run("scoutfs", "change-kernel-hosts", "no", volume.metadev)
-
-    path.chmod(0o600)
     member = cluster.mount(volume, 0, f"key_file={path}", "wait=60")
     assert (member.started.stderr, problems(member)) == ("", "")
     cluster.run("scoutfs", "key", "add", str(path))

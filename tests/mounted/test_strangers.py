@@ -32,7 +32,9 @@ def socket_of_nobody(kind: socket.SocketKind) -> socket.socket:
 
 
 def test_users_cannot_impersonate_nodes_or_members(cluster: Cluster):
-    volume = cluster.volume(3)
+    """Even on a volume that has no key."""
+    volume = cluster.volume(3, devices=2, has_intent_log=False)
+    cluster.run("scoutfs", "change-kernel-hosts", "yes", volume.metadev)
     members = [cluster.mount(volume, slot, FAST) for slot in (0, 1)]
     leader = cluster.await_leader(members)
     cluster.await_usable(members)

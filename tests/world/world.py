@@ -25,6 +25,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.fsck.check import check_volume
 from scoutfs.host import linux
+from scoutfs.keys.volume_keys import new_record
 from scoutfs.member.orders import Order, send_order
 from scoutfs.storage import Device
 from scoutfs.storage.creation import NewVolume, write_volume
@@ -64,6 +65,8 @@ class World:
         """Mount options of all hosts."""
         self.has_intent_log = False
         """True if `create` makes a volume with intent logs.  Most scenarios rely on fsync to cause a commit."""
+        self.has_key = True
+        """True if `create` makes a volume with a key, and False for one as version 0.4.0 has made it."""
         self.history = history
         self._directory = directory
         self._lines_taken = 0
@@ -116,6 +119,7 @@ class World:
         hosts = [self.add_host() for _ in range(members + clients)]
         slots = {host.nr: SlotAddress(host.address, PORT) for host in hosts[:members]}
         options = {"uses_reservations": can_fence, "has_intent_log": self.has_intent_log}
+        options["key"] = new_record(1) if self.has_key else None
         self.format(NewVolume(0x5C0FF5 << 40, bytes(16), 0, 2, meta_blocks, data_blocks, slots, **options))
         return hosts
 

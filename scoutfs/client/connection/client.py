@@ -306,6 +306,12 @@ class Client:
         """True once the node was forcibly unmounted or stopped by `end`."""
         return self._requests.is_abandoned
 
+    def refuse(self, reason: str) -> None:
+        """Set `refused`, because a device has turned out to be a copy.  The node gets no lease."""
+        self.refusal = reason
+        self.renewals.end(reason)
+        self.refused.set()
+
     def end(self, reason: str) -> None:
         """Stop this node permanently: it does no more I/O, sends no more messages, and fails all requests with EIO.
 
@@ -602,9 +608,7 @@ class Client:
                 self.end(FENCED)
                 return
             # Stay connected in order to send a farewell.  Otherwise the server would fence this host.
-            self.refusal = str(error)
-            self.renewals.end(self.refusal)
-            self.refused.set()
+            self.refuse(str(error))
         except ScoutfsError as error:
             connection.close(str(error))
             return

@@ -1,20 +1,27 @@
 """The on-disk record of each node, kept from its first greeting until it is reclaimed (spec 03 §3.3, §5.6)."""
 
+import errno
 from typing import NamedTuple
 
+from scoutfs.errors import ScoutfsError
 from scoutfs.format.keys import Key
 from scoutfs.format.quorum import MountedClient, MountedClientFlag, SlotAddress, address_from_struct, address_to_struct
+from scoutfs.format.superblock import HAS_KEY
 from scoutfs.server.trees.items import mounted_client_key, parsed
 from scoutfs.server.trees.volume import ServerVolume
 
 
 class RecordedNode(NamedTuple):
-    """A node's record.  `member` is True if it has a quorum slot, and `reports` if it supports PROGRESS."""
+    """A node's record.  `member` is True if it has a quorum slot, and `reports` if it supports PROGRESS.
+
+    ignores_volume_key: True if its greeting lacks VOLUME_KEY; this is not stored
+    """
 
     rid: int
     member: bool
     address: SlotAddress
     reports: bool = False
+    ignores_volume_key: bool = False
 
 
 def is_recorded(volume: ServerVolume, rid: int) -> bool:
@@ -29,7 +36,9 @@ def is_member(volume: ServerVolume, rid: int) -> bool:
 
 
 def record(volume: ServerVolume, mount: RecordedNode) -> None:
-    """Add a record for a node, unless one already exists."""
+    """Add a record for a node, unless one already exists.  Raises ScoutfsError if the node cannot use the volume."""
+    if mount.ignores_volume_key and volume.fmt_vers & HAS_KEY:
+        raise ScoutfsError("it cannot use the volume's key: upgrade that host", errno.EINVAL)
     key = mounted_client_key(mount.rid)
     if volume.mounted_clients.lookup(key) is None:
         flags = MountedClientFlag.QUORUM * mount.member | MountedClientFlag.PROGRESS * mount.reports

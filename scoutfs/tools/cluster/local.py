@@ -27,6 +27,7 @@ from scoutfs.format.quorum import SlotAddress
 from scoutfs.format.superblock import FORMAT_VERSION_MAX
 from scoutfs.host.addresses import family_of, socket_for
 from scoutfs.host.mount_table import mount_table
+from scoutfs.keys.volume_keys import new_record
 from scoutfs.storage.claims import Sharing
 from scoutfs.storage.creation import NewVolume, write_volume
 from scoutfs.storage.device import Device
@@ -353,6 +354,7 @@ def make_volume(
         data_blocks=data_size // SMALL_BLOCK_SIZE,
         slots=slots,
         has_intent_log=has_intent_log,
+        key=new_record(1),
     )
     with (
         Device.open(meta_image, writable=True, sharing=Sharing.EXCLUSIVE) as meta,

@@ -18,6 +18,7 @@ from scoutfs.format.quorum import SlotAddress
 from scoutfs.format.superblock import FORMAT_VERSION_MAX
 from scoutfs.host.sizes import size_text
 from scoutfs.host.standard_streams import open_missing_streams
+from scoutfs.keys.volume_keys import new_record
 from scoutfs.metadata.capacity import files_in, total_blocks_for, usable_blocks
 from scoutfs.server.trees.watermarks import AllocatorWatermarks
 from scoutfs.storage import Device, DeviceError, Sharing, SystemIO
@@ -127,9 +128,10 @@ As in the other commands, two devices can also be given as -m META-DEVICE DATA-D
                                      NVMe devices; daemon: by scoutfs-fenced; auto (default):
                                      reservations if they work
       --kernel-hosts                 hosts with the kernel module will mount the volume too; implies
-                                     --no-intent-log and --fencing daemon; needs two devices of 64 GiB
+                                     --no-intent-log, --fencing daemon, and no key for the traffic
+                                     between the nodes; needs two devices of 64 GiB
       --intent-log                   give each node a log that makes fsync fast (default)
-      --no-intent-log                make each fsync a commit; version 0.2.0 needs this
+      --no-intent-log                make each fsync a commit
   -q, --quiet                        print only errors and warnings
       --json                         print the result as JSON
   -h, --help                         print this help
@@ -354,6 +356,7 @@ def _make(request: _Request, io: SystemIO, environment: Mapping[str, str]) -> No
             request.kernel_hosts,
             request.has_intent_log,
             inherits_fences=stays_reserved(whole),
+            key=None if request.kernel_hosts else new_record(1),
         )
         write_volume(meta, data, new)
         if request.force:

@@ -51,8 +51,9 @@ def _fields(parsed: Any) -> str:
     super_block = SuperBlock(parsed)
     exclusion = " (excludes the kernel module)" if super_block.excludes_module else ""
     intent_log = " (intent log)" if super_block.has_intent_log else ""
+    key = " (has a key)" if super_block.has_key else ""
     return (
-        f"  fmt_vers {super_block.fmt_vers}{exclusion}{intent_log} uuid {uuid.UUID(bytes=parsed.uuid)}\n"
+        f"  fmt_vers {super_block.fmt_vers}{exclusion}{intent_log}{key} uuid {uuid.UUID(bytes=parsed.uuid)}\n"
         f"  flags: 0x{parsed.flags:016x}\n"
         f"  next_ino {parsed.next_ino} inode_count {parsed.inode_count} seq {parsed.seq}\n"
         f"  total_meta_blocks {parsed.total_meta_blocks} total_data_blocks {parsed.total_data_blocks}\n"

@@ -16,7 +16,7 @@ from scoutfs.fencing.registration import HostIdentity, NodeRecord
 from scoutfs.host import linux
 from scoutfs.host.mount_table import MountEntry, cover_of, metadata_path, mount_table, path_option
 from scoutfs.host.paths import KERNEL_DIRECTORY, mounts_directory
-from scoutfs.keys.files import has_usual_key, read_key_file
+from scoutfs.keys.files import read_key_file
 from scoutfs.keys.ring import KeyRefused
 from scoutfs.tools.json_output import json_id
 from scoutfs.tools.quorum.control import NAME, optional_text, read_mount, reading
@@ -79,7 +79,6 @@ class LocalNodeState:
     requests: one line per blocked request; empty if this user may not read them
     metrics: the contents of `.scoutfs/metrics`, or empty if the node has none
     key_ids: the IDs of the node's shared keys
-    lacks_usual_key: True if it has no keys, although its host has one in the usual place
     key_problem: a message if its key file is unusable, or has other keys than the node
     read_at: when the state was read, in seconds since the epoch
     is_late: True if the only error is a timeout, which can also be caused by a busy host
@@ -99,7 +98,6 @@ class LocalNodeState:
     metrics: dict[str, Any] = field(default_factory=dict)
     read_at: float = 0.0
     key_ids: tuple[str, ...] = ()
-    lacks_usual_key: bool = False
     key_problem: str = ""
     is_late: bool = False
     is_out_of_reach: bool = False
@@ -277,8 +275,7 @@ def _state(control: Path, directory: str, view: LiveNode) -> LocalNodeState:
         metrics=metrics if isinstance(metrics, dict) else {},
         read_at=time.time(),
         key_ids=key_ids,
-        lacks_usual_key=not is_offline and not key_ids and has_usual_key(),
-        key_problem=_key_problem(key_file, key_ids, directory) if key_ids else "",
+        key_problem=_key_problem(key_file, key_ids, directory) if key_ids and key_file else "",
     )
 
 

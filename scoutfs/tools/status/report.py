@@ -9,7 +9,6 @@ from scoutfs.advice import confirm_dead_advice, discard_log_advice
 from scoutfs.archive.jobs.status import ArchiveStatus
 from scoutfs.format.faults import NodeFaultKind
 from scoutfs.format.quorum import SlotAddress
-from scoutfs.keys.files import unused_key_text
 from scoutfs.metadata.usage import SpaceUsage
 from scoutfs.quorum.overview import SlotState, SlotView
 from scoutfs.tools.quorum.live import FenceRequest
@@ -176,7 +175,7 @@ def judge(
         *_problems_of_redundancy(volume),
         *_problems_of_mounts(mounts),
         *_problems_of_nodes(mounts),
-        *_problems_of_keys(volume, mounts),
+        *_problems_of_keys(mounts),
         *_problems_of_space(space, volume, mounts, thresholds),
         *_problems_of_fencing(fences),
         *_problems_of_replays(volume, mounts),
@@ -365,11 +364,8 @@ def _problems_of_nodes(mounts: tuple[LocalNodeState, ...]) -> Iterator[Problem]:
             yield Problem(ProblemSeverity.DEGRADED, text)
 
 
-def _problems_of_keys(volume: VolumeState | None, mounts: tuple[LocalNodeState, ...]) -> Iterator[Problem]:
+def _problems_of_keys(mounts: tuple[LocalNodeState, ...]) -> Iterator[Problem]:
     """Yield a problem for each key file on this host that a node does not use."""
-    if any(mount.lacks_usual_key for mount in mounts):
-        has_kernel_hosts = volume is not None and volume.has_kernel_hosts
-        yield Problem(ProblemSeverity.DEGRADED, unused_key_text(has_kernel_hosts=has_kernel_hosts))
     for mount in mounts:
         if mount.key_problem:
             yield Problem(ProblemSeverity.DEGRADED, f"{mount.directory}: {mount.key_problem}")

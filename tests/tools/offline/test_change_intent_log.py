@@ -13,7 +13,7 @@ from scoutfs import cli
 from scoutfs.format.quorum import Event
 from scoutfs.quorum.blocks import update_block
 from scoutfs.storage.volume import Volume
-from tests.tools.offline.test_change_kernel_hosts import EXCLUDES_MODULE, SLOTS, devices, mkfs, versions
+from tests.tools.offline.test_change_kernel_hosts import HAS_KEY, NEVER, SLOTS, devices, mkfs, versions
 
 __all__ = ["devices"]
 
@@ -33,7 +33,9 @@ def small_blocks() -> list[bytes]:
     return found
 
 
-@pytest.mark.parametrize(("options", "bit"), [([], INTENT_LOG), (["--no-intent-log"], 0), (["--kernel-hosts"], 0)])
+@pytest.mark.parametrize(
+    ("options", "bit"), [([], INTENT_LOG | HAS_KEY), (["--no-intent-log"], HAS_KEY), (["--kernel-hosts"], 0)]
+)
 def test_a_new_volume_has_logs_by_default(options: list[str], bit: int) -> None:
     assert cli.main(["mkfs", "-A", *SLOTS, *options, "m", "d"]) == 0
     assert versions() == (2 | bit, 2)
@@ -106,9 +108,9 @@ def test_the_option_prevents_kernel_hosts(capsys: pytest.CaptureFixture[str]) ->
 def test_a_change_keeps_the_exclusion_of_the_kernel_module() -> None:
     assert mkfs(*SLOTS, "--intent-log") == 0
     assert cli.main(["change-kernel-hosts", "never", "m"]) == 0
-    assert versions() == (2 | EXCLUDES_MODULE | INTENT_LOG, 2)
+    assert versions() == (2 | NEVER | INTENT_LOG, 2)
     assert turn("off") == 0
-    assert versions() == (2 | EXCLUDES_MODULE, 2)
+    assert versions() == (2 | NEVER, 2)
 
 
 @pytest.mark.parametrize(
@@ -136,7 +138,7 @@ def test_the_option_is_shown(capsys: pytest.CaptureFixture[str]) -> None:
     made = output(f"mkfs -A {SLOTS[0]} m d")
     assert "\n  intent log:             on\n" in made
     assert "kernel module" not in made
-    assert "  fmt_vers 2 (intent log) uuid " in output("print m")
+    assert "  fmt_vers 2 (intent log) (has a key) uuid " in output("print m")
     assert "\nIntent log on\n" in output("status m")
     assert json.loads(output("status --json m"))["intent_log"] is True
     assert turn("off") == 0

@@ -13,6 +13,7 @@ from scoutfs.quorum.blocks import update_block
 from scoutfs.storage.volume import Volume
 from scoutfs.tools.offline.mkfs import main as make_volume
 from tests.guides import commands_under
+from tests.keys.rings import without_key
 from tests.loops import loop_device, needs_loop_devices
 from tests.reservation_model import Initiator, Target
 
@@ -20,6 +21,8 @@ SLOTS = ("-Q0,127.0.0.1,6000", "-Q1,127.0.0.2,6000")
 META, DATA = 1, 0
 KERNEL_HOSTS = 1 << 62
 EXCLUDES_MODULE = 1 << 63
+HAS_KEY = 1 << 61
+NEVER = EXCLUDES_MODULE | HAS_KEY
 SUPER, FMT_VERS, FLAGS = 0x10000, 40, 48
 
 
@@ -34,7 +37,8 @@ def devices(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def mkfs(*words: str) -> int:
     """Make a volume that the kernel module accepts, unless `words` say otherwise."""
-    return cli.main(["mkfs", "-q", "-A", "--no-intent-log", *words, "m", "d"])
+    with without_key():
+        return cli.main(["mkfs", "-q", "-A", "--no-intent-log", *words, "m", "d"])
 
 
 def field(path: str, offset: int) -> int:
@@ -83,12 +87,12 @@ def test_the_commands_of_the_guide_convert_a_default_volume_in_both_directions()
     for name in "md":
         os.truncate(name, 10 << 30)
     assert make_volume(["-Q0,10.0.0.1,6000", "-Q1,10.0.0.2,6000", "m", "d"], io=Initiator(target, "tool")) == 0
-    default = (META | 1 << 63, 1 << 63, (2 | 1 << 62, 2))  # reservations and an intent log
+    default = (META | 1 << 63, 1 << 63, (2 | 1 << 62 | HAS_KEY, 2))  # reservations and an intent log
     assert (flags(), flags("d"), versions()) == default
     follow("Admit the module to an existing volume")
     assert (flags(), flags("d"), versions()) == (META | KERNEL_HOSTS, DATA, (2, 2))
     follow("Return to the defaults")
-    assert (flags(), flags("d"), versions()) == default
+    assert (flags(), flags("d"), versions()) == (*default[:2], (2 | 1 << 62 | NEVER, 2))
 
 
 @pytest.mark.parametrize(("gib", "is_warned"), [(8, True), (9, False)])
@@ -168,20 +172,14 @@ def test_features_the_kernel_module_cannot_use_are_refused(capsys: pytest.Captur
     assert "IPv6" in refusal(cli.main(["change-quorum-config", "--offline", "-Q0,::1,6000", "m"]))
 
 
-@pytest.mark.parametrize(("answer", "flag"), [("no", 0), ("yes", KERNEL_HOSTS)])
-def test_the_kernel_module_is_excluded_and_admitted_again(answer: str, flag: int) -> None:
+@pytest.mark.parametrize(("answer", "flag", "bit"), [("no", 0, HAS_KEY), ("yes", KERNEL_HOSTS, 0)])
+def test_the_kernel_module_is_excluded_and_admitted_again(answer: str, flag: int, bit: int) -> None:
     mkfs_excluding_the_module("--kernel-hosts")
-    assert (versions(), flags()) == ((2 | EXCLUDES_MODULE, 2), META)
+    assert (versions(), flags()) == ((2 | NEVER, 2), META)
     with Volume.open("d", "m") as volume:
         assert (volume.fmt_vers, volume.read_super().excludes_module) == (2, True)
     assert cli.main(["change-kernel-hosts", answer, "m"]) == 0
-    assert (versions(), flags()) == ((2, 2), META | flag)
-
-
-def test_mkfs_does_not_exclude_the_kernel_module() -> None:
-    """Hosts that have not been upgraded would refuse the new volume too."""
-    assert mkfs("-Q0,::1,6000") == 0
-    assert versions() == (2, 2)
+    assert (versions(), flags()) == ((2 | bit, 2), META | flag)
 
 
 def test_the_kernel_module_is_not_excluded_while_one_of_its_members_waits() -> None:
@@ -219,13 +217,13 @@ def test_offline_commands_keep_the_exclusion(command: str, version: int) -> None
     mkfs_excluding_the_module("-V1")
     not_mounted = 2
     assert cli.main(command.split()) == (not_mounted if command == "status m" else 0)
-    assert versions() == (version | EXCLUDES_MODULE, version)
+    assert versions() == (version | NEVER, version)
 
 
 def test_print_shows_the_exclusion(capsys: pytest.CaptureFixture[str]) -> None:
     mkfs_excluding_the_module()
     assert cli.main(["print", "m"]) == 0
-    assert "  fmt_vers 2 (excludes the kernel module) uuid " in capsys.readouterr().out
+    assert "  fmt_vers 2 (excludes the kernel module) (has a key) uuid " in capsys.readouterr().out
 
 
 def test_a_new_data_device_does_not_get_the_exclusion() -> None:
@@ -234,7 +232,7 @@ def test_a_new_data_device_does_not_get_the_exclusion() -> None:
     with open("new", "wb") as file:
         file.truncate(128 << 20)
     assert cli.main(["prepare-empty-data-device", "m", "new"]) == 0
-    assert versions("new") == (2 | EXCLUDES_MODULE, 2)
+    assert versions("new") == (2 | NEVER, 2)
 
 
 @pytest.mark.parametrize(
@@ -244,7 +242,7 @@ def test_a_repair_keeps_the_exclusion(device: str, offset: int) -> None:
     mkfs_excluding_the_module()
     overwrite(device, offset, b"damage")
     assert cli.main(["fsck", "-y", "--offline", "m", "d"]) == 1
-    assert versions() == (2 | EXCLUDES_MODULE, 2)
+    assert versions() == (2 | NEVER, 2)
 
 
 def test_a_repair_does_not_mistake_a_damaged_version_for_the_exclusion() -> None:

@@ -22,6 +22,7 @@ from scoutfs.storage.identity import identify
 from scoutfs.tools.offline import mkfs
 from scoutfs.tools.offline.change_kernel_hosts import KERNEL_META_SIZE_MIN
 from tests.images import DIRECTORY, load, manifest
+from tests.keys.rings import without_key
 from tests.loops import loop_device, needs_loop_devices
 from tests.memory import Image
 from tests.tools.offline.test_contents import EMPTY_DOS_TABLE, make_ext4, needs_blkid
@@ -227,7 +228,8 @@ def test_the_split_is_found_without_the_superblock(options, capsys):
 def test_the_parts_of_one_device_equal_two_devices(capsys):
     """The two parts equal the devices of the original, block for block."""
     sparse("v", 128 * GIB)
-    mkfs_runs(capsys, "--no-intent-log", "--metadata-size=64G", *SLOT, "v")
+    with without_key():
+        mkfs_runs(capsys, "--no-intent-log", "--metadata-size=64G", *SLOT, "v")
     whole = Image.of_file(Path("v"))
     expected = load("v2-64G", "meta")
     expected.size = whole.size

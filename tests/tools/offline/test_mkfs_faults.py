@@ -31,6 +31,7 @@ def _hooks(monkeypatch):
     monkeypatch.setattr(contents, "probe", lambda device: {})
     monkeypatch.setattr(mkfs, "probe", lambda device: {})
     monkeypatch.setattr(mkfs, "wipe_signatures", lambda device: None)
+    monkeypatch.setattr(mkfs, "new_record", lambda generation: None)  # the recordings have no key
 
 
 class FailingMemory(NthFails, MemoryIO):

@@ -15,6 +15,7 @@ from scoutfs.format.quorum import Event, QuorumBlock
 from scoutfs.storage import Device, Sharing, Volume
 from tests import kernel_images
 from tests.images import load, unpack_volume
+from tests.keys.rings import without_key
 from tests.loops import loop_device, needs_loop_devices
 from tests.memory import Image
 from tests.tools.offline.test_contents import EMPTY_DOS_TABLE, make_ext4, needs_blkid
@@ -121,7 +122,8 @@ def test_force_overwrites_an_old_volume_completely(capsys):
     """All blocks of the new volume equal those on empty devices."""
     meta, data = unpack_volume("v2-15slot", Path())
     _run_slot(1)
-    mkfs_runs(capsys, "-A", "-ff", "--no-intent-log", *SLOT, "m", "d")
+    with without_key():
+        mkfs_runs(capsys, "-A", "-ff", "--no-intent-log", *SLOT, "m", "d")
     assert Image.of_file(meta) == load("v2-1slot", "meta")
     assert Image.of_file(data) == load("v2-1slot", "data")
 
