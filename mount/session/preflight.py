@@ -22,7 +22,7 @@ from scoutfs.host.mount_table import mount_of, mount_table, mounted_at
 from scoutfs.host.paths import mounts_directory
 from scoutfs.host.sizes import size_text
 from scoutfs.host.threads import start_thread
-from scoutfs.keys.ring import KeyRing
+from scoutfs.keys.current import CurrentKeys
 from scoutfs.metadata.blocks import DamagedBlock
 from scoutfs.metadata.damaged import Report
 from scoutfs.mount.callers import call_numbers
@@ -79,7 +79,7 @@ class Prepared:
 
     request: the request, with `quorum_slot_nr=auto` resolved to a slot
     needs_key: the node must call `register_key` before its first write
-    shared_keys: contents of the key file
+    shared_keys: the keys of the key file, or else those of the volume
     """
 
     directory: str
@@ -87,7 +87,7 @@ class Prepared:
     root: RootDirectory
     request: MountRequest
     needs_key: bool
-    shared_keys: KeyRing
+    shared_keys: CurrentKeys
 
 
 def prepare(request: MountRequest, say: Callable[[str], None], *, io: SystemIO | None = None) -> Prepared:
@@ -129,7 +129,7 @@ def prepare_volume(
             check_not_a_copy(volume)
             check_direct(volume)
         check_slot(volume, request.options, say)
-        shared_keys = KeyRing() if request.options.norecovery else checked_keys(volume, request.options.key_file)
+        shared_keys = CurrentKeys() if request.options.norecovery else checked_keys(volume, request.options.key_file)
         if not request.options.is_member and not request.options.norecovery:
             _note_missing_members(volume, say)
         is_keyed = needs_key(volume, request.options)

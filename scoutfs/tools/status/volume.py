@@ -48,6 +48,7 @@ class VolumeState:
     trees: None if they were not read; if that is because of an error, `damage` describes it
     has_intent_log, has_kernel_hosts: see `SuperBlock`; False if only the quorum was read
     is_single_device: True if the data follows the metadata on the same device
+    lacks_key, admits_module: True if the superblock was read, and says so
     """
 
     path: str
@@ -58,6 +59,8 @@ class VolumeState:
     has_intent_log: bool = False
     has_kernel_hosts: bool = False
     is_single_device: bool = False
+    lacks_key: bool = False
+    admits_module: bool = False
 
 
 def identify(path: str) -> tuple[int, bool]:
@@ -117,7 +120,16 @@ def read_volume(path: str) -> VolumeState:
         recorded.add(quorum.server.rid)
     dead = frozenset(rid for rid in recorded if fencer.look(rid).dead)
     return VolumeState(
-        path, quorum, dead, trees, damage, super_block.has_intent_log, super_block.has_kernel_hosts, is_single
+        path,
+        quorum,
+        dead,
+        trees,
+        damage,
+        super_block.has_intent_log,
+        super_block.has_kernel_hosts,
+        is_single,
+        lacks_key=not super_block.has_key,
+        admits_module=super_block.admits_module(is_single_device=is_single),
     )
 
 
