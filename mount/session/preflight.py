@@ -27,7 +27,7 @@ from scoutfs.metadata.blocks import DamagedBlock
 from scoutfs.metadata.damaged import Report
 from scoutfs.mount.callers import call_numbers
 from scoutfs.mount.callers.threads import is_tracing_forbidden
-from scoutfs.mount.cluster.device_key import check_key, needs_key
+from scoutfs.mount.cluster.device_key import check_caches, check_key, needs_key
 from scoutfs.mount.cluster.shared_keys import checked_keys
 from scoutfs.mount.cluster.slots import check_writable, find_slot
 from scoutfs.mount.control.tree import NAME as CONTROL_NAME
@@ -135,6 +135,8 @@ def prepare_volume(
         is_keyed = needs_key(volume, request.options)
         if is_keyed:
             check_key(volume, ENDING_TIMEOUT)
+        elif not request.options.norecovery:
+            check_caches(volume)
         if not is_keyed or not request.options.local_fencing:
             check_fence_daemon(volume, request.options, say)
         return Prepared(directory, volume, read_root(volume, report), request, is_keyed, shared_keys)
