@@ -1,6 +1,7 @@
 """Encrypted TCP connections: the client sends its key IDs, and then TLS 1.3 starts (spec 07 §7.3)."""
 
 import contextlib
+import socket
 import ssl
 import struct
 
@@ -34,6 +35,8 @@ class KeyedStream(trio.abc.HalfCloseableStream):
     def __init__(self, transport: trio.SocketStream, keys: CurrentKeys, key: SharedKey | None = None) -> None:
         self.socket = transport.socket
         self._transport = transport
+        # Every lock message passes here.  Going around trio's stream saves about as much time as TLS takes.
+        self._raw: socket.socket = transport.socket._sock  # type: ignore[attr-defined]
         self._keys = keys
         self._chosen = key
         self._incoming = ssl.MemoryBIO()
@@ -52,7 +55,6 @@ class KeyedStream(trio.abc.HalfCloseableStream):
                 await self._shake_hands()
             tls = self._tls
             incoming = self._incoming
-            # Every lock message passes here, so this loop calls no helpers.
             while True:
                 if self.key_id not in self._keys.ring.ids:
                     raise Unauthenticated(f"its {ids_text([self.key_id or 0])} was removed")
@@ -65,10 +67,16 @@ class KeyedStream(trio.abc.HalfCloseableStream):
                     else:
                         self._has_rest = len(data) == size
                         return data
-                # Truncation is harmless, because the receiver ignores an incomplete message.
-                if not incoming.write(await self._transport.receive_some(_CHUNK)):
-                    return b""
-        except ssl.SSLError as error:
+                if self._raw.fileno() < 0:
+                    raise trio.ClosedResourceError
+                await trio.lowlevel.wait_readable(self._raw)
+                try:
+                    # Truncation is harmless, because the receiver ignores an incomplete message.
+                    if not incoming.write(self._raw.recv(_CHUNK)):
+                        return b""
+                except BlockingIOError:
+                    continue
+        except OSError as error:
             raise _failure(error) from error
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
@@ -77,9 +85,14 @@ class KeyedStream(trio.abc.HalfCloseableStream):
             await self._is_ready.wait()
         try:
             self._tls.write(data)
-        except ssl.SSLError as error:
+            records = self._outgoing.read()
+            sent = self._raw.send(records)
+        except BlockingIOError:
+            sent = 0
+        except OSError as error:
             raise _failure(error) from error
-        await self._transport.send_all(self._outgoing.read())
+        if sent < len(records):
+            await self._transport.send_all(records[sent:])
 
     async def wait_send_all_might_not_block(self) -> None:
         """Wait until the socket's send buffer has room."""
@@ -141,5 +154,7 @@ class KeyedStream(trio.abc.HalfCloseableStream):
             await self._transport.send_all(self._outgoing.read())
 
 
-def _failure(error: ssl.SSLError) -> Unauthenticated:
+def _failure(error: OSError) -> trio.BrokenResourceError:
+    if not isinstance(error, ssl.SSLError):
+        return trio.BrokenResourceError()
     return Unauthenticated(f"TLS: {(error.reason or 'failure').lower().replace('_', ' ')}")

@@ -5,6 +5,7 @@ import socket
 import ssl
 import struct
 from collections.abc import AsyncIterator
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -67,8 +68,15 @@ class Recorder:
     """Socket stream that keeps what it has sent."""
 
     def __init__(self, sock: trio.socket.SocketType) -> None:
-        self.stream, self.socket, self.sent = trio.SocketStream(sock), sock, b""
+        self.stream, self.sent = trio.SocketStream(sock), b""
+        raw = SimpleNamespace(fileno=sock.fileno, recv=sock._sock.recv, send=self._send)
+        self.socket = SimpleNamespace(_sock=raw, close=sock.close, getpeername=sock.getpeername)
         self.receive_some, self.aclose = self.stream.receive_some, self.stream.aclose
+
+    def _send(self, data: bytes) -> int:
+        """Take only a part, as a socket with a full buffer does."""
+        self.sent += data[:7]
+        return self.stream.socket._sock.send(data[:7])
 
     async def send_all(self, data: bytes) -> None:
         self.sent += data
