@@ -7,7 +7,7 @@ from typing import NamedTuple
 from scoutfs.files.data.extent_map import ExtentMap, KnownExtents, Piece, read_map
 from scoutfs.files.inode import BLOCK_SIZE, Inode, read_inode
 from scoutfs.files.items import Items
-from scoutfs.files.unlocked_reads import ATTEMPTS, ChangedWhileRead, Location, has_same_contents
+from scoutfs.files.unlocked_reads import ATTEMPTS, ChangedWhileRead, DataLocation, has_same_contents
 from scoutfs.format.checksum import Buffer
 from scoutfs.mount.fuse.buffers import ZEROS, ReplyBuffers
 from scoutfs.mount.fuse.prefetch import FileView, Prefetcher
@@ -32,7 +32,7 @@ class _Range(NamedTuple):
     """
 
     generation: int
-    location: Location
+    location: DataLocation
     extents: ExtentMap | None
     length: int
 
@@ -94,14 +94,14 @@ class OpenFile:
         while (stop := min(offset + size, version.inode.size)) > offset:
             first, last = offset // BLOCK_SIZE, (stop - 1) // BLOCK_SIZE
             if (known := version.extents.find(first, last)) is not None:
-                location = Location(version.inode, known.pieces(first, last))
+                location = DataLocation(version.inode, known.pieces(first, last))
                 return _Range(version.generation, location, known, stop - offset)
             inode, known = await reader.ask(self._read_map, first, last, version.extents.ahead(first))
             if inode != version.inode:
                 # The map comes from newer roots than the size.  Blocks that a truncate has freed would read as a hole.
                 version = self._version = _Version(version.generation, inode, KnownExtents())
             version.extents.add(known)
-        return _Range(version.generation, Location(version.inode, []), None, 0)
+        return _Range(version.generation, DataLocation(version.inode, []), None, 0)
 
     def _inode(self, items: Items) -> Inode:
         inode = read_inode(items, self.ino, self._reader.files.volume.fmt_vers)

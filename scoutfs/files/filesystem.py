@@ -17,7 +17,7 @@ from scoutfs.files.namespace.directory import DirectoryEntry, Listed
 from scoutfs.files.namespace.links import Link, read_target
 from scoutfs.files.rebuild import rebuild
 from scoutfs.files.replayed import with_logs_replayed
-from scoutfs.files.unlocked_reads import ATTEMPTS, ChangedWhileRead, CurrentRoots, Location, has_same_contents
+from scoutfs.files.unlocked_reads import ATTEMPTS, ChangedWhileRead, CurrentRoots, DataLocation, has_same_contents
 from scoutfs.files.xattr import indexes, reading, search
 from scoutfs.files.xattr.indexes import FIRST_INDEXED, LAST_INDEXED, IndexedInode, Total
 from scoutfs.files.xattr.reading import XattrName
@@ -265,7 +265,7 @@ class Filesystem:
     def read_with_inode(self, ino: int, offset: int, size: int) -> tuple[Inode, bytes]:
         """Read like `read`, and return the state of the inode to which the bytes belong; see `unlocked_reads`."""
 
-        def locate(snapshot: Snapshot) -> tuple[Roots, Location]:
+        def locate(snapshot: Snapshot) -> tuple[Roots, DataLocation]:
             return snapshot.roots, self._locate(snapshot, ino, offset, size)
 
         roots, location = self.forest.run(locate)
@@ -283,7 +283,7 @@ class Filesystem:
                 return used.inode, blocks[skipped : skipped + min(size, used.inode.size - offset)]
         raise ChangedWhileRead
 
-    def _locate(self, snapshot: Snapshot, ino: int, offset: int, size: int) -> Location:
+    def _locate(self, snapshot: Snapshot, ino: int, offset: int, size: int) -> DataLocation:
         inode = read_inode(snapshot, ino, self._fmt_vers) if 0 < ino <= NUMBER_MAX else None
         # A running node may have begun to free the blocks of an unlinked file, which would read as zeros.
         if inode is None or (not inode.nlink and snapshot.roots != self._first_roots):
@@ -292,10 +292,10 @@ class Filesystem:
             raise WrongType(f"inode {ino} is not a regular file")
         stop = min(offset + size, inode.size)
         if not 0 <= offset < stop:
-            return Location(inode, [])
+            return DataLocation(inode, [])
         first, last = offset // BLOCK_SIZE, (stop - 1) // BLOCK_SIZE
         extents = list(data.read_extents(snapshot, ino, self._total_data_blocks, first, last))
-        return Location(inode, ExtentMap(ino, first, last, extents).pieces(first, last))
+        return DataLocation(inode, ExtentMap(ino, first, last, extents).pieces(first, last))
 
     def contents(self, ino: int) -> Iterator[tuple[int, bytes]]:
         """Yield (offset, bytes) of the data of a regular file, without holes, in pieces of at most 1 MiB.

@@ -16,7 +16,7 @@ from scoutfs.format.extent import ExtentFlag
 from scoutfs.format.inode import InodeFlag
 from scoutfs.format.keys import FsType, Zone
 from scoutfs.host.sorter import Sorter
-from scoutfs.metadata.claims import Claim, conflicts
+from scoutfs.metadata.claims import BlockClaim, conflicts
 from scoutfs.metadata.damaged import DamagedSnapshot
 from scoutfs.metadata.salvage import free_data
 
@@ -34,7 +34,7 @@ def outdated_extents(snapshot: DamagedSnapshot, fmt_vers: int) -> set[bytes]:
     at the same file offset, or an inode whose size ends before the extent.
     """
     on_device = Sorter()
-    outdated: set[Claim] = set()
+    outdated: set[BlockClaim] = set()
     for ino, group in groupby(_items(snapshot), key=lambda item: key_fields(item[0])[1]):
         items = list(group)
         extents = list(_extents(items))
@@ -50,8 +50,8 @@ def outdated_extents(snapshot: DamagedSnapshot, fmt_vers: int) -> set[bytes]:
                 on_device.add(extent.build())
     for free in free_data(snapshot.blocks, snapshot.damage.read_super()):
         if free.start > 0:
-            on_device.add(Claim.free(free).build())
-    outdated.update(older for older, _ in conflicts(map(Claim.parse, on_device)))
+            on_device.add(BlockClaim.free(free).build())
+    outdated.update(older for older, _ in conflicts(map(BlockClaim.parse, on_device)))
     on_device.close()
     keys = (key_of(Zone.FS, c.ino, FsType.DATA_EXTENT, c.start + c.length - 1, c.length, 0) for c in outdated)
     return {key for key in keys if snapshot.is_doubtful(key, key)}
@@ -74,10 +74,10 @@ def _items(snapshot: DamagedSnapshot) -> Iterator[tuple[bytes, int, bytes]]:
         yield from (item for item in zip(*batch) if item[0][_TYPE_AT] in (FsType.INODE, FsType.DATA_EXTENT))
 
 
-def _extents(items: list[tuple[bytes, int, bytes]]) -> Iterator[Claim]:
+def _extents(items: list[tuple[bytes, int, bytes]]) -> Iterator[BlockClaim]:
     """Yield the valid extents among the items."""
     for key, seq, value in items:
         _, ino, type, last, length, _ = key_fields(key)
         if type == FsType.DATA_EXTENT and len(value) == _VALUE.size and 0 < length <= last + 1:
             blkno, flags = _VALUE.unpack(value)
-            yield Claim(blkno, length, ino, last + 1 - length, flags, seq)
+            yield BlockClaim(blkno, length, ino, last + 1 - length, flags, seq)

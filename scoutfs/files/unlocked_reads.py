@@ -2,7 +2,7 @@
 
 A block that a file gives up goes to another file only after a commit, even if an intent log has recorded the change.
 Every commit changes the roots in the superblock.  So a reader looks at the superblock *after* it has read the data.
-The data counts if the roots are still those that led to it, or if the file has the same `Location` under the new ones.
+The data counts if the roots are still those that led to it, or if the new ones give the same `DataLocation`.
 """
 
 import errno
@@ -28,7 +28,7 @@ class ChangedWhileRead(ScoutfsError):
         super().__init__(text, errno.ESTALE)
 
 
-class Location(NamedTuple):
+class DataLocation(NamedTuple):
     """The blocks of a range of a file.
 
     inode: includes the seq of the file's last transaction, which shows if the blocks were freed and have come back

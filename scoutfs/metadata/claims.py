@@ -14,7 +14,7 @@ _RECORD = struct.Struct(">QQQQBQ")
 _LATEST = 2**64 - 1
 
 
-class Claim(NamedTuple):
+class BlockClaim(NamedTuple):
     """Claim by a file, or by free space, to `length` device blocks starting at `blkno`.
 
     ino: the file's inode number, or 0 for free space
@@ -30,12 +30,12 @@ class Claim(NamedTuple):
     seq: int
 
     @classmethod
-    def free(cls, extent: Extent) -> Claim:
+    def free(cls, extent: Extent) -> BlockClaim:
         """Return the claim for an extent that is recorded as free."""
         return cls(extent.start, extent.length, 0, 0, 0, _LATEST)
 
     @classmethod
-    def parse(cls, record: bytes) -> Claim:
+    def parse(cls, record: bytes) -> BlockClaim:
         """Decode a claim that was encoded by `build`."""
         return cls(*_RECORD.unpack(record))
 
@@ -49,12 +49,12 @@ class Claim(NamedTuple):
         return self.blkno + self.length
 
 
-def conflicts(claims: Iterable[Claim]) -> Iterator[tuple[Claim, Claim]]:
+def conflicts(claims: Iterable[BlockClaim]) -> Iterator[tuple[BlockClaim, BlockClaim]]:
     """Yield (older, newer) for each pair of overlapping claims in which the older claim belongs to a file.
 
     claims: claims in ascending order
     """
-    active: list[Claim] = []  # earlier claims that extend into the current one
+    active: list[BlockClaim] = []  # earlier claims that extend into the current one
     for claim in claims:
         active = [other for other in active if other.end > claim.blkno]
         for other in active:

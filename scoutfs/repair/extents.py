@@ -11,7 +11,7 @@ from typing import NamedTuple
 from scoutfs.format.block import DATA_START_BLKNO
 from scoutfs.format.extent import Extent, ExtentFlag, data_extent_key
 from scoutfs.host.sorter import Sorter
-from scoutfs.metadata.claims import Claim, conflicts
+from scoutfs.metadata.claims import BlockClaim, conflicts
 from scoutfs.repair.output import NewItems
 from scoutfs.repair.suspect_inodes import AffectedFiles, Reason
 
@@ -96,7 +96,7 @@ class Extents:
         self._output = output
         self._named = named
         self._extents = Sorter()
-        self._removed: set[Claim] = set()
+        self._removed: set[BlockClaim] = set()
         self.copied = 0
 
     def placed(self, extent: FileExtent) -> FileExtent | None:
@@ -119,7 +119,9 @@ class Extents:
     def add(self, ino: int, extent: FileExtent) -> None:
         """Add an extent that belongs to inode `ino`."""
         if extent.blkno:
-            self._extents.add(Claim(extent.blkno, extent.length, ino, extent.start, extent.flags, extent.seq).build())
+            self._extents.add(
+                BlockClaim(extent.blkno, extent.length, ino, extent.start, extent.flags, extent.seq).build()
+            )
         else:
             self._write(ino, extent)
 
@@ -136,9 +138,9 @@ class Extents:
         recorded = Sorter()
         for extent in free:
             if extent.length and DATA_START_BLKNO <= extent.start <= extent.last < self._total:
-                recorded.add(Claim.free(extent).build())
+                recorded.add(BlockClaim.free(extent).build())
         outdated = set()
-        for older, newer in conflicts(map(Claim.parse, heapq.merge(self._extents, recorded))):
+        for older, newer in conflicts(map(BlockClaim.parse, heapq.merge(self._extents, recorded))):
             if older.ino in doubts or (newer.ino and not may_copy):
                 outdated.add(older)
             if older.ino not in doubts:
@@ -205,10 +207,10 @@ class Extents:
         if end < self._total:
             yield Extent(end, self._total - end)
 
-    def _sweep(self) -> Iterator[tuple[Claim, int]]:
+    def _sweep(self) -> Iterator[tuple[BlockClaim, int]]:
         """Yield (extent, end) in device order, where `end` is the highest end block of all preceding extents."""
         end = DATA_START_BLKNO
-        for claim in map(Claim.parse, self._extents):
+        for claim in map(BlockClaim.parse, self._extents):
             if claim not in self._removed:
                 yield claim, end
                 end = max(end, claim.end)

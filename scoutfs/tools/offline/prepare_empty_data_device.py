@@ -13,10 +13,10 @@ from scoutfs.format.superblock import SuperBlock, SuperBlockStruct, SuperFlag
 from scoutfs.host.sizes import size_text
 from scoutfs.repair.transaction import counted
 from scoutfs.storage import Device, SystemIO
-from scoutfs.storage.backup import write_super_block
 from scoutfs.storage.identity import intact_super_block, metadata_fsid
 from scoutfs.storage.reservations.reservation_rules import Reserved
 from scoutfs.storage.reservations.reservations import FenceRecords, is_image, require_reservations
+from scoutfs.storage.super_writes import write_super_block
 from scoutfs.storage.volume import SUPER_OFFSET, unproven_text
 from scoutfs.tools.arguments import Option, scan_names
 from scoutfs.tools.offline.contents import has_super_block, identify_for_writing, refuse_signatures
