@@ -97,6 +97,8 @@ def prepare(world: World, members: int = 1, clients: int = 2) -> list[Machine]:
     hosts[0].run(SystemCalls.mkdir, "asker")
     hosts[0].run(SystemCalls.write_file, "asker/handle", b"")
     hosts[-1].run(SystemCalls.mkdir, "writer")
+    hosts[-1].run(SystemCalls.syncfs)  # its next transaction is the newest, and has nothing in the root directory
+    hosts[0].run(SystemCalls.size, "asker/handle")
     return hosts
 
 
