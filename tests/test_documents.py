@@ -29,7 +29,7 @@ def test_the_readme_sets_up_hosts_with_the_commands_that_test_hosts_runs() -> No
     steps = GuideSteps.read()
     commands = "\n".join(install_blocks(README))
     assert commands.startswith(
-        "\n".join((steps.package, steps.check, steps.mkfs, steps.key, steps.fstab, steps.mount, ""))
+        "\n".join((steps.package, steps.check, steps.mkfs, steps.fstab, steps.mount, ""))
     )
 
 
@@ -38,12 +38,10 @@ def test_the_upgrade_has_the_steps_that_test_hosts_runs() -> None:
     assert (steps.package, steps.key_option) == (GuideSteps.read().package, "key_file=/etc/scoutfs/key")
 
 
-def test_the_fstab_lines_use_the_key_that_the_readme_creates() -> None:
-    [(_, path)] = _found(r"^    scoutfs key new (\S+)", [ROOT / "README.md"])
-    assert path == "/etc/scoutfs/key"
+def test_no_fstab_line_needs_a_key_file() -> None:
     lines = _found(r"^    /dev/\S+ +\S+ +scoutfs +(\S+) +0 0$", DOCUMENTS)
     assert len(lines) > 2
-    assert [name for name, options in lines if f"key_file={path}" not in options.split(",")] == []
+    assert [name for name, options in lines if "key_file" in options] == []
 
 
 def test_documents_name_no_commits() -> None:

@@ -30,7 +30,7 @@ Mount a ScoutFS volume.  DEVICE is its data device, or its only one; image files
                      quorum_slot_nr=N       join as the member for quorum slot N; the default is a client
                      quorum_slot_nr=auto    take the slot that has this host's address, if there is one
                      quorum_slot_nr=none    join as a client; a remount can change the role
-                     key_file=FILE          admit only holders of this shared key, see `scoutfs key --help`
+                     key_file=FILE          use this key instead of the volume's, see `scoutfs key --help`
                      wait[=SECONDS]         return when the filesystem is usable, fail if that takes longer
                      foreground             stay in the foreground and log to standard error
                      log=FILE               write the log to a file instead of syslog

@@ -18,7 +18,7 @@ from pathlib import Path
 from scoutfs.errors import ScoutfsError
 from scoutfs.host.waiting import within
 from tests.apps.application import Failed
-from tests.mounted.cluster import Cluster, in_mount_namespace, is_running, wait_until
+from tests.mounted.cluster import in_mount_namespace, is_running, wait_until
 from tests.mounted.hosts import Hosts, hosts_in
 
 NAME = "proxmox"
@@ -45,9 +45,6 @@ def follow_the_page(*, has_intent_log: bool = True) -> int:
     (options,) = re.findall(r"^    /dev/\S+ \S+ scoutfs (\S+) 0 0$", _PAGE.read_text(), re.MULTILINE)
     steps = (_thin_image, _snapshot, _template, _clones, _preallocation, _container_disk, _fence, _failover)
     directory = Path(tempfile.mkdtemp(prefix="scoutfs-proxmox.")).resolve()
-    key = str(directory / "key")
-    Cluster(directory).run("scoutfs", "key", "new", key)
-    options = options.replace("/etc/scoutfs/key", key)
     try:
         with hosts_in(directory, options=options.split(","), devices=1, has_intent_log=has_intent_log) as hosts:
             _leader, a, b = (_Host(hosts, nr) for nr in hosts.start())

@@ -69,7 +69,6 @@ class GuideSteps(NamedTuple):
     package: str
     check: str
     mkfs: str
-    key: str
     fstab: str
     mount: str
     multipath_conf: str
@@ -202,7 +201,7 @@ class Cluster:
 
     def mount_command(self, options: str, directory: str) -> str:
         """Return a command that mounts the volume without fstab."""
-        return f"mount -t scoutfs -o {options},key_file={KEY}{self._metadata_option()} {self.data} {directory}"
+        return f"mount -t scoutfs -o {options}{self._metadata_option()} {self.data} {directory}"
 
     def connect_storage(self, layout: Layout) -> None:
         """Start all guests with new disks, and log in to the target as in the guide."""
@@ -237,7 +236,6 @@ class Cluster:
         steps = GuideSteps.read()
         self.run_on_all(f"cd /packages; {steps.package}")
         self.check_fencing(steps.check.replace(LUN, " ".join(self.devices)))
-        create_key(steps.key, self.hosts)
         fstab = steps.fstab.replace(LUN, self.data).replace(" 0 0", f"{self._metadata_option()} 0 0")
         self.create_volume(steps.mkfs.replace(LUN, " ".join(self.devices)), fstab, steps.mount)
         self.layout = layout

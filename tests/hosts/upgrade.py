@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 
 from tests.hosts.cluster import (
-    KEY,
     LUN,
     Cluster,
     GuideSteps,
@@ -130,7 +129,7 @@ def upgrade(cluster: Cluster, host: Guest) -> None:
             host.run(command)
             go_on(writers)
         eventually("status shows all members", lambda: sum(bool(slot["rid"]) for slot in status(host)["slots"]) == 3)
-        has_problems(host, f"{KEY} is not used")
+        has_problems(host)
         go_on(writers)
     runs_the_new_version(host)
     with cluster.writing() as writers:

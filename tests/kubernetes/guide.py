@@ -9,14 +9,10 @@ _PAGE = Path(__file__).parents[2] / "docs/how-to/kubernetes.md"
 
 OPTIONS, MOUNT, LABEL, FIRST_CLAIM, SECOND_CLAIM, START_COUNTER, DRAIN, UNCORDON = indented_blocks(_PAGE.read_text())
 
-_KEY = "/etc/scoutfs/key"
-
 
 def prepare_hosts(cluster: KubernetesCluster, logs: Path) -> None:
-    """Give all hosts the key and the line in /etc/fstab, and mount the volume.  Each node logs to `logs`."""
-    key = cluster.control.run(f"scoutfs key new {_KEY} >/dev/null; cat {_KEY}")
+    """Give all hosts the line in /etc/fstab, and mount the volume.  Each node logs to `logs`."""
     for host in cluster.hosts:
-        host.write(_KEY, f"{key}\n")
         meta, data = host.simulated.storage.devices
         log = str(logs / f"{host.name}-node.log").replace(" ", r"\040")
         options = f"_netdev,quorum_slot_nr=auto,metadev_path={meta},log={log},{OPTIONS}"
