@@ -96,7 +96,8 @@ class UpgradeSteps(NamedTuple):
         """Read them from the pages."""
         (commands,) = indented_blocks(section(GUIDE.with_name("install.md").read_text(), "## Upgrade"))
         unmount, package, mount = commands.splitlines()
-        quoted = re.findall(r"`(.*?)`", section(README.with_name("CHANGELOG.md").read_text(), "### Upgrade"))
+        released = README.with_name("CHANGELOG.md").read_text().partition("\n## 0.4.0")[2]
+        quoted = re.findall(r"`(.*?)`", section(released, "### Upgrade"))
         (bind_line,), (key_option,), (reload,) = (
             {text for text in quoted if word in text} for word in ("bind", "key_file", "reload")
         )

@@ -1,5 +1,6 @@
 """The shared keys in the output of `scoutfs status`: which members and local nodes hold each key.  Pure."""
 
+import shlex
 from typing import Any
 
 from scoutfs.tools.json_output import json_id, json_name
@@ -19,6 +20,20 @@ def keys_text(report: StatusReport) -> str:
     return "; ".join(
         f"{id}: {', '.join([*(f'slot {slot}' for slot in slots), *directories])}"
         for id, (slots, directories) in _holders(report).items()
+    )
+
+
+def openness_text(report: StatusReport) -> str:
+    """Return why cluster traffic is unprotected, and what to do; "" if it is protected or that is unknown."""
+    volume = report.volume
+    if volume is None or not volume.lacks_key or _holders(report):
+        return ""
+    text = "open to anybody who reaches the slots' ports"
+    if not volume.admits_module:
+        return f"{text}; the volume gets a key by itself once no host with version 0.4.0 has it mounted"
+    command = shlex.join(["scoutfs", "change-kernel-hosts", "never", volume.path])
+    return (
+        f"{text}, so that the kernel module can join; to get a key, unmount the volume on all hosts and run: {command}"
     )
 
 

@@ -11,7 +11,7 @@ from scoutfs.tools.quorum.as_json import fence_fields
 from scoutfs.tools.quorum.report import Table, plain_lines
 from scoutfs.tools.status.archive import archive_rows
 from scoutfs.tools.status.faults import fence_text, reported_fences, reported_stalls
-from scoutfs.tools.status.keys import key_fields, keys_text
+from scoutfs.tools.status.keys import key_fields, keys_text, openness_text
 from scoutfs.tools.status.mounts import LocalNodeState
 from scoutfs.tools.status.report import (
     LeaderStatus,
@@ -71,6 +71,7 @@ def fields(report: StatusReport) -> dict[str, Any]:
         ],
         "archive": report.archive and report.archive.fields(),
         "keys": key_fields(report),
+        "open": openness_text(report) or None,
         "fence": [fence_fields(fence) for fence in report.fences],
         "last_fences": [fence.fields() for fence in reported_fences(report.mounts)],
         "stalls": [stall.fields() for stall in reported_stalls(report.mounts)],
@@ -169,6 +170,8 @@ def _volume_lines(report: StatusReport) -> list[str]:
             rows.append(("Slots", f"version {quorum.config.version}{change}"))
     if keys := keys_text(report):
         rows.append(("Keys", keys))
+    if openness := openness_text(report):
+        rows.append(("Traffic", openness))
     rows += [
         (part.title.capitalize(), f"{size_text(part.used)} of {size_text(part.total)} used, {part.whole_percent} %")
         for part in report.space
