@@ -214,7 +214,7 @@ def _check(request: _Request, program: str, io: SystemIO | None) -> int:
         stream.flush()
 
     def before_commit(expected: Repaired) -> None:
-        if expected.lost_logs or next(expected.files(), None):
+        if expected.lost_logs or any(expected.files()):
             saved.save(repair_lines(meta.path, expected))
         _decline_signals(until_reported, program)
 
