@@ -224,5 +224,5 @@ class Extents:
         self._output.item(key, _VALUE.pack(extent.blkno, extent.flags), extent.seq)
 
 
-def _extent(claim: Claim) -> FileExtent:
+def _extent(claim: BlockClaim) -> FileExtent:
     return FileExtent(claim.start, claim.length, claim.blkno, claim.flags, claim.seq)
