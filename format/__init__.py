@@ -15,6 +15,7 @@ The modules:
     tears                           superblocks that a power cut has torn
     generation, mark                our extensions of the superblock and of a quorum block
     backup                          the second copy of the start of the metadata device
+    key_record                      the volume's key
     confirmations, fence_records    records of dead and fenced nodes
     twins                           blocks that reveal two hosts with one name or address
 
