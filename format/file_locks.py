@@ -17,7 +17,7 @@ SHARED, EXCLUSIVE, UNLOCKED = range(3)
 """Lock modes, with the same values as F_RDLCK, F_WRLCK and F_UNLCK."""
 
 TOKEN_OWNER, TURNSTILE_OWNER = 2**64 - 1, 2**64 - 2
-"""`Owner.id` of the locks that a node itself takes on a directory (spec 07 §8.4)."""
+"""`Owner.id` of the locks that a node itself takes on a directory (spec 07 §8.5)."""
 
 
 class Op(IntEnum):

@@ -51,7 +51,7 @@ cdef extern from "Python.h":
     object PyObject_Vectorcall(object function, PyObject** arguments, size_t count, PyObject* keywords)
 
 cdef extern from "<fcntl.h>":
-    int O_DIRECT, O_DIRECTORY, O_NOATIME, O_NONBLOCK, O_WRONLY
+    int O_ASYNC, O_DIRECT, O_DIRECTORY, O_NOATIME, O_NONBLOCK, O_WRONLY
 
 cdef extern from "<linux/stat.h>":
     enum:
@@ -358,15 +358,16 @@ cdef class Dispatcher:
         return True
 
     cdef bint _answers_listing(self, uint32_t opcode, Request request) except -1:
-        """Answer the OPENDIR or RELEASEDIR of opendir(3), fts(3) or a control directory; return False for any other.
+        """Answer the OPENDIR or RELEASEDIR of opendir(3), fts(3), our tools or a control directory, and return True.
 
-        Other opens may be followed by flock(2), as when systemd-tmpfiles adds O_NOATIME (spec 07 §8.4).
+        Other opens may be followed by flock(2), as when systemd-tmpfiles adds O_NOATIME (spec 07 §8.5).
         """
         cdef fuse_open_out opened
         cdef int flags
         if opcode == FUSE_OPENDIR and self._left >= sizeof(fuse_open_in):
-            flags = (<fuse_open_in*>self._at).flags & (O_DIRECTORY | O_NONBLOCK | O_NOATIME)
-            if flags == O_DIRECTORY | O_NONBLOCK or request.ino >= self._control_ino:
+            flags = (<fuse_open_in*>self._at).flags
+            is_listing = flags & (O_DIRECTORY | O_NONBLOCK | O_NOATIME) == O_DIRECTORY | O_NONBLOCK
+            if is_listing or flags & O_ASYNC or request.ino >= self._control_ino:  # O_ASYNC is our `O_IOCTLS`
                 memset(&opened, 0, sizeof(opened))
                 opened.open_flags = CACHED_LISTING
                 self._send(request, 0, &opened, sizeof(opened))

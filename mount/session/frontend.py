@@ -132,7 +132,7 @@ class Frontends:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(make_way)
                 nursery.start_soon(evict_retired, operations, self._kernel.own_calls)
-                if getattr(operations, "directory_locks", None) is not None:
+                if operations.directory_locks is not None:
                     nursery.start_soon(operations.directory_locks.run)
                 await self._kernel.serve()
                 nursery.cancel_scope.cancel()
@@ -218,7 +218,7 @@ class Frontend:
             self._log(logging.INFO, "file access has returned")
 
     async def _locked_files(self) -> LockedFiles:
-        directory_locks = getattr(self.operations, "directory_locks", None)
+        directory_locks = self.operations.directory_locks
         directories = {} if directory_locks is None else await directory_locks.locked()
         return {**directories, **await self._access.locked_files(self.operations.open_files)}
 

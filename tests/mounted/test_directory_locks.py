@@ -1,4 +1,4 @@
-"""Locks of flock(2) on directories, on real mounts (spec 07 §8.4)."""
+"""Locks of flock(2) on directories, on real mounts (spec 07 §8.5)."""
 
 import contextlib
 import fcntl
@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from scoutfs.format.ioctl import O_IOCTLS
 from tests.mounted.cluster import Cluster, Mount, at_once, wait_until
 
 _OF_TMPFILES = os.O_DIRECTORY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_NOATIME
@@ -80,6 +81,12 @@ def test_listings_stay_cached(mounts: list[Mount]) -> None:
     with opened(directory) as fd:
         os.listdir(fd)
     assert mounts[0].request_counts()["readdir"] == before
+
+
+def test_listings_and_our_tools_leave_the_token_alone(mounts: list[Mount]) -> None:
+    here, there = (mount.directory / "d" for mount in mounts)
+    with opened(here) as fd, os.scandir(there), opened(there, O_IOCTLS):
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
 @pytest.mark.parametrize("end", ["umount", "kill"])

@@ -150,7 +150,7 @@ class DescriptorCalls(SystemCalls):
             return super()._open(inode, flags)
         self.mount.refresh(inode)
         try:
-            handle = run(self._thread.request("opendir", inode.ino, **self._flags(flags)))
+            handle = run(self._thread.request("opendir", inode.ino, flags=flags))
         except Failed as failed:
             if failed.errno != errno.ENOSYS:
                 raise

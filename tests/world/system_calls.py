@@ -214,7 +214,7 @@ class SystemCalls:
         with self._walk(path) as directory:
             self.mount.refresh(directory)
             try:
-                handle = run(self._thread.request("opendir", directory.ino, **self._flags(FOR_LISTING)))
+                handle = run(self._thread.request("opendir", directory.ino, flags=FOR_LISTING))
             except Failed as failed:
                 if failed.errno != errno.ENOSYS:
                     raise
@@ -237,9 +237,6 @@ class SystemCalls:
         """Return the reply to statfs(2) for the mount point."""
         with self._walk(""):
             return run(self._thread.request("statfs"))
-
-    def _flags(self, flags):  # SHIM
-        return {"flags": flags} if self._connection.opendir.__defaults__ else {}  # SHIM
 
     def _read_listing(self, directory: Inode, handle: int) -> list[bytes]:
         """Read a directory; without a handle, Linux caches the result."""

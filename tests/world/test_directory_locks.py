@@ -1,4 +1,4 @@
-"""Locks of flock(2) on directories, which Linux grants without asking the node (spec 07 §8.4)."""
+"""Locks of flock(2) on directories, which Linux grants without asking the node (spec 07 §8.5)."""
 
 import errno
 import json
