@@ -148,6 +148,7 @@ class StagingWaits:
         `norecall`, raises OfflineError instead of waiting for offline data.
         """
         pages = self._cache.pages
+        stalled = partial(pages.staging, is_write=op is Waits.WRITE)
         waiter = None
         pause = FIRST_PAUSE
         is_write_back = op is Waits.WRITE and not locks.inode  # it must not wait for space; see `backed_pages`
@@ -166,7 +167,7 @@ class StagingWaits:
                 except QuotaExceeded:
                     if is_write_back:
                         raise
-                    with nullcontext() if locks.pages is None else pages.staging(ino, *locks.pages):
+                    with nullcontext() if locks.pages is None else stalled(ino, *locks.pages):
                         await self._backed.reclaim(ino)
                     if self._backed.returns == returns:
                         raise
@@ -176,7 +177,7 @@ class StagingWaits:
                         raise
                     waiter = self.waiters.add(OfflineError(ino, 0, 0), Waits.SPACE, locks, waiter)
                 # Another node needs the cluster lock to stage the data, so its revocation must skip these pages.
-                with nullcontext() if locks.pages is None else pages.staging(waiter.ino, *locks.pages):
+                with nullcontext() if locks.pages is None else stalled(waiter.ino, *locks.pages):
                     if waiter.op is Waits.SPACE:
                         await self._backed.reclaim()
                         if self._backed.returns == returns:

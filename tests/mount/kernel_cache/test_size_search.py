@@ -23,9 +23,10 @@ from scoutfs.files.data.writing import write
 from scoutfs.mount.kernel_cache import file_size
 from tests.budget import SEED, budget, soak
 from tests.mount.kernel_cache.linux_model import PAGE, Linux, Thread, running
-from tests.mount.mounted_in_memory import CALLER
-from tests.mount.requests import Failed
+from tests.mount.requests import Failed, caller
 
+OPENER = caller(pid=10**6)
+"""Thread that has opened the file and ended.  A hidden one would get every grace period in full."""
 CALLS = 6
 READERS = ["follow", "read", "stat_and_map", "seek", "look_up"]
 WRITERS = ["append", "write", "store", "extend", "allocate", "chmod", "truncate"]
@@ -57,7 +58,7 @@ class Run:
         needed[os.O_RDWR] = not {"write", "store", "allocate", "punch"}.isdisjoint(programs)
         needed[os.O_WRONLY | os.O_DIRECT] = "submit" in programs
         for flags in filter(needed.get, needed):
-            self.handles[flags] = (await operations.open(linux.ino, flags, CALLER)).fh
+            self.handles[flags] = (await operations.open(linux.ino, flags, OPENER)).fh
         attempt = client._attempt
 
         def recorded(*arguments: Any) -> Any:
@@ -257,6 +258,7 @@ async def search(seed: int) -> None:
     programs += choices.sample(REMOTE, choices.randint(0, 2)) + ["punch"] * (seed % 4 == 3)
     programs += ["submit"] * (seed % 4 == 2)
     async with running(choices) as linux:
+        linux.folio_pages = 4 if seed % 8 == 7 else 1
         # a reader of the model can be preempted for longer than the mount would wait
         with mock.patch.object(file_size, "GRACE", 9), trio.fail_after(300):
             await (run := Run(linux)).begin(programs)
