@@ -115,5 +115,8 @@ class FakeMount:
     async def list_locks(self):
         return None
 
+    def keys_text(self):
+        return ""
+
     def control_text(self):
         return "/run/scoutfs/x.socket\n"
