@@ -41,8 +41,9 @@ class KeyGuard:
     def marked(self, mark: Mark) -> Mark:
         """Return the election's mark with our key IDs, and their source, added."""
         self._marked_ids = self.ids
-        features = mark.features | MemberFeature.VOLUME_KEY if self._keys.follows_volume else mark.features
-        return replace(mark, features=features, key_ids=self._marked_ids)
+        if self._keys.follows_volume:
+            mark = replace(mark, features=mark.features | MemberFeature.VOLUME_KEY)
+        return replace(mark, key_ids=self._marked_ids) if self._marked_ids else mark
 
     def learn(self, blocks: Blocks) -> None:
         """Update the `MemberRun` of each member from freshly read blocks.
